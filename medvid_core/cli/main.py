@@ -11,6 +11,7 @@ from typing import Any
 
 import medvid_core
 from medvid_core import plugins
+from medvid_core.cli.allocator import reuse_freed_memory
 from medvid_core.errors import MedvidError, StoppedError, did_you_mean, printable, trouble
 from medvid_core.specs import CommandSpec, load_module
 
@@ -129,6 +130,7 @@ def main(argv: Sequence[str] | None = None) -> None:
         arguments = parse(words or ["--help"])
         if arguments.strict_plugins:
             plugins.require_healthy(plugins.registry())
+        reuse_freed_memory()
         arguments.run(arguments)
         sys.stdout.flush()
     except MedvidError as error:

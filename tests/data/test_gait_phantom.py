@@ -172,16 +172,16 @@ def test_assistants_are_taller_and_keep_pace_or_stand():
 
 
 @pytest.mark.parametrize("size", [(48, 72), (96, 96), (160, 240)])
-def test_frames_are_drawn_one_by_one_and_small_videos_are_kept(size):
+def test_frames_are_drawn_one_by_one_and_kept(size, monkeypatch):
     walk = one(size=size, frames=20)
     whole = render(walk)
     assert whole.shape == (20, *size, 3)
     assert whole.dtype == np.uint8
     np.testing.assert_array_equal(render(walk, [7, 0, 7]), whole[[7, 0, 7]])
     np.testing.assert_array_equal(gait._Scene(walk).draw(7), whole[7])
-    hits = gait._render_cached.cache_info().hits
-    render(walk, [3])
-    assert gait._render_cached.cache_info().hits - hits == (3 * 20 * size[0] * size[1] <= 1_500_000)
+    render(walk, [3])[:] = 0  # the caller's copy
+    monkeypatch.delattr(gait._Scene, "draw")
+    np.testing.assert_array_equal(render(walk, [3]), whole[[3]])
 
 
 def test_people_and_rooms_differ_between_patients_and_rooms_are_shared_by_videos():

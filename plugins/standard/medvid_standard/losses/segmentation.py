@@ -23,8 +23,8 @@ def labelled_pixels(batch: Batch) -> Tensor:
 
 
 def at_least_float32(logits: Tensor) -> Tensor:
-    """Return half-precision logits as float32, and others unchanged."""
-    wide: Tensor = logits.to(torch.promote_types(logits.dtype, torch.float32))
+    """Return logits in at least float32, and contiguous: with the few classes innermost, every operation is slow."""
+    wide: Tensor = logits.to(torch.promote_types(logits.dtype, torch.float32)).contiguous()
     return wide
 
 
@@ -93,7 +93,7 @@ class Dice:
 
     def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
         """Return the summed Dice loss of the clips."""
-        valid = labelled_pixels(batch).unsqueeze(2)
+        valid = labelled_pixels(batch).unsqueeze(2).float()
         predicted = probabilities(at_least_float32(outputs[self.name])) * valid
         target = one_hot(batch["mask"], self.classes) * valid
         first = 0 if self.classes == 1 else 1  # class 0 is the background

@@ -24,6 +24,7 @@ import numpy.typing as npt
 
 from medvid_core.errors import ConfigError, did_you_mean
 from medvid_standard.phantoms.figure import Figure, Floats, Looks, draw_looks, in_pixels
+from medvid_standard.phantoms.kept import kept
 from medvid_standard.phantoms.room import draw_backdrop, draw_room
 from medvid_standard.phantoms.walker import Doubles, Joints, Style, joints, standing
 
@@ -44,8 +45,6 @@ _SURGE_DEPTH = (0.6, 0.72)  # how much faster and slower than average; below 1 w
 _MARGIN_M = 1.0  # room that the outline of a walker needs beyond the path of the hips
 _SKIRTING = 0.80  # where wall and floor meet, as a fraction of the picture's height
 _FURTHER = 0.025  # how much higher an assistant's feet are, as a fraction of the picture's height
-_CACHED_BYTES = 1_500_000  # larger videos are not cached: the cache holds 128 videos
-_CACHED_FRAME = 500_000  # bytes of a frame; of larger ones the latest are not kept either
 
 
 @dataclass(kw_only=True)
@@ -279,6 +278,7 @@ SHOWN = ("shoulder", "elbow", "wrist", "hip", "knee", "ankle", "heel", "toe")
 """Joints of either side in the stream ``joints``; before them comes the nose, then left and right of each."""
 
 
+@kept
 def shown_joints(walk: Walk) -> Floats:
     """Return where the patient's joints are in the video, float32 [T,17,2]: x and y, 0 at the first pixel's centre."""
     places = _scene(walk).joints[-1]
@@ -368,29 +368,11 @@ _scene = functools.lru_cache(maxsize=32)(_Scene)
 def render(walk: Walk, frames: Sequence[int] | None = None) -> Bytes:
     """Draw the requested frames of a video (None: all) [T, H, W, 3], colours in 0 to 255.
 
-    Frames are drawn one by one, so a short clip of a long video costs no more than its own frames. Videos of up to 1.5
-    MB are cached in the process, of others the latest frames: a preparation reads them several times.
+    Frames are drawn one by one, so a short clip of a long video costs no more than its own frames.
     """
-    wanted = list(range(walk.frames) if frames is None else frames)
-    if 3 * walk.frames * walk.size[0] * walk.size[1] <= _CACHED_BYTES:
-        return _render_cached(walk)[wanted]
-    return _render(walk, wanted)
+    return np.stack([_draw(walk, int(frame)) for frame in (range(walk.frames) if frames is None else frames)])
 
 
-def _render(walk: Walk, wanted: Sequence[int]) -> Bytes:
-    draw = _draw_cached if 3 * walk.size[0] * walk.size[1] <= _CACHED_FRAME else _draw
-    return np.stack([draw(walk, frame) for frame in wanted])
-
-
+@kept
 def _draw(walk: Walk, frame: int) -> Bytes:
     return _scene(walk).draw(frame)
-
-
-_draw_cached = functools.lru_cache(maxsize=160)(_draw)  # the longest video has 150 frames
-
-
-@functools.lru_cache(maxsize=128)
-def _render_cached(walk: Walk) -> Bytes:
-    video = _render(walk, range(walk.frames))
-    video.setflags(write=False)
-    return video

@@ -17,7 +17,7 @@ from cachetools.keys import hashkey
 P = ParamSpec("P")
 T = TypeVar("T", bound=np.ndarray)
 
-BYTES = min(psutil.virtual_memory().total // 20, 2**30)
+BYTES = min(psutil.virtual_memory().total // 12, 2**31)
 """The room for all that is kept in a process."""
 
 

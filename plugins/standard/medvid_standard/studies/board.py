@@ -42,20 +42,23 @@ class Question:
     source: str = ""
 
 
+_UNSEEN = "dataset.seed=20261224"
+"""Patients on whom no preset was tuned."""
+
 QUESTIONS: Mapping[str, Question] = {
     "heart": Question(
         "Outline the left ventricle and its wall in every frame",
         "echo-phantom",
         "segmentation",
         "dice",
-        ("dataset.cases=150", "split.val=0.05", "split.test=0.76"),
+        (_UNSEEN, "dataset.cases=150", "split.val=0.05", "split.test=0.76"),
     ),
     "gait": Question(
         "Who of these walking people has a spinal deformity?",
         "gait-phantom",
         "classification",
         "accuracy",
-        ("dataset.patients=240", "dataset.videos_per_patient=[1,1]", "split.val=0.1", "split.test=0.42"),
+        (_UNSEEN, "dataset.patients=240", "dataset.videos_per_patient=[1,1]", "split.val=0.1", "split.test=0.42"),
     ),
     "order": Question(
         "Are the frames of this beating heart in order, reversed or shuffled?",
@@ -69,7 +72,7 @@ QUESTIONS: Mapping[str, Question] = {
         "motion-phantom",
         "regression",
         "mae",
-        ("dataset.question=ejection_fraction", "dataset.patients=260", "split.test=0.4"),
+        (_UNSEEN, "dataset.question=ejection_fraction", "dataset.patients=260", "split.test=0.4"),
     ),
     "camus": Question(
         "Outline the left ventricle, its wall and the left atrium, in patients",
