@@ -15,18 +15,20 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import torch
 import yaml
-from measuring import machine, mean_and_spread, say, table
+from measuring import machine, say, table
 
 from medvid_core import open_dataset, plugins
+from medvid_core.cli.allocator import reuse_freed_memory
 from medvid_core.config import ClipConfig
 from medvid_standard.baselines import mixed_model
 from medvid_standard.datasets.motion_phantom import OUTPUTS
+from medvid_standard.report.comparison import with_interval
 from medvid_standard.report.text import in_brackets
-from medvid_standard.studies.statistics import mean_interval
+from medvid_standard.studies.compare import Comparison, compare
+from medvid_standard.studies.statistics import RESAMPLES, mean_interval
 from medvid_standard.studies.train_many import train_missing
 
 SEEDS = 3
@@ -92,7 +94,8 @@ COMMON = (
 QUICK = ("preset=tiny", "dataset.patients=12", "train.epochs=1")
 
 NOTES = """
-Mean over {seeds} seeds, ± their standard deviation, on the test cases; preset small with frames of 32 × 32. *cnn* is
+Mean over {seeds} seeds on the test cases, in brackets its 95 % interval over patients, ± the standard deviation over
+seeds; preset small with frames of 32 × 32. *cnn* is
 the same image network without any part that sees more than one frame (for progression, it still combines the visits);
 *cnn, motion* adds the branch that sees changes since the previous frame, but no layer over the sequence. *trivial* is
 the best of the baseline predictors that every report lists beside the model: a constant answer and, for progression,
@@ -106,21 +109,19 @@ def answers(
 ) -> list[list[str]]:
     """Train the missing runs and return the table's rows for this question."""
     settings = [*common, f"dataset.question={question.name}", *(question.settings if common is COMMON else ())]
-    records, beside = {}, []
+    scored, beside = [], []
     for variant in variants:
         model, *own = VARIANTS[variant]
         folder = out / question.name / variant.replace(", ", "-").replace(" ", "-")
         runs = train_missing([model], None, seeds, [*settings, *own], folder, plugins.registry(), say)
-        records[variant] = [json.loads((run / "run.json").read_text()) for run in runs]
+        scored.append(compare(runs, folder, resamples=RESAMPLES if common is COMMON else 100))
         if question.name == "progression" and common is COMMON:
             beside.append(beside_history(runs))
     rows = [[question.name, "mae - mixed model's", *beside, ""]] if beside else []
     for measure in question.measures:
-        row = [question.name, measure]
-        for found in records.values():
-            values = [record["results"].get(measure, float("nan")) for record in found]
-            row.append(mean_and_spread(values))
-        rows.append([*row, trivial(records[variants[0]][0], measure)])
+        values = [found.entries[0].values.get(measure) for found in scored]
+        cells = [with_interval(value) if value else "undefined" for value in values]
+        rows.append([question.name, measure, *cells, trivial(scored[0], measure)])
     return rows
 
 
@@ -147,16 +148,12 @@ def beside_history(runs: Sequence[Path]) -> str:
     return in_brackets(interval.value, interval.low, interval.high)
 
 
-def trivial(record: dict[str, Any], measure: str) -> str:
+def trivial(scored: Comparison, measure: str) -> str:
     """The best predictor that learns nothing from images, and its score."""
-    found = {
-        name: values[measure]
-        for name, values in record["baselines"].items()
-        if name != "untrained" and values.get(measure) is not None
-    }
+    found = {name: values[measure] for name, values in scored.baselines.items() if measure in values}
     if not found:
         return "undefined"
-    best = (max if record["metrics"].get(measure.split("/")[0], True) else min)(found, key=lambda name: found[name])
+    best = (max if scored.metrics[measure] else min)(found, key=lambda name: found[name])
     return f"{found[best]:.3f} ({best})"
 
 
@@ -184,4 +181,5 @@ def main(words: Sequence[str] | None = None) -> None:
 
 
 if __name__ == "__main__":
+    reuse_freed_memory()
     main()

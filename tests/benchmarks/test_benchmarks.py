@@ -154,6 +154,16 @@ def test_interval_of_accuracy_is_over_patients(benchmark_named):
     assert (found.value, found.low, found.high, found.groups) == (0.5, 0.0, 1.0, 4)
 
 
+@pytest.mark.slow
+def test_whole_systems(benchmark_named, capsys, monkeypatch):
+    systems, words = benchmark_named("systems"), ["--preset", "tiny", "--no-compile", "--rounds", "1"]
+    assert systems.main(words) == 0
+    text = capsys.readouterr().out
+    assert all(f"| {model} | bf16 |" in text for model in systems.SYSTEMS)
+    monkeypatch.setitem(systems.TOLERANCE, "bf16", 1e-6)
+    assert systems.main([*words, "--models", "vivim"]) == 1
+
+
 def test_learning_curve(benchmark_named, capsys, tmp_path):
     benchmark_named("learning_curve").main(["--steps", "2", "--plot", str(tmp_path / "curve.svg")])
     text = capsys.readouterr().out

@@ -65,18 +65,28 @@ def test_cross_entropy_of_one_class_is_torchs():
     assert value(weighted, outputs, data) == pytest.approx(float(expected), rel=1e-6)
 
 
+@pytest.mark.parametrize("name", ["dice", "dice-ce"])
+def test_dice_does_not_suppress_a_class_that_a_clip_lacks(name):
+    """The probabilities add up to one pixel. With smooth=1 the gradient was 0.25, and rare classes were unlearnt."""
+    logits = torch.full((1, 1, 1, 100, 100), 1e-4).logit().requires_grad_()
+    ones = torch.ones(1, 1, dtype=torch.bool)
+    data = {"mask": torch.zeros(1, 1, 100, 100, dtype=torch.long), "frame_real": ones, "mask_labelled": ones}
+    create_loss(name, [BINARY])({"mask": logits}, data)["dice"].backward()
+    assert float(logits.grad.sum()) == pytest.approx(1e-5, rel=1e-2)
+
+
 def test_dice_by_hand():
     """Probabilities 0.5 on four pixels, two of them foreground: (2·1 + 1) / (2 + 2 + 1)."""
     outputs = {"mask": torch.zeros(1, 1, 1, 2, 2)}
     ones = torch.ones(1, 1, dtype=torch.bool)
     data = {"mask": torch.tensor([[[[1, 1], [0, 0]]]]), "frame_real": ones, "mask_labelled": ones}
-    assert value(create_loss("dice", [BINARY]), outputs, data) == pytest.approx(1 - 3 / 5)
+    assert value(create_loss("dice", [BINARY], smooth=1.0), outputs, data) == pytest.approx(1 - 3 / 5)
     assert value(create_loss("dice", [BINARY], smooth=0.0), outputs, data) == pytest.approx(1 - 2 / 4)
 
 
 @pytest.mark.parametrize("output", [BINARY, MULTI])
 def test_dice_of_whole_clips_is_monais(output):
-    """On clips without gaps: MONAI's DiceLoss, background left out, its smoothing set alike."""
+    """On clips without gaps: MONAI's DiceLoss, background left out."""
     outputs, data = batch(output)
     data["mask"][data["mask"] == 255] = 0
     data["frame_real"][:], data["mask_labelled"][:] = True, True
@@ -84,7 +94,7 @@ def test_dice_of_whole_clips_is_monais(output):
     logits = outputs["mask"].transpose(1, 2)
     target = F.one_hot(data["mask"], max(2, k)).movedim(-1, 1).float()
     target = target[:, 1:] if k == 1 else target
-    monai = DiceLoss(include_background=k == 1, sigmoid=k == 1, softmax=k > 1, smooth_nr=1.0, smooth_dr=1.0)
+    monai = DiceLoss(include_background=k == 1, sigmoid=k == 1, softmax=k > 1)
     assert value(create_loss("dice", [output]), outputs, data) == pytest.approx(float(monai(logits, target)), rel=1e-5)
 
 

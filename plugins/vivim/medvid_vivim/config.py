@@ -57,8 +57,8 @@ class VivimConfig:
         edge_head: ``released``: one 1x1 convolution to one channel, as the original's code; ``paper``: three
             convolutions to two channels, no edge and edge.
         details: channels of features at half the size of the frames, which the published network lacks; 0: none. They
-            see every place over the whole clip, and sharpen the masks: for thin structures, and for what only motion
-            shows. 8 suit small frames.
+            sharpen the masks, and a small U-Net corrects these by how they move: for thin structures, and for what only
+            motion shows. 8 suit small frames.
         frames: number of chunks of the spatial-first scan. None follows the clip, as the paper describes; the
             original's code always uses 5, which gives other results for clips of any other length.
         scan_backend: how the selective scan is computed; ``auto`` chooses.

@@ -64,7 +64,7 @@ def test_published_weights_start_as_they_were_trained_also_with_details():
     with torch.no_grad():
         torch.testing.assert_close(ours(video)["mask"], theirs(video)["mask"])
     import_upstream(upstream_state(vivim(seed=3, details=4)), ours)
-    assert ours.outlines.out.weight.any()
+    assert ours.outlines.heads["frame"].weight.any()
 
 
 @pytest.mark.parametrize("container", ["state_dict", "model"])

@@ -11,7 +11,7 @@ from medvid_core.errors import ConfigError
 from medvid_core.specs import OutputSpec
 from medvid_vivim.config import VivimConfig
 from medvid_vivim.network import build
-from medvid_vivim.network.details import Sketch
+from medvid_vivim.network.details import over_time
 from medvid_vivim.network.segformer import DropPath, SegformerLayer, drop_path_rate
 from medvid_vivim.plugin import medvid_models
 
@@ -77,16 +77,27 @@ def test_details_see_the_whole_clip_at_their_place():
     assert change[:, :8, :8].mean() > 3 * change[:, 100:, 100:].mean() > 0
 
 
-def test_a_few_frames_without_contact_leave_the_sketch_as_it_is():
-    sketch = Sketch(2, 4).eval()
-    features = torch.rand(1, 10, 2, 32, 32)
-    features[:, :8] = features[:, :1]  # a still picture
-    lost = features.clone()
-    lost[:, 8:] = -5.0
-    with torch.no_grad():
-        everything = torch.ones(1, 10, dtype=torch.bool)
-        torch.testing.assert_close(sketch(features, everything), sketch(lost, everything))
-        torch.testing.assert_close(sketch(features[:, :5], everything[:, :5]), sketch(lost, torch.arange(10)[None] < 5))
+def test_a_moving_border_leaves_a_band_and_padding_does_not_count():
+    masks = torch.tensor([[1.0, 1, 0], [1, 0, 0], [9, 9, 9]], requires_grad=True)  # three frames of three pixels
+    mean, deviation = over_time(masks.view(1, 3, 1, 1, 3), torch.tensor([[True, True, False]]))
+    assert mean.flatten().tolist() == [1, 0.5, 0]
+    assert deviation.flatten().tolist() == pytest.approx([0.01, 0.5001, 0.01])
+    deviation.sum().backward()
+    assert masks.grad.isfinite().all()
+
+
+@pytest.mark.parametrize("classes", [1, 3])
+def test_details_see_neither_padding_nor_other_clips(classes):
+    model = vivim(classes, details=4, mamba_depths=(0, 0, 0, 0)).double().eval()
+    video = torch.randn(2, 5, 3, 40, 33).double()
+    together = model({"video": video, "frame_real": torch.arange(5) < torch.tensor([[0], [3]])})["mask"]
+    assert together.isfinite().all()
+    torch.testing.assert_close(together[1:, :3], model({"video": video[1:, :3]})["mask"])
+
+
+def test_weights_of_the_earlier_details_are_refused_in_words():
+    with pytest.raises(RuntimeError, match=r"earlier form of model\.details"):
+        vivim(details=4).load_state_dict({"details.sketch.first.0.weight": torch.zeros(1)})
 
 
 def test_every_parameter_gets_a_gradient():

@@ -22,10 +22,11 @@ class DiceConfig:
     """Soft Dice loss.
 
     Attributes:
-        smooth: added to numerator and denominator, so that an empty class that is predicted as empty costs nothing.
+        smooth: added to numerator and denominator, to avoid 0 / 0. Keep it small: at 1, clips without a class reward
+            pushing its probability to zero everywhere, and a rare class is unlearnt.
     """
 
-    smooth: float = 1.0
+    smooth: float = 1e-5
 
 
 @dataclass
@@ -40,7 +41,7 @@ class DiceCEConfig:
 
     dice_weight: float = 1.0
     cross_entropy_weight: float = 1.0
-    smooth: float = 1.0
+    smooth: float = 1e-5
 
 
 @dataclass

@@ -11,99 +11,144 @@ from torch import Tensor, nn
 
 from medvid_vivim.network.segformer import EPS
 
-QUARTILES = (0.25, 0.5, 0.75)
-"""What the sketch sees of each feature over time. Of eight frames, two without contact hardly change them."""
+LEVELS = 4
+"""Resolutions of the U-Net in `Motion`."""
 
-LEVELS = 3
+# These factors bring the inputs of that U-Net to a similar range.
+_FEATURE_GAIN, _DEVIATION_GAIN = 0.3, 3.0
 
 
-class Sketch(nn.Module):
-    """A small U-Net that sees a whole clip as one image: quartiles over time of the features at each place.
-
-    A wall that stands still is then as easy to see as one that is bright. It costs as much as a single frame.
+class Details(nn.Module):
+    """Features of each frame at half its size.
 
     Args:
-        inputs: channels of the features.
-        width: channels at full size; the coarser levels have twice as many.
+        in_channels: image channels.
+        width: D, channels of the features.
+        tokens: C', channels of the network's first tokens, to which the features are added.
+    """
+
+    def __init__(self, in_channels: int, width: int, tokens: int) -> None:
+        super().__init__()
+        self.stem = _halving(in_channels, width)
+        self.to_tokens = nn.Conv2d(width, tokens, 3, stride=2, padding=1)
+        self.norm = nn.LayerNorm(tokens, eps=EPS)
+
+    def forward(self, video: Tensor) -> tuple[Tensor, Tensor]:
+        """Clips [B,T,C,H,W] -> features [B*T,D,H/2,W/2] and tokens [B*T,H/4*W/4,C']; sizes are rounded up."""
+        details = self.stem(_channels_last(video.flatten(0, 1)))
+        return details, self.norm(self.to_tokens(details).flatten(2).transpose(1, 2))
+
+
+class Motion(nn.Module):
+    """A small U-Net that sees a whole clip as one image: the mean and standard deviation over time at each place.
+
+    In masks, a moving border leaves a band as wide as its excursion; where it stands still, the band has a gap.
+
+    Args:
+        inputs: channels of the maps.
+        width: channels of the result; each coarser level adds as many.
     """
 
     def __init__(self, inputs: int, width: int) -> None:
         super().__init__()
-        widths = [width, *[2 * width] * LEVELS]
-        self.first = _convolution(len(QUARTILES) * inputs, width)
+        widths = [width * (level + 1) for level in range(LEVELS)]
         levels = list(pairwise(widths))
-        self.down = nn.ModuleList(_convolution(fine, coarse, stride=2) for fine, coarse in levels)
-        self.up = nn.ModuleList(_convolution(fine + coarse, fine) for fine, coarse in reversed(levels))
+        self.first = _convolution(2 * inputs, widths[0])
+        self.down = nn.ModuleList(_halving(fine, coarse) for fine, coarse in levels)
+        self.up = nn.ModuleList(Merge(coarse, fine) for fine, coarse in reversed(levels))
 
-    def forward(self, features: Tensor, real: Tensor) -> Tensor:
-        """Features [B,T,D,h,w], and which frames are real [B,T] -> [B,width,h,w]."""
-        ordered = features.masked_fill(~real[:, :, None, None, None], torch.inf).sort(1).values
-        last, clips = real.sum(1) - 1, torch.arange(len(real), device=real.device)
-        x = self.first(torch.cat([ordered[clips, (share * last).round().long()] for share in QUARTILES], 1))
-        kept = []
+    def forward(self, maps: Tensor, real: Tensor) -> Tensor:
+        """Maps [B,T,C,h,w], and which frames are real [B,T] -> [B,width,h,w]."""
+        mean, deviation = over_time(maps, real)
+        x = self.first(_channels_last(torch.cat([mean, _DEVIATION_GAIN * deviation], 1)))
+        skips = []
         for layer in self.down:
-            kept.append(x)
+            skips.append(x)
             x = layer(x)
         for layer in self.up:
-            beside = kept.pop()
-            x = layer(torch.cat([_resized(x, beside), beside], 1))
+            x = layer(x, skips.pop())
         return cast(Tensor, x)
 
 
-class Details(nn.Module):
-    """Features at half the size of the frames, which also know what happens at their place during the clip.
+class Outlines(nn.Module):
+    """Correct the logits twice: by the details of each frame, then by how the resulting masks move.
 
     Args:
-        in_channels: image channels.
-        width: D, channels of the features; the sketch of the clip has four times as many.
-        tokens: channels of the network's first tokens, to which the features are added.
+        fused_width: E, channels of the decoder.
+        width: D, channels of the details.
         classes: K.
     """
 
-    def __init__(self, in_channels: int, width: int, tokens: int, classes: int) -> None:
-        super().__init__()
-        self.first = _convolution(in_channels, width, stride=2)
-        self.sketch = Sketch(width, 4 * width)
-        self.of_frame = nn.Conv2d(width, width, 3, padding=1)
-        self.of_clip = nn.Conv2d(4 * width, width, 3, padding=1, bias=False)
-        self.after = nn.Sequential(nn.InstanceNorm2d(width, affine=True), nn.GELU())
-        self.to_tokens = nn.Conv2d(width, tokens, 3, stride=2, padding=1)
-        self.norm = nn.LayerNorm(tokens, eps=EPS)
-        self.out = nn.Conv2d(4 * width, classes, 1)
-
-    def forward(self, video: Tensor, real: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-        """Clips [B,T,C,H,W], and which frames are real [B,T] -> what is known of every frame.
-
-        Features [B*T,D,h,w], tokens [B*T,h/2*w/2,C'], and logits [B*T,K,h,w] that are the same for all frames of a
-        clip; h and w are half of H and W, rounded up.
-        """
-        features = self.first(video.flatten(0, 1)).unflatten(0, video.shape[:2])
-        sketch = self.sketch(features, real | ~real.any(1, keepdim=True))
-        joined = self.of_frame(features.flatten(0, 1)).unflatten(0, video.shape[:2]) + self.of_clip(sketch)[:, None]
-        details = self.after(joined.flatten(0, 1))
-        logits = self.out(sketch)[:, None].expand(-1, video.shape[1], -1, -1, -1).flatten(0, 1)
-        return details, self.norm(self.to_tokens(details).flatten(2).transpose(1, 2)), logits
-
-
-class Outlines(nn.Module):
-    """What the details add to the logits: [M,E,h,w] of the decoder and [M,D,h',w'] of the details -> [M,K,h',w']."""
-
     def __init__(self, fused_width: int, width: int, classes: int) -> None:
         super().__init__()
-        self.narrow = nn.Conv2d(fused_width, width, 1)
-        self.join = _convolution(2 * width, width)
-        self.out = nn.Conv2d(width, classes, 1)
+        self.merge = Merge(fused_width, width)
+        self.motion = Motion(classes + width, 2 * width)
+        self.to_frames = nn.Conv2d(2 * width, width, 1)
+        self.join = _convolution(width, width)
+        widths = {"frame": width, "clip": 2 * width, "both": width}
+        self.heads = nn.ModuleDict({name: nn.Conv2d(inputs, classes, 1) for name, inputs in widths.items()})
 
-    def forward(self, fused: Tensor, details: Tensor) -> Tensor:
-        """See the class."""
-        return cast(Tensor, self.out(self.join(torch.cat([_resized(self.narrow(fused), details), details], 1))))
+    def forward(self, coarse: Tensor, fused: Tensor, details: Tensor, real: Tensor) -> Tensor:
+        """Return what to add to the logits, [B*T,K,h,w].
+
+        Args:
+            coarse: logits of the published network [B*T,K,h',w'].
+            fused: features of its decoder [B*T,E,h',w'].
+            details: [B*T,D,h,w].
+            real: which frames are no padding [B,T].
+        """
+        features = self.merge(fused, details)
+        sharper = self.heads["frame"](features)
+        logits = (_resized(coarse, details) + sharper).contiguous()
+        masks = logits.sigmoid() if logits.shape[1] == 1 else logits.softmax(1)
+        maps = torch.cat([masks, _FEATURE_GAIN * features.contiguous()], 1)
+        motion = self.motion(torch.unflatten(maps, 0, real.shape), real)
+        both = self.join(_add_to_frames(features, self.to_frames(motion)))
+        return _add_to_frames(sharper + self.heads["both"](both), self.heads["clip"](motion))
+
+
+class Merge(nn.Module):
+    """Add coarse features to fine ones, and convolve the sum."""
+
+    def __init__(self, coarse: int, fine: int) -> None:
+        super().__init__()
+        self.narrow = nn.Conv2d(coarse, fine, 1)
+        self.join = _convolution(fine, fine)
+
+    def forward(self, coarse: Tensor, fine: Tensor) -> Tensor:
+        """[M,C',h',w'] and [M,C,h,w] -> [M,C,h,w]."""
+        return cast(Tensor, self.join(fine + _resized(self.narrow(coarse), fine)))
+
+
+def over_time(maps: Tensor, real: Tensor) -> tuple[Tensor, Tensor]:
+    """Return mean and standard deviation [B,C,h,w] of maps [B,T,C,h,w] over the real frames [B,T].
+
+    The variance is raised by 1e-4, so that its root has a finite gradient where nothing moves.
+    """
+    weights = (real / real.sum(1, keepdim=True).clamp(min=1)).to(maps.dtype)[:, :, None, None, None]
+    mean = (weights * maps).sum(1)
+    variance = (weights * (maps - mean[:, None]).square()).sum(1)
+    return mean, (variance + 1e-4).sqrt()
+
+
+def _add_to_frames(frames: Tensor, clips: Tensor) -> Tensor:
+    """[B*T,C,h,w] + [B,C,h,w]."""
+    return (torch.unflatten(frames, 0, (len(clips), -1)) + clips[:, None]).flatten(0, 1)
+
+
+def _channels_last(x: Tensor) -> Tensor:
+    return x.contiguous(memory_format=torch.channels_last)
 
 
 def _resized(x: Tensor, like: Tensor) -> Tensor:
     return F.interpolate(x, size=like.shape[2:], mode="bilinear", align_corners=False)
 
 
+def _halving(inputs: int, outputs: int) -> nn.Module:
+    return nn.Sequential(_convolution(inputs, outputs, stride=2), _convolution(outputs, outputs))
+
+
 def _convolution(inputs: int, outputs: int, stride: int = 1) -> nn.Module:
-    return nn.Sequential(
-        nn.Conv2d(inputs, outputs, 3, stride, padding=1), nn.InstanceNorm2d(outputs, affine=True), nn.GELU()
-    )
+    # instance normalisation; unlike InstanceNorm2d, GroupNorm keeps the channels last
+    convolution = nn.Conv2d(inputs, outputs, 3, stride, padding=1, bias=False)
+    return nn.Sequential(convolution, nn.GroupNorm(outputs, outputs), nn.ReLU())

@@ -74,7 +74,7 @@ class Vivim(nn.Module):
         )
         self.out = nn.Conv2d(config.fused_width, len(output.classes), 1)
         if config.details:
-            self.details = Details(config.in_channels, config.details, config.stage_widths[0], len(output.classes))
+            self.details = Details(config.in_channels, config.details, config.stage_widths[0])
             self.outlines = Outlines(config.fused_width, config.details, len(output.classes))
         if config.edge:
             self.edgeocr_cls_head = _edge_head(config)
@@ -87,9 +87,19 @@ class Vivim(nn.Module):
     def start_as_published(self) -> None:
         """Let the details add nothing at first, so that published weights start with what they were trained to do."""
         if self.config.details:
-            for last in (self.details.norm, self.details.out, self.outlines.out):
+            for last in (self.details.norm, self.outlines.heads):
                 for parameter in last.parameters():
                     nn.init.zeros_(parameter)
+
+    def load_state_dict(self, state_dict: Mapping[str, Any], strict: bool = True, assign: bool = False) -> Any:
+        """Load weights.
+
+        Raises:
+            RuntimeError: they do not fit; those of the earlier form of ``model.details`` never do.
+        """
+        if any(name.startswith("details.sketch.") for name in state_dict):
+            raise RuntimeError("the file holds a Vivim with an earlier form of model.details. Train it again.")
+        return super().load_state_dict(state_dict, strict, assign)
 
     def forward(self, batch: Mapping[str, Any]) -> dict[str, Tensor]:
         """``video`` [B,T,C,H,W] -> logits [B,T,K,H,W] (and ``edge`` logits [B,T,C,H,W])."""
@@ -99,15 +109,14 @@ class Vivim(nn.Module):
                 f"The video has {video.shape[2]} channels, the model is made for {self.config.in_channels}. "
                 f"Set model.in_channels={video.shape[2]}."
             )
-        details = tokens = of_clip = None
-        if self.config.details:
-            real = batch.get("frame_real", torch.ones(video.shape[:2], dtype=torch.bool, device=video.device))
-            details, tokens, of_clip = self.details(video, real)
+        details, tokens = self.details(video) if self.config.details else (None, None)
         features = self.encoder(video, tokens)
         fused = self.decoder(features)
-        logits = _resized(self.out(fused), video)
+        coarse = self.out(fused)
+        logits = _resized(coarse, video)
         if details is not None:
-            logits = logits + _resized(self.outlines(fused, details) + of_clip, video)
+            real = batch.get("frame_real", torch.ones(video.shape[:2], dtype=torch.bool, device=video.device))
+            logits = logits + _resized(self.outlines(coarse, fused, details, real), video)
         outputs = {self.output_name: logits}
         if self.config.edge:
             outputs[EDGE_OUTPUT] = _resized(self.edgeocr_cls_head(features[0]), video)
@@ -150,7 +159,7 @@ def _mamba_layer(config: VivimConfig, width: int, drop_path: float) -> MambaLaye
 
 def _resized(logits: Tensor, video: Tensor) -> Tensor:
     """[B*T,K,h,w] -> [B,T,K,H,W] of the video."""
-    logits = F.interpolate(logits, size=video.shape[3:], mode="bilinear", align_corners=False)
+    logits = F.interpolate(logits.contiguous(), size=video.shape[3:], mode="bilinear", align_corners=False)
     return logits.view(*video.shape[:2], *logits.shape[1:])
 
 
