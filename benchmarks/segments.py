@@ -22,6 +22,7 @@ import torch
 from measuring import machine, say, table
 
 from medvid_core import plugins
+from medvid_core.cli.allocator import reuse_freed_memory
 from medvid_core.engine.evaluate import evaluate
 from medvid_core.engine.predict import predict
 from medvid_standard.phantoms.echo import draw_case, render_case
@@ -35,7 +36,9 @@ STILL, WALL = "akinetic", "myocardium"
 
 LIGHT = (
     "model.widths=[8,16,32,48]",
-    "model.decoder_width=32",
+    "model.depths=[0,1,1,1]",
+    "model.mamba_depths=[0,1,1,1]",
+    "model.decoder_width=16",
     "model.expansion=1",
     "model.state_size=4",
     "model.encoder_drop_path=0",
@@ -43,33 +46,39 @@ LIGHT = (
 )
 """A lighter Vivim, which sees more patients in the same time."""
 
+UNET = ("unet", "model.channels=[8,16,32,64]", "loss.cross_entropy_weight=0.2")
+"""Lighter too. In trials with the full weight on cross-entropy, the U-Nets marked no segment at all."""
+
 VARIANTS = {
-    "Vivim": ("vivim", "train.max_steps=3000", "optimizer.lr=8e-3", *LIGHT),
-    "U-Net, frame by frame": ("unet", "train.max_steps=1700"),
-    "U-Net, six neighbouring frames as channels": (
-        *("unet", "train.max_steps=1480"),
-        *("model.time=channels", "model.neighbours=3"),
-    ),
-    "3D U-Net": ("unet", "train.max_steps=730", "model.time=convolutions"),
+    "Vivim": ("vivim", *LIGHT, "train.max_steps=2000"),
+    "U-Net, frame by frame": (*UNET, "train.max_steps=2400"),
+    "U-Net, six neighbouring frames": (*UNET, "train.max_steps=1900", "model.time=channels", "model.neighbours=3"),
+    "3D U-Net": (*UNET, "train.max_steps=950", "model.time=convolutions"),
+    "Vivim, no Mamba layers": ("vivim", *LIGHT, "train.max_steps=2000", "model.mamba_depths=[0,0,0,0]"),
 }
-"""Row name → model and its settings. The steps give all of them the same time on one core."""
+"""Row name → model and its settings. The steps give Vivim and the U-Nets the same time on one core."""
 
 COMMON = (
     "preset=small",
-    "dataset.cases=2060",
+    "dataset.cases=1350",
     "dataset.size=[96,96]",
-    "split.val=0.02",
-    "split.test=0.01",
-    "train.epochs=6",
+    "split.val=0.005",  # the last weights are judged, on other patients
+    "split.test=0.005",
+    "train.epochs=20",
+    "train.evaluate_every=20",
     "clip.frames=8",  # every third frame: a whole beat
     "clip.stride=3",
     "clip.per_case=1",
-    "train.batch_size=4",
+    "train.batch_size=2",
     "train.ema=0.99",
-    "train.evaluate_every=1",
-    "augment.rotation_deg=0",
-    "augment.scale=0",
-    "augment.horizontal_flip=0.5",
+    "optimizer.name=adamw",
+    "optimizer.lr=4e-3",
+    "optimizer.betas=[0.9,0.99]",
+    "optimizer.weight_decay=0.01",
+    "optimizer.clip_norm=1",
+    "schedule.warmup_steps=20",
+    "augment.preset=none",
+    "metrics=[dice]",
     "evaluate.overlays=0",
 )
 TESTED = ("dataset.seed=16180339", "dataset.cases=200", "dataset.size=[96,96]")
@@ -203,4 +212,5 @@ def main(words: Sequence[str] | None = None) -> None:
 
 
 if __name__ == "__main__":
+    reuse_freed_memory()
     main()
