@@ -95,12 +95,12 @@ QUICK = ("preset=tiny", "dataset.patients=12", "train.epochs=1")
 
 NOTES = """
 Mean over {seeds} seeds on the test cases, in brackets its 95 % interval over patients, ± the standard deviation over
-seeds; preset small with frames of 32 × 32. *cnn* is
-the same image network without any part that sees more than one frame (for progression, it still combines the visits);
-*cnn, motion* adds the branch that sees changes since the previous frame, but no layer over the sequence. *trivial* is
-the best of the baseline predictors that every report lists beside the model: a constant answer and, for progression,
-the last measurement carried forward, a straight line for each patient, and a linear mixed model. *mae - mixed model's*
-compares the errors in the same patients, in brackets the 95 % interval over patients.
+seeds; preset small with frames of 32 × 32. *cnn* is the same image network without any part that sees more than one
+frame (for progression, it still combines the visits); *cnn, motion* adds the branch that sees changes since the
+previous frame, but no layer over the sequence. *trivial* is the best of the baseline predictors that every report lists
+beside the model: a constant answer and, for progression, the last measurement carried forward, a straight line for each
+patient, and a linear mixed model. *mae - mixed model's* compares the errors in the same patients, in brackets the 95 %
+interval over patients.
 """
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import csv
+import datetime
 import json
 import statistics as plain
 import sys
@@ -23,6 +24,7 @@ from measuring import machine, say, table
 
 from medvid_core import plugins
 from medvid_core.cli.allocator import reuse_freed_memory
+from medvid_core.engine.devices import accelerator
 from medvid_core.engine.evaluate import evaluate
 from medvid_core.engine.predict import predict
 from medvid_standard.phantoms.echo import draw_case, render_case
@@ -91,7 +93,12 @@ NOTES = """
 In brackets the 95 % interval over patients, of the mean over seeds; ± is the standard deviation over seeds. *segment*:
 Dice of the segment that stands still, over all frames of a patient who has one. *false*: pixels marked as such a
 segment in the other patients, in percent of their wall. *cavity* is the Dice of the left ventricle. *minutes*: training
-and validation of one run on one core.
+steps of one run, without drawing the patients.
+
+All networks are narrower than their preset `small`, and learn from the same 1,336 patients. 200 others are tested, of
+a phantom seed used for nothing else. *Vivim* has `model.details=8`, which the published network lacks; without Mamba
+layers it gets equal steps, not equal time. The U-Nets weigh cross-entropy by 0.2 instead of 1, since they marked no
+segment otherwise; this raises their false area.
 """
 
 
@@ -141,8 +148,15 @@ def row_of(variant: str, runs: Sequence[Path], tested: Sequence[str]) -> list[st
             if not (out / "summary.json").is_file():
                 evaluate(run, DATA, "all", out, tested)
         found.append(scores(out))
-    minutes = [json.loads((run / "run.json").read_text("utf-8"))["seconds"] / 60 for run in runs]
-    return [variant, *(summary(found, name) for name in ("segment", "false", "cavity")), f"{plain.mean(minutes):.0f}"]
+    taken = plain.mean(map(minutes, runs))
+    return [variant, *(summary(found, name) for name in ("segment", "false", "cavity")), f"{taken:.1f}"]
+
+
+def minutes(run: Path) -> float:
+    """Steps times the median of the last quarter of them: the first run also draws the patients, in its first epoch."""
+    logged = map(json.loads, (run / "metrics.jsonl").read_text("utf-8").splitlines())
+    steps = np.diff([0, *(line["seconds"] for line in logged if line["kind"] == "train")])
+    return len(steps) * float(np.median(steps[3 * len(steps) // 4 :])) / 60
 
 
 def draw(runs: Mapping[str, Path], config: SegmentPhantomConfig, path: Path, patients: int = 3) -> None:
@@ -206,11 +220,12 @@ def main(words: Sequence[str] | None = None) -> None:
             first[variant] = runs[0]
         seed, cases, size = (json.loads(word.partition("=")[2]) for word in tested)
         draw(first, SegmentPhantomConfig(seed=seed, cases=cases, size=tuple(size)), arguments.plot)
-    print(f"# The segment that stands still\n\n{machine(torch.device('cpu'))}\n")
+    print(f"# The segment that stands still\n\n{machine(accelerator().device)} {datetime.date.today()}.\n")
     print(table(["network", "segment ↑", "false, % ↓", "cavity ↑", "minutes"], rows))
     print(NOTES)
 
 
 if __name__ == "__main__":
     reuse_freed_memory()
+    torch.set_num_threads(1)
     main()

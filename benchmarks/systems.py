@@ -37,8 +37,8 @@ SYSTEMS = {
 }
 """Model → the setting that keeps its phantom small."""
 
-TOLERANCE = {"float32": 1e-3, "bf16": 1e-1}
-"""Largest acceptable `error`."""
+TOLERANCE = {"float32": 1e-2, "bf16": 1e-1}
+"""Largest acceptable `error`. On recent GPUs, convolutions in float32 round to TF32."""
 
 HEAD = ["model", "computed in", "step, ms", "speed-up", "forward, ms", "speed-up", "first calls, s", "error"]
 

@@ -135,7 +135,7 @@ def test_loss_settings_of_the_recipe_belong_to_the_loss_of_the_recipe(layered):
     own = compose(layered, "layered", "suggesting").config.loss
     assert (own.name, own.config.smooth) == ("dice", 0.5)
     other = compose(layered, "layered", "suggesting", ["loss=dice-ce"])
-    assert (other.config.loss.name, other.config.loss.config.smooth) == ("dice-ce", 1.0)
+    assert (other.config.loss.name, other.config.loss.config.smooth) == ("dice-ce", 1e-5)
     assert (other.origins["loss.name"], other.origins["loss.smooth"]) == ("command line", "default")
     mine = compose(layered, "layered", "suggesting", ["loss=dice-ce", "loss.smooth=2"]).config.loss
     assert mine.config.smooth == 2.0

@@ -57,7 +57,7 @@ class VivimConfig:
         edge_head: ``released``: one 1x1 convolution to one channel, as the original's code; ``paper``: three
             convolutions to two channels, no edge and edge.
         details: channels of features at half the size of the frames, which the published network lacks; 0: none. They
-            sharpen the masks, and a small U-Net corrects these by how they move: for thin structures, and for what only
+            sharpen the masks, and a small U-Net refines them from their motion: for thin structures, and for what only
             motion shows. 8 suit small frames.
         frames: number of chunks of the spatial-first scan. None follows the clip, as the paper describes; the
             original's code always uses 5, which gives other results for clips of any other length.

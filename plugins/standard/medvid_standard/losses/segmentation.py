@@ -23,7 +23,7 @@ def labelled_pixels(batch: Batch) -> Tensor:
 
 
 def at_least_float32(logits: Tensor) -> Tensor:
-    """Return logits in at least float32, and contiguous: with the few classes innermost, every operation is slow."""
+    """Return logits in at least float32, and contiguous: channels-last is slow with few classes."""
     wide: Tensor = logits.to(torch.promote_types(logits.dtype, torch.float32)).contiguous()
     return wide
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import multiprocessing
+import os
 import random
 import threading
 from collections.abc import Callable
@@ -17,8 +19,11 @@ from cachetools.keys import hashkey
 P = ParamSpec("P")
 T = TypeVar("T", bound=np.ndarray)
 
-BYTES = min(psutil.virtual_memory().total // 12, 2**31)
-"""The room for all that is kept in a process."""
+_WORKER = multiprocessing.current_process().name != "MainProcess"
+_SHARING = int(os.environ.get("LOCAL_WORLD_SIZE", "1")) * (4 if _WORKER else 1)
+
+BYTES = min(psutil.virtual_memory().total // 12, 2**31) // _SHARING
+"""The room for all that is kept in a process. The ranks on a machine share it; a loading process gets a quarter."""
 
 
 # What goes when it is full is chosen at random: with epochs longer than the cache, the oldest is what is read next.

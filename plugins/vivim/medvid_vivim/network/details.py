@@ -60,7 +60,7 @@ class Motion(nn.Module):
     def forward(self, maps: Tensor, real: Tensor) -> Tensor:
         """Maps [B,T,C,h,w], and which frames are real [B,T] -> [B,width,h,w]."""
         mean, deviation = over_time(maps, real)
-        x = self.first(_channels_last(torch.cat([mean, _DEVIATION_GAIN * deviation], 1)))
+        x = self.first(_channels_last(torch.cat([mean, _DEVIATION_GAIN * deviation], 1).to(maps.dtype)))
         skips = []
         for layer in self.down:
             skips.append(x)
@@ -125,6 +125,7 @@ def over_time(maps: Tensor, real: Tensor) -> tuple[Tensor, Tensor]:
 
     The variance is raised by 1e-4, so that its root has a finite gradient where nothing moves.
     """
+    maps = maps.to(torch.promote_types(maps.dtype, torch.float32))
     weights = (real / real.sum(1, keepdim=True).clamp(min=1)).to(maps.dtype)[:, :, None, None, None]
     mean = (weights * maps).sum(1)
     variance = (weights * (maps - mean[:, None]).square()).sum(1)
