@@ -34,6 +34,7 @@ theme:
 nav:
   - Home: index.md
   - Tutorial: tutorial.md
+  - Which model?: results.md
   - How-to:
       - Your own data: how-to/own-data.md
       - Crop to the sector: how-to/fan-crop.md

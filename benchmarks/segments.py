@@ -1,7 +1,7 @@
 """Which wall segment stands still? Vivim and three U-Nets on masks that no single frame can tell, in equal time.
 
 Run from the repository: ``python benchmarks/segments.py > benchmarks/results/segments.md``. It also draws
-``segments.webp`` into the same folder. Runs are kept in ``--out``; repeat the command to resume after a stop. With
+``docs/images/segments.webp``. Runs are kept in ``--out``; repeat the command to resume after a stop. With
 ``--seeds 1`` and then ``--seeds 3`` the study grows.
 """
 
@@ -204,7 +204,7 @@ def main(words: Sequence[str] | None = None) -> None:
     parser.add_argument("--variants", help="only these, separated by semicolons")
     parser.add_argument("--seeds", type=int, default=SEEDS)
     parser.add_argument("--out", type=Path, help="folder for the runs; if not given, a temporary one")
-    parser.add_argument("--plot", type=Path, default=Path(__file__).with_name("results") / "segments.webp")
+    parser.add_argument("--plot", type=Path, default=Path(__file__).parents[1] / "docs" / "images" / "segments.webp")
     arguments = parser.parse_args(words)
     wanted = (arguments.variants or ";".join(VARIANTS)).split(";")
     common, tested, last = ((), QUICK_TESTED, QUICK) if arguments.quick else (COMMON, TESTED, ())

@@ -173,6 +173,12 @@ def file(name: str) -> str:
     return f'```python title="{name}"\n{(TEMPLATE / name).read_text("utf-8")}```'
 
 
+def results(name: str) -> str:
+    """Return a page of ``benchmarks/results`` without its title, its headings one level lower."""
+    text = (TEMPLATE.parents[1] / "benchmarks" / "results" / name).read_text("utf-8").partition("\n")[2]
+    return text.replace("\n## ", "\n### ")
+
+
 def changelog() -> str:
     """Return the changelog without its title, and without links to files that are no pages."""
     text = (TEMPLATE.parents[1] / "CHANGELOG.md").read_text("utf-8").partition("\n")[2]
@@ -188,6 +194,7 @@ RENDERERS: dict[str, Callable[..., str]] = {
     "list": listing,
     "file": file,
     "changelog": changelog,
+    "results": results,
     "flow": flow,
     "scan-backends": scan_backends,
 }

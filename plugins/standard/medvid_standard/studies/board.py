@@ -212,7 +212,9 @@ def _overview(answered: Mapping[str, Comparison]) -> Table:
         for row, value in values.items():
             cells.setdefault(row, {})[name] = number(value)
     head = ["model", *(f"{name}: {arrow(metric, found.metrics)}" for name, (metric, found) in columns.items())]
-    return Table("Overview", head, [[row, *(known.get(name, "") for name in columns)] for row, known in cells.items()])
+    trivial = {baseline_name(baseline) for found in answered.values() for baseline in found.baselines}
+    rows = sorted(cells, key=lambda row: row in trivial)
+    return Table("Overview", head, [[row, *(cells[row].get(name, "") for name in columns)] for row in rows])
 
 
 def _table(question: Question, found: Comparison | None, failed: Mapping[str, str]) -> Table:
