@@ -153,7 +153,7 @@ def row_of(variant: str, runs: Sequence[Path], tested: Sequence[str]) -> list[st
 
 
 def minutes(run: Path) -> float:
-    """Steps times the median of the last quarter of them: the first run also draws the patients, in its first epoch."""
+    """Estimate the training time from the last quarter of the steps; earlier ones may also draw the patients."""
     logged = map(json.loads, (run / "metrics.jsonl").read_text("utf-8").splitlines())
     steps = np.diff([0, *(line["seconds"] for line in logged if line["kind"] == "train")])
     return len(steps) * float(np.median(steps[3 * len(steps) // 4 :])) / 60

@@ -173,15 +173,19 @@ def file(name: str) -> str:
     return f'```python title="{name}"\n{(TEMPLATE / name).read_text("utf-8")}```'
 
 
+def _without_title(path: str) -> str:
+    return (TEMPLATE.parents[1] / path).read_text("utf-8").partition("\n")[2]
+
+
 def results(name: str) -> str:
     """Return a page of ``benchmarks/results`` without its title, its headings one level lower."""
-    text = (TEMPLATE.parents[1] / "benchmarks" / "results" / name).read_text("utf-8").partition("\n")[2]
+    text = _without_title(f"benchmarks/results/{name}")
     return text.replace("\n## ", "\n### ")
 
 
 def changelog() -> str:
     """Return the changelog without its title, and without links to files that are no pages."""
-    text = (TEMPLATE.parents[1] / "CHANGELOG.md").read_text("utf-8").partition("\n")[2]
+    text = _without_title("CHANGELOG.md")
     return re.sub(r"\[([^\]]+)\]\((?!https://)[^)]*\)", r"\1", text)
 
 

@@ -23,8 +23,8 @@ class DiceConfig:
 
     Attributes:
         smooth: added to numerator and denominator, to avoid 0 / 0. Keep it small: at 1, clips without a class reward
-            pushing its probability to zero everywhere, and a rare class is unlearnt. Dice alone thus learns nothing
-            from such clips; ``dice-ce`` does.
+            pushing its probability to zero everywhere, and a rare class is unlearnt. With a small value, Dice ignores
+            such clips: use ``dice-ce`` to penalise false positives there.
     """
 
     smooth: float = 1e-5

@@ -95,7 +95,7 @@ class Outlines(nn.Module):
             coarse: logits of the published network [B*T,K,h',w'].
             fused: features of its decoder [B*T,E,h',w'].
             details: [B*T,D,h,w].
-            real: which frames are no padding [B,T].
+            real: which frames are not padding [B,T].
         """
         features = self.merge(fused, details)
         sharper = self.heads["frame"](features)
