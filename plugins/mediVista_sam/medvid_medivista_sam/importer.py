@@ -147,9 +147,9 @@ def import_hf(state: Mapping[str, Tensor], model: nn.Module) -> SamReport:
         CheckpointError: as `import_meta`.
     """
     hint = "Is it the model.safetensors of transformers' SamModel? model.variant must name its size."
-    renamed = {_renamed(key, TRANSFORMERS): value for key, value in state.items()}
+    ours = {rename_key(key, TRANSFORMERS): value for key, value in state.items()}
     dropped = {**OWN_MASKS, **QUALITY}
-    return _load(renamed, model, "transformers SAM", [], dropped, WITHOUT_HOME, NOT_IN_SAM, hint)
+    return _load(ours, model, "transformers SAM", [], dropped, WITHOUT_HOME, NOT_IN_SAM, hint)
 
 
 _UP = r"^mask_decoder\.up(\d)\."
@@ -286,7 +286,7 @@ def _load(
         if reason is not None:
             left_out[key] = reason
             continue
-        name = _renamed(key, rules)
+        name = rename_key(key, rules)
         name = name if name in own else key  # keys without a place in the model are reported under the file's name
         kept[name] = value
         if name in own and own[name].shape != value.shape:
@@ -320,7 +320,8 @@ def _fitted(name: str, value: Tensor, shape: torch.Size) -> Tensor:
     return value
 
 
-def _renamed(key: str, rules: Sequence[Rename]) -> str:
+def rename_key(key: str, rules: Sequence[Rename]) -> str:
+    """Apply the rules to a key, one after the other."""
     for pattern, replacement in rules:
         key = re.sub(pattern, replacement, key)
     return key

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from medvid_core.hookspecs import hookimpl
-from medvid_core.specs import Card, ClipSpec, ModelSpec, Settings
+from medvid_core.specs import Card, ClipSpec, ModelSpec, Settings, Weights
 
-MEDVID_PLUGIN_API = (2, 0)
+MEDVID_PLUGIN_API = (2, 1)
 
 _SAM = "Kirillov et al., Segment Anything, ICCV 2023"
 
@@ -59,6 +59,17 @@ _SMALL: Settings = {
 
 _FULL: Settings = {"model.checkpointing": True}
 
+_TRACKER_PRESETS: dict[str, Settings] = {
+    "tiny": {
+        "model.weights": "random",
+        "clip.frames": 4,
+        "clip.size": (32, 32),
+        "optimizer.lr": 1e-3,
+        "train.batch_size": 2,
+    },
+    "small": {"clip.frames": 16, "clip.size": (256, 256), "train.batch_size": 1},
+    "full": {"train.batch_size": 1},
+}
 
 _ADDED = (
     "image_encoder.stem",
@@ -90,10 +101,86 @@ PROMPT_ONLY = (
 )
 """Parameters that receive no gradient from a clip without prompts."""
 
+_META = "https://dl.fbaipublicfiles.com"
+_MEDSAM2 = "https://huggingface.co/wanglab/MedSAM2"
+
+
+def _sam(variant: str, file: str, *, width: int, megabytes: int) -> Weights:
+    return Weights(
+        name=f"sam-{variant}".replace("_", "-"),
+        source="meta",
+        file=file,
+        url=f"{_META}/segment_anything/{file}",
+        page="https://github.com/facebookresearch/segment-anything",
+        megabytes=megabytes,
+        terms="Apache-2.0",
+        trained_on="photographs (SA-1B)",
+        keys={
+            r"image_encoder\.blocks\.0\.mlp\.lin2\.weight": (width,),
+            # MediViSTA's own files have more in each block
+            r"image_encoder\.blocks\.0\.(?!(norm[12]|attn|mlp)\.).*": None,
+        },
+        settings={"model.variant": variant},
+    )
+
+
+def _sam2(variant: str, *, depth: int, megabytes: int, side: int = 1024) -> Weights:
+    file = f"sam2.1_hiera_{variant}.pt"
+    return Weights(
+        name=f"sam2.1-{variant}".replace("_", "-"),
+        source="meta",
+        file=file,
+        url=f"{_META}/segment_anything_2/092824/{file}",
+        page="https://github.com/facebookresearch/sam2",
+        megabytes=megabytes,
+        terms="Apache-2.0",
+        trained_on="photographs and everyday videos (SA-1B, SA-V)",
+        keys={
+            rf"image_encoder\.trunk\.blocks\.{depth - 1}\.norm2\.weight": (),
+            rf"image_encoder\.trunk\.blocks\.{depth}\..*": None,
+            "no_obj_embed_spatial": (1, 64),  # new in 2.1
+        },
+        settings={"model.weights": "", "model.variant": variant, "model.image_size": side, "clip.size": (side, side)},
+    )
+
+
+def _medsam2(name: str, file: str, trained_on: str) -> Weights:
+    base = _sam2("tiny", depth=12, megabytes=156, side=512)
+    return Weights(
+        name=name,
+        source=base.source,
+        file=file,
+        url=f"{_MEDSAM2}/resolve/main/{file}",
+        page=_MEDSAM2,
+        megabytes=base.megabytes,
+        terms="research and education only (CC-BY-SA-4.0 on the model card)",
+        restricted=True,
+        trained_on=trained_on,
+        keys=base.keys,
+        settings=base.settings,
+    )
+
+
+# no checksums: we could not download these files to verify them
+_SAM_WEIGHTS = (
+    _sam("vit_b", "sam_vit_b_01ec64.pth", width=768, megabytes=375),
+    _sam("vit_l", "sam_vit_l_0b3195.pth", width=1024, megabytes=1250),
+    _sam("vit_h", "sam_vit_h_4b8939.pth", width=1280, megabytes=2564),
+)
+
+_SAM2_WEIGHTS = (
+    _medsam2("medsam2", "MedSAM2_latest.pt", "medical volumes and videos"),
+    _medsam2("medsam2-us-heart", "MedSAM2_US_Heart.pt", "echocardiograms"),
+    _sam2("tiny", depth=12, megabytes=156),
+    _sam2("small", depth=16, megabytes=184),
+    _sam2("base_plus", depth=24, megabytes=323),
+    _sam2("large", depth=48, megabytes=898),
+)
+
 
 @hookimpl
 def medvid_models() -> list[ModelSpec]:
-    """MediViSTA-SAM, and SAM 2's video model beside it."""
+    """MediViSTA-SAM, and the video models of SAM 2 and 3 beside it."""
     importer = "medvid_medivista_sam.importer"
     return [
         ModelSpec(
@@ -128,6 +215,7 @@ def medvid_models() -> list[ModelSpec]:
                 upstream="https://github.com/kimsekeun/MediViSTA-SAM, https://github.com/SekeunKim/MediViSTA",
                 code_license="Apache-2.0",
                 weights_license="none included, none published; Meta's SAM weights are Apache-2.0",
+                weights=_SAM_WEIGHTS,
                 reproduced=(
                     "outputs and gradients of the published code of both versions, on random weights; what neither "
                     "published (training code, the second version's fusion block) is a design of ours"
@@ -140,17 +228,7 @@ def medvid_models() -> list[ModelSpec]:
             build="medvid_medivista_sam.sam2:build_sam2_video",
             config="medvid_medivista_sam.sam2_config:SAM2Config",
             clip=ClipSpec(frames=16, size=(1024, 1024)),
-            presets={
-                "tiny": {
-                    "model.weights": "random",
-                    "clip.frames": 4,
-                    "clip.size": (32, 32),
-                    "optimizer.lr": 1e-3,
-                    "train.batch_size": 2,
-                },
-                "small": {"clip.frames": 16, "clip.size": (256, 256), "train.batch_size": 1},
-                "full": {"train.batch_size": 1},
-            },
+            presets=_TRACKER_PRESETS,
             recipe={
                 "loss": "dice-ce",
                 "metrics": _METRICS,
@@ -159,6 +237,7 @@ def medvid_models() -> list[ModelSpec]:
                 "model.prompt_from": "box",
                 "evaluate.prompt": "box",
             },
+            importers={"meta": "medvid_medivista_sam.sam2_importer:import_meta"},
             trainable={"decoder": ("net.mask_decoder", "net.memory_*")},
             unused_parameters=(
                 "*.iou_prediction_head.*",
@@ -174,8 +253,32 @@ def medvid_models() -> list[ModelSpec]:
                 paper="Ravi et al., SAM 2: Segment Anything in Images and Videos, ICLR 2025",
                 upstream="https://github.com/facebookresearch/sam2",
                 code_license="Apache-2.0",
-                weights_license="none included; Meta's are Apache-2.0",
+                weights_license="none included; Meta's are Apache-2.0, MedSAM2's for research and education only",
+                weights=_SAM2_WEIGHTS,
                 reproduced="the outputs of transformers' own video sessions, to the bit",
+            ),
+        ),
+        ModelSpec(
+            name="sam3-video",
+            tasks=("segmentation",),
+            build="medvid_medivista_sam.sam3:build_sam3_video",
+            config="medvid_medivista_sam.sam3_config:SAM3Config",
+            clip=ClipSpec(frames=16, size=(1008, 1008), mean=(0.5, 0.5, 0.5), std=(0.5, 0.5, 0.5)),
+            presets=_TRACKER_PRESETS,
+            recipe={"loss": "dice-ce", "metrics": _METRICS, "optimizer.lr": 1e-5, "train.epochs": 10},
+            unused_parameters=(
+                "*.box_head.*",
+                "*.semantic_projection.*",
+                "*.fpn_layers.3.*",
+                "*.pixel_decoder.*.2.*",
+            ),
+            card=Card(
+                summary="SAM 3's video model from the transformers library: finds and tracks what words describe.",
+                paper="Carion et al., SAM 3: Segment Anything with Concepts, 2025",
+                upstream="https://github.com/facebookresearch/sam3",
+                code_license="Apache-2.0",
+                weights_license="none included; Meta gives access on request, under its own SAM License",
+                reproduced="the masks of transformers' own video sessions, on random weights; not tried with Meta's",
             ),
         ),
     ]

@@ -7,17 +7,8 @@ memory use that does not grow with the length of the clip. Meta's repository: fa
 
 from __future__ import annotations
 
-import copy
-import functools
-import importlib
-import importlib.util
 import inspect
-import sys
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from importlib.machinery import ModuleSpec
-from pathlib import Path
-from types import ModuleType
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -27,24 +18,22 @@ from scipy.ndimage import distance_transform_edt
 from torch import Tensor, nn
 
 from medvid_core.data.cases import UNLABELLED, Batch
-from medvid_core.errors import CheckpointError, ConfigError, DataError
+from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
+from medvid_medivista_sam import wrapping
 from medvid_medivista_sam.network.prompting import Prompt, check_prompts, objects
-from medvid_medivista_sam.sam2_config import RANDOM, SAM2Config
+from medvid_medivista_sam.sam2_config import HIERAS, RANDOM, Hiera, SAM2Config
+from medvid_medivista_sam.wrapping import ABSENT, FILES, Images, Network
 
-INSTALL = 'pip install "medvid-medivista-sam[sam2]"'
-FILES = ("config.json", "model.safetensors")
-
-ABSENT = -1024.0
-"""The logit of an absent object; the library gives it to objects that it considers hidden."""
+_ADVICE = (
+    "Use --weights medsam2, --weights sam2.1-tiny or --weights FILE.pt; or set model.weights=FOLDER, with config.json "
+    "and model.safetensors (no pickled weights), e.g. those of facebook/sam2.1-hiera-tiny."
+)
 
 _CORNERS = (2, 3)
 """SAM's labels of the upper left and the lower right corner of a box; those of points are 1 and 0."""
 
 _PARTS = ("points", "labels", "box", "mask")
-
-Network = Any
-"""The library's ``Sam2VideoModel``; imported only when used."""
 
 
 class SAM2Video(nn.Module):
@@ -83,7 +72,7 @@ class SAM2Video(nn.Module):
         self.output_name = output.name
         self.classes = len(output.classes)
         self.prompt_from = config.prompt_from
-        self.net: Network = _random() if config.weights == RANDOM else _load(config.weights)
+        self.net: Network = _network(config)
         self.net.eval()
 
     def train(self, mode: bool = True) -> SAM2Video:
@@ -101,9 +90,7 @@ class SAM2Video(nn.Module):
         video = batch["video"]
         clips = []
         for number, clip in enumerate(video):
-            frames = list(range(len(clip)))
-            if "frame_real" in batch:
-                frames = batch["frame_real"][number].nonzero()[:, 0].tolist()
+            frames = wrapping.real_frames(batch, number)
             try:
                 prompts = self._prompts(batch, number, frames)
             except DataError as error:
@@ -131,7 +118,7 @@ class SAM2Video(nn.Module):
 
     def _follow(self, clip: Tensor, frames: Sequence[int], prompts: Sequence[Prompt]) -> dict[int, dict[int, Tensor]]:
         """The network's low-resolution masks for each prompted class: frame → logits [h,w]."""
-        images = _Images(clip, frames, self.net.image_size, self.net.dtype)
+        images = Images(clip, frames, self.net.image_size, self.net.dtype)
         # one cache for all objects, which are tracked in parallel, so that each frame is encoded once
         features = _library().Sam2VideoInferenceCache(self.net.device, self.net.device)
         tracks = {prompt["class"]: _Track(self.net, images, features) for prompt in prompts}
@@ -164,21 +151,6 @@ class SAM2Video(nn.Module):
         return maps if self.classes == 1 else torch.cat([torch.zeros_like(maps[:, :1]), maps], 1)
 
 
-class _Images:
-    """The real frames of a clip as the network takes them, [3,S,S]; each is made on request."""
-
-    def __init__(self, clip: Tensor, frames: Sequence[int], side: int, dtype: torch.dtype) -> None:
-        self.clip, self.frames, self.side, self.dtype = clip, frames, side, dtype
-
-    def __len__(self) -> int:
-        return len(self.frames)
-
-    def __getitem__(self, position: int) -> Tensor:
-        frame = self.clip[self.frames[position]].to(self.dtype)[None]
-        size = (self.side, self.side)
-        return F.interpolate(frame, size, mode="bilinear", align_corners=False, antialias=True)[0]
-
-
 class _Track:
     """One object of a clip and SAM 2's memory of it; frame numbers count real frames only.
 
@@ -186,7 +158,7 @@ class _Track:
         first: its first prompted frame.
     """
 
-    def __init__(self, net: Network, images: _Images, features: Any) -> None:
+    def __init__(self, net: Network, images: Images, features: Any) -> None:
         self.net = net
         self.session = _library().Sam2VideoInferenceSession(
             inference_device=net.device, inference_state_device=net.device, dtype=net.dtype
@@ -290,38 +262,41 @@ def prompts_from(masks: Mapping[int, Tensor], objects: Sequence[int], kind: str)
     return prompts
 
 
-def _load(weights: str) -> Network:
-    """The network from a local folder; on the meta device only its shapes."""
-    wanted = (
-        f"SAM 2 needs a folder with {' and '.join(FILES)} of a checkpoint for transformers, e.g. those of "
-        "facebook/sam2.1-hiera-tiny; name it with model.weights=FOLDER. medvid fetches nothing, and reads no pickled "
-        "weights (pytorch_model.bin, .pt)"
-    )
-    if not weights:
-        raise ConfigError(f"model.weights names no folder: {wanted}.")
-    folder = Path(weights).expanduser()
-    missing = [name for name in FILES if not (folder / name).is_file()]
-    if missing:
-        raise CheckpointError(f"model.weights={weights}: there is no {' and no '.join(missing)}. {wanted}.")
+def _network(config: SAM2Config) -> Network:
+    """The network of a variant, of a local folder, or a tiny one."""
+    if config.variant:
+        return _untrained(HIERAS[config.variant], config.image_size)
+    if config.weights == RANDOM:
+        return _random()
+    folder = wrapping.folder_with(FILES, config.weights, _ADVICE)
+    return wrapping.pretrained(_library().Sam2VideoModel, folder, "SAM 2 for video", _ADVICE)
+
+
+def _untrained(hiera: Hiera, side: int) -> Network:
+    """SAM 2.1 for frames of this side. The library does not derive the sizes of its grids from ``image_size``."""
     library = _library()
-    try:
-        if torch.get_default_device().type == "meta":
-            config = library.Sam2VideoConfig.from_pretrained(folder, local_files_only=True)
-            return library.Sam2VideoModel(config)
-        net, report = library.Sam2VideoModel.from_pretrained(
-            folder, local_files_only=True, use_safetensors=True, dtype=torch.float32, output_loading_info=True
-        )
-    except Exception as error:  # damaged or unrelated files fail in many ways
-        raise CheckpointError(f"{folder} cannot be read as SAM 2 for video: {error}. {wanted}.") from error
-    absent = sorted(report["missing_keys"])
-    if absent:
-        raise CheckpointError(
-            f"{folder / FILES[1]} lacks {len(absent)} entries of SAM 2 for video, e.g. {', '.join(absent[:3])}. "
-            f"{wanted}."
-        )
-    # its tensors lie at arbitrary offsets in the mapped file; copied to memory of their own, they give the same last
-    # bits every time
-    return copy.deepcopy(net)
+    widths = [hiera.width * 2**stage for stage in range(4)]
+    config = library.Sam2VideoConfig(
+        image_size=side,
+        vision_config={
+            "backbone_config": {
+                "model_type": "sam2_hiera_det_model",
+                "hidden_size": hiera.width,
+                "image_size": [side, side],
+                "blocks_per_stage": list(hiera.blocks),
+                "embed_dim_per_stage": widths,
+                "num_attention_heads_per_stage": [hiera.heads * 2**stage for stage in range(4)],
+                "window_size_per_stage": list(hiera.windows),
+                "global_attention_blocks": list(hiera.global_blocks),
+                "window_positional_embedding_background_size": [hiera.positions, hiera.positions],
+            },
+            "backbone_channel_list": widths[::-1],
+            "backbone_feature_sizes": [[side // stride, side // stride] for stride in (4, 8, 16)],
+        },
+        prompt_encoder_config={"image_size": side},
+        memory_attention_rope_feat_sizes=[side // 16, side // 16],
+    )
+    return library.Sam2VideoModel(config)
 
 
 def _random() -> Network:
@@ -329,7 +304,6 @@ def _random() -> Network:
     library = _library()
     side, width = 64, 128
     config = library.Sam2VideoConfig(
-        image_size=side,
         vision_config={
             "backbone_config": {
                 "model_type": "sam2_hiera_det_model",
@@ -346,22 +320,8 @@ def _random() -> Network:
             "backbone_feature_sizes": [[side // stride, side // stride] for stride in (4, 8, 16)],
             "fpn_hidden_size": width,
         },
-        prompt_encoder_config={"hidden_size": width, "image_size": side},
-        mask_decoder_config={
-            "hidden_size": width,
-            "mlp_dim": width,
-            "num_attention_heads": 2,
-            "iou_head_hidden_dim": width,
-        },
-        memory_attention_hidden_size=width,
-        memory_attention_num_layers=1,
-        memory_attention_feed_forward_hidden_size=width,
         memory_attention_rope_feat_sizes=[side // 16, side // 16],
-        memory_encoder_hidden_size=width,
-        mask_downsampler_embed_dim=width,
-        memory_fuser_num_layers=1,
-        memory_fuser_embed_dim=width,
-        memory_fuser_intermediate_dim=width,
+        **wrapping.tiny_tracker(side, width),
     )
     net = library.Sam2VideoModel(config)
     # untrained, the score that decides whether an object is hidden is noise, and hidden objects have no gradient
@@ -369,60 +329,16 @@ def _random() -> Network:
     return net
 
 
-@functools.cache
 def _library() -> Any:
-    """The library's module of SAM 2 for video.
-
-    Raises:
-        ConfigError: the library is not installed, or too old.
-    """
-    try:
-        with _without_broken_torchaudio():
-            from transformers.models.sam2_video import modeling_sam2_video
-    except ImportError as error:
-        raise ConfigError(f"SAM 2 needs transformers 5 or later ({error}). Type: {INSTALL}") from error
-    return modeling_sam2_video
-
-
-@contextmanager
-def _without_broken_torchaudio() -> Iterator[None]:
-    """Replace an installed torchaudio that cannot be imported by an empty module.
-
-    transformers imports it for audio models, and fails if it fails. spikingjelly, an extra of another plugin, installs
-    a torchaudio that refuses a torch built for another CUDA version.
-    """
-    name = "torchaudio"
-    if not _is_broken(name):
-        yield
-        return
-    empty = ModuleType(name)
-    empty.__spec__ = ModuleSpec(name, None)
-    sys.modules[name] = empty
-    try:
-        yield
-    finally:
-        del sys.modules[name]
-
-
-def _is_broken(name: str) -> bool:
-    """Whether a module is installed but fails on import."""
-    if importlib.util.find_spec(name) is None:
-        return False
-    try:
-        importlib.import_module(name)
-    except Exception:  # any error: transformers would meet it too
-        return True
-    return False
+    """The library's module of SAM 2 for video."""
+    return wrapping.modeling("sam2_video")
 
 
 def build_sam2_video(config: SAM2Config, outputs: tuple[OutputSpec, ...]) -> SAM2Video:
     """Build SAM 2 for one segmentation output.
 
     Raises:
-        ConfigError: other tasks, several outputs, no ``model.weights``, or transformers is not installed.
+        ConfigError: other tasks, several outputs, no weights, or transformers is not installed.
         CheckpointError: the folder lacks a file, or is not such a checkpoint.
     """
-    if len(outputs) != 1 or outputs[0].task != "segmentation":
-        asked = ", ".join(f"{output.name} ({output.task})" for output in outputs) or "none"
-        raise ConfigError(f"SAM 2 predicts exactly one segmentation; asked for: {asked}.")
-    return SAM2Video(config, outputs[0])
+    return SAM2Video(config, wrapping.one_segmentation(outputs, "SAM 2"))

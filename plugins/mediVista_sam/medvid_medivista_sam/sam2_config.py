@@ -12,6 +12,35 @@ RANDOM = "random"
 PROMPTS = ("mask", "box", "point")
 
 
+@dataclass(frozen=True, kw_only=True)
+class Hiera:
+    """An image encoder of SAM 2, in four stages.
+
+    Attributes:
+        width: channels of the first stage; each stage doubles them.
+        heads: attention heads of the first stage; each stage doubles them.
+        blocks: number of blocks in each stage.
+        global_blocks: the blocks that attend to the whole frame.
+        windows: side of the attention windows in each stage.
+        positions: side of the stored table of positions.
+    """
+
+    width: int
+    heads: int
+    blocks: tuple[int, ...]
+    global_blocks: tuple[int, ...]
+    windows: tuple[int, ...] = (8, 4, 14, 7)
+    positions: int = 7
+
+
+HIERAS = {
+    "tiny": Hiera(width=96, heads=1, blocks=(1, 2, 7, 2), global_blocks=(5, 7, 9)),
+    "small": Hiera(width=96, heads=1, blocks=(1, 2, 11, 2), global_blocks=(7, 10, 13)),
+    "base_plus": Hiera(width=112, heads=2, blocks=(2, 3, 16, 3), global_blocks=(12, 16, 20), positions=14),
+    "large": Hiera(width=144, heads=2, blocks=(2, 6, 36, 4), global_blocks=(23, 33, 43), windows=(8, 4, 16, 8)),
+}
+
+
 @dataclass
 class SAM2Config:
     """SAM 2 or 2.1 for video, as implemented in the transformers library.
@@ -19,16 +48,31 @@ class SAM2Config:
     Attributes:
         weights: folder with ``config.json`` and ``model.safetensors`` of a checkpoint for transformers, e.g. those of
             ``facebook/sam2.1-hiera-tiny``; they also determine the size of the network. ``random`` is a tiny untrained
-            network, for tests. There is no default, as this model is useless without weights.
+            network, for tests. Not needed with ``--weights``.
+        variant: the size of SAM 2.1 that ``--weights`` are loaded into: ``tiny``, ``small``, ``base_plus`` or
+            ``large``. Published weights set it. Without ``--weights`` the network is untrained.
+        image_size: with ``variant``, the side in pixels that frames are resized to; a multiple of 32. Published weights
+            set it: 1024 for Meta's, 512 for MedSAM2.
         prompt_from: the prompt made from the annotation if a batch has no prompts. ``mask`` is the whole mask, as in
             the semi-supervised protocol of video object segmentation; ``box`` its bounding box; ``point`` the pixel
             furthest from its edge. See `medvid_medivista_sam.sam2.SAM2Video`.
     """
 
     weights: str = ""
+    variant: str = ""
+    image_size: int = 1024
     prompt_from: str = "mask"
 
     def __post_init__(self) -> None:
+        if self.variant and self.variant not in HIERAS:
+            raise ConfigError(f"model.variant={self.variant!r} is unknown. Choose from: {', '.join(HIERAS)}.")
+        if self.image_size < 32 or self.image_size % 32:
+            raise ConfigError(f"model.image_size={self.image_size} must be a positive multiple of 32, such as 512.")
+        if self.weights and (self.variant or self.image_size != SAM2Config.image_size):
+            raise ConfigError(
+                f"model.weights={self.weights} determines the network, so it cannot be combined with published "
+                "--weights, model.variant or model.image_size. Leave out one or the other."
+            )
         if self.prompt_from not in PROMPTS:
             raise ConfigError(
                 f"model.prompt_from={self.prompt_from!r} cannot be used: it must be {', '.join(PROMPTS[:-1])} "

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from medvid_core.specs import OutputSpec
 from medvid_core.testing.parity import Fixtures, Row, compare, part, print_table, read_tensors, read_values, relative
 from medvid_medivista_sam.config import MediViSTAConfig, Variant
-from medvid_medivista_sam.importer import FIRST_VERSION, SECOND_VERSION, _fitted, _renamed, import_meta, import_v1
+from medvid_medivista_sam.importer import FIRST_VERSION, SECOND_VERSION, _fitted, import_meta, import_v1, rename_key
 from medvid_medivista_sam.network import MediViSTA, build
 from medvid_medivista_sam.network.attention import Clip, TemporalFusionAttention, by_head, temporal_kernel
 from medvid_medivista_sam.network.blocks import SpatioTemporalBlock
@@ -60,7 +60,7 @@ def read(name: str) -> Fixture:
 
 def renamed(weights: Mapping[str, Tensor], rules: Any, prefix: str = "") -> dict[str, Tensor]:
     """Weights of a part under our names; `prefix` is where it lies in the whole, in the original."""
-    return {_renamed(prefix + key, rules): value for key, value in weights.items()}
+    return {rename_key(prefix + key, rules): value for key, value in weights.items()}
 
 
 # the first version -------------------------------------------------------------------------------------------------
@@ -119,7 +119,7 @@ def full_rows() -> Iterator[Row]:
 
 def ours(name: str) -> str:
     """A name of the tiny released network under ours; only the last of its two blocks is kept."""
-    return _renamed(name, FIRST_VERSION).replace("image_encoder.blocks.1.", "image_encoder.blocks.0.")
+    return rename_key(name, FIRST_VERSION).replace("image_encoder.blocks.1.", "image_encoder.blocks.0.")
 
 
 def train_rows() -> Iterator[Row]:

@@ -6,8 +6,6 @@ import fnmatch
 import importlib
 import importlib.machinery
 import importlib.util
-import sys
-import types
 from functools import partial
 from pathlib import Path
 
@@ -24,13 +22,13 @@ from medvid_medivista_sam.config import PATCH, MediViSTAConfig
 from medvid_medivista_sam.importer import (
     EARLIER_BLOCKS,
     FIRST_VERSION,
-    _renamed,
     grey_patch_embedding,
     import_hf,
     import_meta,
     import_timm,
     import_v1,
     import_v2,
+    rename_key,
 )
 from medvid_medivista_sam.network import build
 from medvid_medivista_sam.network.attention import Clip
@@ -146,7 +144,7 @@ def test_the_figures_choice_of_what_is_trained():
     own = set(on_meta("paper", variant="vit_b").state_dict())
     compared = 0
     for row in rows:
-        name = _renamed(row["key"], FIRST_VERSION)
+        name = rename_key(row["key"], FIRST_VERSION)
         if name in own and row["figure_rule"] != "-":
             patterns = TRAINABLE["figure"]
             trained = any(f"{name}.".startswith(f"{p}.") or fnmatch.fnmatchcase(name, p) for p in patterns)
@@ -264,14 +262,8 @@ def test_timm_classifiers_are_dropped():
 
 def transformers_network():
     pytest.importorskip("transformers")
-    # which imports torchaudio wherever it is there, be it of another CUDA version and unusable
-    audio = types.ModuleType("torchaudio")
-    audio.__spec__ = importlib.machinery.ModuleSpec("torchaudio", None)
-    # not mock.patch.dict, which would forget every module that is imported meanwhile, and have it made a second time
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setitem(sys.modules, "torchaudio", audio)
-        library = importlib.import_module("transformers.models.sam.modeling_sam")
-        config = importlib.import_module("transformers.models.sam.configuration_sam")
+    library = importlib.import_module("transformers.models.sam.modeling_sam")
+    config = importlib.import_module("transformers.models.sam.configuration_sam")
     torch.manual_seed(3)
     vision = config.SamVisionConfig(
         hidden_size=32, num_hidden_layers=2, num_attention_heads=4, image_size=128, mlp_dim=128, window_size=3,
@@ -412,7 +404,7 @@ def first_version_file(classes=4):
     own = model.state_dict()
     found = {}
     for key in state:
-        name = _renamed(key, FIRST_VERSION).replace("image_encoder.blocks.11.", "image_encoder.blocks.0.")
+        name = rename_key(key, FIRST_VERSION).replace("image_encoder.blocks.11.", "image_encoder.blocks.0.")
         if name in own and "image_encoder.blocks.0." not in key:
             found[key.replace("blocks.11.", "blocks.1.")] = torch.randn(own[name].shape)
     earlier = {k.replace("blocks.1.", "blocks.0."): x for k, x in found.items() if "image_encoder.blocks.1." in k}

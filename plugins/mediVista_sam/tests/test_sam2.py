@@ -84,7 +84,6 @@ def library():
 
 def processor():
     """The library's own, which brings prompts and pictures to the network's pixels."""
-    sam2._library()
     from transformers import Sam2ImageProcessor, Sam2VideoProcessor, Sam2VideoVideoProcessor
 
     size = {"height": SIDE, "width": SIDE}
@@ -176,7 +175,7 @@ def test_equals_the_library_on_a_clip_longer_than_its_memory(one):
 def test_memory_does_not_grow_with_the_clip(one, monkeypatch):
     """Of a hundred frames the pictures are made one by one, and a fixed number is remembered."""
     kept, asked = [], []
-    forget, picture = sam2._Track._forget, sam2._Images.__getitem__
+    forget, picture = sam2._Track._forget, sam2.Images.__getitem__
 
     def watched(track, position, reverse):
         forget(track, position, reverse)
@@ -185,7 +184,7 @@ def test_memory_does_not_grow_with_the_clip(one, monkeypatch):
         assert not any("high_res_masks" in frame for frames in outputs.values() for frame in frames.values())
 
     monkeypatch.setattr(sam2._Track, "_forget", watched)
-    monkeypatch.setattr(sam2._Images, "__getitem__", lambda images, n: asked.append(n) or picture(images, n))
+    monkeypatch.setattr(sam2.Images, "__getitem__", lambda images, n: asked.append(n) or picture(images, n))
     run(one, video(frames=100, height=16, width=16), {"class": 1, "frame": 20, "box": [2, 2, 9, 9]})
     assert len(kept) == 1 + 80 + 20
     assert max(kept) == 1 + 16 + 17  # the prompted one, those after it, those up to the present one
@@ -469,7 +468,7 @@ def test_published_sizes():
 
 
 def test_no_weights_is_refused():
-    with pytest.raises(ConfigError, match=r"model.weights names no folder: SAM 2 needs a folder with config.json and"):
+    with pytest.raises(ConfigError, match=r"needs weights. Use --weights medsam2.*model.weights=FOLDER"):
         build_sam2_video(SAM2Config(), (ONE,))
 
 
@@ -514,14 +513,27 @@ def test_weights_of_something_else_are_refused(folder, tmp_path):
 
 
 def test_transformers_that_is_not_there_is_asked_for(monkeypatch):
-    sam2._library.cache_clear()
     for name in [name for name in sys.modules if name.split(".")[0] == "transformers"]:
         monkeypatch.delitem(sys.modules, name)
     monkeypatch.setitem(sys.modules, "transformers", None)
     with pytest.raises(
-        ConfigError, match=r'needs transformers 5 or later .*pip install "medvid-medivista-sam\[sam2\]"'
+        ConfigError, match=r'needs transformers 5 or later, .*pip install "medvid-medivista-sam\[sam2\]"'
     ):
         build_sam2_video(SAM2Config(weights="random"), (ONE,))
+
+
+@pytest.mark.parametrize("wrapped", [False, True])
+def test_a_broken_torchaudio_is_named(monkeypatch, wrapped):
+    def fail(name):
+        error = RuntimeError("PyTorch and TorchAudio were compiled\nwith different CUDA versions.")
+        if wrapped:
+            raise ModuleNotFoundError("Could not import module 'PreTrainedModel'.") from error
+        raise error
+
+    with monkeypatch.context() as patch:
+        patch.setattr("importlib.import_module", fail)
+        with pytest.raises(ConfigError, match=r"compiled with different CUDA .* pip install -U torchaudio$"):
+            build_sam2_video(SAM2Config(weights="random"), (ONE,))
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,73 @@
+"""Weights of SAM 2.1 in Meta's layout, which MedSAM2 shares, renamed for transformers' ``Sam2VideoModel``."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import torch
+from torch import Tensor, nn
+
+from medvid_core.weights import ImportReport, load_strictly
+from medvid_medivista_sam.importer import Rename, rename_key
+
+_DOWN = r"(?<=mask_downsampler\.)encoder\."
+_HEAD = r"(_head|_mlps\.\d|^object_pointer_proj)\.layers\."
+
+META: Sequence[Rename] = (
+    (r"^sam_", ""),
+    # image encoder
+    (r"^image_encoder\.trunk\.", "vision_encoder.backbone."),
+    (r"^image_encoder\.(neck\.convs\.\d)\.conv\.", r"vision_encoder.\1."),
+    (r"\.patch_embed\.proj\.", ".patch_embed.projection."),
+    # prompt encoder and mask decoder: Meta numbers the layers, activations included
+    (r"\.pe_layer\.positional_encoding_gaussian_matrix$", ".shared_embedding.positional_embedding"),
+    (r"\.mask_downscaling\.([036])\.", lambda m: f".mask_embed.conv{int(m[1]) // 3 + 1}."),
+    (r"\.mask_downscaling\.([14])\.", lambda m: f".mask_embed.layer_norm{int(m[1]) // 3 + 1}."),
+    (r"\.output_upscaling\.([03])\.", lambda m: f".upscale_conv{int(m[1]) // 3 + 1}."),
+    (r"\.output_upscaling\.1\.", ".upscale_layer_norm."),
+    # memory encoder
+    (_DOWN + r"(0|3|6|9)\.", lambda m: f"layers.{int(m[1]) // 3}.conv."),
+    (_DOWN + r"(1|4|7|10)\.", lambda m: f"layers.{int(m[1]) // 3}.layer_norm."),
+    (_DOWN + r"12\.", "final_conv."),
+    (r"\.pix_feat_proj\.", ".feature_projection."),
+    (r"^memory_encoder\.out_proj\.", "memory_encoder.projection."),
+    (r"\.fuser\.", ".memory_fuser."),
+    (r"\.dwconv", ".depthwise_conv"),
+    (r"\.pwconv", ".pointwise_conv"),
+    (r"\.gamma$", ".scale"),
+    # memory and object pointers
+    (r"^maskmem_tpos_enc$", "memory_temporal_positional_encoding"),
+    (r"^no_mem_embed$", "no_memory_embedding"),
+    (r"^no_mem_pos_enc$", "no_memory_positional_encoding"),
+    (r"^no_obj_ptr$", "no_object_pointer"),
+    (r"^no_obj_embed_spatial$", "occlusion_spatial_embedding_parameter"),
+    (r"^obj_ptr_proj\.", "object_pointer_proj."),
+    (r"^obj_ptr_tpos_proj\.", "temporal_positional_encoding_projection_layer."),
+    # everywhere: norms, attention, and MLPs of two and three layers
+    (r"\.norm", ".layer_norm"),
+    (r"\.out_proj\.", ".o_proj."),
+    (r"\.mlp\.layers\.0\.", ".mlp.proj_in."),
+    (r"\.mlp\.layers\.1\.", ".mlp.proj_out."),
+    (_HEAD + r"0\.", r"\1.proj_in."),
+    (_HEAD + r"1\.", r"\1.layers.0."),
+    (_HEAD + r"2\.", r"\1.proj_out."),
+)
+"""Applied in this order."""
+
+_POINTS = [f"net.prompt_encoder.point_embeddings.{label}.weight" for label in range(4)]
+_POSITIONS = "net.prompt_encoder.shared_embedding.positional_embedding"
+
+
+def import_meta(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
+    """Load Meta's ``sam2.1_hiera_*.pt``, or a file fine-tuned from one, such as ``MedSAM2_latest.pt``.
+
+    Raises:
+        CheckpointError: keys are missing, unexpected or of another shape; the model is unchanged.
+    """
+    ours = {f"net.{rename_key(key, META)}": value for key, value in state.items()}
+    if all(key in ours and ours[key].shape == (1, 256) for key in _POINTS):  # one table in the library
+        ours["net.prompt_encoder.point_embed.weight"] = torch.cat([ours.pop(key) for key in _POINTS])
+    if _POSITIONS in ours:  # the library holds it twice
+        ours["net.shared_image_embedding.positional_embedding"] = ours[_POSITIONS]
+    hint = "Is it a file of SAM 2.1 (not 2.0) or MedSAM2? model.variant must name its size."
+    return load_strictly(model, ours, source="SAM 2.1 in Meta's layout", dead={}, hint=hint)

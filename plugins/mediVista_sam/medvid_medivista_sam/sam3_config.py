@@ -1,0 +1,20 @@
+"""Settings of SAM 3 for video. Nothing here imports torch."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass
+class SAM3Config:
+    """SAM 3 for video, as implemented in the transformers library.
+
+    Attributes:
+        weights: folder with ``config.json``, ``model.safetensors`` and ``tokenizer.json`` of ``facebook/sam3``.
+            ``random`` is a tiny untrained network, for tests.
+        words: what to look for: a short noun phrase for each class except the background, in the order of the classes.
+            Empty: the class names, with spaces for underscores.
+    """
+
+    weights: str = ""
+    words: tuple[str, ...] = ()
