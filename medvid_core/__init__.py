@@ -25,6 +25,7 @@ And where to look for the rest:
   it finds its own cases again
 - ``engine/prepare_videos.py``: how a model's clips are made, and how whole videos are prepared first;
   ``data/streams.py``: what is derived from each clip
+- ``published.py``: what ``--weights`` stands for; ``weights.py``: how other people's files are read
 - ``cli/``: the commands
 
 Data sets, file formats, losses, metrics, reports and all other commands come from plugins, above all from

@@ -38,6 +38,7 @@ from .specs import ModelSpec as ModelSpec
 from .specs import OutputSpec as OutputSpec
 from .specs import PreprocessorSpec as PreprocessorSpec
 from .specs import TaskSpec as TaskSpec
+from .specs import Weights as Weights
 from .tasks import Task as Task
 
 __version__: str

@@ -1,8 +1,9 @@
 """Merge the settings of a run from all their sources.
 
 Precedence, lowest first: core defaults, the model's clip and recipe, preset, the model's settings for its built-in data
-set, data set, the preset's clip size, ``--config file.yaml``, ``key=value``. Each value remembers which of these it
-came from. Nothing in a configuration is ever executed: a value that contains ``${`` is refused.
+set, data set, the preset's clip size, published weights, what the model's settings imply, ``--config file.yaml``,
+``key=value``. Each value remembers which of these it came from. Nothing in a configuration is ever executed: a value
+that contains ``${`` is refused.
 """
 
 from __future__ import annotations
@@ -45,6 +46,7 @@ from medvid_core.specs import (
     ModelSpec,
     PreprocessorSpec,
     Settings,
+    Weights,
     resolve,
 )
 from medvid_core.tasks import Task, task_named
@@ -64,6 +66,7 @@ class Composed:
     model: ModelSpec
     dataset: DatasetSpec
     loss: LossSpec
+    weights: Weights | None = None
 
     def explain(self) -> str:
         """Return every value with its origin, one per line (``--print-config``)."""
@@ -106,8 +109,9 @@ def _refuse_interpolation(settings: Settings, origin: str) -> None:
 
 
 def _with_names(settings: Settings) -> dict[str, Any]:
-    """``loss=dice`` is short for ``loss.name=dice``."""
-    return {f"{key}.name" if key in CHOSEN else key: value for key, value in settings.items()}
+    """``loss=dice`` is short for ``loss.name=dice``, and ``encoder=NAME`` for ``model.encoder=NAME``."""
+    long = {"encoder": "model.encoder", **{key: f"{key}.name" for key in CHOSEN}}
+    return {long.get(key, key): value for key, value in settings.items()}
 
 
 def parse_overrides(overrides: Sequence[str]) -> dict[str, Any]:
@@ -365,12 +369,30 @@ def _choose_dataset(registry: Registry, data: str | None, user: _Layers, embedde
     return spec, str(Path(root).resolve()) if root else ""
 
 
+def chosen_model(
+    registry: Registry, model: str | None, overrides: Sequence[str], config_file: Path | None
+) -> ModelSpec:
+    """Return the model that ``--model``, a ``key=value`` word or the file names; see `compose`."""
+    name = model or _of_user(overrides, config_file).get("model.name")
+    if not name:
+        raise ConfigError("No model was given. Choose one with --model NAME; medvid-run plugins list shows all models.")
+    spec = registry.find("model", str(name)).spec
+    assert isinstance(spec, ModelSpec)
+    return spec
+
+
+def implied(model: ModelSpec, settings: Settings) -> Settings:
+    """Return the defaults that follow from a model's settings."""
+    return resolve(model.implies)(settings) if model.implies else {}
+
+
 def compose(
     registry: Registry,
     model: str | None = None,
     data: str | None = None,
     overrides: Sequence[str] = (),
     config_file: Path | None = None,
+    weights: Weights | None = None,
 ) -> Composed:
     """Merge all layers into one validated configuration.
 
@@ -380,17 +402,14 @@ def compose(
         data: a data set's name or a path (``--data``); None for the built-in phantom that the model's recipe names.
         overrides: ``key=value`` words.
         config_file: a YAML file, such as another run's ``config.yaml``.
+        weights: the published weights that the run starts from.
 
     Raises:
         ConfigError: an unknown key, a bad value, or a choice that does not exist.
         PluginError: a name that no plugin offers.
     """
     user = _of_user(overrides, config_file)
-    model_name = model or user.get("model.name")
-    if not model_name:
-        raise ConfigError("No model was given. Choose one with --model NAME; medvid-run plugins list shows all models.")
-    model_spec = registry.find("model", str(model_name)).spec
-    assert isinstance(model_spec, ModelSpec)
+    model_spec = chosen_model(registry, model, overrides, config_file)
     own = str(_with_names(model_spec.recipe).get("dataset.name", DEFAULT_DATASET))
     dataset_spec, root = _choose_dataset(registry, data, user, own)
     made_with = user.get("dataset.name")
@@ -400,6 +419,10 @@ def compose(
     offered = normalise(own) in registry.names("dataset")
     on_its_own = offered and registry.find("dataset", own).spec is dataset_spec
     layers = _suggested(model_spec, dataset_spec, preset, on_its_own)
+    if weights is not None:
+        layers.add(weights.settings, f"weights {weights.name}")
+    so_far = {key: value for key, (value, _) in (layers.values | user.values).items()}
+    layers.add(implied(model_spec, so_far | {"dataset.name": dataset_spec.name}), f"settings of {model_spec.name}")
     tasks = [task_named(name) for name in model_spec.tasks if name in dataset_spec.tasks] or [Task()]
     usual = next((task.loss for task in tasks if task.belongs_to == "pixel"), tasks[0].loss)
     loss_spec = _choose_loss(registry, layers, user, usual)
@@ -413,7 +436,7 @@ def compose(
     )
     layers.add({"loss.name": registry.name_of("loss", loss_spec)}, layers.origin("loss.name"))
     layers.add({"preprocess.name": preprocess_name}, layers.origin("preprocess.name"))
-    return _finish(layers, model_spec, dataset_spec, loss_spec, preprocess_config)
+    return dataclasses.replace(_finish(layers, model_spec, dataset_spec, loss_spec, preprocess_config), weights=weights)
 
 
 def compose_data(

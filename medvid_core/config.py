@@ -31,7 +31,8 @@ def check_setting(holds: bool, key: str, value: object, allowed: str) -> None:
         raise ConfigError(f"{key}={value!r} cannot be used: it must be {allowed}{end}")
 
 
-def _require_choice(key: str, value: str, choices: Sequence[str]) -> None:
+def require_choice(key: str, value: str, choices: Sequence[str]) -> None:
+    """Refuse a value that is not among the choices, and suggest the closest."""
     known = f"one of {', '.join(choices)}.{did_you_mean(value, choices)}"
     check_setting(value in choices, key, value, known.rstrip("."))
 
@@ -94,14 +95,14 @@ class ClipConfig:
         check_setting(self.stride >= 1, "clip.stride", self.stride, "at least 1")
         check_setting(self.per_case >= 1, "clip.per_case", self.per_case, "at least 1")
         check_setting(0 <= self.overlap < self.frames, "clip.overlap", self.overlap, "from 0 to clip.frames - 1")
-        _require_choice("clip.blend", self.blend, ("mean", "centre"))
+        require_choice("clip.blend", self.blend, ("mean", "centre"))
         alone = "0 with clip.blend=centre, where every frame has a window of its own"
         check_setting(self.blend == "mean" or not self.overlap, "clip.overlap", self.overlap, alone)
-        _require_choice("clip.sampling", self.sampling, ("random", "equispaced", "dense", "all"))
-        _require_choice("clip.padding", self.padding, ("repeat", "zero"))
-        _require_choice("clip.fan_crop", self.fan_crop, ("none", "mask", "estimate", "auto"))
+        require_choice("clip.sampling", self.sampling, ("random", "equispaced", "dense", "all"))
+        require_choice("clip.padding", self.padding, ("repeat", "zero"))
+        require_choice("clip.fan_crop", self.fan_crop, ("none", "mask", "estimate", "auto"))
         check_setting(self.max_numerosity >= 0, "clip.max_numerosity", self.max_numerosity, "0 or more")
-        _require_choice("clip.numerosity", self.numerosity, ("equispaced", "random"))
+        require_choice("clip.numerosity", self.numerosity, ("equispaced", "random"))
 
 
 AUGMENT_PRESETS: Mapping[str, Settings] = {
@@ -195,7 +196,7 @@ class AugmentConfig:
     pad: int = 0
 
     def __post_init__(self) -> None:
-        _require_choice("augment.preset", self.preset, ("custom", *AUGMENT_PRESETS))
+        require_choice("augment.preset", self.preset, ("custom", *AUGMENT_PRESETS))
         probabilities = ("horizontal_flip", "vertical_flip", "crop", "affine", "gamma", "blur")
         for name in (*probabilities, "translate", "brightness", "contrast", "saturation"):
             check_setting(0 <= getattr(self, name) <= 1, f"augment.{name}", getattr(self, name), "from 0 to 1")
@@ -240,8 +241,8 @@ class SplitConfig:
     fold: int | None = None
 
     def __post_init__(self) -> None:
-        _require_choice("split.group", self.group, ("patient", "none"))
-        _require_choice("split.stratify", self.stratify, ("auto", "compound", "none"))
+        require_choice("split.group", self.group, ("patient", "none"))
+        require_choice("split.stratify", self.stratify, ("auto", "compound", "none"))
         check_setting(self.attempts >= 0, "split.attempts", self.attempts, "0 or more")
         check_setting(self.fold is None or self.fold >= 0, "split.fold", self.fold, "0 or more")
         check_setting(
@@ -280,12 +281,12 @@ class OptimizerConfig:
     clip_norm: float = 0.0
 
     def __post_init__(self) -> None:
-        _require_choice("optimizer.name", self.name, ("adam", "adamw", "sgd", "madgrad"))
+        require_choice("optimizer.name", self.name, ("adam", "adamw", "sgd", "madgrad"))
         check_setting(0 < self.lr < math.inf, "optimizer.lr", self.lr, "above 0")
         factors = self.lr_scale.values()  # not checked to be numbers yet: a nested mapping comes through
         numbers = all(isinstance(factor, int | float) and 0 < factor < math.inf for factor in factors)
         check_setting(numbers, "optimizer.lr_scale", self.lr_scale, "names of parameters with factors above 0")
-        _require_choice("optimizer.decay", self.decay, ("all", "weights"))
+        require_choice("optimizer.decay", self.decay, ("all", "weights"))
         check_setting(all(0 <= beta < 1 for beta in self.betas), "optimizer.betas", self.betas, "from 0 to below 1")
         check_setting(0 <= self.momentum < 1, "optimizer.momentum", self.momentum, "from 0 to below 1")
         check_setting(self.weight_decay >= 0, "optimizer.weight_decay", self.weight_decay, "0 or more")
@@ -319,8 +320,8 @@ class ScheduleConfig:
     unit: str = "step"
 
     def __post_init__(self) -> None:
-        _require_choice("schedule.name", self.name, ("cosine", "poly", "step", "constant"))
-        _require_choice("schedule.unit", self.unit, ("step", "epoch"))
+        require_choice("schedule.name", self.name, ("cosine", "poly", "step", "constant"))
+        require_choice("schedule.unit", self.unit, ("step", "epoch"))
         check_setting(self.power > 0, "schedule.power", self.power, "above 0")
         check_setting(0 < self.gamma <= 1, "schedule.gamma", self.gamma, "above 0, up to 1")
         check_setting(self.every >= 1, "schedule.every", self.every, "at least 1")
@@ -373,8 +374,8 @@ class TrainConfig:
         for name in ("epochs", "batch_size", "accumulate", "evaluate_every"):
             check_setting(getattr(self, name) >= 1, f"train.{name}", getattr(self, name), "at least 1")
         check_setting(self.max_steps is None or self.max_steps >= 0, "train.max_steps", self.max_steps, "0 or more")
-        _require_choice("train.save", self.save, ("all", "trained"))
-        _require_choice("train.precision", self.precision, ("no", "bf16", "fp16"))
+        require_choice("train.save", self.save, ("all", "trained"))
+        require_choice("train.precision", self.precision, ("no", "bf16", "fp16"))
         check_setting(0 <= self.ema < 1, "train.ema", self.ema, "from 0 to below 1")
         check_setting(self.patience >= 0, "train.patience", self.patience, "0 or more")
         check_setting(self.save_every_s >= 0, "train.save_every_s", self.save_every_s, "0 or more")
@@ -399,8 +400,8 @@ class EvaluateConfig:
     prompt: str = "none"
 
     def __post_init__(self) -> None:
-        _require_choice("evaluate.at", self.at, ("source", "model"))
-        _require_choice("evaluate.prompt", self.prompt, ("none", "point", "box", "mask"))
+        require_choice("evaluate.at", self.at, ("source", "model"))
+        require_choice("evaluate.prompt", self.prompt, ("none", "point", "box", "mask"))
         check_setting(self.batch_size >= 1, "evaluate.batch_size", self.batch_size, "at least 1")
         check_setting(self.overlays >= 0, "evaluate.overlays", self.overlays, "0 or more")
 
@@ -422,7 +423,7 @@ class RunConfig:
         seed: seed of initialisation, order, augmentation and dropout.
         metrics: names of the metrics; the first decides which checkpoint is best. ``auto``: what is usual for the task.
         outputs: names of the outputs to predict, out of those the data offer; empty: all that the model can predict.
-        cache: folder of prepared videos; empty: in the user's cache folder.
+        cache: folder of prepared videos and cached features; empty: in the user's cache folder.
         data_root: the data folder or file, empty for generated data.
         preprocess: the preprocessor applied to whole videos first; ``none`` for none.
     """

@@ -15,7 +15,7 @@ from medvid_core.data.cases import Case
 from medvid_core.errors import CheckpointError, ConfigError, DataError, did_you_mean
 from medvid_core.plain import restored
 from medvid_core.plugins import Registry
-from medvid_core.specs import ClipSpec, ModelSpec, OutputSpec, check_tasks, resolve
+from medvid_core.specs import ClipSpec, ModelSpec, OutputSpec, Weights, check_tasks, resolve
 from medvid_core.tasks import task_of
 
 OF_CLIPS = ("frames", "size", "stride", "padding", "fan_crop", "blend")
@@ -39,6 +39,7 @@ class ModelInfo:
         fan_crop: whether its clips were cropped to the sector, see `ClipConfig`.
         blend: how a frame gets its prediction from windows, see `ClipConfig`.
         preprocess: name and settings of the preprocessor applied to its videos; empty for none.
+        weights: ``name``, ``terms`` and ``trained_on`` of the published weights it started from; empty for none.
     """
 
     name: str
@@ -53,6 +54,7 @@ class ModelInfo:
     fan_crop: str = "none"
     blend: str = "mean"
     preprocess: Mapping[str, Any] = field(default_factory=dict)
+    weights: Mapping[str, str] = field(default_factory=dict)
 
     def clip_config(self, like: ClipConfig | None = None, **changes: Any) -> ClipConfig:
         """Return the settings under which the model's clips are made; all others as in ``like``, or by default."""
@@ -85,6 +87,11 @@ class ModelInfo:
 def outputs_from(data: Sequence[Mapping[str, Any]]) -> tuple[OutputSpec, ...]:
     """Return outputs from plain data, as records and model files hold them."""
     return tuple(restored(OutputSpec, item) for item in data)
+
+
+def terms_of(weights: Weights | None) -> dict[str, str]:
+    """Return what a model remembers of the published weights it starts from."""
+    return {"name": weights.name, "terms": weights.terms, "trained_on": weights.trained_on} if weights else {}
 
 
 def input_of(spec: ModelSpec, config: Any, mean: Sequence[float] = (), std: Sequence[float] = ()) -> ClipSpec:
@@ -190,4 +197,5 @@ def model_info(
         clip=input_spec(composed),
         **{name: getattr(config.clip, name) for name in OF_CLIPS},
         preprocess={**chosen, **dataclasses.asdict(preprocess.config)},
+        weights=terms_of(composed.weights),
     )

@@ -16,14 +16,14 @@ from torch import Tensor, nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
 from medvid_core import plugins
-from medvid_core.compose import build_section, preset_settings
+from medvid_core.compose import build_section, implied, preset_settings
 from medvid_core.contract import Outputs, call, require
 from medvid_core.engine import checkpoint
 from medvid_core.engine.record import read_json
 from medvid_core.errors import CheckpointError, ConfigError, MedvidError, did_you_mean, quoted
-from medvid_core.model_info import ModelInfo, input_of
+from medvid_core.model_info import ModelInfo, input_of, terms_of
 from medvid_core.plain import restored
-from medvid_core.specs import ClipSpec, ModelSpec, OutputSpec, check_tasks, resolve
+from medvid_core.specs import ClipSpec, ModelSpec, OutputSpec, Settings, Weights, check_tasks, resolve
 
 if TYPE_CHECKING:
     from medvid_core.weights import ImportReport
@@ -96,19 +96,28 @@ def create_model(name: str, *, outputs: Sequence[OutputSpec], preset: str = "ful
     Raises:
         PluginError: no such model. ConfigError: no such preset or setting, or a task it cannot do.
     """
+    return build_model(planned(name, outputs, preset, config))
+
+
+def planned(
+    name: str, outputs: Sequence[OutputSpec], preset: str, config: Settings, weights: Weights | None = None
+) -> ModelInfo:
+    """Describe the model that `create_model` builds, with the settings that go with published ``weights``."""
     provided = plugins.registry().find("model", name)
     spec = provided.spec
     assert isinstance(spec, ModelSpec)
-    settings = {**spec.recipe, **preset_settings(spec, preset)}
+    settings = {**spec.recipe, **preset_settings(spec, preset), **(weights.settings if weights else {})}
+    given = {f"model.{key}": value for key, value in config.items()}
+    settings |= {**implied(spec, settings | given), **given}
     own = {key.removeprefix("model."): value for key, value in settings.items() if key.startswith("model.")}
-    info = ModelInfo(
+    return ModelInfo(
         name=provided.full_name,
         version=provided.version,
-        config={**own, **config},
+        config=own,
         outputs=tuple(outputs),
         clip=input_of(
             spec,
-            build_section(spec.config, "model", {**own, **config}),
+            build_section(spec.config, "model", own),
             settings.get("clip.mean", ()),
             settings.get("clip.std", ()),
         ),
@@ -118,8 +127,8 @@ def create_model(name: str, *, outputs: Sequence[OutputSpec], preset: str = "ful
         padding=settings.get("clip.padding", "repeat"),
         fan_crop=settings.get("clip.fan_crop", "none"),
         blend=settings.get("clip.blend", "mean"),
+        weights=terms_of(weights),
     )
-    return build_model(info)
 
 
 def describe(model: nn.Module) -> ModelInfo:
@@ -171,7 +180,7 @@ class Base:
             CheckpointError: it is in none of these places, or a different file has its name.
         """
         folder = read_json(run_of(beside) / "run.json").get("base", {}).get("folder")
-        places = [beside.parent, *([Path(folder)] if folder else []), Path(torch.hub.get_dir()) / "checkpoints"]
+        places = [beside.parent, *([Path(folder)] if folder else []), downloads()]
         found = [place / self.file for place in places if (place / self.file).is_file()]
         for path in found:
             if sha256(path) == self.sha256:
@@ -181,6 +190,11 @@ class Base:
             f"{beside} holds what was trained, and takes the rest from {self.file} (sha256 {self.sha256}); {what}. "
             f"Put that file into {beside.parent}."
         )
+
+
+def downloads() -> Path:
+    """Return the folder of downloaded weights: PyTorch's own, which the environment variable TORCH_HOME moves."""
+    return Path(torch.hub.get_dir()) / "checkpoints"
 
 
 def sha256(path: Path) -> str:

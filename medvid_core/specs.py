@@ -14,7 +14,7 @@ from typing import Any
 
 from medvid_core.errors import ConfigError, PluginError, did_you_mean
 
-PLUGIN_API = (2, 0)
+PLUGIN_API = (2, 1)
 """The version (major, minor) of this core's plugin API; CHANGELOG.md says what changed in each."""
 
 Settings = Mapping[str, Any]
@@ -109,8 +109,42 @@ class ClipSpec:
 
 
 @dataclass(frozen=True, kw_only=True)
+class Weights:
+    """Published weights that ``--weights NAME`` fetches, and that ``--weights FILE`` recognises.
+
+    Attributes:
+        name: what the user types.
+        source: the model's importer that reads them.
+        file: their name in the folder of downloads.
+        url: where they can be downloaded; a ``.zip`` that holds ``file`` is unpacked. Empty if users must fetch them.
+        page: where users find them and their terms.
+        megabytes: size of the download; 0 if unknown.
+        sha256: checksum of the file; empty if unknown.
+        terms: the licence in one line. If the authors state several, the strictest.
+        restricted: whether the terms restrict use, for example to research.
+        trained_on: what the network has seen.
+        keys: what tells such a file from others: regular expressions that each match a whole key, with the first
+            dimensions of its tensor; None for a key that must be absent. Empty: such files are not recognised.
+        settings: settings that go with the weights, by dotted key; they override the preset.
+    """
+
+    name: str
+    source: str
+    file: str
+    url: str = ""
+    page: str = ""
+    megabytes: int = 0
+    sha256: str = ""
+    terms: str = ""
+    restricted: bool = False
+    trained_on: str = ""
+    keys: Mapping[str, tuple[int, ...] | None] = field(default_factory=dict)
+    settings: Settings = field(default_factory=dict)
+
+
+@dataclass(frozen=True, kw_only=True)
 class Card:
-    """Where a component comes from, and on what terms: text, all of it optional.
+    """Where a component comes from, and on what terms; all of it is optional.
 
     Attributes:
         summary: one line, shown by ``medvid-run plugins list``.
@@ -120,6 +154,7 @@ class Card:
         weights_license: terms of published weights.
         data_license: terms of the data.
         reproduced: which published results were reproduced.
+        weights: a model's published weights.
     """
 
     summary: str = ""
@@ -129,6 +164,7 @@ class Card:
     weights_license: str = ""
     data_license: str = ""
     reproduced: str = ""
+    weights: tuple[Weights, ...] = ()
 
 
 @dataclass
@@ -152,13 +188,18 @@ class ModelSpec:
             dict of output tensors keyed by ``OutputSpec.name``. If its anomaly score is an error that training
             minimises on normal videos, it must set ``scores_error = True``. It may have ``after_step(step: int)``,
             called after each optimiser step; any part of it may have a method ``place``, see
-            `medvid_core.engine.devices.Placeable`.
+            `medvid_core.engine.devices.Placeable`. With a method ``cached_clips`` it gets cached features,
+            see `medvid_core.data.loader.ClipPlan.of`.
         config: torch-free dataclass, every field with a default.
         presets: named partial settings. ``tiny`` (tests), ``small`` (the default without ``--data``) and ``full`` can
             always be requested; those that are left out set nothing.
         clip: the input the model is made for.
         streams: ``(config) -> tuple[str, ...]``, for models whose configuration decides which sample streams they read;
             empty: ``clip.streams``.
+        framing: ``(config) -> Framing``, for models that crop and resize frames in their own way; see
+            `medvid_core.data.loader.Framing`.
+        implies: ``(settings) -> settings``: defaults that follow from other settings, such as the clip size of the
+            chosen encoder. Only the user overrides them. Imports no torch.
         recipe: default training settings, by dotted key.
         embedded: settings that apply only to the data set that the recipe names; they override recipe and preset.
         importers: source name to ``(state: dict[str, Tensor], model) -> ImportReport``.
@@ -179,6 +220,8 @@ class ModelSpec:
     presets: Mapping[str, Settings] = field(default_factory=dict)
     clip: ClipSpec = ClipSpec()
     streams: str = ""
+    framing: str = ""
+    implies: str = ""
     recipe: Settings = field(default_factory=dict)
     embedded: Settings = field(default_factory=dict)
     importers: Mapping[str, str] = field(default_factory=dict)

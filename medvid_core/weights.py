@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from medvid_core.errors import CheckpointError
 
 PICKLED = (".pth", ".pt", ".ckpt", ".bin", ".pyth")
-CONTAINERS = ("state_dict", "model", "model_state")
+CONTAINERS = ("state_dict", "model", "model_state", "module", "weights")
 """Keys under which training scripts keep a state dict beside other things."""
 
 _Names = list[Callable[..., Any] | tuple[Callable[..., Any], str]]
@@ -46,9 +46,9 @@ def read_state(path: Path | str, allowed: Sequence[type] = ()) -> dict[str, Tens
     """Read a state dict from ``.safetensors``, or from a pickled ``.pth``, ``.pt``, ``.ckpt``, ``.bin`` or ``.pyth``.
 
     Pickled files are read with ``weights_only=True``: a file that asks for anything but tensors and plain containers is
-    refused, and nothing it holds is executed. Single NumPy numbers beside the weights are ignored. In ``.ckpt`` files,
-    ``argparse.Namespace`` is also allowed, a plain container of options that Lightning scripts store beside the
-    weights.
+    refused, and nothing it holds is executed. Single NumPy numbers beside the weights are ignored, and so is
+    ``argparse.Namespace``, a plain container in which training scripts store their options. If a file holds several
+    networks, each key begins with the name of its network: ``encoder.…``, ``predictor.…``, ``classifiers.0.…``.
 
     Args:
         path: the file.
@@ -69,8 +69,7 @@ def read_state(path: Path | str, allowed: Sequence[type] = ()) -> dict[str, Tens
         raise CheckpointError(
             f"{path} is not a weights file medvid reads; it reads .safetensors and {', '.join(PICKLED)}."
         )
-    names: _Names = [*allowed, *_NUMPY]
-    names += [argparse.Namespace] if path.suffix == ".ckpt" else []
+    names: _Names = [*allowed, *_NUMPY, argparse.Namespace]
     return _state_dict(_read_pickled(path, names), path)
 
 
@@ -91,7 +90,8 @@ def _read_pickled(path: Path, allowed: _Names) -> Any:
     _check_archive(path)
     try:
         with torch.serialization.safe_globals(allowed):
-            return torch.load(path, map_location="cpu", weights_only=True)
+            large = path.stat().st_size > 2**30 and zipfile.is_zipfile(path)  # mostly an optimiser's state
+            return torch.load(path, map_location="cpu", weights_only=True, mmap=large)
     except pickle.UnpicklingError as error:
         asked = re.search(r"GLOBAL (\S+)", str(error))
         what = f"asks to import {asked[1]}" if asked else "holds more than tensors and plain containers, or is damaged"
@@ -109,8 +109,11 @@ def _read_pickled(path: Path, allowed: _Names) -> Any:
 def _check_archive(path: Path) -> None:
     """Refuse a zip archive with a damaged member: PyTorch itself does not verify the checksums."""
     try:
+        with open(path, "rb") as file:
+            if file.read(2) != b"PK":
+                return
         if not zipfile.is_zipfile(path):
-            return
+            raise zipfile.BadZipFile("its end is missing, as after an interrupted download")
         with zipfile.ZipFile(path) as archive:
             damaged = archive.testzip()
     except Exception as error:  # a damaged archive raises nearly anything
@@ -133,12 +136,22 @@ def _state_dict(loaded: Any, path: Path) -> dict[str, Tensor]:
     for key in CONTAINERS:
         if isinstance(loaded, Mapping) and isinstance(loaded.get(key), Mapping):
             loaded = loaded[key]
-    state = loaded if isinstance(loaded, Mapping) else {}
-    if not state or not all(isinstance(k, str) and isinstance(v, Tensor) for k, v in state.items()):
+    state = _networks(loaded)
+    if not state:
         raise CheckpointError(
             f"{path} holds no state dict (names with tensors), neither by itself nor under {', '.join(CONTAINERS)}."
         )
-    return dict(state)
+    return state
+
+
+def _networks(loaded: Any, depth: int = 2) -> dict[str, Tensor]:
+    """Return a state dict as it is, and those in a mapping or list under their names or numbers."""
+    if isinstance(loaded, Mapping) and all(isinstance(k, str) and isinstance(v, Tensor) for k, v in loaded.items()):
+        return dict(loaded)
+    if not depth or not isinstance(loaded, Mapping | list):
+        return {}
+    parts = loaded.items() if isinstance(loaded, Mapping) else enumerate(loaded)
+    return {f"{name}.{key}": value for name, part in parts for key, value in _networks(part, depth - 1).items()}
 
 
 @dataclass(frozen=True, kw_only=True)

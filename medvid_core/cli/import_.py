@@ -3,17 +3,24 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 from pathlib import Path
+from typing import TYPE_CHECKING
 
+from medvid_core import plugins
+from medvid_core.cli.weights import add_weights
 from medvid_core.compose import parse_overrides
-from medvid_core.errors import CheckpointError, ConfigError, printable
+from medvid_core.errors import ConfigError, MedvidError, printable
+from medvid_core.specs import ModelSpec, OutputSpec
+
+if TYPE_CHECKING:
+    from medvid_core.model_info import ModelInfo
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of ``import``."""
-    parser.add_argument("weights", metavar="FILE", type=Path, help=".pth, .pt, .ckpt, .bin or .safetensors")
-    parser.add_argument("--model", metavar="NAME", required=True, help="the model the weights are for")
-    parser.add_argument("--source", metavar="KIND", default="upstream", help="where they come from (default: upstream)")
+    add_weights(parser, "weights")
+    parser.add_argument("--model", metavar="NAME", help="the model the weights are for (default: one that lists them)")
     parser.add_argument(
         "--classes", metavar="A,B,…", default="foreground", help="class names, background first if many"
     )
@@ -31,8 +38,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> None:
     """Carry out ``import``."""
     from medvid_core.engine.folder import alone
-    from medvid_core.models import create_model, import_weights, model_spec, save_model
-    from medvid_core.specs import OutputSpec
+    from medvid_core.engine.record import weights_lines
+    from medvid_core.models import build_model, import_weights, model_spec, planned, save_model
+    from medvid_core.published import find
     from medvid_core.tasks import task_named
 
     settings = parse_overrides(arguments.settings)
@@ -41,20 +49,47 @@ def run(arguments: argparse.Namespace) -> None:
         raise ConfigError(f"import takes the model's own settings only (model.…), not {stray[0]!r}.")
     out: Path = arguments.out
     _require_free(out)
-    if not arguments.weights.is_file():
-        raise CheckpointError(f"The weights file {arguments.weights} does not exist.")
-    task = arguments.task or model_spec(arguments.model).tasks[0]
+    registry = plugins.registry()
+    models = [model_spec(arguments.model)] if arguments.model else list(registry.specs(ModelSpec))
+    found = find(models, arguments.weights, arguments.source)
+    spec = next((spec for spec in models if arguments.model or found.listed in spec.card.weights), None)
+    if spec is None:
+        raise ConfigError(f"No installed model lists weights with the keys of {found.path}. Name one with --model.")
+    task = arguments.task or spec.tasks[0]
     name = arguments.output or ("mask" if task_named(task).belongs_to == "pixel" else "label")
     output = OutputSpec(name=name, task=task, classes=tuple(arguments.classes.split(",")))
     own = {key.removeprefix("model."): value for key, value in settings.items()}
-    model = create_model(arguments.model, outputs=(output,), preset=arguments.preset, **own)
-    report = import_weights(model, arguments.weights, arguments.source)
+    info = planned(registry.name_of("model", spec), (output,), arguments.preset, own, found.listed)
+    model, path = build_model(info), found.fetch(arguments.yes)
+    source = found.source or _kind_of(path, spec, info)
+    report = import_weights(model, path, source)
     out.parent.mkdir(parents=True, exist_ok=True)
     with alone(out.with_name(f".{out.name}.lock")):
         _require_free(out)  # another import may have written it meanwhile
-        save_model(model, out, {"imported": {"file": arguments.weights.name, "source": arguments.source}})
-    print(printable(report.text()))
+        save_model(model, out, {"imported": {"file": path.name, "source": source}})
+    print(printable("\n".join([*weights_lines(info.weights), report.text()])))
     print(f"wrote {out}")
+
+
+def _kind_of(path: Path, spec: ModelSpec, info: ModelInfo) -> str:
+    """Return the importer that loads most of a file; if none takes it, the usual one, which will say why.
+
+    Raises:
+        ConfigError: several load the same number of entries.
+    """
+    from medvid_core.models import build_model, import_weights
+
+    usual = "upstream" if "upstream" in spec.importers else next(iter(spec.importers), "upstream")
+    loaded = {}
+    for source in spec.importers:
+        with contextlib.suppress(MedvidError):
+            loaded[source] = len(import_weights(build_model(info), path, source).loaded)
+    best = [source for source, count in loaded.items() if count == max(loaded.values())]
+    if not best or "upstream" in best:
+        return usual
+    if len(best) > 1:
+        raise ConfigError(f"{path} may be of the kind {' or '.join(best)}. Say which, for example: --source {best[0]}")
+    return best[0]
 
 
 def _require_free(out: Path) -> None:

@@ -15,11 +15,18 @@ from medvid_core import plugins
 from medvid_core.cli.new_plugin import write_plugin
 from medvid_core.errors import ConfigError, quoted
 from medvid_core.plugins import Registry
+from medvid_core.specs import ModelSpec
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of ``plugins``."""
-    parser.add_argument("action", choices=["list", "new"], nargs="?", default="list", help="list (the default), or new")
+    parser.add_argument(
+        "action",
+        choices=["list", "weights", "new"],
+        nargs="?",
+        default="list",
+        help="list (the default), weights (what --weights takes by name), or new",
+    )
     parser.add_argument("name", metavar="NAME", nargs="?", help="of the new plugin, e.g. aorta")
     parser.add_argument("--json", action="store_true", help="as JSON")
 
@@ -45,11 +52,22 @@ def describe(registry: Registry) -> dict[str, Any]:
             ]
             for kind, entries in registry.provided.items()
         },
+        "weights": _weights(registry),
         "problems": [
             {"distribution": problem.distribution, "stage": problem.stage, "cause": problem.cause}
             for problem in registry.problems
         ],
     }
+
+
+def _weights(registry: Registry) -> dict[str, dict[str, Any]]:
+    """Return the published weights that cards list, by name, each with the models that take it."""
+    found: dict[str, dict[str, Any]] = {}
+    for model in registry.specs(ModelSpec):
+        for each in model.card.weights:
+            about = {"trained on": each.trained_on, "terms": each.terms, "from": each.url or each.page, "models": []}
+            found.setdefault(each.name, about)["models"].append(model.name)
+    return found
 
 
 def run(arguments: argparse.Namespace) -> None:
@@ -63,6 +81,11 @@ def run(arguments: argparse.Namespace) -> None:
     listing = describe(registry)
     if arguments.json:
         print(json.dumps(listing, indent=2))
+        return
+    if arguments.action == "weights":
+        for name, about in listing["weights"].items():
+            print(f"{name}, for {', '.join(about.pop('models'))}")
+            print(*(f"  {key:<10}  {value}" for key, value in about.items() if value), sep="\n")
         return
     for kind in registry.provided:
         print(_plural(kind))

@@ -13,6 +13,7 @@ import sys
 from pathlib import Path
 
 from medvid_core import plugins
+from medvid_core.cli.weights import add_weights, settle_weights
 from medvid_core.compose import compose
 from medvid_core.errors import ConfigError, printable
 
@@ -28,8 +29,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--config", metavar="FILE", type=Path, help="settings from a YAML file")
     parser.add_argument("--out", metavar="DIR", type=Path, help="run directory (default: runs/MODEL-DATA-TIME)")
     parser.add_argument("--resume", metavar="RUN", type=Path, help="resume a stopped run")
-    parser.add_argument("--weights", metavar="FILE", type=Path, help="start from the weights of a model file")
-    parser.add_argument("--source", metavar="KIND", help="kind of a FILE published elsewhere, e.g. timm")
+    add_weights(parser)
     parser.add_argument("--print-config", action="store_true", help="show every setting and its origin, then stop")
     parser.add_argument("--expect-processes", metavar="N", type=int, help="refuse another number of processes")
     parser.add_argument("settings", metavar="key=value", nargs="*", help="settings over all others")
@@ -58,9 +58,8 @@ def run(arguments: argparse.Namespace) -> None:
         if arguments.data:  # moved: the same data set, whatever else might read the folder
             arguments.settings.append(f"dataset.root={json.dumps(arguments.data, ensure_ascii=False)}")
             arguments.data = None
-    if arguments.source and not arguments.weights:
-        raise ConfigError("--source names the kind of the --weights file; give both.")
-    composed = compose(registry, arguments.model, arguments.data, arguments.settings, config_file)
+    listed = settle_weights(arguments)
+    composed = compose(registry, arguments.model, arguments.data, arguments.settings, config_file, listed)
     if arguments.print_config:
         print(printable(composed.explain()))
         return

@@ -59,6 +59,7 @@ class Batch(TypedDict, total=False):
             stays on the CPU. Subtract first, then move: ``gaps.to(features)``.
         spacing: float [B,2], mm per source pixel (row, column); NaN if unknown.
         prompts: what the user points at, for models that take it; see `medvid_core.engine.inference.Pointing`.
+        features: cached features of a frozen encoder, float [B,…]; see `medvid_core.data.loader.ClipPlan.of`.
         problem: in training, why a clip could not be read; such clips never reach a model.
     """
 
@@ -80,6 +81,7 @@ class Batch(TypedDict, total=False):
     time_s: Tensor
     spacing: Tensor
     prompts: list[Any]
+    features: Tensor
     problem: list[str]
 
 

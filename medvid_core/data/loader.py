@@ -5,9 +5,10 @@ from __future__ import annotations
 import contextlib
 import math
 import os
-from collections.abc import Container, Mapping, Sequence
+import signal
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -20,7 +21,7 @@ from medvid_core.data import geometry
 from medvid_core.data.cases import LATEST, UNLABELLED, Array, Batch, Case, Sample
 from medvid_core.data.fan import fan_box
 from medvid_core.data.geometry import Box
-from medvid_core.data.readers import read_images, read_masks, read_numbers, read_stream
+from medvid_core.data.readers import image_size, read_images, read_masks, read_numbers, read_stream
 from medvid_core.data.sampling import ClipItem, ClipKey, RankBatches, random_start, sample_rng, window
 from medvid_core.data.streams import Step
 from medvid_core.errors import DataError, MedvidError
@@ -43,6 +44,14 @@ class Augmentation:
     changes: v2.Compose | None
     pad: int
 
+    @staticmethod
+    def of(config: AugmentConfig) -> Augmentation | None:
+        """Return the changes that the settings ask for; None if all are off."""
+        from medvid_core.data import transforms
+
+        changes = transforms.augmentation(config)
+        return Augmentation(changes, config.pad) if changes is not None or config.pad else None
+
 
 def read_case_masks(case: Case, indices: Sequence[int], size: tuple[int, int]) -> tuple[Array, npt.NDArray[np.bool_]]:
     """Return masks uint8 [T,H,W] (255 where nothing is annotated) and which frames are annotated [T]."""
@@ -54,6 +63,13 @@ def read_case_masks(case: Case, indices: Sequence[int], size: tuple[int, int]) -
     return masks, labelled
 
 
+class Framing(Protocol):
+    """How a model reads, crops and resizes frames, if its weights were trained with a way of their own."""
+
+    def __call__(self, case: Case, indices: Array, real: Array, clip: ClipConfig) -> tuple[Array, Array, Box]:
+        """Return RGB frames, uint8 [T,H,W,3] of ``clip.size``; which are real [T]; and the part of the source seen."""
+
+
 @dataclass(frozen=True)
 class ClipPlan:
     """How a model's clips are made from videos: the same in training, evaluation, prediction and streams.
@@ -62,11 +78,28 @@ class ClipPlan:
         config: their length, stride, size, crop and padding, and how windows are blended.
         spec: channels and normalisation that the model expects, and the streams it reads.
         steps: preprocessors that add streams.
+        framing: the model's own way to crop and resize frames; None: the usual one.
+        cache: folder of cached results; empty: the user's own.
+        features: ``(case, indices, real) -> entries of the sample``; its ``str`` says where they are cached. See `of`.
+        pixels: whether frames are read at all; without them, ``video`` is empty, [T,C,0,0].
     """
 
     config: ClipConfig
     spec: ClipSpec
     steps: Sequence[Step] = ()
+    framing: Framing | None = None
+    cache: str = ""
+    features: Callable[[Case, Array, Array], Sample] | None = None
+    pixels: bool = True
+
+    def of(self, network: object) -> ClipPlan:
+        """Return the plan for one network, for clips without augmentation.
+
+        A network that caches features has a method ``cached_clips(plan) -> plan``, which sets `features` and `pixels`.
+        Its clips are loaded in its own process.
+        """
+        change = getattr(network, "cached_clips", None)
+        return self if change is None else cast(ClipPlan, change(self))
 
 
 def load_sample(
@@ -90,13 +123,18 @@ def load_sample(
     Raises:
         DataError: a file cannot be read; the text names it.
     """
-    pictures, points = _read_pictures(case, indices, real, clips, augment, masks)
+    if clips.pixels:
+        pictures, points = _read_pictures(case, indices, real, clips, augment, masks)
+    else:
+        pictures, points = {"video": torch.empty(len(indices), clips.spec.channels, 0, 0)}, {}
+    if clips.features is not None:
+        pictures |= clips.features(case, indices, real)
     values = {name: frame_values(known, indices, real) for name, known in case.frame_targets.items()} | points
     numbers = [name for name in clips.spec.streams if name in case.streams and case.streams[name].kind == "numbers"]
     sample: Sample = {
+        "frame_real": torch.from_numpy(real),
         **pictures,
         **{name: torch.from_numpy(read_numbers(case.streams[name], indices.tolist())) for name in numbers},
-        "frame_real": torch.from_numpy(real),
         "targets": {name: torch.as_tensor(value) for name, value in case.targets.items()},
         "targets_present": {name: torch.tensor(True) for name in case.targets},
         "frame_targets": {name: value.nan_to_num(0) for name, value in values.items()},
@@ -133,14 +171,17 @@ def _read_pictures(
     from medvid_core.data import transforms
 
     clip = clips.config
-    images = read_images(case.streams["video"], indices.tolist())
-    source_size = (images.shape[1], images.shape[2])
+    if clips.framing is None:
+        images = read_images(case.streams["video"], indices.tolist())
+        source_size = (images.shape[1], images.shape[2])
+        box = fan_box(case, clip.fan_crop) or Box(0, 0, *source_size)
+        video = box.cut(transforms.to_video(images))
+    else:
+        images, real, box = clips.framing(case, indices, real, clip)
+        video, source_size = transforms.to_video(images), image_size(case.streams["video"])
     annotated = case if masks else replace(case, labelled=())
     annotation, labelled = read_case_masks(annotated, indices.tolist(), source_size)
-    box = fan_box(case, clip.fan_crop) or Box(0, 0, *source_size)
-    video, mask = transforms.resize(
-        box.cut(transforms.to_video(images)), tv_tensors.Mask(box.cut(torch.from_numpy(annotation))), clip.size
-    )
+    video, mask = transforms.resize(video, tv_tensors.Mask(box.cut(torch.from_numpy(annotation))), clip.size)
     streams = read_others(case, indices, clip, clips.spec, box, source_size)
     points = {name: transforms.positions(case.positions(name)[indices], box, clip.size) for name in case.points}
     shifted = (0, 0)
@@ -171,6 +212,7 @@ def _read_pictures(
     sample = {
         **pictures,
         **{name: fractions(places) for name, places in followed.items()},
+        "frame_real": torch.from_numpy(real),
         "mask": classes,
         "mask_labelled": torch.from_numpy(labelled & real),
         "affine": geometry.crop_affine(box, clip.size),
@@ -341,11 +383,8 @@ class TrainingClips(Dataset[Sample]):
         augment: AugmentConfig,
         seed: int,
     ) -> None:
-        from medvid_core.data import transforms
-
         self.cases, self.items, self.clips, self.seed = cases, items, clips, seed
-        changes = transforms.augmentation(augment)
-        self.augmentation = Augmentation(changes, augment.pad) if changes is not None or augment.pad else None
+        self.augmentation = Augmentation.of(augment)
 
     def __getitem__(self, key: ClipKey) -> Sample:
         try:
@@ -368,7 +407,7 @@ class TrainingClips(Dataset[Sample]):
         drawn = (self.augmentation, int(rng.integers(2**31))) if self.augmentation is not None else None
         try:
             return load_sample(case, indices, real, self.clips, drawn)
-        except DataError:
+        except MedvidError:
             raise
         except Exception as error:
             raise MedvidError(  # not the case's fault: a DataError would cost other cases, too
@@ -428,3 +467,16 @@ def training_loader(dataset: TrainingClips, batches: RankBatches, workers: int, 
         pin_memory=pin,
         generator=torch.Generator(),  # its own, so that making an iterator leaves the global generator alone
     )
+
+
+def started(loader: DataLoader[Sample]) -> Iterator[Batch]:
+    """Start loading. A killed loading process is noticed at the next batch, where the run can still be saved.
+
+    PyTorch's own signal handler would raise an error anywhere, even in the middle of a step or while a file is closed.
+    """
+    if not hasattr(signal, "SIGCHLD"):  # Windows
+        return iter(loader)
+    handler = signal.getsignal(signal.SIGCHLD)
+    batches = iter(loader)
+    signal.signal(signal.SIGCHLD, handler or signal.SIG_DFL)
+    return batches

@@ -84,6 +84,10 @@ def on_data(session: Session) -> list[str]:
             "Full size: preset=full; your own data: --data FOLDER"
         )
     large = sum(parameter.numel() for parameter in session.model.parameters()) > LARGE
+    if features := session.clips.of(session.model).features:
+        cached = session.training_clips.features is not None
+        notes.append(f"{features}{'' if cached else '; not those of training clips, unless augment.preset=none'}")
+        large = large and not cached
     if large and session.accelerator.device.type == "cpu" and "small" in composed.model.presets:
         notes.append("a network of this size takes days on a CPU: preset=small takes minutes")
     if not splits["val"]:

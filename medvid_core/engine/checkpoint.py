@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from safetensors import SafetensorError
+from safetensors import SafetensorError, safe_open
 from safetensors.torch import load, save_file
 from torch import Tensor, nn
 
@@ -76,6 +76,15 @@ def read(path: Path) -> tuple[dict[str, Tensor], dict[str, Any]]:
     if not isinstance(header, dict) or header.get("format") != FORMAT:
         raise CheckpointError(f"{path} has a format this version does not read. Upgrade medvid-core.")
     return tensors, header
+
+
+def peek(path: Path) -> dict[str, Any]:
+    """Return the header of a file written by `write`, without reading its tensors; empty for any other file."""
+    try:
+        with safe_open(path, "pt") as file:
+            return dict(parse_json(file.metadata()[HEADER]))
+    except (SafetensorError, OSError, KeyError, TypeError, ValueError):
+        return {}
 
 
 def _prefixed(prefix: str, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:

@@ -194,7 +194,7 @@ def _prepare(asked: _Asked, front: Accelerator, progress: Progress) -> tuple[Sco
     config, info = asked.composed.config, asked.info
     pointing = pointing_of(asked.composed.model, config.evaluate)
     how = info.clip_config(config.clip, blend=config.clip.blend)  # may differ from training
-    clips, preparation = plan_clips(info, how, registry(), asked.cases)
+    clips, preparation = plan_clips(info, how, registry(), asked.cases, config.cache)
     metrics = build_metrics(registry(), config.metrics, info.outputs)
     scorer = Scorer(info.outputs, metrics, clips, config.evaluate, front.device, pointing, progress.frames)
     if preparation is None:

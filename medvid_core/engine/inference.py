@@ -318,7 +318,7 @@ def _batches(model: nn.Module, case: Case, windows: Windows) -> Iterator[WindowB
     """Run the model over the windows of a case."""
     starts = windows.starts(case.frames)
     done = 0
-    for chunk, samples in windows.batches(case):
+    for chunk, samples in replace(windows, clips=windows.clips.of(model)).batches(case):
         batch = to_device(collate(samples), windows.device)
         with torch.inference_mode(), given(batch):
             outputs = model(batch)

@@ -147,11 +147,12 @@ def loose_videos(path: Path) -> tuple[list[Case], Mapping[str, str]]:
 
 
 def prepared(opened: Opened, cache: str, front: Accelerator, progress: Progress) -> Opened:
-    """Run the model's preprocessor on the videos, if it has one, and report it.
+    """Run the model's preprocessor on the videos, if it has one, and report it; results are kept in ``cache``.
 
     Raises:
         DataError: none can be prepared.
     """
+    opened = replace(opened, windows=replace(opened.windows, clips=replace(opened.windows.clips, cache=cache)))
     if opened.preparation is None:
         return opened
     found = opened.preparation.prepare([case for case, _ in opened.cases], cache, front, progress)

@@ -16,7 +16,7 @@ from medvid_core.data.streams import plan_steps
 from medvid_core.engine.progress import Progress
 from medvid_core.model_info import ModelInfo, usable_outputs
 from medvid_core.plugins import Registry
-from medvid_core.specs import NoSettings, PreprocessorSpec, resolve
+from medvid_core.specs import ModelSpec, NoSettings, PreprocessorSpec, resolve
 
 
 @dataclass(frozen=True)
@@ -102,7 +102,7 @@ def streams_at_hand(preparation: Preparation | None, cases: Iterable[Case]) -> s
 
 
 def plan_clips(
-    info: ModelInfo, config: ClipConfig, plugins: Registry, cases: Iterable[Case]
+    info: ModelInfo, config: ClipConfig, plugins: Registry, cases: Iterable[Case], cache: str = ""
 ) -> tuple[ClipPlan, Preparation | None]:
     """Return how a model's clips are made, and how whole videos are prepared first; None if they are not.
 
@@ -111,13 +111,17 @@ def plan_clips(
         config: settings of the clips, see `ModelInfo.clip_config`.
         plugins: those that are installed.
         cases: the videos.
+        cache: folder of cached results; empty: the user's own.
 
     Raises:
         MedvidError: nothing provides a stream that the model reads; or as `plan_preparation`.
     """
     preparation = plan_preparation(plugins, chosen_by(info, plugins), info.clip.streams)
     steps = plan_steps(plugins, info.clip.streams, streams_at_hand(preparation, cases))
-    return ClipPlan(config, info.clip, steps), preparation
+    spec = plugins.find("model", info.name).spec
+    assert isinstance(spec, ModelSpec)
+    framing = resolve(spec.framing)(build_section(spec.config, "model", info.config)) if spec.framing else None
+    return ClipPlan(config, info.clip, steps, framing, cache), preparation
 
 
 def prepare_index(

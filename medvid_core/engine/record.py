@@ -259,6 +259,7 @@ def header_lines(record: Mapping[str, Any]) -> list[str]:
     return [
         f"model    {model['name']} {model['version']}, preset {record['preset']}, "
         f"{_large(model['parameters'])} parameters ({_large(model['trained_parameters'])} trained{trained})",
+        *weights_lines(record.get("weights")),
         f"data     {data['name']}{' at ' + data['root'] if data['root'] else ''}: {parts} cases",
         f"predicts {'; '.join(map(_predicted, data['outputs']))}",
         f"device   {hardware['device']} ({hardware['device_type']}), {counted(hardware['processes'], 'process')}, "
@@ -268,6 +269,14 @@ def header_lines(record: Mapping[str, Any]) -> list[str]:
         f"output   {record['directory']}",
         *[f"note     {note}" for note in record["notes"]],
     ]
+
+
+def weights_lines(weights: Mapping[str, str] | None) -> list[str]:
+    """Return the lines that name the published weights a model starts from, and their terms; see `ModelInfo`."""
+    if not weights:
+        return []
+    seen = f", trained on {weights['trained_on']}" if weights["trained_on"] else ""
+    return [f"weights  {weights['name']}{seen}", f"terms    {weights['terms'] or 'not stated'}"]
 
 
 def _large(count: int) -> str:

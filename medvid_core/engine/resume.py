@@ -63,7 +63,8 @@ class Past:
         Raises:
             DataError: the classes of the data have changed.
         """
-        recorded = read_json(self.directory / "run.json").get("dataset") or {}
+        record = read_json(self.directory / "run.json")
+        recorded = record.get("dataset") or {}
         if "outputs" not in recorded:
             return info
         outputs = outputs_from(recorded["outputs"])
@@ -73,7 +74,7 @@ class Past:
                     f"{self.directory} predicts {mine.name} ({', '.join(mine.classes)}), but the data now hold "
                     f"{now.name} ({', '.join(now.classes)}). Restore the data, or start a new run."
                 )
-        return dataclasses.replace(info, outputs=outputs)
+        return dataclasses.replace(info, outputs=outputs, weights=record.get("weights") or {})
 
     def restored(self, data: Data) -> tuple[Data, list[str]]:
         """Return the data with a placeholder for every missing training case, and notes on what has changed.

@@ -21,7 +21,7 @@ from medvid_core.compose import Composed
 from medvid_core.config import OptimizerConfig, RunConfig
 from medvid_core.data.fan import check_fans
 from medvid_core.data.identity import MEMORY, Memory
-from medvid_core.data.loader import ClipPlan
+from medvid_core.data.loader import Augmentation, ClipPlan
 from medvid_core.data.sampling import ClipItem, RankBatches, limited, steps_per_epoch, training_items
 from medvid_core.engine import checkpoint
 from medvid_core.engine.advice import on_data, on_training
@@ -47,11 +47,11 @@ from medvid_core.engine.scoring import Scorer, build_metrics, metric_names, poin
 from medvid_core.errors import CheckpointError, ConfigError, did_you_mean, few
 from medvid_core.losses.base import Loss, build_loss
 from medvid_core.model_info import ModelInfo, model_info
-from medvid_core.models import Base, build_model, describe, import_weights, load_model, sha256
+from medvid_core.models import Base, build_model, describe, import_weights, load_model, model_spec, sha256
 from medvid_core.plain import restored
 from medvid_core.plugins import Observers, Registry
 from medvid_core.specs import MetricSpec, ModelSpec, TrackerSpec, check_tasks, resolve
-from medvid_core.weights import ImportReport, normalised_as
+from medvid_core.weights import ImportReport, normalised_as, read_state
 
 
 @dataclass
@@ -106,6 +106,11 @@ class Session:
     def evaluated(self) -> nn.Module:
         """The network that is evaluated and kept: the moving average if there is one."""
         return self.network if self.average is None else self.average
+
+    @property
+    def training_clips(self) -> ClipPlan:
+        """How training clips are made: features of augmented ones cannot be cached."""
+        return self.clips if Augmentation.of(self.composed.config.augment) else self.clips.of(self.network)
 
     @property
     def reported(self) -> str:
@@ -281,7 +286,9 @@ def _open(start: Start, front: Accelerator, progress: Progress) -> tuple[Data, _
     info = _info(start, data)
     read = dict.fromkeys((*info.clip.streams, *composed.loss.streams))
     reading = dataclasses.replace(info, clip=dataclasses.replace(info.clip, streams=tuple(read)))
-    clips, preparation = plan_clips(reading, composed.config.clip, start.registry, data.index.cases)
+    clips, preparation = plan_clips(
+        reading, composed.config.clip, start.registry, data.index.cases, composed.config.cache
+    )
     built = _build(start, front, info, clips)
     if preparation is None:
         return data, built, {}
@@ -394,6 +401,12 @@ def _start_from(model: nn.Module, weights: Path, source: str | None) -> ImportRe
     """Load weights to start from; return what was loaded if they were published elsewhere."""
     if source is not None:
         return import_weights(model, weights, source)
+    if not checkpoint.peek(weights):
+        keys, kinds = few(list(read_state(weights))), ", ".join(model_spec(describe(model).name).importers)
+        raise CheckpointError(
+            f"{weights} was not written by medvid, and its keys ({keys}) are not those of weights that this model "
+            f"lists. Choose another file{f', or say what it holds with --source KIND: {kinds}' if kinds else ''}."
+        )
     tensors, header = checkpoint.read(weights)
     if header.get("kind") == "training":
         raise CheckpointError(f"{weights} is for --resume alone. Give the best.safetensors beside it to --weights.")
@@ -503,6 +516,7 @@ def _write_start(session: Session, new: bool) -> None:
             "fingerprint": fingerprint(data.index),
             "recordings": recordings(data.index),
         },
+        weights=session.info.weights,
         scan=session.backend,
         preprocess=session.prepared,
         metrics={metric.name: session.higher_is_better(metric.name) for metric in session.scorer.metrics},

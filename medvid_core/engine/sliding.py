@@ -21,7 +21,7 @@ _OF_FRAMES = ("video", "frame_real", "mask", "mask_labelled", "frame_index", "ti
 def slides(clips: ClipPlan) -> bool:
     """Whether windows belong to neighbouring frames and hold only the video: other streams depend on the window."""
     alone = all(name in LOADED_STREAMS for name in clips.spec.streams)
-    return clips.config.blend == "centre" and not clips.steps and alone
+    return clips.config.blend == "centre" and not (clips.steps or clips.framing or clips.features) and alone
 
 
 class Sliding:

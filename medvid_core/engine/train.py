@@ -28,7 +28,7 @@ from medvid_core.compose import Composed
 from medvid_core.config import OptimizerConfig, ScheduleConfig
 from medvid_core.contract import check_logits, check_parts, given, mapping_of
 from medvid_core.data.cases import Batch, Case
-from medvid_core.data.loader import TrainingClips, default_workers, to_device, training_loader, without
+from medvid_core.data.loader import TrainingClips, default_workers, started, to_device, training_loader, without
 from medvid_core.data.sampling import steps_per_epoch
 from medvid_core.engine import checkpoint
 from medvid_core.engine.devices import accelerator, check_processes, choose_backends
@@ -175,7 +175,7 @@ def _mishap(error: Exception, directory: Path) -> str:
     if isinstance(error, OSError):
         error.filename = error.filename or str(directory)  # unknown if a file was open already
         return trouble(error) and f"{trouble(error)}."
-    if "DataLoader worker" in str(error):  # PyTorch raises this wherever the main process happens to be
+    if "DataLoader worker" in str(error):
         return (
             "A process that loads clips was killed, most likely because memory ran out. Close other programs, or add "
             "train.workers=0."
@@ -241,12 +241,13 @@ def _loop(session: Session, stop: StopRequest) -> None:
     clips = TrainingClips(
         session.data.splits["train"],
         session.items,
-        session.clips,
+        session.training_clips,
         config.augment,
         config.seed,
     )
     workers = config.train.workers if config.train.workers is not None else default_workers(front.device)
-    micro_batches = iter(training_loader(clips, batches, workers, pin=front.device.type == "cuda"))
+    workers = 0 if clips.clips.features else workers  # missing features are computed by the network itself
+    micro_batches = started(training_loader(clips, batches, workers, pin=front.device.type == "cuda"))
     clock, before, saved_at = Clock(), state.seconds, state.seconds
     session.progress.start_training(total, state.step)
     session.model.train()
@@ -288,12 +289,15 @@ def _take(micro_batches: Iterator[Batch], count: int, device: torch.device) -> l
 
     Raises:
         MedvidError: nothing can be read any more, or the fault does not lie with the data.
+        RuntimeError: a loading process was killed.
     """
     try:
         return [to_device(next(micro_batches), device) for _ in range(count)]
     except MedvidError as error:  # an error from a loading process comes wrapped in its traceback
         wrapped = str(error).rpartition(f"{type(error).__module__}.{type(error).__name__}: ")[2]
         raise type(error)(wrapped.strip()) from None
+    except (ConnectionError, EOFError) as error:  # it is dying, but PyTorch still sees it alive
+        raise RuntimeError("DataLoader worker ended while it handed over a batch") from error
 
 
 def _step(session: Session, micro_batches: list[Batch], lr: float, stop: bool) -> tuple[dict[str, float], bool]:
@@ -597,6 +601,9 @@ def _baselines(session: Session, cases: Sequence[Case]) -> dict[str, dict[str, f
     torch.manual_seed(session.composed.config.seed)
     device = session.accelerator.device
     untrained = build_model(session.info).to(device).eval()
+    for name, part in session.network.named_children():  # a frozen encoder has not been trained either
+        if {weight.requires_grad for weight in part.parameters()} == {False}:
+            untrained.add_module(name, part)
     readable = [case for case in session.data.splits["train"] if case.case_id not in session.state.damaged]
     choose_backends(untrained, device)
     found = {"untrained": _baseline(session, untrained, cases, "untrained")}

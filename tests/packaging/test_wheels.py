@@ -18,6 +18,7 @@ PROJECTS = {
     "medvid_vivim": ROOT / "plugins" / "vivim",
     "medvid_cnn_mamba": ROOT / "plugins" / "cnn_mamba",
     "medvid_medivista_sam": ROOT / "plugins" / "mediVista_sam",
+    "medvid_encoders": ROOT / "plugins" / "encoders",
     "medvid_two_stream": ROOT / "plugins" / "two_stream",
 }
 

@@ -12,7 +12,7 @@ CORE = ROOT / "medvid_core"
 SHIPPED = {
     path.parent.name: path.parent for path in sorted((ROOT / "plugins").glob("*/*/plugin.py"))
 }  # import name → package folder
-WINGS = ("medvid_scan", "medvid_standard")
+WINGS = ("medvid_scan", "medvid_standard", "medvid_encoders")
 PLUGINS = {name: folder for name, folder in SHIPPED.items() if name not in WINGS}
 
 PUBLIC = (
@@ -26,6 +26,8 @@ PUBLIC = (
     "medvid_core.weights",
     "medvid_core.data.cases",
     "medvid_scan",
+    "medvid_standard.layers.heads",
+    "medvid_standard.layers.temporal",
     "medvid_standard.prepare",
 )
 """What plugins may import: the contract, and the parts to build from."""
@@ -119,6 +121,11 @@ def test_the_scan_knows_medvid_in_its_plugin_module_alone():
 
 def test_the_standard_wing_knows_no_plugin():
     for path in files(SHIPPED["medvid_standard"]):
+        assert ours(path) <= {"medvid_core", "medvid_scan", "medvid_standard"}, where(path)
+
+
+def test_the_wing_of_encoders_knows_no_plugin():
+    for path in files(SHIPPED["medvid_encoders"]):
         assert ours(path) <= {"medvid_core", *WINGS}, where(path)
 
 

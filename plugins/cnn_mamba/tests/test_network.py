@@ -12,12 +12,12 @@ from torch.utils._pytree import tree_leaves
 from medvid_cnn_mamba.config import CNNConfig, CNNGRUConfig, CNNMambaConfig, CNNTCNConfig, CNNTransformerConfig
 from medvid_cnn_mamba.network import build_cnn, build_cnn_gru, build_cnn_mamba, build_cnn_tcn, build_cnn_transformer
 from medvid_cnn_mamba.network.encoder import FrameEncoder, MotionBranch
-from medvid_cnn_mamba.network.heads import Ordinal, Pool
 from medvid_cnn_mamba.network.video import _by_visit
 from medvid_core.contract import Outputs
 from medvid_core.data.cases import LATEST
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.specs import OutputSpec
+from medvid_standard.layers.heads import Ordinal, Pool
 from medvid_standard.losses.config import ByTaskConfig
 from medvid_standard.losses.tasks import build_by_task
 

@@ -22,7 +22,7 @@ from medvid_core.engine.inference import Answers
 from medvid_core.errors import DataError
 from medvid_core.metrics.base import Floats
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import task_of, without_masks
+from medvid_core.tasks import Task, task_of, without_masks
 from medvid_standard.mixed_model import Course, fit
 
 
@@ -53,12 +53,14 @@ class Constant(nn.Module):
 
 def constant(
     training: Sequence[Case], scored: Sequence[Case], outputs: Sequence[OutputSpec], clip: ClipConfig
-) -> Constant:
+) -> Constant | None:
     """Build the best constant prediction from the training cases.
 
     Masks: see `constant_mask`. Classes: the logarithm of each one's share. Labels and grades: the log-odds of each.
-    Numbers and points: the mean. Anomalies: the same score for all.
+    Numbers and points: the mean. Anomalies: the same score for all. None if a task has no constant prediction.
     """
+    if any(task.belongs_to != "pixel" and type(task).constant is Task.constant for task in map(task_of, outputs)):
+        return None
     values: dict[str, Tensor] = {}
     for output in outputs:
         task = task_of(output)

@@ -14,9 +14,9 @@ from medvid_cnn_mamba.config import (
 )
 from medvid_cnn_mamba.network.r2plus1d import R2Plus1D
 from medvid_cnn_mamba.network.spiking import SpikingNet
-from medvid_cnn_mamba.network.temporal import DilatedStack, GRUStack, MambaStack, NoStack, TransformerStack
 from medvid_cnn_mamba.network.video import ForecastNet, StagedNet, VideoNet
 from medvid_core.specs import OutputSpec
+from medvid_standard.layers.temporal import DilatedStack, GRUStack, MambaStack, NoStack, TransformerStack
 
 CHANNELS = 3
 

@@ -9,10 +9,10 @@ from torch import Tensor, nn
 from torchvision.models.video.resnet import BasicBlock, Conv2Plus1D
 
 from medvid_cnn_mamba.config import R2Plus1DConfig
-from medvid_cnn_mamba.network.heads import Heads
 from medvid_core.errors import ConfigError
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
+from medvid_standard.layers.heads import Heads
 
 
 def _separated(source: int, middle: int, target: int) -> nn.Sequential:

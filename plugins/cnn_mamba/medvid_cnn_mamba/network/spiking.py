@@ -14,9 +14,9 @@ import torch
 from torch import Tensor, nn
 
 from medvid_cnn_mamba.config import CNNSNNConfig, SNNConfig
-from medvid_cnn_mamba.network.heads import Heads, Pool, PoolState
 from medvid_core.errors import ConfigError
 from medvid_core.specs import OutputSpec
+from medvid_standard.layers.heads import Heads, Pool, PoolState
 
 INSTALL = 'pip install "medvid-cnn-mamba[snn]"'
 

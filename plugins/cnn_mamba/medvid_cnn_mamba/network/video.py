@@ -10,11 +10,11 @@ from torch import Tensor, nn
 
 from medvid_cnn_mamba.config import CNNTCNConfig, VideoNetConfig
 from medvid_cnn_mamba.network.encoder import FrameEncoder, MotionBranch
-from medvid_cnn_mamba.network.heads import Heads, Pool, PoolState
-from medvid_cnn_mamba.network.temporal import Refinement, State
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
+from medvid_standard.layers.heads import Heads, Pool, PoolState
+from medvid_standard.layers.temporal import Refinement, State
 
 Batch = Mapping[str, Any]
 Outputs = dict[str, Tensor]

@@ -12,6 +12,7 @@ import argparse
 from pathlib import Path
 
 from medvid_core import plugins
+from medvid_core.cli.weights import add_weights, settle_weights
 from medvid_core.errors import ConfigError, printable
 
 
@@ -32,8 +33,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--out", metavar="DIR", type=Path, help="folder (default: runs/cv-MODEL-DATA)")
     parser.add_argument("--config", metavar="FILE", type=Path, help="settings from a YAML file")
-    parser.add_argument("--weights", metavar="FILE", type=Path, help="start every run from the weights of a model file")
-    parser.add_argument("--source", metavar="KIND", help="kind of a FILE published elsewhere, e.g. timm")
+    add_weights(parser)
     parser.add_argument(
         "--resamples", metavar="N", type=int, default=2000, help="resamples of patients (default: 2000)"
     )
@@ -43,15 +43,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> None:
     """Run ``cv``."""
-    if arguments.source and not arguments.weights:
-        raise ConfigError("--source names the kind of the --weights file; give both.")
     if arguments.resamples < 100:
         raise ConfigError(f"--resamples {arguments.resamples} cannot be used: it must be at least 100.")
-    registry = plugins.registry()
+    registry, listed = plugins.registry(), settle_weights(arguments)
     from medvid_standard.studies.cv import CvOptions, cross_validate, explain
 
     if arguments.print_config:
-        print(printable(explain(arguments.model, arguments.data, arguments.settings, registry, arguments.config)))
+        print(
+            printable(explain(arguments.model, arguments.data, arguments.settings, registry, arguments.config, listed))
+        )
         return
     from medvid_core.engine.devices import accelerator
     from medvid_core.engine.progress import Progress
@@ -66,6 +66,7 @@ def run(arguments: argparse.Namespace) -> None:
         config_file=arguments.config,
         weights=arguments.weights,
         source=arguments.source,
+        listed=listed,
     )
     progress = Progress(accelerator().is_main_process)
     out, found = cross_validate(

@@ -131,6 +131,10 @@ class Cache:
             raise DataError(entry.failure)
         return entry
 
+    def find(self, key: str) -> Entry | None:
+        """Return the result of a key; None if there is none yet, or if it is damaged."""
+        return self._load(key)[0]
+
     def sweep(self) -> None:
         """Remove incomplete results of processes that died.
 

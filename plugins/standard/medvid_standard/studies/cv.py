@@ -24,6 +24,7 @@ from medvid_core.engine.resume import check_formats
 from medvid_core.engine.train import start_of
 from medvid_core.errors import ConfigError, DataError, MedvidError
 from medvid_core.plugins import Registry
+from medvid_core.specs import Weights
 from medvid_standard.report.rundata import as_float
 from medvid_standard.studies.cv_folds import Divided, agree_on_folds, check_trained
 from medvid_standard.studies.finished import FinishedRun, has_finished, read_finished
@@ -53,6 +54,7 @@ class CvOptions:
         config_file: a file of settings, overridden by ``key=value``.
         weights: a model file that every run starts from.
         source: the kind of that file, if it was published elsewhere.
+        listed: what the model's card says about that file.
     """
 
     folds: int | None = None
@@ -63,6 +65,7 @@ class CvOptions:
     config_file: Path | None = None
     weights: Path | None = None
     source: str | None = None
+    listed: Weights | None = None
 
 
 @dataclass(frozen=True)
@@ -95,7 +98,9 @@ class _Job:
 
     def compose(self, words: Sequence[str]) -> Composed:
         """Return the configuration of a run."""
-        return compose(self.plugins, self.model, self.data, [*words, *self.place], self.options.config_file)
+        return compose(
+            self.plugins, self.model, self.data, [*words, *self.place], self.options.config_file, self.options.listed
+        )
 
 
 def cross_validate(
@@ -126,7 +131,9 @@ def cross_validate(
             be divided, or the file of folds does not divide them.
     """
     same, points = points_of(settings)
-    bases = [compose(plugins, model, data, [*same, *point.words], options.config_file) for point in points]
+    bases = [
+        compose(plugins, model, data, [*same, *point.words], options.config_file, options.listed) for point in points
+    ]
     first = bases[0]
     _check_options(options, first)
     check_alike(points, bases)
@@ -168,7 +175,12 @@ def _validated(job: _Job, same: Sequence[str], points: Sequence[Point], used: Se
 
 
 def explain(
-    model: str | None, data: str | None, settings: Sequence[str], plugins: Registry, config_file: Path | None
+    model: str | None,
+    data: str | None,
+    settings: Sequence[str],
+    plugins: Registry,
+    config_file: Path | None,
+    listed: Weights | None = None,
 ) -> str:
     """Return every setting with its origin, one per line; for a grid, those of each point under its name.
 
@@ -176,7 +188,7 @@ def explain(
         ConfigError: settings that cannot be used.
     """
     same, points = points_of(settings)
-    bases = [compose(plugins, model, data, [*same, *point.words], config_file) for point in points]
+    bases = [compose(plugins, model, data, [*same, *point.words], config_file, listed) for point in points]
     check_alike(points, bases)
     heads = [f"# {point.name}\n" if point.name else "" for point in points]
     return "\n".join(head + composed.explain() for head, composed in zip(heads, bases, strict=True))

@@ -1,0 +1,171 @@
+"""What ``--weights`` stands for: published weights by name, downloaded on request, or a file, known by its keys."""
+
+from __future__ import annotations
+
+import http.client
+import os
+import re
+import shutil
+import sys
+import zipfile
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path, PurePosixPath
+
+import torch
+from torch import Tensor
+
+from medvid_core.engine import checkpoint
+from medvid_core.errors import CheckpointError, ConfigError, did_you_mean
+from medvid_core.files import locked
+from medvid_core.model_info import ModelInfo
+from medvid_core.models import downloads, sha256
+from medvid_core.specs import ModelSpec, Weights
+from medvid_core.weights import read_state
+
+LARGE_MB = 100
+"""Larger downloads need the user's consent, as do those of unknown size or with restricted terms."""
+
+
+@dataclass(frozen=True)
+class Found:
+    """Weights to start from.
+
+    Attributes:
+        path: where the file is, or will be after `fetch`.
+        source: the importer that reads it; None for a model file of medvid, or if that is unknown.
+        listed: what the model's card says about it; None if the card does not list it.
+        named: whether the user gave the name in the card rather than a file.
+    """
+
+    path: Path
+    source: str | None
+    listed: Weights | None = None
+    named: bool = False
+
+    def fetch(self, agreed: bool = False) -> Path:
+        """Return the file. Named weights are downloaded if they are missing, and checked.
+
+        Args:
+            agreed: whether the user has agreed to the download and the terms (``--yes``).
+
+        Raises:
+            CheckpointError: the download was declined or failed, or the checksum is wrong.
+        """
+        if self.listed is None or not self.named:
+            return self.path
+        if not self.path.is_file():
+            _ask(self.listed, self.path, agreed)
+            self.path.parent.mkdir(parents=True, exist_ok=True)
+            with locked(self.path.with_name(f".{self.path.name}.lock"), wait=True):
+                if not self.path.is_file():  # or another process has just downloaded it
+                    _download(self.listed, self.path)
+        if self.listed.sha256 and sha256(self.path) != self.listed.sha256:
+            raise CheckpointError(
+                f"{self.path} is not the published file of {self.listed.name}: its checksum is wrong. Delete it and "
+                "try again."
+            )
+        checked = "checksum verified" if self.listed.sha256 else "no checksum is known to verify it"
+        print(f"{self.listed.name} is in {self.path} ({checked})", file=sys.stderr)
+        return self.path
+
+
+def find(models: Sequence[ModelSpec], given: Path, source: str | None = None) -> Found:
+    """Find out what ``--weights`` and ``--source`` stand for; nothing is downloaded.
+
+    Args:
+        models: those whose cards are searched.
+        given: a file, or a name in one of the cards.
+        source: an importer, or the name in a card of the weights that the file holds; None: judge by its keys.
+
+    Raises:
+        CheckpointError: there is no such file or name, or the file cannot be read.
+        ConfigError: several published files have these keys.
+    """
+    listed = {weights.name: weights for model in models for weights in model.card.weights}
+    if not given.is_file():
+        if weights := listed.get(str(given)):
+            return Found(downloads() / weights.file, weights.source, weights, named=True)
+        names = f"{did_you_mean(str(given), listed)} To see weights by name: medvid-run plugins weights"
+        raise CheckpointError(f"The weights file {given} does not exist.{names if listed else ''}")
+    if source in listed:
+        return Found(given, listed[source].source, listed[source])
+    if header := checkpoint.peek(given):
+        begun = ModelInfo.from_dict(header["model"]).weights if "model" in header else {}
+        return Found(given, source, listed.get(begun.get("name", "")))  # their terms still hold
+    if not listed:
+        return Found(given, source)
+    state = read_state(given)
+    alike = [weights for weights in listed.values() if source in (None, weights.source) and _has_keys(state, weights)]
+    alike = [weights for weights in alike if weights.file == given.name] or alike
+    alike = [weights for weights in alike if given.name.startswith(f"{Path(weights.file).stem}-")] or alike  # a hash
+    if len(alike) > 1:
+        raise ConfigError(
+            f"{given} may hold {' or '.join(weights.name for weights in alike)}: their files have the same keys, but "
+            f"their terms or settings differ. Say which, for example: --source {alike[0].name}"
+        )
+    return Found(given, alike[0].source, alike[0]) if alike else Found(given, source)
+
+
+def _has_keys(state: Mapping[str, Tensor], weights: Weights) -> bool:
+    """Whether a file has the keys that tell these weights from others."""
+
+    def holds(pattern: str, wanted: tuple[int, ...] | None) -> bool:
+        shapes = [tensor.shape for key, tensor in state.items() if re.fullmatch(pattern, key)]
+        return not shapes if wanted is None else any(shape[: len(wanted)] == wanted for shape in shapes)
+
+    return bool(weights.keys) and all(holds(*pair) for pair in weights.keys.items())
+
+
+def _by_hand(weights: Weights, path: Path) -> str:
+    """Say which file to put where."""
+    inside = f"{weights.file} from " if not weights.url or weights.url.endswith(".zip") else ""
+    return f"Get {inside}{weights.url or weights.page} and save it as {path}, or give your copy with --weights FILE."
+
+
+def _ask(weights: Weights, path: Path, agreed: bool) -> None:
+    """Show the terms, and ask before a download that is large or restricted.
+
+    Raises:
+        CheckpointError: there is nothing to download, or the user has not agreed.
+    """
+    if not weights.url:
+        raise CheckpointError(f"medvid cannot download {weights.name} ({weights.terms}). {_by_hand(weights, path)}")
+    size = f"{weights.megabytes:,} MB" if weights.megabytes else "size unknown"
+    print(f"{weights.name}: {weights.url} ({size})\nterms: {weights.terms}", file=sys.stderr)
+    if agreed or (0 < weights.megabytes <= LARGE_MB and not weights.restricted):
+        return
+    if sys.stdin and sys.stdin.isatty() and "RANK" not in os.environ:
+        print("Accept the terms and download? [y/N] ", end="", file=sys.stderr, flush=True)
+        if sys.stdin.readline().strip().lower() in ("y", "yes"):
+            return
+    raise CheckpointError(f"{weights.name} was not downloaded. To accept its terms and download it, add --yes.")
+
+
+def _download(weights: Weights, path: Path) -> None:
+    """Download a file with a progress bar; it gets its name once it is complete and readable.
+
+    Raises:
+        CheckpointError: it cannot be downloaded or stored, or arrives damaged.
+    """
+    folder = path.with_name(f".{path.name}.download")
+    shutil.rmtree(folder, ignore_errors=True)  # left by a killed download
+    try:
+        folder.mkdir()
+        file = folder / path.name
+        if weights.url.endswith(".zip"):
+            torch.hub.download_url_to_file(weights.url, str(folder / "archive.zip"))
+            with zipfile.ZipFile(folder / "archive.zip") as archive:
+                members = {PurePosixPath(name).name: name for name in archive.namelist()}
+                Path(archive.extract(members[path.name], folder)).replace(file)
+        else:
+            torch.hub.download_url_to_file(weights.url, str(file))
+        if weights.sha256 and sha256(file) != weights.sha256:
+            raise CheckpointError("its checksum is wrong")
+        read_state(file)  # a connection may end early without an error
+        file.replace(path)
+    except (OSError, http.client.HTTPException, zipfile.BadZipFile, KeyError, CheckpointError) as error:
+        reason = str(getattr(error, "reason", error)).rstrip(".")
+        raise CheckpointError(f"The download of {weights.name} failed: {reason}. {_by_hand(weights, path)}") from error
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)
