@@ -1,0 +1,127 @@
+"""The networks of transformers, timm and torchvision behind one interface."""
+
+from __future__ import annotations
+
+import importlib
+import re
+from collections.abc import Mapping
+from typing import Any, ClassVar, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from medvid_core.config import check_setting
+from medvid_core.errors import ConfigError
+from medvid_encoders.catalogue import Design
+
+State = dict[str, Tensor]
+
+
+class Features(NamedTuple):
+    """What an encoder makes of B windows of frames.
+
+    Attributes:
+        tokens: [B,T',N,D], for T' time steps and the N places of `Encoder.grid`, row by row.
+        pooled: [B,P], the vector that the encoder's authors use.
+    """
+
+    tokens: Tensor
+    pooled: Tensor
+
+
+class Encoder(nn.Module):
+    """Maps normalised frames [B,window,3,H,W], with channels in the design's order, to `Features`.
+
+    Attributes:
+        design: its entry in the catalogue.
+        window: frames that it sees at once.
+        size: height and width of a frame in pixels.
+        network: the library's module.
+        width: features D of a token.
+        pooled_width: features P of the pooled vector.
+        patch: pixels per token along each side; 0 if tokens belong to no place and no frame.
+        time_stride: frames per time step.
+        weights_hash: kept by the feature cache until other weights are loaded.
+        unused: glob patterns of keys in published files that it does not need, with the reason.
+    """
+
+    network: Any
+    width: int
+    pooled_width: int
+    patch = 32
+    time_stride = 1
+    weights_hash = ""
+    unused: ClassVar[Mapping[str, str]] = {}
+
+    def __init__(self, design: Design, window: int, size: tuple[int, int]) -> None:
+        super().__init__()
+        self.design, self.window, self.size = design, window, size
+        self.build()
+        fits = not self.patch or not any(side % self.patch for side in size)
+        check_setting(fits, "clip.size", list(size), f"multiples of {self.patch} for this encoder")
+        check_setting(window % self.time_stride == 0, "model.window", window, f"a multiple of {self.time_stride}")
+
+    @property
+    def grid(self) -> tuple[int, int]:
+        """Rows and columns of tokens."""
+        return (self.size[0] // self.patch, self.size[1] // self.patch) if self.patch else (1, 1)
+
+    def build(self) -> None:
+        """Make the network, and set the attributes that describe it."""
+        raise NotImplementedError
+
+    def convert(self, state: State) -> State:
+        """Return the tensors of a published file under the names of this module."""
+        return prefixed("network.", state)
+
+    def by_step(self, tokens: Tensor) -> Tensor:
+        """[B,T'·N,D] -> [B,T',N,D]."""
+        return tokens.reshape(len(tokens), self.window // self.time_stride, -1, tokens.shape[-1])
+
+
+def build_encoder(design: Design, window: int = 0, size: tuple[int, int] | None = None) -> Encoder:
+    """Build an encoder with random weights, by default for the published window and size.
+
+    Raises:
+        ConfigError: it cannot take this window or size, or its library cannot be imported.
+    """
+    module, name = design.backbone.split(":")
+    kind = getattr(library(f"{__name__}.{module}"), name)
+    encoder: Encoder = kind(design, window or design.window, size or (design.size, design.size))
+    return encoder
+
+
+def library(name: str) -> Any:
+    """Import a module that needs transformers, which fails if any library that it finds installed is broken.
+
+    Raises:
+        ConfigError: with the first cause.
+    """
+    try:
+        return importlib.import_module(name)
+    except (ImportError, OSError, RuntimeError) as error:
+        cause: BaseException = error
+        while cause.__cause__ is not None:
+            cause = cause.__cause__
+        broken = "torchaudio" if "torchaudio" in str(cause).lower() else "transformers peft timm"
+        raise ConfigError(
+            f"The encoder's library cannot be imported ({cause}). Try: pip install -U {broken}"
+        ) from error
+
+
+def prefixed(prefix: str, state: State) -> State:
+    """Return tensors with a prefix before each name."""
+    return {prefix + key: value for key, value in state.items()}
+
+
+def renamed(state: State, rules: Mapping[str, str]) -> State:
+    """Return tensors under new names; the rules are regular expressions with their replacements, applied in order."""
+    for pattern, replacement in rules.items():
+        state = {re.sub(pattern, replacement, key): value for key, value in state.items()}
+    return state
+
+
+def sines(positions: int, width: int) -> Tensor:
+    """Return the position table of Vaswani et al. (NeurIPS 2017, section 3.5), [positions,width]."""
+    angles = torch.arange(positions)[:, None] * 10_000 ** (-torch.arange(0, width, 2) / width)
+    return torch.stack([angles.sin(), angles.cos()], 2).flatten(1)[:, :width]

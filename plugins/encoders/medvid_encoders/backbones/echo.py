@@ -1,0 +1,98 @@
+"""Encoders of echocardiograms, from torchvision: EchoPrime, PanEcho and EchoNet-Dynamic."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import ClassVar
+
+from torch import Tensor, nn
+from torchvision.models.convnext import CNBlockConfig, ConvNeXt
+from torchvision.models.video import mvit_v2_s, r2plus1d_18
+
+from medvid_core.config import check_setting
+from medvid_encoders.backbones import Encoder, Features, State, renamed, sines
+
+
+class EchoPrime(Encoder):
+    """EchoPrime's video encoder (Vukadinovic et al., Nature 2026): MViTv2-S."""
+
+    width, pooled_width, time_stride = 768, 512, 2
+
+    def build(self) -> None:
+        """Refuse any clip but the published one: the network's positions are fixed."""
+        check_setting(tuple(self.size) == (224, 224), "clip.size", list(self.size), "[224,224] for EchoPrime")
+        check_setting(self.window == 16, "model.window", self.window, "16 for EchoPrime")
+        self.network = mvit_v2_s(num_classes=self.pooled_width)
+
+    def forward(self, video: Tensor) -> Features:
+        """Return the patch tokens after the last norm, and the projected class token."""
+        normed: list[Tensor] = []
+        with self.network.norm.register_forward_hook(lambda module, inputs, output: normed.append(output)):
+            pooled = self.network(video.transpose(1, 2))
+        return Features(self.by_step(normed[0][:, 1:]), pooled)
+
+
+class PanEchoFrames(Encoder):
+    """PanEcho's image network alone, on true frames: ConvNeXt-T."""
+
+    unused: ClassVar[Mapping[str, str]] = {"*_head.*": "its own answers", "encoder.t*": "the network over time"}
+
+    def build(self) -> None:
+        """Make ConvNeXt without its last layer."""
+        widths = self.design.sizes.get("widths", (96, 192, 384, 768))
+        depths = self.design.sizes.get("depths", (3, 3, 9, 3))
+        self.network = ConvNeXt(list(map(CNBlockConfig, widths, (*widths[1:], None), depths)), 0.1)
+        del self.network.classifier[2]
+        self.width = self.pooled_width = widths[-1]
+
+    def convert(self, state: State) -> State:
+        """Shorten the original's names."""
+        return renamed(state, {r"^encoder\.encoder\.model\.": "network.", r"^encoder\.": ""})
+
+    def forward(self, video: Tensor) -> Features:
+        """Return the last map, and its normalised mean."""
+        maps = self.network.features(video[:, 0])
+        return Features(maps.flatten(2).mT[:, None], self.network.classifier(self.network.avgpool(maps)))
+
+
+class PanEcho(PanEchoFrames):
+    """PanEcho (Holste et al., JAMA 2025): the image network, then a Transformer."""
+
+    patch = 0
+    unused: ClassVar[Mapping[str, str]] = {"*_head.*": "its own answers", "*.pe": "computed for any window"}
+
+    def build(self) -> None:
+        """Add the Transformer."""
+        super().build()
+        layer = nn.TransformerEncoderLayer(self.width, 8, self.width, dropout=0, batch_first=True)
+        self.transformer = nn.TransformerEncoder(layer, 4)
+
+    def forward(self, video: Tensor) -> Features:
+        """Return the Transformer's tokens, and their mean.
+
+        The original reshapes [B,3,T,H,W] without moving the time axis, so each of its pictures is three successive
+        frames of one colour. The weights were trained like this, and the tokens do not belong to frames.
+        """
+        pictures = video.transpose(1, 2).reshape(-1, 3, *video.shape[-2:])
+        sequence = self.network(pictures).view(len(video), self.window, -1)
+        tokens = self.transformer(sequence + sines(self.window, self.width).to(sequence))
+        return Features(tokens[:, :, None], tokens.mean(1))
+
+
+class EchoNet(Encoder):
+    """EchoNet-Dynamic's network for the ejection fraction (Ouyang et al., Nature 2020): R(2+1)D-18."""
+
+    width, pooled_width, patch, time_stride = 512, 512, 16, 8
+    unused: ClassVar[Mapping[str, str]] = {"fc.*": "its own answer"}
+
+    def build(self) -> None:
+        """Make the network up to its last stage."""
+        self.network = r2plus1d_18()
+        del self.network.avgpool, self.network.fc
+
+    def forward(self, video: Tensor) -> Features:
+        """Return the last stage, and its mean."""
+        maps = video.transpose(1, 2)
+        for stage in self.network.children():
+            maps = stage(maps)
+        return Features(self.by_step(maps.flatten(2).mT), maps.mean((2, 3, 4)))

@@ -1,0 +1,123 @@
+"""Encoders of single frames, from timm: DINOv2, DINOv3, EndoViT, SurgeNet and EchoCLIP."""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Mapping
+from typing import Any, ClassVar
+
+import timm
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+from medvid_encoders.backbones import Encoder, Features, State, renamed
+
+
+class Pyramid(Encoder):
+    """A network that ends in a map at 1/32 of the frame, as SurgeNet's do (Jaspers et al., Med Image Anal 2026)."""
+
+    unused: ClassVar[Mapping[str, str]] = {"head.*": "the head of its pretraining"}
+
+    def build(self, **more: Any) -> None:
+        """Make timm's network without a classifier."""
+        self.network = timm.create_model(**{"num_classes": 0, **more, **self.design.sizes})
+        self.width = self.network.num_features
+        self.pooled_width = self.network.num_classes or self.width
+
+    def convert(self, state: State) -> State:
+        """Let timm translate the original's names."""
+        translate = sys.modules[type(self.network).__module__].checkpoint_filter_fn
+        return super().convert(translate(dict(state), self.network))
+
+    def forward(self, video: Tensor) -> Features:
+        """Return the last map, and what the network pools from it."""
+        maps = self.network.forward_features(video[:, 0])
+        return Features(maps.flatten(2).mT[:, None], self.network.forward_head(maps))
+
+
+class CAFormer(Pyramid):
+    """SurgeNetXL."""
+
+    def build(self, **more: Any) -> None:
+        """Use ReLU, with which it was trained, instead of timm's StarReLU."""
+        super().build(mlp_act=nn.ReLU, act1_layer=nn.ReLU)
+
+
+class EchoCLIP(Pyramid):
+    """The image network of EchoCLIP (Christensen et al., Nature Medicine 2024)."""
+
+    unused: ClassVar[Mapping[str, str]] = {"[!v]*": "the text network"}
+
+    def forward(self, video: Tensor) -> Features:
+        """Return the last map, and the frame's embedding at unit length."""
+        tokens, pooled = super().forward(video)
+        return Features(tokens, F.normalize(pooled, dim=1))
+
+
+class ViT(Pyramid):
+    """A Vision Transformer with a class token, such as EndoViT (Batić et al., IJCARS 2024)."""
+
+    unused: ClassVar[Mapping[str, str]] = {"decoder*": "the decoder", "*mask_token": "for pretraining only"}
+
+    def build(self, **more: Any) -> None:
+        """Pool by the class token: for DINOv3, timm would take the mean."""
+        super().build(img_size=self.size, global_pool="token", **more)
+        self.patch = self.network.patch_embed.patch_size[0]
+
+    def forward(self, video: Tensor) -> Features:
+        """Return the patch tokens and the class token, after the last norm."""
+        tokens = self.network.forward_features(video[:, 0])
+        return Features(tokens[:, None, self.network.num_prefix_tokens :], tokens[:, 0])
+
+
+_FROM_TRANSFORMERS = {
+    r"^embeddings\.": "",
+    r"^position_embeddings": "pos_embed",
+    r"^patch_embeddings\.projection": "patch_embed.proj",
+    r"^encoder\.layer\.": "blocks.",
+    r"^layernorm\.": "norm.",
+    r"attention\.attention": "attn",
+    r"attention\.output\.dense": "attn.proj",
+    r"layer_scale(\d)\.lambda1": r"ls\1.gamma",
+}
+
+
+class DINOv2(ViT):
+    """DINOv2 (Oquab et al., TMLR 2024), with or without registers."""
+
+    def convert(self, state: State) -> State:
+        """Take the names of the original or of transformers, and resample the positions as the original does."""
+        state = renamed(state, _FROM_TRANSFORMERS)
+        for key in [key for key in state if ".query." in key]:
+            parts = [state.pop(key.replace("query", name)) for name in ("query", "key", "value")]
+            state[key.replace("query", "qkv")] = torch.cat(parts)
+        first, table = state["pos_embed"][:, :1], state["pos_embed"][:, 1:].float()
+        side, registers = math.isqrt(table.shape[1]), "register_tokens" in state
+        if self.grid != (side, side):
+            scales = tuple((count + 0.1) / side for count in self.grid)
+            how: dict[str, Any] = {"size": self.grid, "antialias": True} if registers else {"scale_factor": scales}
+            table = F.interpolate(table.mT.reshape(1, -1, side, side), mode="bicubic", **how).flatten(2).mT
+        if registers:  # timm then has no position for the class token
+            state["reg_token"] = state.pop("register_tokens")
+            state |= {"cls_token": state["cls_token"] + first, "pos_embed": table}
+        else:
+            state["pos_embed"] = torch.cat([first, table], 1)
+        return Encoder.convert(self, state)
+
+
+class DINOv3(ViT):
+    """DINOv3 (Siméoni et al., arXiv 2508.10104)."""
+
+    def build(self, **more: Any) -> None:
+        """Keep the rotary periods among the weights, as the original does."""
+        super().build()
+        self.network.rope.register_buffer("periods", self.network.rope.periods)
+        for block in self.network.blocks:
+            block.attn.qkv_bias_separate = True  # else timm reads the layer's weight, and skips an adapter on it
+
+    def convert(self, state: State) -> State:
+        """Apply the masks of the biases, and take the file's periods: timm drops both."""
+        masked = {key: value * state[f"{key}_mask"] for key, value in state.items() if f"{key}_mask" in state}
+        return super().convert(state | masked) | {"network.rope.periods": state["rope_embed.periods"]}

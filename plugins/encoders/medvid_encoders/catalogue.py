@@ -1,0 +1,128 @@
+"""The encoders by name: the size of each network, and the clips it was trained on. Imports no torch."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any, Literal
+
+from medvid_core.specs import ClipSpec
+
+
+@dataclass(frozen=True)
+class Design:
+    """An encoder without its weights.
+
+    Attributes:
+        backbone: its class, as ``module:name`` within `medvid_encoders.backbones`.
+        sizes: arguments of the library's network.
+        window: frames that it sees at once; 1 for an image encoder.
+        stride: it takes every n-th frame.
+        size: side of a frame in pixels.
+        resize: see `medvid_encoders.framing.fit`.
+        margin: frames are resized to this multiple of ``size``, then cropped.
+        sector: whether everything outside the ultrasound sector of a DICOM file is blacked out.
+        bgr: whether the network gets its channels as blue, green, red.
+        mean: of the channels in the network's order, for pixels from 0 to 1.
+        std: their standard deviations.
+        padding: see ``clip.padding``.
+        one_vector: whether its authors use one vector per clip rather than tokens.
+    """
+
+    backbone: str
+    sizes: Mapping[str, Any] = field(default_factory=dict)
+    window: int = 1
+    stride: int = 1
+    size: int = 224
+    resize: Literal["whole", "short-side", "area", "zoom"] = "whole"
+    margin: float = 1.0
+    sector: bool = False
+    bgr: bool = False
+    mean: tuple[float, ...] = ClipSpec.mean
+    std: tuple[float, ...] = ClipSpec.std
+    padding: str = "repeat"
+    one_vector: bool = False
+
+
+VITS = {"s": (384, 12, 6), "b": (768, 12, 12), "l": (1024, 24, 16), "h": (1280, 32, 16)}
+"""Width, depth and attention heads of the usual Vision Transformers."""
+
+_DECODERS = {"s": (192, 4, 3), "b": (384, 4, 6), "l": (512, 12, 8), "h": (640, 12, 8)}
+_TIMM = {"s": "small", "b": "base", "l": "large"}
+
+
+def _vit(width: int, depth: int, heads: int, prefix: str = "") -> dict[str, Any]:
+    """Return sizes under the names that transformers gives them."""
+    return {f"{prefix}hidden_size": width, f"{prefix}num_hidden_layers": depth, f"{prefix}num_attention_heads": heads}
+
+
+def vjepa2(vit: tuple[int, int, int], size: int = 256, stride: int = 4, **more: Any) -> Design:
+    """Return a V-JEPA 2 of a width, depth and number of heads."""
+    return Design("video:VJEPA2", _vit(*vit) | more, 16, stride, size, "short-side", margin=256 / 224)
+
+
+def videomae(vit: tuple[int, int, int], decoder: tuple[int, int, int] | None = None, **more: Any) -> Design:
+    """Return a VideoMAE as pretrained, with the sizes of its decoder, or without them as fine-tuned."""
+    sizes = _vit(*vit) | {"intermediate_size": 4 * vit[0], "use_mean_pooling": decoder is None} | more
+    if decoder is not None:
+        sizes |= _vit(*decoder, "decoder_") | {"decoder_intermediate_size": 4 * decoder[0]}
+    return Design("video:VideoMAE", sizes, window=16, stride=4, resize="short-side")
+
+
+_PANECHO = Design("echo:PanEcho", window=16, resize="area", margin=256 / 224, bgr=True, one_vector=True)
+
+ENCODERS: Mapping[str, Design] = {
+    "echoprime": Design(
+        "echo:EchoPrime",
+        window=16,
+        stride=2,
+        resize="zoom",
+        sector=True,
+        bgr=True,
+        mean=(29.110628 / 255, 28.076836 / 255, 29.096405 / 255),
+        std=(47.989223 / 255, 46.456997 / 255, 47.20083 / 255),
+        padding="zero",
+        one_vector=True,
+    ),
+    "panecho": _PANECHO,
+    "panecho-frames": replace(_PANECHO, backbone="echo:PanEchoFrames", window=1, one_vector=False),
+    # the file holds no mean and deviation: these are from the logs of the authors' runs
+    "echonet": Design("echo:EchoNet", {}, 32, 2, 112, mean=(0.1294,), std=(0.1966,), padding="zero", one_vector=True),
+    "echoclip": Design(
+        "images:EchoCLIP",
+        {"model_name": "convnext_base", "num_classes": 512},
+        resize="zoom",
+        bgr=True,
+        mean=(0.48145466, 0.4578275, 0.40821073),
+        std=(0.26862954, 0.26130258, 0.27577711),
+        one_vector=True,
+    ),
+    **{f"vjepa2-{size}": vjepa2(VITS[size]) for size in "lh"},
+    "vjepa2-g": vjepa2((1408, 40, 22), mlp_ratio=48 / 11),
+    "vjepa2-g-384": vjepa2((1408, 40, 22), size=384, mlp_ratio=48 / 11),
+    "echojepa-l": vjepa2(VITS["l"], size=224, stride=2),
+    **{f"videomae-{size}": videomae(VITS[size], _DECODERS[size]) for size in "sblh"},
+    **{f"videomae-{size}-finetuned": videomae(VITS[size]) for size in "sblh"},
+    "videomae-g-finetuned": videomae((1408, 40, 16), patch_size=14, intermediate_size=6144),
+    # our own, for a CPU and for tests
+    "videomae-mini": replace(videomae((96, 4, 3), (64, 2, 2), patch_size=8), window=8, stride=1, size=64),
+    "videomae-tiny": replace(videomae((16, 1, 2), (16, 1, 2), patch_size=8), window=2, stride=1, size=32),
+    **{
+        name: Design(backbone, {"model_name": f"vit_{word}_{variant}"})
+        for size, word in _TIMM.items()
+        for name, backbone, variant in (
+            (f"dinov2-{size}", "images:DINOv2", "patch14_dinov2"),
+            (f"dinov2-{size}-reg", "images:DINOv2", "patch14_reg4_dinov2"),
+            (f"dinov3-{size}", "images:DINOv3", "patch16_dinov3_qkvb"),  # the plain variant drops two biases
+        )
+    },
+    "surgenet-xl": Design("images:CAFormer", {"model_name": "caformer_s18"}),
+    "surgenet-convnextv2": Design("images:Pyramid", {"model_name": "convnextv2_tiny"}),
+    "surgenet-pvtv2": Design("images:Pyramid", {"model_name": "pvt_v2_b2"}),
+    "endovit": Design(
+        "images:ViT",
+        {"model_name": "vit_base_patch16_224"},
+        mean=(0.3464, 0.2280, 0.2228),
+        std=(0.2520, 0.2128, 0.2093),
+    ),
+}

@@ -1,0 +1,65 @@
+"""Load a published file into the encoder of a model: all of the encoder, or nothing."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from fnmatch import fnmatchcase
+from typing import Any
+
+from medvid_core.errors import CheckpointError, few
+from medvid_core.weights import ImportReport, load_strictly
+from medvid_encoders.backbones import Encoder, State, prefixed, renamed
+
+_ADVICE = "Give the file without encoder=… and --source, so that its keys decide; or see: medvid-run plugins weights"
+
+
+def import_encoder(state: State, model: Any) -> ImportReport:
+    """Load the encoder from a published file, or from another model of this plugin; the head stays as it is.
+
+    Raises:
+        CheckpointError: the file holds something else, or only a part of the encoder.
+    """
+    name = model.config.encoder
+    adapted = {key.replace(".base_layer.", "."): key for key in model.state_dict()}  # peft wraps the layers
+    other = CheckpointError(f"The file does not hold the encoder {name}: its keys are {few(list(state))}. {_ADVICE}")
+    if any(key.startswith("encoder.network.") for key in state):
+        found = {key: value for key, value in state.items() if key.startswith("encoder.")}
+        dropped = {key: "the head" for key in state if key not in found}
+    else:
+        try:
+            converted, dropped = translate(state, model.encoder, getattr(model.config, "target_encoder", True))
+        except (KeyError, RuntimeError, ValueError) as error:
+            raise other from error
+        found = prefixed("encoder.", converted)
+    found, own = {adapted.get(key, key): value for key, value in found.items()}, model.state_dict()
+    if 2 * sum(key in own and own[key].shape == value.shape for key, value in found.items()) <= len(found):
+        raise other  # rather than a list of hundreds of keys
+    report = load_strictly(model, found, source=name, dead={}, fresh=("head.*", "*.lora_*"), hint=_ADVICE)
+    return replace(report, dropped=tuple(dropped.items()))
+
+
+def translate(state: State, encoder: Encoder, target_encoder: bool = True) -> tuple[State, dict[str, str]]:
+    """Return a published file under the encoder's names, and the keys that were dropped with the reason.
+
+    Args:
+        state: from `medvid_core.weights.read_state`.
+        encoder: what it is for.
+        target_encoder: see `medvid_encoders.config.EncoderConfig`.
+
+    Raises:
+        CheckpointError: a V-JEPA 2 file lacks the chosen encoder.
+    """
+    networks = {key.partition(".")[0] for key in state if ".backbone." in key}
+    chosen = "teacher" if "teacher" in networks else ""
+    if networks & {"encoder", "target_encoder"}:
+        chosen = "target_encoder" if target_encoder else "encoder"
+        if chosen not in networks:
+            raise CheckpointError(
+                f"The file has no {chosen}. Set model.target_encoder={str(not target_encoder).lower()}."
+            )
+    prefix = f"{chosen}." if chosen else ""
+    dropped = {key: f"not the {chosen}" for key in state if not key.startswith(prefix)}
+    state = {key.removeprefix(prefix): value for key, value in state.items() if key not in dropped}
+    state = renamed(state, {r"^((module|backbone|_orig_mod)\.)+": ""})
+    dropped |= {key: why for pattern, why in encoder.unused.items() for key in state if fnmatchcase(key, pattern)}
+    return encoder.convert({key: value for key, value in state.items() if key not in dropped}), dropped

@@ -1,0 +1,188 @@
+"""What this distribution offers. Imports no torch."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from medvid_core.hookspecs import hookimpl
+from medvid_core.specs import (
+    Card,
+    ClipSpec,
+    CommandSpec,
+    DatasetSpec,
+    LossSpec,
+    MetricSpec,
+    ModelSpec,
+    Settings,
+    TaskSpec,
+)
+
+if TYPE_CHECKING:
+    from medvid_core.engine.results import Scored
+
+MEDVID_PLUGIN_API = (2, 1)
+
+_CLIP_TASKS = ("classification", "multilabel", "regression", "ordinal")
+_RECONSTRUCTION = ("reconstruction",)
+
+_RECIPE: Settings = {
+    "optimizer.lr": 1e-3,
+    "optimizer.weight_decay": 0.05,
+    "optimizer.decay": "weights",
+    "optimizer.clip_norm": 1.0,
+    "schedule.warmup": 0.05,
+    "train.epochs": 20,
+    "train.evaluate_every": 5,
+}
+_TINY: Settings = {"model.encoder": "videomae-tiny", "optimizer.lr": 1e-2, "train.batch_size": 2}
+_SMALL: Settings = {"model.encoder": "videomae-mini", "model.tuning": "full"}
+_PUBLISHED: Settings = {"model.grid": 0, "model.width": 0, "model.layers": 4, "model.heads": 16, "optimizer.lr": 1e-4}
+"""The attentive probe as V-JEPA 2 and EchoJEPA train it."""
+
+
+def _card(summary: str, paper: str = "") -> Card:
+    return Card(summary=summary, paper=paper, code_license="Apache-2.0")
+
+
+@hookimpl
+def medvid_models() -> list[ModelSpec]:
+    """Two heads for any encoder, and VideoMAE's pretraining."""
+    from medvid_encoders.weights import WEIGHTS
+
+    card = Card(
+        code_license="Apache-2.0",
+        weights_license="none included; each has its own terms: medvid-run plugins weights",
+        reproduced="the originals' features and preprocessing, on fixtures; no published result",
+        weights=tuple(replace(each, settings={**each.settings, "model.tuning": "frozen"}) for each in WEIGHTS),
+    )
+    probe = ModelSpec(
+        name="probe",
+        tasks=(*_CLIP_TASKS, "frame_classification", "anomaly"),
+        build="medvid_encoders.probe:Probe",
+        config="medvid_encoders.config:ProbeConfig",
+        implies="medvid_encoders.config:probe_implies",
+        framing="medvid_encoders.framing:of_probe",
+        presets={
+            "tiny": {**_TINY, "model.tuning": "full", "model.width": 16},
+            "small": _SMALL,
+            "published": _PUBLISHED,
+        },
+        clip=ClipSpec(frames=16, size=(224, 224), fixed_frames=True, fixed_size=True),
+        recipe={**_RECIPE, "dataset": "motion-phantom", "loss": "by-task"},
+        embedded={"dataset.question": "phase"},
+        importers={"encoder": "medvid_encoders.importer:import_encoder"},
+        unused_parameters=("encoder.network.head.*", "encoder.network.classifier.*", "encoder.fc_norm.*"),
+        card=replace(card, summary="A published encoder with a small head: answers about clips, frames or studies."),
+    )
+    segmenter = replace(
+        probe,
+        name="segmenter",
+        tasks=("segmentation", "points"),
+        build="medvid_encoders.segmenter:Segmenter",
+        config="medvid_encoders.config:SegmenterConfig",
+        implies="medvid_encoders.config:encoder_implies",
+        framing="",
+        presets={"tiny": {**_TINY, "model.tuning": "full", "model.width": 32}, "small": _SMALL},
+        recipe={**_RECIPE, "optimizer.lr": 3e-3, "train.batch_size": 2},
+        embedded={},
+        card=replace(card, summary="A published encoder with a decoder over its tokens: masks and points."),
+    )
+    autoencoder = ModelSpec(
+        name="masked-autoencoder",
+        tasks=_RECONSTRUCTION,
+        build="medvid_encoders.pretrain.network:MaskedAutoencoder",
+        config="medvid_encoders.config:AutoencoderConfig",
+        implies="medvid_encoders.config:autoencoder_implies",
+        presets={
+            "tiny": _TINY,
+            "small": {
+                "model.encoder": "videomae-mini",
+                "model.mask_ratio": 0.75,
+                "model.normalise_targets": False,
+                "optimizer.lr": 2e-3,
+            },
+        },
+        clip=probe.clip,
+        recipe={
+            **_RECIPE,
+            "dataset": "unlabelled-videos",
+            "optimizer.lr": 1e-4,
+            "optimizer.betas": (0.9, 0.95),
+            "train.epochs": 100,
+            "augment.crop": 0.5,
+            "split.val": 0.05,
+            "split.test": 0.05,
+            "evaluate.overlays": 0,
+        },
+        importers=probe.importers,
+        card=replace(
+            card,
+            summary="VideoMAE's pretraining, which needs no labels: see medvid-run pretrain.",
+            paper="Tong et al., VideoMAE, NeurIPS 2022",
+            weights=tuple(each for each in WEIGHTS if any("encoder_to_decoder" in key for key in each.keys)),
+        ),
+    )
+    return [probe, segmenter, autoencoder]
+
+
+@hookimpl
+def medvid_datasets() -> list[DatasetSpec]:
+    """Studies of several views, and videos without labels."""
+    studies = "medvid_encoders.studies"
+    return [
+        DatasetSpec(
+            name="studies",
+            tasks=_CLIP_TASKS,
+            can_read=f"{studies}:can_read",
+            index=f"{studies}:index",
+            unlabelled=f"{studies}:unlabelled",
+            config=f"{studies}:StudiesConfig",
+            card=_card("A table studies.csv with the columns of a manifest, study_id and view: one case per study."),
+        ),
+        DatasetSpec(
+            name="unlabelled-videos",
+            tasks=_RECONSTRUCTION,
+            index="medvid_encoders.pretrain.task:index",
+            card=_card("All videos of a folder or table, for pretraining; labels are ignored."),
+        ),
+    ]
+
+
+@hookimpl
+def medvid_tasks() -> list[TaskSpec]:
+    """The task of pretraining."""
+    card = _card("Fill in hidden parts of a clip; needs no labels.")
+    return [TaskSpec(name="reconstruction", task="medvid_encoders.pretrain.task:Reconstruction", card=card)]
+
+
+@hookimpl
+def medvid_losses() -> list[LossSpec]:
+    """The loss of pretraining."""
+    build, card = "medvid_encoders.pretrain.task:ReconstructionLoss", _card("The error that the network reports.")
+    return [LossSpec(name="reconstruction", tasks=_RECONSTRUCTION, build=build, card=card)]
+
+
+@hookimpl
+def medvid_metrics() -> list[MetricSpec]:
+    """The metric of pretraining."""
+    build, card = "medvid_encoders.pretrain.task:ReconstructionError", _card("Mean squared error of hidden patches.")
+    return [
+        MetricSpec(name="reconstruction-error", tasks=_RECONSTRUCTION, build=build, higher_is_better=False, card=card)
+    ]
+
+
+@hookimpl
+def medvid_commands() -> list[CommandSpec]:
+    """``pretrain``."""
+    card = _card("train an encoder on videos without labels")
+    return [CommandSpec(name="pretrain", module="medvid_encoders.pretrain.command", card=card)]
+
+
+@hookimpl
+def medvid_scored(scored: Scored) -> None:
+    """Write the results of pretraining."""
+    if scored.trained and scored.scorer.outputs[0].task in _RECONSTRUCTION:
+        from medvid_encoders.pretrain.results import write_results
+
+        write_results(scored)

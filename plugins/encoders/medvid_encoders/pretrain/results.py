@@ -1,0 +1,37 @@
+"""What pretraining leaves besides the usual files: the weights for other models, and a moving picture."""
+
+from __future__ import annotations
+
+import torch
+from PIL import Image
+from safetensors.torch import save
+
+from medvid_core.data.loader import load_sample
+from medvid_core.data.sampling import window
+from medvid_core.engine.results import Scored
+from medvid_core.errors import quoted
+from medvid_core.files import whole
+from medvid_encoders.pretrain.network import MaskedAutoencoder
+
+SHOWN = 3
+"""Videos in the picture."""
+
+
+def write_results(scored: Scored) -> None:
+    """Write ``encoder.safetensors``, under the names of transformers, and ``reconstruction.webp``."""
+    model, clips = scored.model, scored.scorer.clips
+    if not isinstance(model, MaskedAutoencoder):
+        return
+    weights, picture = scored.folder / "encoder.safetensors", scored.folder / "reconstruction.webp"
+    with whole(weights) as temporary:
+        temporary.write_bytes(save({key: value.cpu() for key, value in model.encoder.network.state_dict().items()}))
+    damaged = {row["case_id"] for row in scored.rows if "problem" in row}
+    cases = [case for case in scored.cases if case.case_id not in damaged][:SHOWN]
+    videos = [load_sample(case, *window(0, case.frames, clips.config), clips)["video"] for case in cases]
+    with torch.no_grad():
+        frames = torch.cat([model.pictures(video.to(scored.scorer.device)) for video in videos], 1)
+    first, *rest = (Image.fromarray(frame) for frame in frames.numpy())
+    with whole(picture) as temporary:
+        first.save(temporary, "webp", save_all=True, append_images=rest, duration=150, loop=0, quality=90)
+    scored.progress.say(f"picture  {picture}")
+    scored.progress.say(f"next     medvid-run --model probe --weights {quoted(weights)} --data LABELLED")
