@@ -47,6 +47,9 @@ class Design:
 VITS = {"s": (384, 12, 6), "b": (768, 12, 12), "l": (1024, 24, 16), "h": (1280, 32, 16)}
 """Width, depth and attention heads of the usual Vision Transformers."""
 
+OUR_OWN = ("videomae-mini", "videomae-tiny")
+"""Sizes without published weights: for a CPU, and for tests."""
+
 _DECODERS = {"s": (192, 4, 3), "b": (384, 4, 6), "l": (512, 12, 8), "h": (640, 12, 8)}
 _TIMM = {"s": "small", "b": "base", "l": "large"}
 
@@ -104,7 +107,6 @@ ENCODERS: Mapping[str, Design] = {
     **{f"videomae-{size}": videomae(VITS[size], _DECODERS[size]) for size in "sblh"},
     **{f"videomae-{size}-finetuned": videomae(VITS[size]) for size in "sblh"},
     "videomae-g-finetuned": videomae((1408, 40, 16), patch_size=14, intermediate_size=6144),
-    # our own, for a CPU and for tests
     "videomae-mini": replace(videomae((96, 4, 3), (64, 2, 2), patch_size=8), window=8, stride=1, size=64),
     "videomae-tiny": replace(videomae((16, 1, 2), (16, 1, 2), patch_size=8), window=2, stride=1, size=32),
     **{

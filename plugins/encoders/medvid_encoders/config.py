@@ -9,7 +9,7 @@ from medvid_core.compose import build_section
 from medvid_core.config import check_setting, require_choice
 from medvid_core.errors import ConfigError
 from medvid_core.specs import Settings
-from medvid_encoders.catalogue import ENCODERS, Design
+from medvid_encoders.catalogue import ENCODERS, OUR_OWN, Design
 
 IMAGE_FRAMES = 16
 """Frames in a clip of an image encoder, by default."""
@@ -161,6 +161,8 @@ def _clips(config: EncoderConfig) -> dict[str, Any]:
 def encoder_implies(settings: Settings) -> dict[str, Any]:
     """Return the encoder's clips and, if it is frozen, a sampling with which every epoch finds the same features."""
     config = _built(EncoderConfig, settings)
+    if config.tuning == "full" and config.encoder not in OUR_OWN:  # the head's rate would erase what it has learnt
+        return _clips(config) | {"optimizer.lr_scale": {"encoder": 0.05}}
     if config.tuning != "frozen":
         return _clips(config)
     return _clips(config) | {"augment.preset": "none", "clip.sampling": "all"}
