@@ -30,7 +30,7 @@ def main(words: Sequence[str] | None = None) -> None:
     parser.add_argument("--epochs", type=int, default=20)
     options = parser.parse_args(words)
     asked = [f"encoder={options.encoder}", f"dataset.patients={options.patients}", f"train.epochs={options.epochs}"]
-    print(f"# Features once\n\n{datetime.date.today()}. {machine(accelerator().device)}\n")
+    print(f"# Features once\n\n{machine(accelerator().device)} {datetime.date.today()}.\n")
     print(f"`medvid-run --model probe preset=full {' '.join([*asked, *WORDS])}`\n")
     rows, seconds = [], []
     with tempfile.TemporaryDirectory() as folder:

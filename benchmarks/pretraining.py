@@ -99,9 +99,7 @@ def main(words: Sequence[str] | None = None) -> None:
                 for arm, start in starts.items()
             ]
             found[name].append([scores(run, column) for run in runs])
-    print(
-        f"# Learning from unlabelled video\n\n{datetime.date.today()}, {options.seeds} seeds. {machine(accelerator().device)}\n"
-    )
+    print(f"# Learning from unlabelled video\n\n{machine(accelerator().device)} {datetime.date.today()}.\n")
     rows = [[name, *cells(np.array(values))] for name, values in found.items()]
     print(table(["100 test patients", "20 labelled", "and 500 unlabelled", "difference"], rows))
     print(NOTES)

@@ -23,6 +23,7 @@ import importlib.util
 import lzma
 import platform
 import sys
+import zlib
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -30,6 +31,7 @@ from types import ModuleType
 from typing import Any
 from unittest import SkipTest
 
+import numpy as np
 import torch
 from safetensors import SafetensorError
 from safetensors.torch import load
@@ -174,18 +176,39 @@ def read_values(test: str | Path, folder: str, name: str) -> Any:
     return _read(test, f"{folder}/{name}.json", parse_json)
 
 
-def _read(test: str | Path, name: str, parse: Callable[[bytes], Any]) -> Any:
+def fixture_file(test: str | Path, name: str) -> Path:
+    """Return the file ``FOLDER/NAME`` of a fixture, found as in `read_tensors`."""
     above = Path(test).resolve().parents
     root = next((folder for folder in above if (folder / "tests/golden").is_dir()), above[0])
     inside, beside = root / "tests/golden" / name, root.parent / "shared/golden" / name
     path = next((path for path in (inside.with_name(f"{inside.name}.xz"), inside, beside) if path.is_file()), None)
     if path is None:
         raise SkipTest(f"the fixture {name} is neither in tests/golden nor in ../shared/golden")
+    return path
+
+
+def _read(test: str | Path, name: str, parse: Callable[[bytes], Any]) -> Any:
+    path = fixture_file(test, name)
     try:
         data = path.read_bytes()
         return parse(lzma.decompress(data) if path.suffix == ".xz" else data)
     except (OSError, ValueError, lzma.LZMAError, SafetensorError) as error:
         raise DataError(f"The fixture {path} cannot be read: {error}. Fetch or make it again.") from error
+
+
+def stream(name: str, shape: tuple[int, ...], scale: float, offset: float = 0.0) -> Tensor:
+    """Return numbers in ``offset ± scale``, the same everywhere: SplitMix64, seeded with the CRC of the name."""
+    mask = np.uint64(0xFFFFFFFFFFFFFFFF)
+    count = int(np.prod(shape))
+    with np.errstate(over="ignore"):
+        z = np.uint64(zlib.crc32(name.encode())) + np.arange(1, count + 1, dtype=np.uint64) * np.uint64(
+            0x9E3779B97F4A7C15
+        )
+        z = (z ^ (z >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9) & mask
+        z = (z ^ (z >> np.uint64(27))) * np.uint64(0x94D049BB133111EB) & mask
+        z ^= z >> np.uint64(31)
+    values = (z >> np.uint64(11)).astype(np.float64) * 2.0**-52 - 1
+    return torch.from_numpy((values * scale + offset).astype(np.float32).reshape(shape))
 
 
 def part(tensors: Mapping[str, Tensor], prefix: str) -> dict[str, Tensor]:

@@ -7,7 +7,6 @@ from the repository: ``python plugins/vivim/tests/golden.py > benchmarks/results
 from __future__ import annotations
 
 import dataclasses
-import zlib
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any
@@ -25,7 +24,17 @@ from medvid_core.engine.train import learning_rate
 from medvid_core.losses import Loss
 from medvid_core.metrics.base import ScoredFrames
 from medvid_core.specs import OutputSpec
-from medvid_core.testing.parity import Fixtures, Row, compare, part, print_table, read_tensors, read_values, relative
+from medvid_core.testing.parity import (
+    Fixtures,
+    Row,
+    compare,
+    part,
+    print_table,
+    read_tensors,
+    read_values,
+    relative,
+    stream,
+)
 from medvid_scan import SpatioTemporalMixer, selective_scan
 from medvid_scan.mamba import spatio_temporal_orders
 from medvid_vivim.config import StructureLossConfig, VivimConfig
@@ -53,21 +62,6 @@ def gradient_rows(named: Mapping[str, Tensor], wanted: Mapping[str, Tensor]) -> 
         if not name.endswith("key.bias"):
             assert named[name].grad is not None, name
             yield relative(f"grad {name}", named[name].grad, grad, GRADIENT)
-
-
-def stream(name: str, shape: tuple[int, ...], scale: float, offset: float = 0.0) -> Tensor:
-    """The portable number stream of index.json (SplitMix64 seeded with the CRC of the name)."""
-    mask = np.uint64(0xFFFFFFFFFFFFFFFF)
-    count = int(np.prod(shape))
-    with np.errstate(over="ignore"):
-        z = np.uint64(zlib.crc32(name.encode())) + np.arange(1, count + 1, dtype=np.uint64) * np.uint64(
-            0x9E3779B97F4A7C15
-        )
-        z = (z ^ (z >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9) & mask
-        z = (z ^ (z >> np.uint64(27))) * np.uint64(0x94D049BB133111EB) & mask
-        z ^= z >> np.uint64(31)
-    values = (z >> np.uint64(11)).astype(np.float64) * 2.0**-52 - 1
-    return torch.from_numpy((values * scale + offset).astype(np.float32).reshape(shape))
 
 
 def stream_weight(name: str, shape: tuple[int, ...]) -> Tensor:

@@ -1,0 +1,178 @@
+"""From a published file, a folder of clips or a table of studies to a trained model, by the command."""
+
+import csv
+import json
+import os
+from pathlib import Path
+
+import av
+import numpy as np
+import pytest
+import torch
+
+from medvid_core import load_model
+from medvid_core.cli.main import main
+from medvid_core.engine import train
+from medvid_core.testing.parity import load_module
+from medvid_core.weights import read_state
+from medvid_encoders.backbones import build_encoder
+from medvid_encoders.catalogue import ENCODERS
+from medvid_encoders.features import OnEncoder
+
+golden = load_module(Path(__file__).with_name("golden.py"))
+
+QUICK = ("train.max_steps=4", "train.batch_size=2", "evaluate.overlays=0")
+TINY = ("preset=tiny", *QUICK)
+
+
+@pytest.fixture(autouse=True)
+def apart(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+
+
+def run(*words):
+    main([str(word) for word in words])
+
+
+@pytest.fixture
+def refused(capsys):
+    def said(*words):
+        with pytest.raises(SystemExit):
+            run(*words)
+        return capsys.readouterr().err.partition("error: ")[2].strip()
+
+    return said
+
+
+def write_video(name, seed, level=128, size=32):
+    Path(name).parent.mkdir(parents=True, exist_ok=True)
+    with av.open(name, "w") as file:
+        stream = file.add_stream("ffv1", rate=50, width=size, height=size, pix_fmt="gray")
+        for image in np.random.default_rng(seed).integers(level - 20, level + 20, (6, size, size), np.uint8):
+            file.mux(stream.encode(av.VideoFrame.from_ndarray(image, "gray")))
+        file.mux(stream.encode())
+
+
+@pytest.fixture
+def echonet():
+    rows = ["FileName,EF,ESV,EDV,FrameHeight,FrameWidth,FPS,NumberOfFrames,Split"]
+    for number, part in enumerate(["TRAIN"] * 3 + ["VAL", "TEST"]):
+        write_video(f"echonet/Videos/0X{number}.avi", number, size=112)
+        rows.append(f"0X{number},{40 + 5 * number},40,100,112,112,50,6,{part}")
+    Path("echonet/FileList.csv").write_text("\n".join(rows))
+    Path("echonet/VolumeTracings.csv").write_text("FileName,X1,Y1,X2,Y2,Frame\n")
+    return "echonet"
+
+
+def record(folder):
+    return json.loads(Path(folder, "run.json").read_text())
+
+
+def test_pretraining_leaves_out_test_patients_and_starts_a_probe(echonet, capsys):
+    run("pretrain", "--data", echonet, "--out", "first", *TINY)
+    assert sum(record("first")["dataset"]["cases"].values()) == 3
+    assert Path("first/reconstruction.webp").is_file()
+    run("pretrain", "--data", "echonet/Videos", "--weights", "first/encoder.safetensors", "--out", "more", *QUICK)
+    advice = "".join(capsys.readouterr()).rpartition("next     medvid-run ")[2].splitlines()[0]
+    run(*advice.replace("LABELLED", echonet).split(), "--out", "probe", "train.save=trained", *QUICK)
+    learnt = load_model("more").encoder.network.videomae.state_dict()
+    torch.testing.assert_close(load_model("probe").encoder.network.state_dict(), learnt, atol=0, rtol=0)
+
+
+def test_a_run_encodes_each_window_once_and_resumes_to_the_bit(echonet, monkeypatch, refused):
+    calls, encode, step = [], OnEncoder.encode, train._step
+    monkeypatch.setattr(OnEncoder, "encode", lambda self, video: calls.append(len(video)) or encode(self, video))
+    words = (
+        "--model",
+        "probe",
+        "--data",
+        echonet,
+        *TINY,
+        "model.tuning=frozen",
+        "train.max_steps=12",
+        "train.workers=1",
+    )
+    run(*words, "--out", "whole")
+    run("evaluate", "whole")
+    run("predict", "whole", "echonet/Videos/0X0.avi", "--no-video")
+    assert sum(calls) == 5 * 3
+    with monkeypatch.context() as patch:
+        patch.setattr(train, "_step", lambda session, *rest: (step(session, *rest)[0], session.state.step == 2))
+        refused(*words, "--out", "stopped", "cache=elsewhere")
+    run("train", "--resume", "stopped", "cache=empty")
+    assert Path("stopped/cases.csv").read_bytes() == Path("whole/cases.csv").read_bytes()
+    calls.clear()
+    run(*words, "--out", "augmented", "augment.horizontal_flip=0.5", "train.workers=0")
+    assert sum(calls) == 12 * 2
+    assert any("augment.preset=none" in note for note in record("augmented")["notes"])
+
+
+def test_one_answer_per_study_from_the_view_that_holds_it(refused):
+    """View A is noise, and often missing; only B is bright or dark."""
+    rows = ["file,study_id,view,label"]
+    for study in range(20):
+        for view, level, size in (("A", 128, 32), ("B", 60 + 130 * (study % 2), 48))[study % 3 == 0 :]:
+            write_video(f"data/{study}{view}.avi", len(rows), level, size)
+            rows.append(f"{study}{view}.avi,s{study},{view},{('dark', 'bright')[study % 2]}")
+    Path("data/studies.csv").write_text("\n".join(rows))
+    words = ("--model", "probe", "--data", "data", *TINY, "model.tuning=frozen", "model.clips=2", "metrics=[accuracy]")
+    assert "a list of views in the table's column view: B, A" in refused(*words)
+    run(*words, "model.views=[A,B]", "train.max_steps=40", "evaluate.overlays=1", "--out", "run")
+    assert sum(record("run")["dataset"]["cases"].values()) == 20
+    assert record("run")["results"]["accuracy"] == 1
+    run("predict", "run", "data", "--no-video")
+    with open("predictions/predictions.csv", newline="") as file:
+        assert [row["predicted/label"] for row in csv.DictReader(file)] == ["dark", "bright"] * 10
+    assert "reads a table of studies" in refused("predict", "run", "data/1A.avi", "--out", "one")
+    Path("data/studies.csv").write_text("\n".join([*rows, "0B.avi,s1,C,dark"]).replace("0B.avi,s0,B,dark\n", ""))
+    assert "study s1 differ in label" in refused(*words, "model.views=[A,B]")
+
+
+class Runs:
+    def __reduce__(self):
+        return os.mkdir, ("executed",)
+
+
+def test_refusals(refused, echonet):
+    words = ("--model", "probe", "--data", echonet, *TINY, "--weights")
+    torch.save({"conv1.weight": torch.zeros(999)}, "other.pt")
+    assert "its keys (conv1.weight) are not those of weights that this model lists" in refused(*words, "other.pt")
+    assert "does not hold the encoder videomae-tiny" in refused(*words, "other.pt", "--source", "encoder")
+    Path("half.pt").write_bytes(Path("other.pt").read_bytes()[:2000])
+    assert "its end is missing" in refused(*words, "half.pt")
+    torch.save({"weights": Runs()}, "runs.pt")
+    assert "nothing was executed" in refused(*words, "runs.pt")
+    assert not Path("executed").exists()
+    state = build_encoder(ENCODERS["videomae-tiny"]).network.state_dict()
+    torch.save({f"videomae.{key}": value for key, value in state.items() if key != "layernorm.bias"}, "part.pt")
+    assert "missing from the file: encoder.network.layernorm.bias" in refused(*words, "part.pt", "--source", "encoder")
+    assert "one with a decoder: videomae-s" in refused("pretrain", "encoder=echoprime")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["echoprime", "panecho", "echonet"])
+def test_from_a_published_file_to_the_ejection_fraction(name, echonet):
+    state = golden.drawn("echoprime_encoder" if name == "echoprime" else name)
+    parallel = {f"module.{key}": value for key, value in state.items()}
+    torch.save(
+        {"echoprime": state, "panecho": {"weights": state}, "echonet": {"state_dict": parallel}}[name], "file.pt"
+    )
+    run("--model", "probe", "--weights", "file.pt", "--data", echonet, "--out", "run", *QUICK)
+    run("import", "file.pt")
+    assert record("run")["weights"]["name"] == name
+    assert np.isfinite(record("run")["results"]["mae"])
+    trained, imported = load_model("run"), load_model("model.safetensors")
+    assert trained.medvid.weights == imported.medvid.weights
+    assert (trained.medvid.clip, trained.medvid.stride) == (imported.medvid.clip, ENCODERS[name].stride)
+    torch.testing.assert_close(trained.encoder.state_dict(), imported.encoder.state_dict(), atol=0, rtol=0)
+    assert torch.equal(next(trained.parameters()), next(iter(read_state("file.pt").values())))
+
+
+@pytest.mark.slow
+def test_sizes_are_the_published_ones():
+    millions = {"vjepa2-l": 304, "vjepa2-h": 632, "vjepa2-g": 1012, "videomae-s": 22, "videomae-b": 86, "echoclip": 88}
+    millions |= {"videomae-g-finetuned": 1012, "dinov3-l": 303, "surgenet-xl": 23, "surgenet-pvtv2": 25, "endovit": 86}
+    for name, count in millions.items():
+        with torch.device("meta"):
+            assert round(sum(weight.numel() for weight in build_encoder(ENCODERS[name]).parameters()) / 1e6) == count

@@ -1,0 +1,105 @@
+"""Weights by name: asked for, downloaded, checked and remembered; and files known by their keys."""
+
+import io
+import json
+import zipfile
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import save_file
+
+from medvid_core import Card, CheckpointError, ConfigError, ModelSpec, OutputSpec, Weights, create_model, load_model
+from medvid_core.models import downloads, sha256
+from medvid_core.published import find
+
+
+@pytest.fixture
+def theirs(tmp_path, monkeypatch):
+    monkeypatch.setenv("TORCH_HOME", str(tmp_path / "torch"))
+    file = tmp_path / "theirs.pt"
+    torch.save({"model": {"w": torch.ones(3, 500)}}, file)
+    return Weights(
+        name="theirs", source="s", file=file.name, url=file.as_uri(), megabytes=1, sha256=sha256(file), terms="Mine"
+    )
+
+
+def found(given, *weights, source=None):
+    return find([ModelSpec(name="m", tasks=(), build="", card=Card(weights=weights))], Path(given), source)
+
+
+def test_a_small_free_file_is_downloaded_once(theirs, tmp_path, capsys):
+    path = found("theirs", theirs).fetch()
+    assert f"{path} (checksum verified)" in capsys.readouterr().err
+    (tmp_path / "theirs.pt").unlink()
+    assert found("theirs", theirs).fetch() == path
+    path.write_bytes(b"other")
+    with pytest.raises(CheckpointError, match="checksum is wrong"):
+        found("theirs", theirs).fetch()
+
+
+@pytest.mark.parametrize("change", [{"megabytes": 101}, {"megabytes": 0}, {"restricted": True}])
+def test_others_need_consent(theirs, change, monkeypatch, capsys):
+    class Terminal(io.StringIO):
+        def isatty(self):
+            return True
+
+    wanted = found("theirs", replace(theirs, **change))
+    for stdin in (io.StringIO("y\n"), Terminal("\n")):
+        monkeypatch.setattr("sys.stdin", stdin)
+        with pytest.raises(CheckpointError, match="add --yes"):
+            wanted.fetch()
+    assert "terms: Mine" in capsys.readouterr().err
+    wanted.fetch(agreed=True).unlink()
+    monkeypatch.setattr("sys.stdin", Terminal("y\n"))
+    assert wanted.fetch().is_file()
+
+
+@pytest.mark.parametrize("fault", ["offline", "checksum", "cut off"])
+def test_a_failed_download_leaves_nothing_and_says_which_file_to_put_where(theirs, fault, tmp_path):
+    file = tmp_path / "theirs.pt"
+    content = file.read_bytes()
+    file.write_bytes(content[:3000])
+    change = {"offline": {"url": f"{theirs.url}.gone"}, "checksum": {}, "cut off": {"sha256": ""}}[fault]
+    wanted = found("theirs", replace(theirs, **change))
+    with pytest.raises(CheckpointError) as refusal:
+        wanted.fetch()
+    assert f"save it as {wanted.path}" in str(refusal.value)
+    assert not list(downloads().iterdir())
+    wanted.path.write_bytes(content)
+    assert wanted.fetch() == wanted.path
+
+
+def test_a_file_is_taken_from_an_archive(theirs, tmp_path):
+    with zipfile.ZipFile(tmp_path / "all.zip", "w") as archive:
+        archive.write(tmp_path / "theirs.pt", "data/weights/theirs.pt")
+    path = found("theirs", replace(theirs, url=(tmp_path / "all.zip").as_uri())).fetch()
+    assert list(downloads().iterdir()) == [path]
+
+
+def test_keys_then_the_file_name_then_the_user_decide(theirs, tmp_path):
+    file, ours = tmp_path / "theirs.pt", replace(theirs, keys={"w": (3,), "b": None})
+    wider, twin = replace(ours, name="wider", keys={"w": (4,)}), replace(ours, name="twin", file="twin.pt")
+    assert found(file, wider).listed is None
+    assert found(file, twin, wider, ours).listed == ours
+    file = file.rename(tmp_path / "renamed.pt")
+    with pytest.raises(ConfigError, match="--source twin"):
+        found(file, twin, ours)
+    assert found(file, twin, ours, source="twin").listed == twin
+
+
+def test_terms_are_shown_and_stay_with_all_that_is_made_from_the_weights(theirs, medvid, refused, tmp_path, capsys):
+    words = ("--model", "probe", "dataset.patients=8", "dataset.size=[32,32]", "train.max_steps=1", f"cache={tmp_path}")
+    words += ("preset=tiny", "evaluate.overlays=0")
+    assert "Did you mean 'videomae-tiny'?" in refused(*words, "--weights", "videomae-tini")
+    output = OutputSpec(name="error", task="reconstruction", classes=("error",))
+    network = create_model("masked-autoencoder", outputs=[output], preset="tiny").encoder.network
+    downloads().mkdir(parents=True)
+    save_file(network.state_dict(), downloads() / "videomae-tiny.safetensors")
+    medvid(*words, "--weights", "videomae-tiny", "--out", tmp_path / "first")
+    assert "terms    your own" in "".join(capsys.readouterr())
+    medvid("train", "--resume", tmp_path / "first")
+    medvid(*words, "--weights", tmp_path / "first/model.safetensors", "--out", tmp_path / "second")
+    assert json.loads((tmp_path / "second/run.json").read_text())["weights"]["terms"] == "your own"
+    assert load_model(tmp_path / "second").medvid.weights["name"] == "videomae-tiny"
