@@ -49,6 +49,7 @@ nav:
       - Compare models: how-to/compare.md
       - Follow runs in a tracker: how-to/track.md
       - Several processes and GPUs: how-to/several-processes.md
+      - Use a published encoder: how-to/encoders.md
       - Weights from elsewhere: how-to/import-weights.md
       - From Python: how-to/python.md
       - Benchmarks: how-to/benchmarks.md

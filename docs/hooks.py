@@ -115,8 +115,21 @@ def settings(kind: str, name: str) -> str:
 def card(kind: str, name: str) -> str:
     """Return where a component comes from, and on what terms."""
     spec = find(kind, name)
-    rows = [(item.name.replace("_", " "), getattr(spec.card, item.name)) for item in dataclasses.fields(spec.card)]
+    rows = [
+        (item.name.replace("_", " "), getattr(spec.card, item.name))
+        for item in dataclasses.fields(spec.card)
+        if item.name != "weights"
+    ]
     return table(("", name), [(f"**{label}**", _ADDRESS.sub(r"<\g<0>>", text)) for label, text in rows if text])
+
+
+def weights(name: str) -> str:
+    """Return the published weights that a model's card lists."""
+    rows = [
+        (f"`{each.name}`", each.trained_on, each.terms, "checked" if each.sha256 else "yes" if each.url else "by hand")
+        for each in find("model", name).card.weights
+    ]
+    return table(("name", "trained on", "terms", "download"), rows)
 
 
 def presets(name: str) -> str:
@@ -195,6 +208,7 @@ RENDERERS: dict[str, Callable[..., str]] = {
     "settings": settings,
     "card": card,
     "presets": presets,
+    "weights": weights,
     "list": listing,
     "file": file,
     "changelog": changelog,

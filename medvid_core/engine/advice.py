@@ -48,11 +48,11 @@ def on_training(session: Session, start: Start) -> list[str]:
 
 
 def _frozen_at_random(model: nn.Module) -> list[str]:
-    """Warn if a part that is not trained has random weights."""
+    """Warn if a part that is not trained has random weights; a network that loads its own sets ``pretrained``."""
     frozen = sum(parameter.numel() for parameter in model.parameters() if not parameter.requires_grad)
-    if not frozen:
+    if not frozen or getattr(model, "pretrained", False):
         return []
-    return [f"{frozen / 1e6:.2f} M parameters stay as drawn at random: give them weights with --weights and --source."]
+    return [f"{frozen / 1e6:.2f} M parameters stay as drawn at random: give them weights with --weights."]
 
 
 LARGE = 20_000_000
@@ -88,7 +88,12 @@ def on_data(session: Session) -> list[str]:
         cached = session.training_clips.features is not None
         notes.append(f"{features}{'' if cached else '; not those of training clips, unless augment.preset=none'}")
         large = large and not cached
-    if large and session.accelerator.device.type == "cpu" and "small" in composed.model.presets:
+    if (
+        large
+        and session.accelerator.device.type == "cpu"
+        and "small" in composed.model.presets
+        and composed.config.preset != "small"
+    ):
         notes.append("a network of this size takes days on a CPU: preset=small takes minutes")
     if not splits["val"]:
         notes.append("no validation cases: the last weights are kept, not the best")

@@ -177,3 +177,18 @@ def test_cached_flow(benchmark_named, capsys):
     out = capsys.readouterr().out
     assert "| training step |" in out
     assert "| evaluation |" in out
+
+
+@pytest.mark.slow
+def test_pretraining_is_compared_with_the_labels_alone(tmp_path, capsys):
+    pretraining = benchmark_named("pretraining")
+    pretraining.main(["--quick", "--seeds", "2", "--out", str(tmp_path)])
+    rows = [line for line in capsys.readouterr().out.splitlines() if line.startswith("| ")]
+    assert [row.split(" | ")[0] for row in rows[2:]] == [f"| {name}" for name in pretraining.ROWS]
+
+
+@pytest.mark.slow
+def test_the_feature_cache_leaves_the_result_alone(capsys):
+    benchmark_named("cached_features").main(["--encoder", "videomae-tiny", "--patients", "8", "--epochs", "1"])
+    errors = [float(line.split("|")[-2]) for line in capsys.readouterr().out.splitlines() if " cache | " in line]
+    assert errors == pytest.approx([errors[0]] * 3, abs=0.01)

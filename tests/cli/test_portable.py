@@ -91,6 +91,7 @@ if __name__ == "__main__":
     run("cv", *heart, "--folds", "2", "--max-folds", "1", "--out", "cv", "--resamples", "100")
     run("preprocess", "--model", "two-stream", "preset=tiny", *gait)
     run("import", "theirs.pth", "--model", "vivim", "--preset", "tiny", "--classes", "object")
+    run("pretrain", "preset=tiny", "train.max_steps=1", "--out", "pretrained")
     run("doctor")
 """
 

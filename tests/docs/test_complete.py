@@ -79,7 +79,14 @@ def test_every_key_of_core_is_documented_with_its_meaning(docs):
         assert f"| `{key}` |" in page
 
 
-OURS = ("medvid-standard", "medvid-vivim", "medvid-cnn-mamba", "medvid-medivista-sam", "medvid-two-stream")
+OURS = (
+    "medvid-standard",
+    "medvid-vivim",
+    "medvid-cnn-mamba",
+    "medvid-medivista-sam",
+    "medvid-two-stream",
+    "medvid-encoders",
+)
 
 
 @pytest.mark.parametrize(

@@ -91,7 +91,14 @@ def test_the_plugin_pulls_core_and_runs_in_an_empty_environment(wheels, tmp_path
     assert report.stat().st_size > 10_000
 
     # the conformance suite is for plugin authors, who have pytest
-    run(*install, "medvid-core[test]", "medvid-cnn-mamba", "medvid-medivista-sam", "medvid-two-stream")
+    run(
+        *install,
+        "medvid-core[test]",
+        "medvid-cnn-mamba",
+        "medvid-medivista-sam",
+        "medvid-two-stream",
+        "medvid-encoders",
+    )
     for package in PROJECTS:
         place, modules = json.loads(run(python, "-c", IMPORT_ALL, package))
         assert Path(place).is_relative_to(environment)

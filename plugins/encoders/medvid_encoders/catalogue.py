@@ -118,7 +118,7 @@ ENCODERS: Mapping[str, Design] = {
             (f"dinov3-{size}", "images:DINOv3", "patch16_dinov3_qkvb"),  # the plain variant drops two biases
         )
     },
-    "surgenet-xl": Design("images:CAFormer", {"model_name": "caformer_s18"}),
+    "surgenet-xl": Design("images:CAFormer", {"depths": (3, 3, 9, 3), "dims": (64, 128, 320, 512)}),
     "surgenet-convnextv2": Design("images:Pyramid", {"model_name": "convnextv2_tiny"}),
     "surgenet-pvtv2": Design("images:Pyramid", {"model_name": "pvt_v2_b2"}),
     "endovit": Design(

@@ -107,7 +107,7 @@ def probe_rows():
             rule = (
                 (0.1, 0) if key.endswith("bias") else (0.2, 1) if value.ndim == 1 else ((3 / value.shape[-1]) ** 0.5, 0)
             )
-            shallow[key] = stream(f"vjepa.a.probe_d1.{key}", value.shape, *((0.5, 0) if "query" in key else rule))
+            shallow[key] = stream(f"vjepa.a.probe_d1.{key}", value.shape, *((1, 0) if "query" in key else rule))
     logits = F.linear(pooled_by(shallow, tokens, 1), **part(shallow, "linear."))
     yield compare("depth 1", logits, want["probe_depth1.logits"], TINY)
 

@@ -50,6 +50,7 @@ class SAM3Video(nn.Module):
         self.background = len(output.classes) > 1
         self.words = _words(config.words, output.classes[1:] if self.background else output.classes)
         self.net, tokenizer = _random() if config.weights == RANDOM else _load(config.weights)
+        self.pretrained = config.weights != RANDOM
         self.processor = _processor(tokenizer, self.words)
         self.net.eval().requires_grad_(False)
         for part in _TRAINED:

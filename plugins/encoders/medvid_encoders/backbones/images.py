@@ -10,6 +10,7 @@ from typing import Any, ClassVar
 import timm
 import torch
 import torch.nn.functional as F
+from timm.models.metaformer import Attention, LayerNorm2dNoBias, LayerNormNoBias, MetaFormer, SepConv
 from torch import Tensor, nn
 
 from medvid_encoders.backbones import Encoder, Features, State, renamed
@@ -42,7 +43,15 @@ class CAFormer(Pyramid):
 
     def build(self, **more: Any) -> None:
         """Use ReLU, with which it was trained, instead of timm's StarReLU."""
-        super().build(mlp_act=nn.ReLU, act1_layer=nn.ReLU)
+        self.network = MetaFormer(
+            token_mixers=[SepConv, SepConv, Attention, Attention],
+            norm_layers=[LayerNorm2dNoBias] * 2 + [LayerNormNoBias] * 2,
+            mlp_act=nn.ReLU,
+            act1_layer=nn.ReLU,
+            num_classes=0,
+            **self.design.sizes,
+        )
+        self.width = self.pooled_width = self.network.num_features
 
 
 class EchoCLIP(Pyramid):

@@ -51,6 +51,8 @@ def _costs(run: RunData) -> str:
         [
             ("command", shlex.join(map(str, command)) if isinstance(command, list) else command),
             ("model", " ".join(str(model.get(key, "")) for key in ("name", "version")).strip()),
+            ("started from", _map(record.get("weights")).get("name")),
+            ("terms of those weights", _map(record.get("weights")).get("terms")),
             ("weights kept from", f"step {best}" if best is not None else ""),
             ("data", " at ".join(str(data[key]) for key in ("name", "root") if data.get(key))),
             ("data fingerprint", str(data.get("fingerprint", ""))[:16]),
