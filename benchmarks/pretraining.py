@@ -28,15 +28,17 @@ PATIENTS = {"unlabelled": 500, "train": 16, "val": 4, "test": 100}
 LABELS = (f"dataset.classes=[{','.join(CLASSES)}]", "dataset.targets=[ef]", "evaluate.overlays=0")
 MASKS = ("--model", "segmenter", "metrics=[dice]", "train.epochs=40", "train.evaluate_every=10", "clip.sampling=random")
 EF = ("--model", "probe", "metrics=[mae]", "train.epochs=30", "train.batch_size=4", "clip.frames=16")
+ATTENTIVE = ("model.head=attentive", "model.grid=4", "model.width=128", "clip.sampling=random")
 ROWS = {
     "Dice, all trained": ("dice", *MASKS, "model.tuning=full"),
     "Dice, encoder frozen": ("dice", *MASKS, "model.tuning=frozen"),
-    "error of the ejection fraction, all trained": ("mae", *EF, "model.tuning=full"),
+    "error of the ejection fraction, all trained": ("mae", *EF, *ATTENTIVE, "model.tuning=full"),
+    "Dice, encoder frozen, from its tokens alone": ("dice", *MASKS, "model.tuning=frozen", "model.details=false"),
 }
 """Row name → its column in ``cases.csv``, and the words of its runs."""
 
 NOTES = """
-± is the standard deviation over seeds; in brackets the 95 % interval of the paired difference over test patients.
+± is the standard deviation over three seeds; in brackets the 95 % interval of the paired difference over test patients.
 The encoder is `videomae-mini`, pretrained from random weights for each seed. Pretraining holds out a tenth of its
 videos, and 4 of the 20 labelled patients choose the checkpoint. Both columns have the same settings.
 """

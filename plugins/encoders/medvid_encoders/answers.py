@@ -36,12 +36,12 @@ def panecho_answers(state: Mapping[str, Tensor], pooled: Tensor) -> dict[str, Te
 
     Returns:
         By task: a measurement [B,1], the probability of a finding [B,1], or those of grades in alphabetical order
-        [B,3].
+        [B,3]. As in the original, the strain ``GLS`` lacks its sign: multiply it by -1.
     """
     found = {}
     for task in [key.removesuffix("_head.1.bias") for key in state if key.endswith("_head.1.bias")]:
         value = F.linear(pooled, state[f"{task}_head.1.weight"], state[f"{task}_head.1.bias"])
-        if task in (*PANECHO_NORMAL, "GLS"):  # the strain was learnt without its sign
+        if task in PANECHO_NORMAL:
             value = -value
         if task in (*PANECHO_NORMAL, *PANECHO_ABNORMAL):
             value = value.sigmoid()

@@ -6,7 +6,7 @@ The one in transformers takes no mask, and uses the encoder's number of heads.
 from __future__ import annotations
 
 import math
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.nn.functional as F
@@ -40,7 +40,7 @@ class AttentivePooler(nn.Module):
     def __init__(self, width: int, heads: int, depth: int) -> None:
         super().__init__()
         self.query_tokens = nn.Parameter(nn.init.trunc_normal_(torch.empty(1, 1, width), std=0.02))
-        self.blocks: Any = nn.ModuleList(
+        self.blocks = nn.ModuleList(
             Block(width, heads, qkv_bias=True, norm_layer=nn.LayerNorm) for _ in range(depth - 1)
         )
         self.cross_attention_block = CrossAttentionBlock(width, heads)
@@ -49,7 +49,7 @@ class AttentivePooler(nn.Module):
                 nn.init.trunc_normal_(layer.weight, std=0.02)
                 nn.init.zeros_(layer.bias)
         with torch.no_grad():
-            for number, block in enumerate(self.blocks, 1):
+            for number, block in enumerate(cast(Any, self.blocks), 1):
                 block.attn.proj.weight /= math.sqrt(2 * number)
                 block.mlp.fc2.weight /= math.sqrt(2 * number)
             self.cross_attention_block.mlp.fc2.weight /= math.sqrt(2 * max(depth - 1, 1))

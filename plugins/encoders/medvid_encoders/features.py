@@ -60,7 +60,8 @@ class OnEncoder(nn.Module):
         if not pooled and not encoder.patch:
             raise ConfigError("PanEcho's tokens belong to no frame and no place. Use encoder=panecho-frames.")
         self.step = encoder.window if pooled else encoder.time_stride
-        self.grid = (1, 1) if pooled else tuple(min(grid or side, side) for side in encoder.grid)
+        rows, columns = (min(grid or side, side) for side in encoder.grid)
+        self.grid = (1, 1) if pooled else (rows, columns)
         self.width = encoder.pooled_width if pooled else encoder.width
         encoder.requires_grad_(config.tuning == "full")
         if config.tuning == "lora":
@@ -126,7 +127,7 @@ class CachedFeatures:
     def __init__(self, model: OnEncoder, clips: ClipPlan) -> None:
         self.model, self.clips = model, clips
         self.cache = Cache((Path(clips.cache).expanduser() if clips.cache else default_root()) / "features")
-        encoder = model.encoder
+        encoder, views = model.encoder, getattr(model.config, "views", ())
         encoder.weights_hash = encoder.weights_hash or weights_hash(encoder)
         self.settings = hash_of(
             {
@@ -135,9 +136,8 @@ class CachedFeatures:
                 "encoder": dataclasses.asdict(encoder.design) | {"backbone": model.config.encoder},
                 "features": (model.pooled, model.grid, model.config.cache),
                 "crop": getattr(model.config, "crop", "whole"),
-                "study": (model.config.views, clips.config.frames, clips.config.stride)
-                if getattr(model.config, "views", ())
-                else (),
+                # a study in another layout must miss the cache, so that its framing refuses it
+                "study": (views, clips.config.frames, clips.config.stride) if views else (),
                 "clip": (clips.config.size, clips.config.padding, clips.config.fan_crop),
                 "normalisation": (clips.spec.mean, clips.spec.std),
             }

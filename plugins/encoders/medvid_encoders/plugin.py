@@ -65,7 +65,7 @@ def medvid_models() -> list[ModelSpec]:
         framing="medvid_encoders.framing:of_probe",
         presets={
             "tiny": {**_TINY, "model.tuning": "full", "model.width": 16},
-            "small": _SMALL,
+            "small": {**_SMALL, "model.head": "tcn", "model.grid": 8, "model.width": 32, "clip.sampling": "all"},
             "published": _PUBLISHED,
         },
         clip=ClipSpec(frames=16, size=(224, 224), fixed_frames=True, fixed_size=True),

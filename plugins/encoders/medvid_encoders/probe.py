@@ -73,7 +73,7 @@ class Attentive(nn.Module):
 
 
 class Probe(OnEncoder):
-    """An encoder with a head for every task but masks and points. Frames of one time step get the same answer.
+    """An encoder with a head for every task but masks and points. For frames, each time step is unfolded.
 
     Raises:
         ConfigError: the encoder cannot take these clips, or the chosen features cannot tell frames apart.
@@ -93,12 +93,13 @@ class Probe(OnEncoder):
             pool = OverTime(config, width, math.prod(self.grid))
         enter = nn.Sequential(nn.LayerNorm(self.width), nn.Linear(self.width, width)) if narrowed else nn.Identity()
         self.head = nn.ModuleDict({"enter": enter, "pool": pool, "outputs": Heads(width, outputs)})
+        self.head["unfold"] = nn.Linear(width, self.step * width) if by_frame and self.step > 1 else nn.Identity()
 
     def forward(self, batch: Mapping[str, Any]) -> dict[str, Tensor]:
         """Return every output of a batch with ``video`` [B,T,3,H,W] or cached ``features``."""
         features, real = self.features(batch)
         steps, pooled = self.head["pool"](self.head["enter"](features), real)
-        frames = None if steps is None else steps.repeat_interleave(self.step, 1)
+        frames = None if steps is None else self.head["unfold"](steps).reshape(len(steps), -1, steps.shape[2])
         found: dict[str, Tensor] = self.head["outputs"](frames, pooled)
         return found
 
