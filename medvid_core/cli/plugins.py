@@ -52,7 +52,6 @@ def describe(registry: Registry) -> dict[str, Any]:
             ]
             for kind, entries in registry.provided.items()
         },
-        "weights": _weights(registry),
         "problems": [
             {"distribution": problem.distribution, "stage": problem.stage, "cause": problem.cause}
             for problem in registry.problems
@@ -78,12 +77,12 @@ def run(arguments: argparse.Namespace) -> None:
     if arguments.name:
         raise ConfigError(f"plugins list takes no name. To write a plugin: medvid-run plugins new {arguments.name}")
     registry = plugins.registry()
-    listing = describe(registry)
+    listing = _weights(registry) if arguments.action == "weights" else describe(registry)
     if arguments.json:
         print(json.dumps(listing, indent=2))
         return
     if arguments.action == "weights":
-        for name, about in listing["weights"].items():
+        for name, about in listing.items():
             print(f"{name}, for {', '.join(about.pop('models'))}")
             print(*(f"  {key:<10}  {value}" for key, value in about.items() if value), sep="\n")
         return

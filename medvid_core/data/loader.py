@@ -126,13 +126,13 @@ def load_sample(
     if clips.pixels:
         pictures, points = _read_pictures(case, indices, real, clips, augment, masks)
     else:
-        pictures, points = {"video": torch.empty(len(indices), clips.spec.channels, 0, 0)}, {}
+        empty = torch.empty(len(indices), clips.spec.channels, 0, 0)
+        pictures, points = {"video": empty, "frame_real": torch.from_numpy(real)}, {}
     if clips.features is not None:
         pictures |= clips.features(case, indices, real)
     values = {name: frame_values(known, indices, real) for name, known in case.frame_targets.items()} | points
     numbers = [name for name in clips.spec.streams if name in case.streams and case.streams[name].kind == "numbers"]
     sample: Sample = {
-        "frame_real": torch.from_numpy(real),
         **pictures,
         **{name: torch.from_numpy(read_numbers(case.streams[name], indices.tolist())) for name in numbers},
         "targets": {name: torch.as_tensor(value) for name, value in case.targets.items()},
@@ -474,9 +474,10 @@ def started(loader: DataLoader[Sample]) -> Iterator[Batch]:
 
     PyTorch's own signal handler would raise an error anywhere, even in the middle of a step or while a file is closed.
     """
-    if not hasattr(signal, "SIGCHLD"):  # Windows
+    ended = getattr(signal, "SIGCHLD", None)
+    if ended is None:  # Windows
         return iter(loader)
-    handler = signal.getsignal(signal.SIGCHLD)
+    handler = signal.getsignal(ended)
     batches = iter(loader)
-    signal.signal(signal.SIGCHLD, handler or signal.SIG_DFL)
+    signal.signal(ended, handler or signal.SIG_DFL)
     return batches

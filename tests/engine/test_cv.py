@@ -233,7 +233,7 @@ def test_folds_that_cannot_be_pooled_are_refused(refused, validated, tmp_path, c
 def test_other_weights_are_refused(refused, validated):
     message = refused("cv", *TINY, *SHORT, "--out", validated, "--weights", validated / "fold0" / "model.safetensors")
     assert "fold0 was trained from random weights, not from model.safetensors of SHA-256 " in message
-    assert "There is no model file x." in refused("cv", *TINY, *SHORT, "--out", validated, "--weights", "x")
+    assert "The weights file x does not exist." in refused("cv", *TINY, *SHORT, "--out", validated, "--weights", "x")
 
 
 def test_masks_are_looked_at_once(medvid, validated, tmp_path, monkeypatch):

@@ -13,6 +13,7 @@ import time
 
 import numpy as np
 import pytest
+import torch
 from PIL import Image
 
 from medvid_core.engine import checkpoint, record, train
@@ -147,6 +148,16 @@ def test_a_killed_loading_process_costs_nothing(refused, medvid, whole, tmp_path
     assert advice == f"train --resume {out}"
     medvid(*advice.split(), "train.workers=0")
     assert_same_run(out, whole)
+
+
+def test_a_loading_process_that_dies_during_the_handover_counts_as_killed(tmp_path):
+    def dying():
+        yield {}
+        raise ConnectionResetError(errno.ECONNRESET, "Connection reset by peer")
+
+    with pytest.raises(RuntimeError) as caught:
+        train._take(dying(), 2, torch.device("cpu"))
+    assert "A process that loads clips was killed" in train._mishap(caught.value, tmp_path)
 
 
 def test_a_full_disk_costs_nothing(refused, medvid, whole, tmp_path, monkeypatch):

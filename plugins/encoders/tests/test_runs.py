@@ -3,6 +3,8 @@
 import csv
 import json
 import os
+import subprocess
+import sys
 from pathlib import Path
 
 import av
@@ -176,3 +178,8 @@ def test_sizes_are_the_published_ones():
     for name, count in millions.items():
         with torch.device("meta"):
             assert round(sum(weight.numel() for weight in build_encoder(ENCODERS[name]).parameters()) / 1e6) == count
+
+
+@pytest.mark.slow
+def test_the_plugin_conforms():
+    subprocess.run([sys.executable, "-m", "pytest", "-q", "--medvid-plugin", "medvid-encoders"], check=True)

@@ -102,11 +102,9 @@ def test_lightning_checkpoint_with_namespace(tmp_path):
     )
 
 
-def test_namespace_is_allowed_in_lightning_checkpoints_only(tmp_path):
+def test_namespace_is_allowed_whatever_the_file_is_called(tmp_path):
     lightning_file(tmp_path / "last.pth", vivim())
-    with pytest.raises(CheckpointError, match=r"asks to import argparse\.Namespace"):
-        read_state(tmp_path / "last.pth")
-    assert read_state(tmp_path / "last.pth", allowed=[argparse.Namespace])
+    assert read_state(tmp_path / "last.pth")
 
 
 def test_only_the_leading_prefix_is_stripped():
@@ -154,7 +152,7 @@ def test_bare_malicious_pickle(tmp_path):
         ("absent.pth", None, "does not exist"),
         ("x.onnx", b"", "is not a weights file medvid reads"),
         ("x.pth", b"no weights at all", "x.pth"),
-        ("x.pth", b"PK\x03\x04 broken archive", "cannot be read as PyTorch weights"),
+        ("x.pth", b"PK\x03\x04 broken archive", "its end is missing"),
         ("x.safetensors", b"\x00" * 20, "cannot be read as safetensors"),
     ],
 )
@@ -171,7 +169,7 @@ def test_truncated_file(tmp_path):
     torch.save(upstream_state(vivim()), tmp_path / "x.pth")
     whole = (tmp_path / "x.pth").read_bytes()
     (tmp_path / "x.pth").write_bytes(whole[: len(whole) // 2])
-    with pytest.raises(CheckpointError, match=r"x\.pth cannot be read as PyTorch weights"):
+    with pytest.raises(CheckpointError, match=r"x\.pth is damaged: its end is missing"):
         read_state(tmp_path / "x.pth")
 
 
