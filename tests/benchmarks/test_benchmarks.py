@@ -180,7 +180,7 @@ def test_cached_flow(benchmark_named, capsys):
 
 
 @pytest.mark.slow
-def test_pretraining_is_compared_with_the_labels_alone(tmp_path, capsys):
+def test_pretraining_is_compared_with_the_labels_alone(benchmark_named, tmp_path, capsys):
     pretraining = benchmark_named("pretraining")
     pretraining.main(["--quick", "--seeds", "2", "--out", str(tmp_path)])
     rows = [line for line in capsys.readouterr().out.splitlines() if line.startswith("| ")]
@@ -188,7 +188,7 @@ def test_pretraining_is_compared_with_the_labels_alone(tmp_path, capsys):
 
 
 @pytest.mark.slow
-def test_the_feature_cache_leaves_the_result_alone(capsys):
+def test_the_feature_cache_leaves_the_result_alone(benchmark_named, capsys):
     benchmark_named("cached_features").main(["--encoder", "videomae-tiny", "--patients", "8", "--epochs", "1"])
     errors = [float(line.split("|")[-2]) for line in capsys.readouterr().out.splitlines() if " cache | " in line]
     assert errors == pytest.approx([errors[0]] * 3, abs=0.01)

@@ -183,3 +183,24 @@ def test_sizes_are_the_published_ones():
 @pytest.mark.slow
 def test_the_plugin_conforms():
     subprocess.run([sys.executable, "-m", "pytest", "-q", "--medvid-plugin", "medvid-encoders"], check=True)
+
+
+@pytest.mark.slow
+def test_folds_and_processes_share_the_cache_and_explanations_bypass_it(echonet):
+    def entries():
+        return len(list(Path("cache").rglob("features.safetensors")))
+
+    run("pretrain", "--data", echonet, "--out", "first", *TINY)
+    words = ("--model", "probe", "--weights", "first/encoder.safetensors", *TINY, "dataset.patients=8")
+    words += ("dataset.question=ejection_fraction", "dataset.size=[32,32]", "train.max_steps=20")
+    launch = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", "-m", "medvid_core"]
+    subprocess.run([*launch, *words, "--expect-processes", "2", "--out", "two"], check=True)
+    assert entries() == 8 * 8
+    run(*words, "--out", "one")
+    assert record("one")["results"]["mae"] == pytest.approx(record("two")["results"]["mae"], abs=0.05)
+    run("cv", *words, "--folds", "2", "--resamples", "100", "--out", "cv")
+    assert record("cv/fold0")["weights"]["name"] == "videomae-tiny"
+    assert entries() == 8 * 8
+    run("predict", "cv", "echonet/Videos/0X0.avi", "--no-video")
+    run("explain", "one", "echonet/Videos/0X1.avi", "--method", "integrated-gradients")
+    run("compare", "one", "--resamples", "100", "--out", "compared")
