@@ -64,7 +64,8 @@ def medvid_models() -> list[ModelSpec]:
         implies="medvid_encoders.config:probe_implies",
         framing="medvid_encoders.framing:of_probe",
         presets={
-            "tiny": {**_TINY, "model.tuning": "full", "model.width": 16},
+            # in clips of two frames, smoothing would outweigh any change of class
+            "tiny": {**_TINY, "model.tuning": "full", "model.width": 16, "loss.smoothing": 0.0},
             "small": {**_SMALL, "model.head": "tcn", "model.grid": 8, "model.width": 32, "clip.sampling": "all"},
             "published": _PUBLISHED,
         },
