@@ -45,7 +45,7 @@ MUTATIONS = {
         'tasks=("segmentation",),\n            build="acme_video.losses',
         'tasks=("painting",),\n            build="acme_video.losses',
         "plugin.py.test_tasks_are_known",
-        "['painting'] are no tasks; those are segmentation, classification",
+        "['painting'] are no tasks; those are anomaly, classification",
     ),
     "unresolvable reference": (
         "plugin",

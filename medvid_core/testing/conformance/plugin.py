@@ -79,7 +79,7 @@ def test_tasks_are_known(provided: Provided) -> None:
     if tasks is None:
         pytest.skip("this kind of thing has no tasks")
     assert tasks, f"{provided.spec.name} names no task"
-    known = [entry.spec.name for entry in registry().provided["task"]]
+    known = sorted(entry.spec.name for entry in registry().provided["task"])
     assert set(tasks) <= set(known), f"{sorted(set(tasks) - set(known))} are no tasks; those are {', '.join(known)}"
 
 

@@ -194,7 +194,7 @@ def panecho_rows(full):
     yield compare("embedding", pooled, want["embedding"], limit)
     found = answers.panecho_answers(state, pooled)
     for task, value in part(want, "answer.").items():
-        yield compare(task, found[task], value, limit)
+        yield compare(task.replace("|", "\\|"), found[task], value, limit)
     alone = loaded(sized("panecho-frames", **sizes), state, frames)(frames)
     yield compare("frames", alone.pooled, want["frame_features"], limit)
 
