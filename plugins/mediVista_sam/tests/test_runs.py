@@ -186,5 +186,5 @@ def test_what_stays_as_drawn_at_random_is_said(tmp_path, capsys):
     run("--model", "medivista-sam", *TINY, *words, "--out", tmp_path / "run")
     notes = json.loads((tmp_path / "run" / "run.json").read_text())["notes"]
     (note,) = [note for note in notes if "drawn at random" in note]
-    assert note.endswith("stay as drawn at random: give them weights with --weights and --source.")
+    assert note.endswith("stay as drawn at random: give them weights with --weights.")
     assert note in capsys.readouterr().err
