@@ -77,7 +77,7 @@ def run(arguments: argparse.Namespace) -> None:
     if arguments.name:
         raise ConfigError(f"plugins list takes no name. To write a plugin: medvid-run plugins new {arguments.name}")
     registry = plugins.registry()
-    listing = _weights(registry) if arguments.action == "weights" else describe(registry)
+    listing: dict[str, Any] = _weights(registry) if arguments.action == "weights" else describe(registry)
     if arguments.json:
         print(json.dumps(listing, indent=2))
         return
