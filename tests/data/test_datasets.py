@@ -16,7 +16,7 @@ from pathlib import Path
 import av
 import numpy as np
 import pytest
-from hypothesis import HealthCheck, given, settings
+from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 from omegaconf import OmegaConf
 from PIL import Image
@@ -28,6 +28,7 @@ from medvid_standard.datasets import echo_phantom, manifest, videos, vos, vtus
 from medvid_standard.datasets.folders import natural_key, pair
 from medvid_standard.datasets.manifest import ManifestConfig
 from medvid_standard.datasets.masks import MaskConfig, plan
+from medvid_standard.datasets.tables import UNKNOWN
 from medvid_standard.datasets.videos import VideosConfig
 from medvid_standard.datasets.vos import VOSConfig
 from medvid_standard.datasets.vtus import VTUSConfig
@@ -877,6 +878,7 @@ cells = st.text(st.characters(codec="utf-8", exclude_characters="\x00", exclude_
 
 @settings(max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None)
 @given(st.lists(cells, min_size=2, max_size=2))
+@example(notes=[" NA ", "NULL"])
 def test_metadata_survives_quoting(clips, notes):
     path = clips / "manifest.csv"
     with path.open("w", encoding="utf-8", newline="") as stream:
@@ -884,7 +886,7 @@ def test_metadata_survives_quoting(clips, notes):
         writer.writerow(["file", "label", "note"])
         writer.writerows([["a.avi", "x", notes[0]], ["b.avi", "y", notes[1]]])
     found = manifest.index(path, ManifestConfig())
-    assert [case.metadata["note"] for case in found.cases] == [note.strip() for note in notes]
+    assert [case.metadata["note"] for case in found.cases] == ["" if n in UNKNOWN else n for n in map(str.strip, notes)]
 
 
 @needs_shared
