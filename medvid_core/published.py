@@ -74,7 +74,7 @@ def find(models: Sequence[ModelSpec], given: Path, source: str | None = None) ->
     """Find out what ``--weights`` and ``--source`` stand for; nothing is downloaded.
 
     Args:
-        models: those whose cards are searched.
+        models: those whose cards are searched; the first that lists a name counts.
         given: a file, or a name in one of the cards.
         source: an importer, or the name in a card of the weights that the file holds; None: judge by its keys.
 
@@ -82,7 +82,7 @@ def find(models: Sequence[ModelSpec], given: Path, source: str | None = None) ->
         CheckpointError: there is no such file or name, or the file cannot be read.
         ConfigError: several published files have these keys.
     """
-    listed = {weights.name: weights for model in models for weights in model.card.weights}
+    listed = {weights.name: weights for model in reversed(models) for weights in model.card.weights}
     if not given.is_file():
         if weights := listed.get(str(given)):
             return Found(downloads() / weights.file, weights.source, weights, named=True)
@@ -97,8 +97,8 @@ def find(models: Sequence[ModelSpec], given: Path, source: str | None = None) ->
         return Found(given, source)
     state = read_state(given)
     alike = [weights for weights in listed.values() if source in (None, weights.source) and _has_keys(state, weights)]
-    alike = [weights for weights in alike if weights.file == given.name] or alike
-    alike = [weights for weights in alike if given.name.startswith(f"{Path(weights.file).stem}-")] or alike  # a hash
+    name = re.sub(r"-[0-9a-f]{8}$", "", given.stem) + given.suffix  # some published names end in a hash
+    alike = [weights for weights in alike if weights.file == name] or alike
     if len(alike) > 1:
         raise ConfigError(
             f"{given} may hold {' or '.join(weights.name for weights in alike)}: their files have the same keys, but "

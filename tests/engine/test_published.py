@@ -83,7 +83,9 @@ def test_keys_then_the_file_name_then_the_user_decide(theirs, tmp_path):
     wider, twin = replace(ours, name="wider", keys={"w": (4,)}), replace(ours, name="twin", file="twin.pt")
     assert found(file, wider).listed is None
     assert found(file, twin, wider, ours).listed == ours
-    file = file.rename(tmp_path / "renamed.pt")
+    file = file.rename(tmp_path / "theirs-08c60483.pt")
+    assert found(file, twin, ours).listed == ours
+    file = file.rename(tmp_path / "theirs-echo.pt")
     with pytest.raises(ConfigError, match="--source twin"):
         found(file, twin, ours)
     assert found(file, twin, ours, source="twin").listed == twin

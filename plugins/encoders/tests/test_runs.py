@@ -78,6 +78,8 @@ def test_pretraining_leaves_out_test_patients_and_starts_a_probe(echonet, capsys
     run("pretrain", "--data", "echonet/Videos", "--weights", "first/encoder.safetensors", "--out", "more", *QUICK)
     advice = "".join(capsys.readouterr()).rpartition("next     medvid-run ")[2].splitlines()[0]
     run(*advice.replace("LABELLED", echonet).split(), "--out", "probe", "train.save=trained", *QUICK)
+    run("import", "more/encoder.safetensors")
+    assert load_model("model.safetensors").medvid.name == "medvid-encoders/probe"
     learnt = load_model("more").encoder.network.videomae.state_dict()
     torch.testing.assert_close(load_model("probe").encoder.network.state_dict(), learnt, atol=0, rtol=0)
 
@@ -96,6 +98,7 @@ def test_a_run_encodes_each_window_once_and_resumes_to_the_bit(echonet, monkeypa
         "train.workers=1",
     )
     run(*words, "--out", "whole")
+    assert "would override those of echoprime" in refused("--config", "whole/config.yaml", "encoder=echoprime")
     run("evaluate", "whole")
     run("predict", "whole", "echonet/Videos/0X0.avi", "--no-video")
     assert sum(calls) == 5 * 3
@@ -123,6 +126,7 @@ def test_one_answer_per_study_from_the_view_that_holds_it(refused):
     run(*words, "model.views=[A,B]", "train.max_steps=40", "evaluate.overlays=1", "--out", "run")
     assert sum(record("run")["dataset"]["cases"].values()) == 20
     assert record("run")["results"]["accuracy"] == 1
+    run("pretrain", "--data", "data", *TINY)
     run("predict", "run", "data", "--no-video")
     with open("predictions/predictions.csv", newline="") as file:
         assert [row["predicted/label"] for row in csv.DictReader(file)] == ["dark", "bright"] * 10

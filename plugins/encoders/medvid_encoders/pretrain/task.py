@@ -18,6 +18,7 @@ from medvid_core.plugins import registry
 from medvid_core.specs import NoSettings, OutputSpec, resolve
 from medvid_core.tasks import Task
 from medvid_core.tasks.tables import Cells, Floats, number
+from medvid_encoders import studies
 from medvid_standard.datasets.unlabelled import find_cases
 
 OUTPUT = OutputSpec(name="error", task="reconstruction", classes=("error",))
@@ -84,6 +85,8 @@ def index(root: Path | None, config: NoSettings) -> Index:
     Raises:
         DataError: there are no videos. ConfigError: several data sets know the layout.
     """
+    if root is not None and studies.can_read(root):
+        root = root / studies.TABLE  # as a manifest: every video by itself
     if root is not None and not datasets_for(registry(), root):
         cases, skipped = find_cases(root, nested=True)
         return Index(cases=tuple(cases), outputs=(OUTPUT,), skipped=skipped)
