@@ -386,12 +386,12 @@ def implied(model: ModelSpec, settings: Settings) -> Settings:
     return resolve(model.implies)(settings) if model.implies else {}
 
 
-def _check_file(model: ModelSpec, file: Path, weights: Weights | None, overrides: Sequence[str]) -> None:
+def _check_file(file: Path, weights: Weights | None, overrides: Sequence[str]) -> None:
     """Refuse a file made for another encoder: its clip settings would silently override the right ones."""
     stored = read_config_file(file)
     now = {**(weights.settings if weights else {}), **parse_overrides(overrides)}
     changed = len({settings.get("model.encoder") for settings in (stored, now)} - {None}) > 1
-    if model.implies and changed and "clip.size" in stored:
+    if changed and "clip.size" in stored:
         raise ConfigError(
             f"{file} holds the clip settings of {stored['model.encoder']}, which would override those of "
             f"{now['model.encoder']}. Leave --config out, and give the settings you need as key=value."
@@ -422,8 +422,8 @@ def compose(
     """
     user = _of_user(overrides, config_file)
     model_spec = chosen_model(registry, model, overrides, config_file)
-    if config_file is not None:
-        _check_file(model_spec, config_file, weights, overrides)
+    if config_file is not None and model_spec.implies:
+        _check_file(config_file, weights, overrides)
     own = str(_with_names(model_spec.recipe).get("dataset.name", DEFAULT_DATASET))
     dataset_spec, root = _choose_dataset(registry, data, user, own)
     made_with = user.get("dataset.name")

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -24,9 +24,7 @@ from medvid_core.errors import CheckpointError, ConfigError, MedvidError, did_yo
 from medvid_core.model_info import ModelInfo, input_of, terms_of
 from medvid_core.plain import restored
 from medvid_core.specs import ClipSpec, ModelSpec, OutputSpec, Settings, Weights, check_tasks, resolve
-
-if TYPE_CHECKING:
-    from medvid_core.weights import ImportReport
+from medvid_core.weights import ImportReport, downloads, read_state
 
 MODEL_FILE = "model.safetensors"
 
@@ -192,11 +190,6 @@ class Base:
         )
 
 
-def downloads() -> Path:
-    """Return the folder of downloaded weights: PyTorch's own, which the environment variable TORCH_HOME moves."""
-    return Path(torch.hub.get_dir()) / "checkpoints"
-
-
 def sha256(path: Path) -> str:
     """Return the SHA-256 of a file's content, in hexadecimal."""
     with open(path, "rb") as file:
@@ -314,8 +307,6 @@ def import_weights(model: nn.Module, path: Path | str, source: str = "upstream")
         CheckpointError: the file cannot be read safely, or keys are missing, unexpected or of the wrong shape.
         ConfigError: the model has no such importer.
     """
-    from medvid_core.weights import read_state
-
     spec = model_spec(describe(model).name)
     if source not in spec.importers:
         raise ConfigError(

@@ -19,9 +19,9 @@ from medvid_core.engine import checkpoint
 from medvid_core.errors import CheckpointError, ConfigError, did_you_mean
 from medvid_core.files import locked
 from medvid_core.model_info import ModelInfo
-from medvid_core.models import downloads, sha256
+from medvid_core.models import sha256
 from medvid_core.specs import ModelSpec, Weights
-from medvid_core.weights import read_state
+from medvid_core.weights import downloads, read_state
 
 LARGE_MB = 100
 """Larger downloads need the user's consent, as do those of unknown size or with restricted terms."""

@@ -42,6 +42,11 @@ _NUMPY: _Names = [
 """Names under which NumPy 2 and 1 pickle numbers, such as the current loss that training scripts store."""
 
 
+def downloads() -> Path:
+    """Return the folder of downloaded weights: PyTorch's own, which the environment variable TORCH_HOME moves."""
+    return Path(torch.hub.get_dir()) / "checkpoints"
+
+
 def read_state(path: Path | str, allowed: Sequence[type] = ()) -> dict[str, Tensor]:
     """Read a state dict from ``.safetensors``, or from a pickled ``.pth``, ``.pt``, ``.ckpt``, ``.bin`` or ``.pyth``.
 

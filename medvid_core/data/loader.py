@@ -64,7 +64,7 @@ def read_case_masks(case: Case, indices: Sequence[int], size: tuple[int, int]) -
 
 
 class Framing(Protocol):
-    """How a model reads, crops and resizes frames, if its weights were trained with a way of their own."""
+    """Reads, crops and resizes frames the way a model's weights expect."""
 
     def __call__(self, case: Case, indices: Array, real: Array, clip: ClipConfig) -> tuple[Array, Array, Box]:
         """Return RGB frames, uint8 [T,H,W,3] of ``clip.size``; which are real [T]; and the part of the source seen."""

@@ -11,8 +11,9 @@ import torch
 from safetensors.torch import save_file
 
 from medvid_core import Card, CheckpointError, ConfigError, ModelSpec, OutputSpec, Weights, create_model, load_model
-from medvid_core.models import downloads, sha256
+from medvid_core.models import sha256
 from medvid_core.published import find
+from medvid_core.weights import downloads
 
 
 @pytest.fixture

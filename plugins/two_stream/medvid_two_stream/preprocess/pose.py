@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
-import torch
 
 from medvid_core.data.cases import Array
 from medvid_core.errors import CheckpointError, ConfigError, DataError
+from medvid_core.weights import downloads
 from medvid_standard.prepare import Made, Work
 from medvid_two_stream.config import JOINTS
 from medvid_two_stream.preprocess.boxes import FITS, Boxes, boxes_within, overlaps, together
@@ -79,7 +79,7 @@ class Landmarker:
                 f'preprocess.{self.key}={self.name} needs MediaPipe: pip install "medvid-two-stream[pose]". '
                 f"{self.instead}"
             ) from error
-        folder = Path(torch.hub.get_dir()) / "checkpoints"
+        folder = downloads()
         found = folder / f"{self.name}.task"
         if found.is_file():
             return found

@@ -14,7 +14,7 @@ import torchvision.models  # names are looked up there
 from torch import nn
 
 from medvid_core.errors import CheckpointError, ConfigError
-from medvid_core.weights import read_state
+from medvid_core.weights import downloads, read_state
 
 _NO_EPSILON = ("fasterrcnn_resnet50_fpn", "maskrcnn_resnet50_fpn")
 """Their published weights were trained with batch norms that add nothing to the variance (torchvision sets so too)."""
@@ -63,7 +63,7 @@ class Published:
         Raises:
             ConfigError: it is not at hand; the text names it, where to put it, and what needs none.
         """
-        folder = Path(torch.hub.get_dir()) / "checkpoints"
+        folder = downloads()
         found = folder / self.file
         if found.is_file():
             return found
