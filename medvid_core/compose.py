@@ -1,7 +1,7 @@
 """Merge the settings of a run from all their sources.
 
 Precedence, lowest first: core defaults, the model's clip and recipe, preset, the model's settings for its built-in data
-set, data set, the preset's clip size, published weights, what the model's settings imply, ``--config file.yaml``,
+set, data set, the preset's clip size, what the model's settings imply, ``--weights``, ``--config file.yaml``,
 ``key=value``. Each value remembers which of these it came from. Nothing in a configuration is ever executed: a value
 that contains ``${`` is refused.
 """
@@ -37,7 +37,7 @@ from medvid_core.config import (
     check_setting,
     with_lists,
 )
-from medvid_core.errors import ConfigError, PluginError, did_you_mean
+from medvid_core.errors import ConfigError, PluginError, did_you_mean, quoted
 from medvid_core.plugins import Problem, Registry, normalise
 from medvid_core.specs import (
     NO_SETTINGS,
@@ -258,6 +258,9 @@ class _Layers:
     def get(self, key: str) -> Any:
         return self.values[key][0] if key in self.values else None
 
+    def plain(self) -> dict[str, Any]:
+        return {key: value for key, (value, _) in self.values.items()}
+
     def origin(self, key: str) -> str:
         return self.values[key][1] if key in self.values else "default"
 
@@ -386,15 +389,21 @@ def implied(model: ModelSpec, settings: Settings) -> Settings:
     return resolve(model.implies)(settings) if model.implies else {}
 
 
-def _check_file(file: Path, weights: Weights | None, overrides: Sequence[str]) -> None:
-    """Refuse a file made for another encoder: its clip settings would silently override the right ones."""
+def _check_file(file: Path, model: ModelSpec, user: _Layers, called_for: Settings, weights: bool) -> None:
+    """Refuse a run's full configuration if it would silently override what other weights or settings now call for."""
     stored = read_config_file(file)
-    now = {**(weights.settings if weights else {}), **parse_overrides(overrides)}
-    changed = len({settings.get("model.encoder") for settings in (stored, now)} - {None}) > 1
-    if changed and "clip.size" in stored:
+    if not stored.keys() >= TOP_LEVEL.keys():  # written by hand: every value in it is meant
+        return
+    before = implied(model, {**stored, "weights": weights})
+    lost = [
+        quoted(f"{key}={_yaml(value)}")
+        for key, value in called_for.items()
+        if user.origin(key) == str(file) and _yaml(value) not in (_yaml(stored[key]), _yaml(before.get(key)))
+    ]
+    if lost:
         raise ConfigError(
-            f"{file} holds the clip settings of {stored['model.encoder']}, which would override those of "
-            f"{now['model.encoder']}. Leave --config out, and give the settings you need as key=value."
+            f"{file} would override settings that go with the weights or settings you gave. Leave --config out, or "
+            f"set them yourself: {' '.join(lost)}"
         )
 
 
@@ -422,8 +431,6 @@ def compose(
     """
     user = _of_user(overrides, config_file)
     model_spec = chosen_model(registry, model, overrides, config_file)
-    if config_file is not None and model_spec.implies:
-        _check_file(config_file, weights, overrides)
     own = str(_with_names(model_spec.recipe).get("dataset.name", DEFAULT_DATASET))
     dataset_spec, root = _choose_dataset(registry, data, user, own)
     made_with = user.get("dataset.name")
@@ -433,10 +440,14 @@ def compose(
     offered = normalise(own) in registry.names("dataset")
     on_its_own = offered and registry.find("dataset", own).spec is dataset_spec
     layers = _suggested(model_spec, dataset_spec, preset, on_its_own)
+    of_weights = weights.settings if weights else {}
+    facts = {"dataset.name": dataset_spec.name, "weights": weights is not None}
+    follow = implied(model_spec, {**layers.plain(), **of_weights, **user.plain(), **facts})
+    layers.add(follow, f"settings of {model_spec.name}")
     if weights is not None:
-        layers.add(weights.settings, f"weights {weights.name}")
-    so_far = {key: value for key, (value, _) in (layers.values | user.values).items()}
-    layers.add(implied(model_spec, so_far | {"dataset.name": dataset_spec.name}), f"settings of {model_spec.name}")
+        layers.add(of_weights, f"weights {weights.name}")
+    if config_file is not None and (follow or of_weights):
+        _check_file(config_file, model_spec, user, {**follow, **of_weights}, weights is not None)
     tasks = [task_named(name) for name in model_spec.tasks if name in dataset_spec.tasks] or [Task()]
     usual = next((task.loss for task in tasks if task.belongs_to == "pixel"), tasks[0].loss)
     loss_spec = _choose_loss(registry, layers, user, usual)

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from medvid_core.compose import Composed
+from medvid_core.compose import Composed, implied
 from medvid_core.config import NO_PREPROCESSOR, ClipConfig
 from medvid_core.data.cases import Case
 from medvid_core.errors import CheckpointError, ConfigError, DataError, did_you_mean
@@ -39,7 +39,7 @@ class ModelInfo:
         fan_crop: whether its clips were cropped to the sector, see `ClipConfig`.
         blend: how a frame gets its prediction from windows, see `ClipConfig`.
         preprocess: name and settings of the preprocessor applied to its videos; empty for none.
-        weights: ``name``, ``terms`` and ``trained_on`` of the published weights it started from; empty for none.
+        weights: ``name``, ``terms``, ``trained_on`` and ``datasets`` of the weights it started from; empty for none.
     """
 
     name: str
@@ -60,6 +60,25 @@ class ModelInfo:
         """Return the settings under which the model's clips are made; all others as in ``like``, or by default."""
         made = {name: getattr(self, name) for name in OF_CLIPS}
         return dataclasses.replace(like or ClipConfig(), **{**made, **changes})
+
+    def as_weights(self, spec: ModelSpec, name: str = "") -> Weights:
+        """Describe the model, whose spec is ``spec``, as weights to start from: its origin and its settings.
+
+        Clip settings that follow from the model's own are left out, so that they change with them.
+        """
+        own = {f"model.{key}": value for key, value in self.config.items()}
+        clip = {f"clip.{key}": getattr(self, key) for key in OF_CLIPS}
+        clip |= {"clip.mean": self.clip.mean, "clip.std": self.clip.std}
+        follow = implied(spec, own)
+        return Weights(
+            name=self.weights.get("name", name),
+            source="",
+            file="",
+            terms=self.weights.get("terms", ""),
+            trained_on=self.weights.get("trained_on", ""),
+            datasets=tuple(self.weights.get("datasets", "").split()),
+            settings=own | {key: value for key, value in clip.items() if follow.get(key) != value},
+        )
 
     def to_dict(self) -> dict[str, Any]:
         """Return plain data for the file header."""
@@ -91,7 +110,10 @@ def outputs_from(data: Sequence[Mapping[str, Any]]) -> tuple[OutputSpec, ...]:
 
 def terms_of(weights: Weights | None) -> dict[str, str]:
     """Return what a model remembers of the published weights it starts from."""
-    return {"name": weights.name, "terms": weights.terms, "trained_on": weights.trained_on} if weights else {}
+    if weights is None:
+        return {}
+    datasets = " ".join(weights.datasets)
+    return {"name": weights.name, "terms": weights.terms, "trained_on": weights.trained_on, "datasets": datasets}
 
 
 def input_of(spec: ModelSpec, config: Any, mean: Sequence[float] = (), std: Sequence[float] = ()) -> ClipSpec:

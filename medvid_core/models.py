@@ -104,8 +104,8 @@ def planned(
     provided = plugins.registry().find("model", name)
     spec = provided.spec
     assert isinstance(spec, ModelSpec)
-    settings = {**spec.recipe, **preset_settings(spec, preset), **(weights.settings if weights else {})}
-    given = {f"model.{key}": value for key, value in config.items()}
+    settings = {**spec.recipe, **preset_settings(spec, preset), "weights": weights is not None}
+    given = {**(weights.settings if weights else {}), **{f"model.{key}": value for key, value in config.items()}}
     settings |= {**implied(spec, settings | given), **given}
     own = {key.removeprefix("model."): value for key, value in settings.items() if key.startswith("model.")}
     return ModelInfo(
@@ -313,7 +313,8 @@ def import_weights(model: nn.Module, path: Path | str, source: str = "upstream")
             f"Model {spec.name!r} imports no weights of the kind {source!r}.{did_you_mean(source, spec.importers)} "
             f"Known: {', '.join(spec.importers) or 'none'}."
         )
-    state: dict[str, Tensor] = read_state(Path(path))
+    partial = "base" in checkpoint.peek(Path(path))
+    state: dict[str, Tensor] = load_model(path).state_dict() if partial else read_state(path)
     report: ImportReport = resolve(spec.importers[source])(state, model)
     return report
 

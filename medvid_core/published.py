@@ -9,8 +9,9 @@ import shutil
 import sys
 import zipfile
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, fields, replace
 from pathlib import Path, PurePosixPath
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -19,8 +20,8 @@ from medvid_core.engine import checkpoint
 from medvid_core.errors import CheckpointError, ConfigError, did_you_mean
 from medvid_core.files import locked
 from medvid_core.model_info import ModelInfo
-from medvid_core.models import sha256
-from medvid_core.specs import ModelSpec, Weights
+from medvid_core.models import model_spec, sha256
+from medvid_core.specs import ModelSpec, Weights, resolve
 from medvid_core.weights import downloads, read_state
 
 LARGE_MB = 100
@@ -34,7 +35,7 @@ class Found:
     Attributes:
         path: where the file is, or will be after `fetch`.
         source: the importer that reads it; None for a model file of medvid, or if that is unknown.
-        listed: what the model's card says about it; None if the card does not list it.
+        listed: its origin, terms and settings, as far as they are known; None if the model's card lists no weights.
         named: whether the user gave the name in the card rather than a file.
     """
 
@@ -91,8 +92,7 @@ def find(models: Sequence[ModelSpec], given: Path, source: str | None = None) ->
     if source in listed:
         return Found(given, listed[source].source, listed[source])
     if header := checkpoint.peek(given):
-        begun = ModelInfo.from_dict(header["model"]).weights if "model" in header else {}
-        return Found(given, source, listed.get(begun.get("name", "")))  # their terms still hold
+        return _own(models, given, source, header) if listed and "model" in header else Found(given, source)
     if not listed:
         return Found(given, source)
     state = read_state(given)
@@ -104,7 +104,28 @@ def find(models: Sequence[ModelSpec], given: Path, source: str | None = None) ->
             f"{given} may hold {' or '.join(weights.name for weights in alike)}: their files have the same keys, but "
             f"their terms or settings differ. Say which, for example: --source {alike[0].name}"
         )
-    return Found(given, alike[0].source, alike[0]) if alike else Found(given, source)
+    if not alike:
+        return Found(given, source, Weights(name=given.name, source=source or "", file=""))
+    match = alike[0]
+    if not (sha256(given) == match.sha256 if match.sha256 else match.file == name):  # keys do not tell who trained it
+        terms = f"unknown. Those of {match.name} (--source {match.name}) are: {match.terms}"
+        match = replace(match, name=f"{given.name}, with the keys of {match.name}", terms=terms, trained_on="")
+    return Found(given, match.source, match)
+
+
+def _own(models: Sequence[ModelSpec], file: Path, source: str | None, header: Mapping[str, Any]) -> Found:
+    """Describe a file that medvid wrote: it brings its settings, and the terms of the weights that it started from."""
+    info = ModelInfo.from_dict(header["model"])
+    theirs = model_spec(info.name)
+    weights = info.as_weights(theirs, file.name)
+    ours = theirs if theirs in models else models[0]
+    if ours is not theirs or header.get("kind") != "model":
+        if "encoder" not in ours.importers or "encoder" not in theirs.importers:
+            return Found(file, source)
+        source = source or "encoder"
+    known = {f"model.{item.name}" for item in fields(resolve(ours.config))}
+    settings = {key: value for key, value in weights.settings.items() if key in known or key.startswith("clip.")}
+    return Found(file, source, replace(weights, settings=settings))
 
 
 def _has_keys(state: Mapping[str, Tensor], weights: Weights) -> bool:

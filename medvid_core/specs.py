@@ -123,9 +123,10 @@ class Weights:
         terms: the licence in one line. If the authors state several, the strictest.
         restricted: whether the terms restrict use, for example to research.
         trained_on: what the network has seen.
+        datasets: names of the data sets among that; a result on them comes with a warning.
         keys: what tells such a file from others: regular expressions that each match a whole key, with the first
             dimensions of its tensor; None for a key that must be absent. Empty: such files are not recognised.
-        settings: settings that go with the weights, by dotted key; they override the preset.
+        settings: settings that go with the weights, by dotted key; only the user overrides them.
     """
 
     name: str
@@ -138,6 +139,7 @@ class Weights:
     terms: str = ""
     restricted: bool = False
     trained_on: str = ""
+    datasets: tuple[str, ...] = ()
     keys: Mapping[str, tuple[int, ...] | None] = field(default_factory=dict)
     settings: Settings = field(default_factory=dict)
 
@@ -199,10 +201,11 @@ class ModelSpec:
         framing: ``(config) -> Framing``, for models that crop and resize frames in their own way; see
             `medvid_core.data.loader.Framing`.
         implies: ``(settings) -> settings``: defaults that follow from other settings, such as the clip size of the
-            chosen encoder. Only the user overrides them. Imports no torch.
+            chosen encoder. The key ``weights`` says whether the run starts from any. Imports no torch.
         recipe: default training settings, by dotted key.
         embedded: settings that apply only to the data set that the recipe names; they override recipe and preset.
-        importers: source name to ``(state: dict[str, Tensor], model) -> ImportReport``.
+        importers: source name to ``(state: dict[str, Tensor], model) -> ImportReport``. One named ``encoder`` must
+            also take the encoder from the model files of its own plugin.
         upstream_config: ``(mapping of upstream constructor arguments) -> config``.
         trainable: named selections of parameters to train, as prefixes or glob patterns of their names; the rest is
             frozen.

@@ -47,17 +47,13 @@ def downloads() -> Path:
     return Path(torch.hub.get_dir()) / "checkpoints"
 
 
-def read_state(path: Path | str, allowed: Sequence[type] = ()) -> dict[str, Tensor]:
+def read_state(path: Path | str) -> dict[str, Tensor]:
     """Read a state dict from ``.safetensors``, or from a pickled ``.pth``, ``.pt``, ``.ckpt``, ``.bin`` or ``.pyth``.
 
     Pickled files are read with ``weights_only=True``: a file that asks for anything but tensors and plain containers is
     refused, and nothing it holds is executed. Single NumPy numbers beside the weights are ignored, and so is
     ``argparse.Namespace``, a plain container in which training scripts store their options. If a file holds several
     networks, each key begins with the name of its network: ``encoder.…``, ``predictor.…``, ``classifiers.0.…``.
-
-    Args:
-        path: the file.
-        allowed: further classes that a pickled file may hold. Only name classes that do nothing when created.
 
     Returns:
         Parameter names and tensors, on the CPU.
@@ -74,7 +70,7 @@ def read_state(path: Path | str, allowed: Sequence[type] = ()) -> dict[str, Tens
         raise CheckpointError(
             f"{path} is not a weights file medvid reads; it reads .safetensors and {', '.join(PICKLED)}."
         )
-    names: _Names = [*allowed, *_NUMPY, argparse.Namespace]
+    names: _Names = [*_NUMPY, argparse.Namespace]
     return _state_dict(_read_pickled(path, names), path)
 
 

@@ -52,7 +52,9 @@ def run(arguments: argparse.Namespace) -> None:
     registry = plugins.registry()
     models = [model_spec(arguments.model)] if arguments.model else list(registry.specs(ModelSpec))
     found = find(models, arguments.weights, arguments.source)
-    spec = next((spec for spec in models if arguments.model or found.listed in spec.card.weights), None)
+    file = found.listed.file if found.listed else ""
+    listing = (spec for spec in models if any(weights.file == file for weights in spec.card.weights))
+    spec = models[0] if arguments.model else next(listing, None)
     if spec is None:
         raise ConfigError(f"No installed model lists weights with the keys of {found.path}. Name one with --model.")
     task = arguments.task or spec.tasks[0]
@@ -67,7 +69,7 @@ def run(arguments: argparse.Namespace) -> None:
     with alone(out.with_name(f".{out.name}.lock")):
         _require_free(out)  # another import may have written it meanwhile
         save_model(model, out, {"imported": {"file": path.name, "source": source}})
-    print(printable("\n".join([*weights_lines(info.weights), report.text()])))
+    print(printable("\n".join([f"model    {info.name}", *weights_lines(info.weights), report.text()])))
     print(f"wrote {out}")
 
 

@@ -15,6 +15,7 @@ from medvid_core.data.sampling import RankBatches, steps_per_epoch
 from medvid_core.data.splits import STRADDLING, straddles
 from medvid_core.errors import few, quoted
 from medvid_core.losses.base import ChecksTraining
+from medvid_core.model_info import ModelInfo
 
 if TYPE_CHECKING:
     from medvid_core.engine.session import Session, Start
@@ -87,6 +88,8 @@ def on_data(session: Session) -> list[str]:
     if features := session.clips.of(session.model).features:
         cached = session.training_clips.features is not None
         notes.append(f"{features}{'' if cached else '; not those of training clips, unless augment.preset=none'}")
+        if large and cached and session.accelerator.device.type == "cpu":
+            notes.append("on a CPU, the first epoch takes seconds per clip: days for thousands of videos")
         large = large and not cached
     if (
         large
@@ -103,7 +106,7 @@ def on_data(session: Session) -> list[str]:
             "the best weights are chosen on a single patient: validation results are a matter of chance. Validate "
             f"on more (split.val){other}"
         )
-    notes += session.data.notes
+    notes += [*session.data.notes, *on_weights(session.info, composed.dataset.name)]
     if straddles(splits):
         notes.append(STRADDLING)
     file, skipped = composed.config.split.file, session.data.index.skipped
@@ -118,6 +121,16 @@ def on_data(session: Session) -> list[str]:
     if len(skipped) > 5:
         notes.append(f"… and {len(skipped) - 5} more cases left out, see run.json")
     return notes
+
+
+def on_weights(info: ModelInfo, dataset: str) -> list[str]:
+    """Warn if the weights that a model started from were trained on this data set."""
+    if dataset not in info.weights.get("datasets", "").split():
+        return []
+    return [
+        f"the published weights ({info.weights['name']}) were trained on {dataset}: a result on any cases but its "
+        "official test cases, as in cross-validation, is too optimistic"
+    ]
 
 
 PATIENT_COLUMNS = ("patient", "patientid", "subject", "subjectid", "participant", "participantid", "person", "personid")

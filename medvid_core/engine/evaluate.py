@@ -10,8 +10,9 @@ from typing import Any
 
 from accelerate import Accelerator
 
-from medvid_core.compose import Composed, compose, parse_overrides
+from medvid_core.compose import Composed, parse_overrides
 from medvid_core.data.cases import Case, Index
+from medvid_core.engine.advice import on_weights
 from medvid_core.engine.choose_cases import select_cases, values_by
 from medvid_core.engine.devices import accelerator, choose_backends
 from medvid_core.engine.folder import LOCK, reserved
@@ -19,6 +20,7 @@ from medvid_core.engine.kept_rows import FOLDER as UNFINISHED
 from medvid_core.engine.kept_rows import KeptRows, forget
 from medvid_core.engine.load import Loaded, described, load
 from medvid_core.engine.open_data import index_data
+from medvid_core.engine.open_videos import compose_for, config_beside
 from medvid_core.engine.prepare_videos import PreparedCases, plan_clips
 from medvid_core.engine.progress import Progress
 from medvid_core.engine.record import environment, fingerprint, now, prepare_lines, read_json, scan_lines, write_json
@@ -39,7 +41,7 @@ from medvid_core.engine.scoring import (
 from medvid_core.errors import ConfigError, DataError, StoppedError, counted, few, printable, quoted
 from medvid_core.metrics.base import CaseMetric, Metric
 from medvid_core.model_info import ModelInfo
-from medvid_core.models import describe, run_of, weights_hash
+from medvid_core.models import describe, weights_hash
 from medvid_core.plugins import Observers, registry
 from medvid_core.specs import MetricSpec, OutputSpec
 
@@ -168,12 +170,12 @@ class _Asked:
 
 def _choose(loaded: Loaded, data: str | None, split: str | None, settings: Sequence[str], by: Sequence[str]) -> _Asked:
     """Open the data and choose the cases; refuse early whatever can be refused."""
-    info, config_file = describe(loaded.model), run_of(loaded.file) / "config.yaml"
-    if not config_file.is_file() and data is None:
+    info, config_file = describe(loaded.model), config_beside(loaded.file)
+    if config_file is None and data is None:
         raise ConfigError(f"{loaded.file} has no run beside it, so its data are unknown. Name them with --data.")
     # overlaps are checked against the model's clips, not those of a preset
     own = (f"clip.frames={info.frames}", f"clip.blend={info.blend}")
-    composed = compose(registry(), info.name, data, (*own, *settings), config_file if config_file.is_file() else None)
+    composed = compose_for(info, data, (*own, *settings), config_file)
     index = index_data(composed)
     _require_same(info.outputs, index.outputs, hasattr(composed.config.dataset.config, "classes"))
     chosen = select_cases(composed, loaded, index, split, settings)
@@ -185,7 +187,7 @@ def _choose(loaded: Loaded, data: str | None, split: str | None, settings: Seque
         cases=[case.only(info.outputs) for case in chosen.cases],
         columns={column: values_by(column, chosen.cases, chosen.parts) for column in by},
         learnt=list(chosen.learnt),
-        notes=[*index.notes, *chosen.notes],
+        notes=[*index.notes, *chosen.notes, *on_weights(info, composed.dataset.name)],
     )
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import torch
 from accelerate import Accelerator
 
-from medvid_core.compose import compose, datasets_for, parse_overrides
+from medvid_core.compose import Composed, compose, datasets_for, parse_overrides
 from medvid_core.data.cases import Case
 from medvid_core.engine.inference import Windows
 from medvid_core.engine.open_data import index_data
@@ -19,7 +19,7 @@ from medvid_core.engine.record import prepare_lines
 from medvid_core.errors import ConfigError
 from medvid_core.files import safe_names
 from medvid_core.model_info import ModelInfo
-from medvid_core.models import run_of
+from medvid_core.models import model_spec, run_of
 from medvid_core.plugins import normalise, registry
 from medvid_core.specs import DatasetSpec, resolve
 
@@ -81,6 +81,13 @@ def config_beside(file: Path) -> Path | None:
     return written if written.is_file() else None
 
 
+def compose_for(info: ModelInfo, data: str | None, settings: Sequence[str], config_file: Path | None) -> Composed:
+    """Return the settings for a trained model: those of its run, or else its own, overridden by ``settings``."""
+    spec = model_spec(info.name)
+    own = info.as_weights(spec) if config_file is None and spec.implies else None
+    return compose(registry(), info.name, data, settings, config_file, own)
+
+
 def check_words(settings: Sequence[str]) -> None:
     """Refuse settings that do not say how data are read.
 
@@ -116,7 +123,7 @@ def find_videos(
     generated = not path.exists() and normalise(path.as_posix()) in registry().names("dataset")
     if not generated and not settings and not datasets_for(registry(), path):
         return loose_videos(path)
-    composed = compose(registry(), info.name, path.as_posix() if generated else str(path), settings, config_file)
+    composed = compose_for(info, path.as_posix() if generated else str(path), settings, config_file)
     if composed.dataset.unlabelled:
         config = composed.config
         root = Path(config.data_root) if config.data_root else None

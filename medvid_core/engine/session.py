@@ -418,7 +418,10 @@ def _start_from(model: nn.Module, weights: Path, source: str | None) -> ImportRe
     try:
         model.load_state_dict(tensors)
     except RuntimeError as error:
-        raise CheckpointError(f"The weights in {weights} do not fit this model: {error}") from error
+        why = str(error)
+        if "encoder" in model_spec(describe(model).name).importers:
+            why = "its outputs or settings differ. To take only the encoder, add --source encoder"
+        raise CheckpointError(f"The weights in {weights} do not fit this model: {why}") from error
     return None
 
 

@@ -82,7 +82,7 @@ def test_a_file_is_taken_from_an_archive(theirs, tmp_path):
 def test_keys_then_the_file_name_then_the_user_decide(theirs, tmp_path):
     file, ours = tmp_path / "theirs.pt", replace(theirs, keys={"w": (3,), "b": None})
     wider, twin = replace(ours, name="wider", keys={"w": (4,)}), replace(ours, name="twin", file="twin.pt")
-    assert found(file, wider).listed is None
+    assert found(file, wider).source is None
     assert found(file, twin, wider, ours).listed == ours
     file = file.rename(tmp_path / "theirs-08c60483.pt")
     assert found(file, twin, ours).listed == ours
@@ -90,6 +90,14 @@ def test_keys_then_the_file_name_then_the_user_decide(theirs, tmp_path):
     with pytest.raises(ConfigError, match="--source twin"):
         found(file, twin, ours)
     assert found(file, twin, ours, source="twin").listed == twin
+
+
+@pytest.mark.parametrize(("name", "checksum"), [("theirs.pt", "0" * 64), ("tuned.pt", "")])
+def test_keys_alone_do_not_tell_origin_or_terms(theirs, name, checksum, tmp_path):
+    ours = replace(theirs, keys={"w": (3,)}, sha256=checksum, trained_on="cats")
+    listed = found((tmp_path / "theirs.pt").rename(tmp_path / name), ours).listed
+    assert (listed.name, listed.trained_on) == (f"{name}, with the keys of theirs", "")
+    assert listed.terms.startswith("unknown")
 
 
 def test_terms_are_shown_and_stay_with_all_that_is_made_from_the_weights(theirs, medvid, refused, tmp_path, capsys):

@@ -121,6 +121,7 @@ ENCODERS: Mapping[str, Design] = {
     "surgenet-xl": Design("images:CAFormer", {"depths": (3, 3, 9, 3), "dims": (64, 128, 320, 512)}),
     "surgenet-convnextv2": Design("images:Pyramid", {"model_name": "convnextv2_tiny"}),
     "surgenet-pvtv2": Design("images:Pyramid", {"model_name": "pvt_v2_b2"}),
+    "mae-b": Design("images:ViT", {"model_name": "vit_base_patch16_224"}),
     "endovit": Design(
         "images:ViT",
         {"model_name": "vit_base_patch16_224"},

@@ -74,6 +74,7 @@ class ProbeConfig(EncoderConfig):
         crop: crop and resize frames as ``published``, or resize the ``whole`` frame.
         views: for one answer per study, the names of its views; empty: one answer per video.
         clips: clips of each view.
+        view_stride: the clips of a view take about every n-th frame; 0: as published.
         view_dropout: probability of hiding a view in training; one always stays.
         scan_backend: how the Mamba head's scan is computed, see ``medvid-run doctor``.
     """
@@ -87,6 +88,7 @@ class ProbeConfig(EncoderConfig):
     crop: str = "published"
     views: tuple[str, ...] = ()
     clips: int = 1
+    view_stride: int = 0
     view_dropout: float = 0.1
     scan_backend: str = "auto"
 
@@ -95,10 +97,16 @@ class ProbeConfig(EncoderConfig):
         require_choice("model.head", self.head, ("linear", "attentive", "mamba", "tcn"))
         require_choice("model.features", self.features, ("auto", "tokens", "pooled"))
         require_choice("model.crop", self.crop, ("published", "whole"))
-        for name, least in (("grid", 0), ("width", 0), ("layers", 1), ("heads", 1), ("clips", 1)):
+        for name, least in (("grid", 0), ("width", 0), ("layers", 1), ("heads", 1), ("clips", 1), ("view_stride", 0)):
             check_setting(getattr(self, name) >= least, f"model.{name}", getattr(self, name), f"at least {least}")
         check_setting(0 <= self.view_dropout < 1, "model.view_dropout", self.view_dropout, "from 0 to below 1")
         check_setting(self.head == "attentive" or not self.views, "model.head", self.head, "attentive with model.views")
+
+    @property
+    def layout(self) -> dict[str, Any]:
+        """The settings of the data set ``studies`` that give this model its clips."""
+        stride = self.view_stride or self.design.stride
+        return {"views": tuple(self.views), "clips": self.clips, "frames": self.frames, "stride": stride}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -124,11 +132,13 @@ class AutoencoderConfig:
 
     Attributes:
         encoder: a VideoMAE with its decoder; ``--weights`` sets it.
+        window: frames of a clip; 0: as published.
         mask_ratio: share of the patches that are hidden, the same in all frames.
         normalise_targets: whether each patch is predicted relative to its own mean and deviation, as published.
     """
 
     encoder: str = "videomae-b"
+    window: int = 0
     mask_ratio: float = 0.9
     normalise_targets: bool = True
 
@@ -136,6 +146,17 @@ class AutoencoderConfig:
         able = [name for name, design in ENCODERS.items() if "decoder_hidden_size" in design.sizes]
         check_setting(self.encoder in able, "model.encoder", self.encoder, f"one with a decoder: {', '.join(able)}")
         check_setting(0 < self.mask_ratio < 1, "model.mask_ratio", self.mask_ratio, "between 0 and 1")
+
+
+@dataclass(frozen=True, kw_only=True)
+class UnlabelledConfig:
+    """Videos for pretraining.
+
+    Attributes:
+        read: how the data are read: words ``dataset=NAME`` and ``dataset.KEY=VALUE``, which ``pretrain`` passes on.
+    """
+
+    read: tuple[str, ...] = ()
 
 
 def _built(kind: type, settings: Settings) -> Any:
@@ -160,12 +181,14 @@ def _clips(config: EncoderConfig) -> dict[str, Any]:
 
 def encoder_implies(settings: Settings) -> dict[str, Any]:
     """Return the encoder's clips and, if it is frozen, a sampling with which every epoch finds the same features."""
-    config = _built(EncoderConfig, settings)
-    if config.tuning == "full" and config.encoder not in OUR_OWN:  # the head's rate would erase what it has learnt
-        return _clips(config) | {"optimizer.lr_scale": {"encoder": 0.05}}
-    if config.tuning != "frozen":
-        return _clips(config)
-    return _clips(config) | {"augment.preset": "none", "clip.sampling": "all"}
+    config, trained = _built(EncoderConfig, settings), settings.get("weights")
+    if config.encoder in OUR_OWN and not trained and "model.tuning" not in settings:
+        return _clips(config) | {"model.tuning": "full"}
+    if config.tuning == "frozen":
+        return _clips(config) | {"augment.preset": "none", "clip.sampling": "all"}
+    if config.tuning == "full" and trained and config.encoder not in OUR_OWN:
+        return _clips(config) | {"optimizer.lr_scale": {"encoder": 0.05}}  # the head's rate would erase what it knows
+    return _clips(config)
 
 
 def probe_implies(settings: Settings) -> Settings:
@@ -180,10 +203,10 @@ def probe_implies(settings: Settings) -> Settings:
     found |= {"clip.frames": len(config.views) * config.clips * config.frames, "clip.stride": 1}
     if settings.get("dataset.name", "studies") != "studies":
         raise ConfigError("model.views needs a table with the columns study_id and view: --data TABLE dataset=studies")
-    layout = {"views": config.views, "clips": config.clips, "frames": config.frames, "stride": config.design.stride}
-    return found | {f"dataset.{key}": value for key, value in layout.items()}
+    return found | {f"dataset.{key}": value for key, value in config.layout.items()}
 
 
 def autoencoder_implies(settings: Settings) -> Settings:
     """Return the encoder's clips."""
-    return _clips(EncoderConfig(encoder=_built(AutoencoderConfig, settings).encoder))
+    config = _built(AutoencoderConfig, settings)
+    return _clips(EncoderConfig(encoder=config.encoder, window=config.window))

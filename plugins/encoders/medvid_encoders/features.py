@@ -137,7 +137,9 @@ class CachedFeatures:
                 "features": (model.pooled, model.grid, model.config.cache),
                 "crop": getattr(model.config, "crop", "whole"),
                 # a study in another layout must miss the cache, so that its framing refuses it
-                "study": (views, clips.config.frames, clips.config.stride) if views else (),
+                "study": (getattr(model.config, "layout", None), clips.config.frames, clips.config.stride)
+                if views
+                else (),
                 "clip": (clips.config.size, clips.config.padding, clips.config.fan_crop),
                 "normalisation": (clips.spec.mean, clips.spec.std),
             }

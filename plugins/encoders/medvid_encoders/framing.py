@@ -55,12 +55,14 @@ class StudyFraming:
         Raises:
             ConfigError: the case is not a study with the model's layout.
         """
-        study, config = case.streams["video"].options, self.config
-        layout = (tuple(config.views), config.frames, len(config.views) * config.clips)
-        if not isinstance(study, Study) or (study.views, study.frames, len(study.slots)) != layout:
+        study = case.streams["video"].options
+        if not isinstance(study, Study):
+            raise ConfigError("This model reads a table of studies: give a folder with studies.csv, not single videos.")
+        layout = (study.views, len(study.slots) // len(study.views), study.frames, study.stride)
+        if layout != tuple(self.config.layout.values()):
             raise ConfigError(
-                f"This model reads a table of studies. Add: dataset=studies dataset.views=[{','.join(config.views)}] "
-                f"dataset.clips={config.clips} dataset.frames={config.frames} dataset.stride={config.design.stride}"
+                "The model decides how a study is cut. Instead of dataset.views, clips, frames and stride, train with "
+                "model.views, clips, window and view_stride."
             )
         whole = (clip.frames, clip.stride, clip.blend) == (case.frames, 1, "mean") and clip.sampling != "dense"
         if not whole:
@@ -127,7 +129,7 @@ def _sector_of(source: Source, frames: int) -> Array:
     parts = (read_images(source, range(frames)[first : first + 32]) for first in range(0, frames, 32))
     found = sector(image for part in parts for image in part)
     if not found.any():
-        raise DataError(f"No moving ultrasound sector was found in {source.paths[0]}. Train with model.crop=whole.")
+        raise DataError(f"No ultrasound sector was found in {source.paths[0]}. Train with model.crop=whole.")
     return found
 
 
@@ -149,7 +151,8 @@ def sector(images: Iterable[Array]) -> Array:
     changed[:20, :20] = False  # some machines show a blinking mark there
     square = np.ones((3, 3), np.uint8)
     wide = cv2.erode(lit.astype(np.uint8), square, iterations=10)
-    inside = cv2.dilate(wide * changed, square, iterations=10)
+    moving = wide * changed  # nothing, if a loop ends on its first frame
+    inside = cv2.dilate(moving if moving.any() else wide, square, iterations=10)
     for outline in cv2.findContours(inside, cv2.RETR_EXTERNAL, cv2.CHAIN_APPROX_SIMPLE)[0]:
         cv2.drawContours(inside, [cv2.convexHull(outline)], -1, (1,), 3)
     # filling outlines, unlike a flood from the corner, also works if the sector touches the border

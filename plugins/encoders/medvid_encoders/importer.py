@@ -22,6 +22,10 @@ def import_encoder(state: State, model: Any) -> ImportReport:
     name = model.config.encoder
     adapted = {key.replace(".base_layer.", "."): key for key in model.state_dict()}  # peft wraps the layers
     other = CheckpointError(f"The file does not hold the encoder {name}: its keys are {few(list(state))}. {_ADVICE}")
+    if any(".lora_" in key for key in state) and not any(".lora_" in key for key in adapted):
+        raise CheckpointError("The file's encoder has low-rank adapters, which would be lost. Set model.tuning=lora.")
+    if "encoder.network.mask_token" in state:  # a model file of pretrain
+        state = {key.removeprefix("encoder.network."): value for key, value in state.items()}
     if any(key.startswith("encoder.network.") for key in state):
         found = {key: value for key, value in state.items() if key.startswith("encoder.")}
         dropped = {key: "the head" for key in state if key not in found}

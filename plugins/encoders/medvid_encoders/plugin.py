@@ -36,7 +36,7 @@ _RECIPE: Settings = {
     "train.evaluate_every": 5,
 }
 _TINY: Settings = {"model.encoder": "videomae-tiny", "optimizer.lr": 1e-2, "train.batch_size": 2}
-_SMALL: Settings = {"model.encoder": "videomae-mini", "model.tuning": "full"}
+_SMALL: Settings = {"model.encoder": "videomae-mini"}
 _PUBLISHED: Settings = {"model.grid": 0, "model.width": 0, "model.layers": 4, "model.heads": 16, "optimizer.lr": 1e-4}
 """The attentive probe as V-JEPA 2 and EchoJEPA train it."""
 
@@ -54,7 +54,7 @@ def medvid_models() -> list[ModelSpec]:
         code_license="Apache-2.0",
         weights_license="none included; each has its own terms: medvid-run plugins weights",
         reproduced="the originals' features and preprocessing, on fixtures; no published result",
-        weights=tuple(replace(each, settings={**each.settings, "model.tuning": "frozen"}) for each in WEIGHTS),
+        weights=WEIGHTS,
     )
     probe = ModelSpec(
         name="probe",
@@ -65,7 +65,7 @@ def medvid_models() -> list[ModelSpec]:
         framing="medvid_encoders.framing:of_probe",
         presets={
             # in clips of two frames, smoothing would outweigh any change of class
-            "tiny": {**_TINY, "model.tuning": "full", "model.width": 16, "loss.smoothing": 0.0},
+            "tiny": {**_TINY, "model.width": 16, "loss.smoothing": 0.0},
             "small": {**_SMALL, "model.head": "tcn", "model.grid": 8, "model.width": 32, "clip.sampling": "all"},
             "published": _PUBLISHED,
         },
@@ -84,7 +84,7 @@ def medvid_models() -> list[ModelSpec]:
         config="medvid_encoders.config:SegmenterConfig",
         implies="medvid_encoders.config:encoder_implies",
         framing="",
-        presets={"tiny": {**_TINY, "model.tuning": "full", "model.width": 32}, "small": _SMALL},
+        presets={"tiny": {**_TINY, "model.width": 32}, "small": _SMALL},
         recipe={**_RECIPE, "optimizer.lr": 3e-3, "train.batch_size": 2},
         embedded={},
         card=replace(card, summary="A published encoder with a decoder over its tokens: masks and points."),
@@ -139,12 +139,14 @@ def medvid_datasets() -> list[DatasetSpec]:
             index=f"{studies}:index",
             unlabelled=f"{studies}:unlabelled",
             config=f"{studies}:StudiesConfig",
+            defaults={"dataset.views": ()},  # a model must name its views
             card=_card("A table studies.csv with the columns of a manifest, study_id and view: one case per study."),
         ),
         DatasetSpec(
             name="unlabelled-videos",
             tasks=_RECONSTRUCTION,
             index="medvid_encoders.pretrain.task:index",
+            config="medvid_encoders.config:UnlabelledConfig",
             card=_card("All videos of a folder or table, for pretraining; labels are ignored."),
         ),
     ]

@@ -14,7 +14,7 @@ from medvid_core.config import check_setting
 from medvid_core.data.cases import Array, Case, Index, Source
 from medvid_core.data.identity import identify
 from medvid_core.data.readers import read_images
-from medvid_core.errors import DataError, few
+from medvid_core.errors import DataError, did_you_mean, few
 from medvid_core.tasks import task_of
 from medvid_standard.datasets import manifest
 
@@ -28,13 +28,13 @@ class StudiesConfig(manifest.ManifestConfig):
     """How the table is read, and the layout of a study; ``probe`` sets the layout from its own settings.
 
     Attributes:
-        views: the values of the column ``view`` that are used, in order.
+        views: the values of the column ``view`` that are used, in order; None for all.
         clips: clips of each view. They are shared among the view's videos.
         frames: frames of a clip.
         stride: a clip takes about every n-th frame.
     """
 
-    views: tuple[str, ...] = ()
+    views: tuple[str, ...] | None = None
     clips: int = 1
     frames: int = 16
     stride: int = 1
@@ -55,6 +55,7 @@ class Study:
 
     views: tuple[str, ...]
     frames: int
+    stride: int
     slots: tuple[Slot | None, ...]
 
     def parts(self, indices: Array) -> Iterator[tuple[Slot, Array, Array]]:
@@ -94,7 +95,12 @@ def _studies(videos: Index, config: StudiesConfig) -> Index:
         raise DataError(f"The column study_id is empty for {few(alone)}. Name the study of every video.")
     counts = Counter(case.view for case in videos.cases)
     known = f"a list of views in the table's column view: {', '.join(filter(None, counts)) or 'it has none'}"
-    check_setting(any(view in counts for view in config.views), "model.views", list(config.views), known)
+    views = tuple(counts if config.views is None else config.views)
+    check_setting(any(view in counts for view in views), "model.views", list(views), known)
+    absent = [view for view in views if view not in counts]
+    # other people's data may lack a view; another spelling is a mistake
+    spelt = {view.casefold().strip() for view in counts}
+    check_setting(not any(view.casefold().strip() in spelt for view in absent), "model.views", list(views), known)
     check_setting(config.stride >= 1, "dataset.stride", config.stride, "at least 1")
     # without a patient, the study is the group; studies that share a recording are joined
     grouped = (
@@ -104,17 +110,18 @@ def _studies(videos: Index, config: StudiesConfig) -> Index:
     by_study: dict[str, list[Case]] = {}
     for case in videos.cases:
         by_study.setdefault(case.study_id, []).append(case)
-    empty = {
-        name: "none of the views" for name, own in by_study.items() if all(c.view not in config.views for c in own)
-    }
-    cases = tuple(_study(name, own, config) for name, own in by_study.items() if name not in empty)
+    empty = {name: "none of the views" for name, own in by_study.items() if all(c.view not in views for c in own)}
+    cases = tuple(_study(name, own, views, config) for name, own in by_study.items() if name not in empty)
     used = sum(len({slot.source for slot in case.streams["video"].options.slots if slot}) for case in cases)
-    note = f"{used} of {len(videos.cases)} videos are used; " + ", ".join(f"{v}: {counts[v]}" for v in config.views)
+    note = f"{used} of {len(videos.cases)} videos are used; " + ", ".join(f"{v}: {counts[v]}" for v in views)
+    lacking = [f"no study has the view {view!r}.{did_you_mean(view, set(counts) - set(views))}" for view in absent]
     outputs = tuple(output for output in videos.outputs if task_of(output).belongs_to == "clip")
-    return Index(cases=cases, outputs=outputs, skipped={**videos.skipped, **empty}, notes=(*videos.notes, note))
+    return Index(
+        cases=cases, outputs=outputs, skipped={**videos.skipped, **empty}, notes=(*videos.notes, note, *lacking)
+    )
 
 
-def _study(name: str, videos: Sequence[Case], config: StudiesConfig) -> Case:
+def _study(name: str, videos: Sequence[Case], views: tuple[str, ...], config: StudiesConfig) -> Case:
     """Join the videos of a study; a label need be in only one of its rows."""
     targets = {key: value for video in videos for key, value in video.targets.items()}
     said = {"patient": {video.group_id for video in videos}, "split": {str(video.split) for video in videos}}
@@ -122,7 +129,7 @@ def _study(name: str, videos: Sequence[Case], config: StudiesConfig) -> Case:
     if differs := [key for key, values in said.items() if len(values) > 1]:
         raise DataError(f"The rows of study {name} differ in {few(differs)}. Give all rows of a study the same value.")
     slots: list[Slot | None] = []
-    for view in config.views:
+    for view in views:
         own = [video for video in videos if video.view == view][: config.clips]
         slots += [] if own else [None] * config.clips
         for number, video in enumerate(own):
@@ -130,7 +137,7 @@ def _study(name: str, videos: Sequence[Case], config: StudiesConfig) -> Case:
             for frames in segments(video.frames, config.frames, config.stride, count).tolist():
                 slots.append(Slot(video.streams["video"], video.frames, tuple(frames)))
     paths = tuple(dict.fromkeys(path for slot in slots if slot for path in slot.source.paths))
-    study = Study(tuple(config.views), config.frames, tuple(slots))
+    study = Study(views, config.frames, config.stride, tuple(slots))
     first = videos[0]
     return Case(
         case_id=name,

@@ -15,6 +15,7 @@ from medvid_encoders.catalogue import ENCODERS, VITS
 _HUB, _GITHUB, _META = "https://huggingface.co", "https://github.com", "https://dl.fbaipublicfiles.com"
 _ACADEMIC = "Cedars-Sinai's academic licence: academic and non-profit research only; do not pass the weights on"
 _SHARE_ALIKE = "CC BY-NC-SA: no commercial use; name the authors; share under the same terms"
+_NON_COMMERCIAL = "CC BY-NC 4.0: no commercial use; name the authors"
 _NO_LICENCE = "no licence found: ask the authors"
 _DINOV3 = "DINOv3 licence: accept it first; pass the weights on under the same terms only"
 _FREE = ("Apache-2.0", "MIT")
@@ -62,6 +63,7 @@ def _echo() -> Iterator[Weights]:
         "EchoNet-Dynamic's training videos with their ejection fractions",
         url=f"{_GITHUB}/douyang/EchoNetDynamic/releases/download/v1.0.0/r2plus1d_18_32_2_pretrained.pt",
         keys={"(module.)?stem.0.weight": (45, 3, 1), "(module.)?fc.weight": (1, 512)},
+        datasets=("echonet-dynamic",),
     )
     yield _listed(
         "echoclip",
@@ -95,7 +97,7 @@ def _vjepa2() -> Iterator[Weights]:
 
 
 def _videomae() -> Iterator[Weights]:
-    terms, page = "CC BY-NC 4.0: no commercial use; name the authors", f"{_GITHUB}/MCG-NJU/VideoMAE"
+    terms, page = _NON_COMMERCIAL, f"{_GITHUB}/MCG-NJU/VideoMAE"
     patches = "(_orig_mod.|module.)*(patch_embed.proj|videomae.embeddings.patch_embeddings.projection).weight"
     for size in ("s", "b", "l", "h", "mini", "tiny"):
         name = f"videomae-{size}"
@@ -171,12 +173,15 @@ def _surgery() -> Iterator[Weights]:
     ):
         url = f"{page}/resolve/main/SurgeNetXL_checkpoint_epoch0050_teacher.pth" if name == "surgenet-xl" else ""
         yield _listed(name, _SHARE_ALIKE, "surgery", url=url, page=page, keys={teacher + key: shape})
+    mae = {"pos_embed": (1, 197, 768), "decoder_embed.weight": ()}
+    yield _listed("mae-b", _NON_COMMERCIAL, "everyday images", page=f"{_GITHUB}/facebookresearch/mae", keys=mae)
     yield _listed(
         "endovit",
         _NO_LICENCE,
         "public endoscopy data sets (take the file that leaves out your test set)",
         page=f"{_HUB}/egeozsoy/EndoViT",
-        keys={"pos_embed": (1, 197, 768), "decoder_embed.weight": ()},
+        keys=mae,
+        datasets=("cholec80", "cholect50"),
     )
 
 

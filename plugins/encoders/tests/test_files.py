@@ -63,4 +63,6 @@ def test_frames_on_which_the_original_echoprime_fails():
     inside = sector(images)
     assert inside[20:60, 20:60].all()
     assert not inside[70:].any()
+    assert (sector(images[[0, 1, 0]]) >= inside).all()  # a loop that ends on its first frame
+    assert not sector(images[[0, 1, 0]])[70:].any()
     assert fit(images, (224, 224), ENCODERS["echoprime"])[1] == (11, 11, 91, 90)

@@ -3,6 +3,8 @@
 import csv
 import json
 import os
+import shlex
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -78,10 +80,31 @@ def test_pretraining_leaves_out_test_patients_and_starts_a_probe(echonet, capsys
     run("pretrain", "--data", "echonet/Videos", "--weights", "first/encoder.safetensors", "--out", "more", *QUICK)
     advice = "".join(capsys.readouterr()).rpartition("next     medvid-run ")[2].splitlines()[0]
     run(*advice.replace("LABELLED", echonet).split(), "--out", "probe", "train.save=trained", *QUICK)
-    run("import", "more/encoder.safetensors")
+    run("import", "more/encoder.safetensors", "--model", "probe")
     assert load_model("model.safetensors").medvid.name == "medvid-encoders/probe"
     learnt = load_model("more").encoder.network.videomae.state_dict()
     torch.testing.assert_close(load_model("probe").encoder.network.state_dict(), learnt, atol=0, rtol=0)
+
+
+def test_own_files_bring_their_settings(echonet, refused):
+    run("pretrain", "--data", echonet, "--out", "first", *TINY, "model.window=4", "clip.size=[48,48]", "clip.stride=2")
+    words = ("--model", "probe", "--data", echonet, *QUICK, "--weights")
+    own = ("model.tuning=lora", "model.colours=bgr", "model.crop=whole", "train.save=trained")
+    run(*words, "first/model.safetensors", *own, "--out", "lora")
+    words += ("lora/model.safetensors",)
+    assert "add --source encoder" in refused(*words, "model.head=linear")
+    assert "Set model.tuning=lora" in refused(*words, "model.tuning=full", "--source", "encoder")
+    run(*words, "model.head=linear", "train.max_steps=0", "--source", "encoder", "--out", "linear")
+    before, after = load_model("lora"), load_model("linear")
+    assert (after.encoder.window, after.medvid.size, after.medvid.stride) == (4, (48, 48), 2)
+    assert after.medvid.config == {**before.medvid.config, "head": "linear"}
+    torch.testing.assert_close(after.encoder.state_dict(), before.encoder.state_dict(), atol=0, rtol=0)
+
+
+def test_only_trained_encoders_learn_more_slowly(capsys):
+    for start, scale in (("encoder=dinov2-s", "{}"), ("--weights=dinov2-s", '{"encoder": 0.05}')):
+        run("--model", "probe", "model.tuning=full", start, "--print-config")
+        assert f"optimizer.lr_scale={scale}" in capsys.readouterr().out
 
 
 def test_a_run_encodes_each_window_once_and_resumes_to_the_bit(echonet, monkeypatch, refused):
@@ -98,7 +121,10 @@ def test_a_run_encodes_each_window_once_and_resumes_to_the_bit(echonet, monkeypa
         "train.workers=1",
     )
     run(*words, "--out", "whole")
-    assert "would override those of echoprime" in refused("--config", "whole/config.yaml", "encoder=echoprime")
+    other = ("--config", "whole/config.yaml", "encoder=echoprime", "--print-config")
+    advice = shlex.split(refused(*other).partition("yourself: ")[2])
+    assert "clip.stride=2" in advice
+    run(*other, *advice)
     run("evaluate", "whole")
     run("predict", "whole", "echonet/Videos/0X0.avi", "--no-video")
     assert sum(calls) == 5 * 3
@@ -123,11 +149,16 @@ def test_one_answer_per_study_from_the_view_that_holds_it(refused):
     Path("data/studies.csv").write_text("\n".join(rows))
     words = ("--model", "probe", "--data", "data", *TINY, "model.tuning=frozen", "model.clips=2", "metrics=[accuracy]")
     assert "a list of views in the table's column view: B, A" in refused(*words)
-    run(*words, "model.views=[A,B]", "train.max_steps=40", "evaluate.overlays=1", "--out", "run")
+    assert "column view: B, A" in refused(*words, "model.views=[a,B]")
+    run("data", "check", "data")
+    run(*words, "model.views=[A,B]", "model.view_stride=2", "train.max_steps=40", "evaluate.overlays=1", "--out", "run")
     assert sum(record("run")["dataset"]["cases"].values()) == 20
     assert record("run")["results"]["accuracy"] == 1
-    run("pretrain", "--data", "data", *TINY)
-    run("predict", "run", "data", "--no-video")
+    run("pretrain", "--data", "data", *TINY, "dataset.group_column=study_id")
+    shutil.copy("run/model.safetensors", "alone.safetensors")
+    run("evaluate", "alone.safetensors", "--data", "data", "evaluate.overlays=0")
+    assert "view_stride" in refused("predict", "alone.safetensors", "data", "dataset.stride=1", "--out", "other")
+    run("predict", "alone.safetensors", "data", "--no-video")
     with open("predictions/predictions.csv", newline="") as file:
         assert [row["predicted/label"] for row in csv.DictReader(file)] == ["dark", "bright"] * 10
     assert "reads a table of studies" in refused("predict", "run", "data/1A.avi", "--out", "one")
@@ -166,7 +197,8 @@ def test_from_a_published_file_to_the_ejection_fraction(name, echonet):
     )
     run("--model", "probe", "--weights", "file.pt", "--data", echonet, "--out", "run", *QUICK)
     run("import", "file.pt")
-    assert record("run")["weights"]["name"] == name
+    assert record("run")["weights"]["name"] == f"file.pt, with the keys of {name}"
+    assert any("trained on echonet-dynamic" in note for note in record("run")["notes"]) == (name == "echonet")
     assert np.isfinite(record("run")["results"]["mae"])
     trained, imported = load_model("run"), load_model("model.safetensors")
     assert trained.medvid.weights == imported.medvid.weights
@@ -203,7 +235,7 @@ def test_folds_and_processes_share_the_cache_and_explanations_bypass_it(echonet)
     run(*words, "--out", "one")
     assert record("one")["results"]["mae"] == pytest.approx(record("two")["results"]["mae"], abs=0.05)
     run("cv", *words, "--folds", "2", "--resamples", "100", "--out", "cv")
-    assert record("cv/fold0")["weights"]["name"] == "videomae-tiny"
+    assert record("cv/fold0")["weights"]["name"] == "encoder.safetensors"
     assert entries() == 8 * 8
     run("predict", "cv", "echonet/Videos/0X0.avi", "--no-video")
     run("explain", "one", "echonet/Videos/0X1.avi", "--method", "integrated-gradients")

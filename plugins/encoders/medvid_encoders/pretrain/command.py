@@ -8,6 +8,7 @@ train, with the model masked-autoencoder.
 from __future__ import annotations
 
 import argparse
+import json
 
 from medvid_core.cli import train
 
@@ -18,6 +19,9 @@ def run(arguments: argparse.Namespace) -> None:
     """Carry out ``pretrain``."""
     if arguments.resume is None:
         arguments.model = arguments.model or "masked-autoencoder"
+        if read := [word for word in arguments.settings if word.startswith(("dataset=", "dataset."))]:
+            others = [word for word in arguments.settings if word not in read]
+            arguments.settings = [*others, f"dataset.read={json.dumps(read, ensure_ascii=False)}"]
         if arguments.data:
             arguments.settings = ["dataset=unlabelled-videos", *arguments.settings]
     train.run(arguments)

@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from medvid_core.config import check_setting
 from medvid_core.specs import ClipSpec, OutputSpec
 from medvid_encoders.backbones import build_encoder
 from medvid_encoders.catalogue import ENCODERS
@@ -23,6 +24,8 @@ class MaskedAutoencoder(nn.Module):
         super().__init__()
         self.config, self.name = config, outputs[0].name
         design = ENCODERS[config.encoder]
+        window = config.window or design.window
+        check_setting(clip.frames == window, "clip.frames", clip.frames, f"left out: set model.window={clip.frames}")
         sizes = {**design.sizes, "norm_pix_loss": config.normalise_targets}
         design = replace(design, backbone="video:VideoMAEWithDecoder", sizes=sizes)
         self.encoder = build_encoder(design, clip.frames, clip.size)

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import torch
 from PIL import Image
-from safetensors.torch import save
 
 from medvid_core.data.loader import load_sample
 from medvid_core.data.sampling import window
+from medvid_core.engine import checkpoint
 from medvid_core.engine.results import Scored
 from medvid_core.errors import quoted
 from medvid_core.files import whole
+from medvid_core.models import describe
 from medvid_encoders.pretrain.network import MaskedAutoencoder
 
 SHOWN = 3
@@ -23,8 +24,8 @@ def write_results(scored: Scored) -> None:
     if not isinstance(model, MaskedAutoencoder):
         return
     weights, picture = scored.folder / "encoder.safetensors", scored.folder / "reconstruction.webp"
-    with whole(weights) as temporary:
-        temporary.write_bytes(save({key: value.cpu() for key, value in model.encoder.network.state_dict().items()}))
+    header = {"kind": "encoder", "model": describe(model).to_dict()}
+    checkpoint.write(weights, model.encoder.network.state_dict(), header)
     damaged = {row["case_id"] for row in scored.rows if "problem" in row}
     cases = [case for case in scored.cases if case.case_id not in damaged][:SHOWN]
     videos = [load_sample(case, *window(0, case.frames, clips.config), clips)["video"] for case in cases]

@@ -19,6 +19,7 @@ from medvid_core.specs import NoSettings, OutputSpec, resolve
 from medvid_core.tasks import Task
 from medvid_core.tasks.tables import Cells, Floats, number
 from medvid_encoders import studies
+from medvid_encoders.config import UnlabelledConfig
 from medvid_standard.datasets.unlabelled import find_cases
 
 OUTPUT = OutputSpec(name="error", task="reconstruction", classes=("error",))
@@ -77,7 +78,7 @@ class ReconstructionError(CaseMetric):
         return {self.column(output): float(case.predicted[output.name][0]) for output in self.outputs}
 
 
-def index(root: Path | None, config: NoSettings) -> Index:
+def index(root: Path | None, config: UnlabelledConfig) -> Index:
     """List all videos in a folder or table; without one, those of the echo phantom.
 
     Patients whom the data set reserves for validation or test are left out, so that later results stay honest.
@@ -87,10 +88,10 @@ def index(root: Path | None, config: NoSettings) -> Index:
     """
     if root is not None and studies.can_read(root):
         root = root / studies.TABLE  # as a manifest: every video by itself
-    if root is not None and not datasets_for(registry(), root):
+    if root is not None and not config.read and not datasets_for(registry(), root):
         cases, skipped = find_cases(root, nested=True)
         return Index(cases=tuple(cases), outputs=(OUTPUT,), skipped=skipped)
-    spec, root, settings = compose_data(registry(), None if root is None else str(root))
+    spec, root, settings = compose_data(registry(), None if root is None else str(root), config.read)
     found: Index = resolve(spec.unlabelled or spec.index)(root, settings)
     reserved = {case.group_id for case in found.cases if case.split in ("val", "test")}
     free = [case.only(()) for case in found.cases if case.group_id not in reserved]
