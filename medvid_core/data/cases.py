@@ -149,6 +149,7 @@ class Case:
         source_frames: for a prepared video, the number of each frame in the original recording; empty: the same.
         study_uid: hash of the DICOM study the video is from; one study has one patient. Empty where unknown.
         recording: fingerprint of the video's content, see `medvid_core.data.identity`; data sets leave it empty.
+        clips: if the case stands for a study with one answer, its videos; its own streams are those of the first.
     """
 
     case_id: str
@@ -172,6 +173,7 @@ class Case:
     source_frames: tuple[int, ...] = ()
     study_uid: str = ""
     recording: str = ""
+    clips: tuple[Case, ...] = ()
 
     def is_labelled(self, frame: int) -> bool:
         """Whether this frame carries a mask."""

@@ -86,6 +86,7 @@ OURS = (
     "medvid-medivista-sam",
     "medvid-two-stream",
     "medvid-encoders",
+    "medvid-clinic",
 )
 
 

@@ -19,6 +19,7 @@ PROJECTS = {
     "medvid_cnn_mamba": ROOT / "plugins" / "cnn_mamba",
     "medvid_medivista_sam": ROOT / "plugins" / "mediVista_sam",
     "medvid_encoders": ROOT / "plugins" / "encoders",
+    "medvid_clinic": ROOT / "plugins" / "clinic",
     "medvid_two_stream": ROOT / "plugins" / "two_stream",
 }
 
@@ -98,6 +99,7 @@ def test_the_plugin_pulls_core_and_runs_in_an_empty_environment(wheels, tmp_path
         "medvid-medivista-sam",
         "medvid-two-stream",
         "medvid-encoders",
+        "medvid-clinic",
     )
     for package in PROJECTS:
         place, modules = json.loads(run(python, "-c", IMPORT_ALL, package))
