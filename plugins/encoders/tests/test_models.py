@@ -61,7 +61,10 @@ def encoded(monkeypatch):
 
 def probe(encoder, output=LABEL, **settings):
     return create_model(
-        "segmenter" if output is MASK else "probe", outputs=[output], encoder=encoder, **settings
+        "segmenter" if output is MASK else "probe",
+        outputs=[output],
+        encoder=encoder,
+        **{"tuning": "frozen", **settings},
     ).eval()
 
 
