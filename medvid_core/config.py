@@ -407,6 +407,31 @@ class EvaluateConfig:
 
 
 @dataclass
+class StudyConfig:
+    """One answer per study, for classes, grades, labels and numbers.
+
+    Attributes:
+        pool: ``mean``, ``median``, ``top``, ``views``, ``attention``, or ``none`` for one answer per video. ``auto``:
+            the mean, if studies (``study_id``) have several videos and one ground truth each.
+        views: only videos of these views are used, also in training; a study without any gets no answer. Empty: all.
+        top: number of videos that ``top`` takes.
+        features: the layer whose input ``attention`` reads; empty: the last linear layer that runs.
+    """
+
+    pool: str = "auto"
+    views: tuple[str, ...] = ()
+    top: int = 3
+    features: str = ""
+
+    def __post_init__(self) -> None:
+        check_setting(self.top >= 1, "study.top", self.top, "at least 1")
+
+    def takes(self, view: str) -> bool:
+        """Whether videos of this view are used; case does not matter."""
+        return not self.views or view.casefold() in {name.casefold() for name in self.views}
+
+
+@dataclass
 class Chosen:
     """A plugin's component by name, with its own configuration."""
 
@@ -445,6 +470,7 @@ class RunConfig:
     schedule: ScheduleConfig = field(default_factory=ScheduleConfig)
     train: TrainConfig = field(default_factory=TrainConfig)
     evaluate: EvaluateConfig = field(default_factory=EvaluateConfig)
+    study: StudyConfig = field(default_factory=StudyConfig)
 
     def to_dict(self) -> dict[str, Any]:
         """Return plain nested data that ``--config`` reads back."""
@@ -471,6 +497,7 @@ SECTIONS: Mapping[str, type] = {
     "schedule": ScheduleConfig,
     "train": TrainConfig,
     "evaluate": EvaluateConfig,
+    "study": StudyConfig,
 }
 CHOSEN = ("model", "dataset", "loss", "preprocess")
 TOP_LEVEL: Settings = {"preset": "", "seed": 0, "metrics": ("auto",), "outputs": (), "cache": ""}

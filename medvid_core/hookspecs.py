@@ -20,6 +20,7 @@ from medvid_core.specs import (
     LossSpec,
     MetricSpec,
     ModelSpec,
+    PoolingSpec,
     PreprocessorSpec,
     ReaderSpec,
     TaskSpec,
@@ -88,6 +89,12 @@ def medvid_commands() -> Iterable[CommandSpec]:
 @hookspec
 def medvid_trackers() -> Iterable[TrackerSpec]:
     """Return the experiment trackers this plugin offers."""
+    raise NotImplementedError
+
+
+@hookspec
+def medvid_poolings() -> Iterable[PoolingSpec]:
+    """Return this plugin's ways to make one answer of the videos of a study."""
     raise NotImplementedError
 
 

@@ -38,6 +38,7 @@ class ModelInfo:
         padding: what filled clips that extended beyond their video, see `ClipConfig`.
         fan_crop: whether its clips were cropped to the sector, see `ClipConfig`.
         blend: how a frame gets its prediction from windows, see `ClipConfig`.
+        pooling: how the videos of a study get one answer: the fields of `StudyConfig`, and what was ``fitted``.
         preprocess: name and settings of the preprocessor applied to its videos; empty for none.
         weights: ``name``, ``terms``, ``trained_on`` and ``datasets`` of the weights it started from; empty for none.
     """
@@ -53,6 +54,7 @@ class ModelInfo:
     padding: str = "repeat"
     fan_crop: str = "none"
     blend: str = "mean"
+    pooling: Mapping[str, Any] = field(default_factory=dict)
     preprocess: Mapping[str, Any] = field(default_factory=dict)
     weights: Mapping[str, str] = field(default_factory=dict)
 

@@ -34,6 +34,7 @@ from medvid_core.specs import (
     LossSpec,
     MetricSpec,
     ModelSpec,
+    PoolingSpec,
     PreprocessorSpec,
     ReaderSpec,
     Spec,
@@ -54,6 +55,7 @@ KINDS: Mapping[str, tuple[str, type[Spec]]] = {
     "reader": ("medvid_readers", ReaderSpec),
     "command": ("medvid_commands", CommandSpec),
     "tracker": ("medvid_trackers", TrackerSpec),
+    "pooling": ("medvid_poolings", PoolingSpec),
     "baseline": ("medvid_baselines", BaselineSpec),
 }
 """Kind of thing → the hook that provides it and the type it must return."""

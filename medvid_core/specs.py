@@ -398,6 +398,25 @@ class BaselineSpec:
     card: Card = Card()
 
 
+@dataclass(frozen=True, kw_only=True)
+class PoolingSpec:
+    """A way to make one answer of the videos of a study (``study.pool=NAME``).
+
+    Attributes:
+        name: what the user types.
+        predict: ``(model, outputs, study: Case, windows) -> dict[str, Tensor]``: each output's answer [K] and, under
+            ``NAME:clips`` and ``NAME:weights``, the answers and weights [N,K] of the study's `Case.clips`, NaN for
+            those that cannot be read. Its settings are in the model's `ModelInfo.pooling`.
+        fit: ``(session) -> str``, called by every process once the network is trained; the model keeps the text as
+            ``fitted``. Until then, validation takes the mean. Empty if there is nothing to fit.
+    """
+
+    name: str
+    predict: str
+    fit: str = ""
+    card: Card = Card()
+
+
 Spec = (
     ModelSpec
     | DatasetSpec
@@ -409,6 +428,7 @@ Spec = (
     | ReaderSpec
     | TrackerSpec
     | BaselineSpec
+    | PoolingSpec
 )
 
 

@@ -55,6 +55,8 @@ def fingerprint(case: Case) -> str:
 
     For files, some of the bytes count; for drawn videos, what they are drawn from. Empty if a file cannot be read.
     """
+    if case.clips:
+        return hash_of([fingerprint(clip) for clip in case.clips])
     source = case.streams["video"]
     head = hash_of([reader_name(source.reader), source.options, case.frames]).encode()
     if not source.paths:

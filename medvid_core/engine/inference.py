@@ -22,15 +22,19 @@ from medvid_core.data.geometry import to_source
 from medvid_core.data.loader import ClipPlan, collate, load_sample, to_device
 from medvid_core.data.sampling import centred_starts, covering_starts, window
 from medvid_core.engine.ensemble import Ensemble
+from medvid_core.engine.pooling import USUAL, pooling_spec
 from medvid_core.engine.sliding import Sliding, slides
 from medvid_core.errors import ConfigError
 from medvid_core.metrics.base import to_classes
 from medvid_core.model_info import ModelInfo
 from medvid_core.models import describe, model_spec
-from medvid_core.specs import OutputSpec
+from medvid_core.specs import OutputSpec, resolve
 from medvid_core.tasks import task_of
 
 Watch = Callable[[int, int], None]
+
+OF_CLIPS, OF_WEIGHTS = ":clips", ":weights"
+"""After an output's name: the answers and weights of a study's videos, see `PoolingSpec`."""
 
 
 @dataclass(frozen=True)
@@ -231,7 +235,7 @@ def predict_case(model: nn.Module, outputs: Sequence[OutputSpec], case: Case, wi
     Clip values are averaged over the windows (with ``clip.overlap`` one less than ``clip.frames``: over every clip of
     the video, as EchoNet-Dynamic does). Frame values of a causal model come from one pass through the whole video, as
     in a stream; for other models, or if ``clip.overlap`` or ``clip.blend`` asks for it, they are blended over the
-    windows. For an `Ensemble`, all values are means over its models.
+    windows. For an `Ensemble`, all values are means over its models. For a study, see `PoolingSpec`.
 
     Raises:
         DataError: a frame cannot be read.
@@ -241,6 +245,9 @@ def predict_case(model: nn.Module, outputs: Sequence[OutputSpec], case: Case, wi
     if isinstance(model, Ensemble):
         each = [predict_case(one, outputs, case, windows) for one in model]
         return {name: torch.stack([found[name] for found in each]).mean(0) for name in each[0]}
+    if case.clips:
+        pool = describe(model).pooling["pool"] if hasattr(model, "medvid") else USUAL  # a baseline has none
+        return dict(resolve(pooling_spec(pool).predict)(model, outputs, case, windows))
     of_frames = [output for output in outputs if task_of(output).belongs_to == "frame"]
     windowed = windows.clip.overlap > 0 or windows.clip.blend == "centre"
     state = _initial_state(model) if of_frames and not windowed else None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from torch import nn
@@ -11,6 +11,7 @@ from medvid_core.data.folds import read_folds
 from medvid_core.engine.ensemble import Ensemble
 from medvid_core.engine.record import read_json, read_splits
 from medvid_core.errors import CheckpointError, DataError
+from medvid_core.hashes import hash_of
 from medvid_core.model_info import ModelInfo
 from medvid_core.models import MODEL_FILE, load_model, model_file, run_of
 
@@ -92,4 +93,6 @@ def parts_of(loaded: Loaded) -> dict[str, list[str]]:
 
 def described(info: ModelInfo, loaded: Loaded) -> dict[str, object]:
     """Return the description of a model for a record; for an ensemble, with the runs it is made of."""
+    if "fitted" in info.pooling:  # up to megabytes
+        info = replace(info, pooling={**info.pooling, "fitted": hash_of(info.pooling["fitted"])})
     return info.to_dict() | ({"mean_of": [str(run) for run in loaded.runs]} if loaded.runs else {})

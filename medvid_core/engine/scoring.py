@@ -23,6 +23,8 @@ from medvid_core.data.geometry import Box, crop_box, to_source
 from medvid_core.data.loader import ClipPlan, read_case_masks
 from medvid_core.engine.devices import gathered, waiting_group
 from medvid_core.engine.inference import (
+    OF_CLIPS,
+    OF_WEIGHTS,
     Answers,
     FrameBlock,
     Pointing,
@@ -133,10 +135,17 @@ def pointing_of(spec: ModelSpec, settings: EvaluateConfig) -> Pointing | None:
 
 def with_truth(case: Case, outputs: Sequence[OutputSpec], predicted: Mapping[str, Tensor]) -> ScoredCase:
     """Combine the predictions for a case with its ground truth."""
+    arrays = {name: value.double().numpy() for name, value in predicted.items()}
+    clips, weights = (
+        {name.removesuffix(end): arrays.pop(name) for name in list(arrays) if name.endswith(end)}
+        for end in (OF_CLIPS, OF_WEIGHTS)
+    )
     return ScoredCase(
         case_id=case.case_id,
         group_id=case.group_id,
-        predicted={name: value.double().numpy() for name, value in predicted.items()},
+        predicted=arrays,
+        clips=clips,
+        weights=weights,
         true={
             output.name: np.asarray(case.targets[output.name], np.float64).reshape(
                 (-1,) if task_of(output).several else ()
@@ -322,6 +331,13 @@ def frame_columns(case: ScoredCase, outputs: Sequence[OutputSpec]) -> list[dict[
 
 def _identity(case: Case) -> dict[str, Any]:
     return {"case_id": case.case_id, "group_id": case.group_id, "frames": case.frames}
+
+
+def unread_clips(case: Case, scored: ScoredCase | None) -> list[str]:
+    """Return a line for each video that the answer for a study lacks."""
+    answers = next(iter(scored.clips.values()), ()) if scored else ()
+    lost = [clip.case_id for clip, answer in zip(case.clips, answers, strict=False) if np.isnan(answer).all()]
+    return [f"left out {name} of study {case.case_id}: it cannot be read (see medvid-run data check)" for name in lost]
 
 
 def problems(rows: Sequence[CaseRow]) -> list[str]:

@@ -19,6 +19,7 @@ from torch import nn
 
 from medvid_core.compose import Composed
 from medvid_core.config import OptimizerConfig, RunConfig
+from medvid_core.data.cases import Case
 from medvid_core.data.fan import check_fans
 from medvid_core.data.identity import MEMORY, Memory
 from medvid_core.data.loader import Augmentation, ClipPlan
@@ -27,6 +28,7 @@ from medvid_core.engine import checkpoint
 from medvid_core.engine.advice import on_data, on_training
 from medvid_core.engine.devices import accelerator, choose_backends
 from medvid_core.engine.open_data import Data, open_data
+from medvid_core.engine.pooling import USUAL, as_studies, choose_pooling, pooling_spec
 from medvid_core.engine.prepare_videos import plan_clips, prepare_index
 from medvid_core.engine.progress import Progress
 from medvid_core.engine.record import (
@@ -116,6 +118,11 @@ class Session:
     def reported(self) -> str:
         """The part whose cases are scored at the end."""
         return next(part for part in ("test", "val", "train") if self.data.splits[part])
+
+    def studies(self, part: str) -> list[Case]:
+        """Return the cases of a part as they are scored: one per study if answers are pooled."""
+        there = [case for case in self.data.splits[part] if case.case_id not in self.data.absent]
+        return as_studies(there, self.info.pooling, self.data.index.cases)
 
     def note(self, line: str) -> None:
         """Say a line once, and keep it in the record."""
@@ -305,6 +312,7 @@ def _plan(start: Start, front: Accelerator, data: Data, info: ModelInfo) -> tupl
     """Return the clips of an epoch, and the batches of all epochs that this process trains on."""
     config, cases = start.composed.config, data.splits["train"]
     items = training_items(cases, config.clip, info.outputs, data.absent, start.composed.loss.unlabelled)
+    items = [i for i in items if config.study.takes(cases[i.case].view) or cases[i.case].case_id in data.absent]
     if start.past is not None:
         start.past.check_items(items, cases)
     numerosity = limited(items, cases, config.clip) if config.clip.max_numerosity else None
@@ -338,6 +346,13 @@ def _hand_to_accelerate(session: Session) -> None:
 def _info(start: Start, data: Data) -> ModelInfo:
     """Describe the model; a resumed run keeps the outputs it began with."""
     info = model_info(start.composed, start.registry, data.index.outputs, data.splits["train"])
+    pooling = choose_pooling(start.composed.config.study, data.index.cases, info.outputs)
+    for part, cases in data.splits.items():
+        if cases and not as_studies(cases, pooling):
+            raise ConfigError(f"No {part} video has one of study.views={list(pooling['views'])}. Name more views.")
+    if pooling and pooling_spec(pooling["pool"]).fit:  # until it is fitted
+        pooling["pool"] = USUAL
+    info = dataclasses.replace(info, pooling=pooling)
     return info if start.past is None else start.past.info(info)
 
 
@@ -367,6 +382,9 @@ def _build(start: Start, front: Accelerator, info: ModelInfo, clips: ClipPlan) -
         info = describe(model)
         config.clip.mean, config.clip.std = info.clip.mean, info.clip.std
         composed.origins.update({"clip.mean": f"weights {start.weights}", "clip.std": f"weights {start.weights}"})
+    layers = [name for name, _ in model.named_modules()]
+    if (layer := config.study.features) not in layers:
+        raise ConfigError(f"study.features={layer}: the model has no such layer.{did_you_mean(layer, layers)}")
     freeze(model, composed.model, config.train.trainable)
     check_tasks(composed.loss, info.outputs)
     learnt = dataclasses.replace(clips, spec=dataclasses.replace(info.clip, streams=clips.spec.streams))

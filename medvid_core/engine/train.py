@@ -33,6 +33,7 @@ from medvid_core.data.sampling import steps_per_epoch
 from medvid_core.engine import checkpoint
 from medvid_core.engine.devices import accelerator, check_processes, choose_backends
 from medvid_core.engine.folder import refuse_run, reserved, run_folder
+from medvid_core.engine.pooling import Pooling, choose_pooling, count_studies, pooling_spec, set_pooling, study_notes
 from medvid_core.engine.record import Clock, Run, now, peak_memory_mib
 from medvid_core.engine.results import Scored
 from medvid_core.engine.resume import Past, begin_with
@@ -45,6 +46,7 @@ from medvid_core.engine.scoring import (
     score_cases,
     set_alarms,
     summarise,
+    unread_clips,
     write_tables,
 )
 from medvid_core.engine.session import Session, Start, open_session
@@ -458,7 +460,8 @@ def _score(
     rows = score_cases(
         model, cases, session.scorer, session.accelerator, lambda mine: session.progress.track(mine, what)
     )
-    for line in problems(rows):
+    unread = (line for case, row in zip(cases, rows, strict=True) for line in unread_clips(case, row.scored))
+    for line in (*problems(rows), *unread):
         session.note(line)
     session.run.add_damaged({row["case_id"]: row["problem"] for row in rows if "problem" in row})
     if alarms:
@@ -468,7 +471,7 @@ def _score(
 
 def _alarms(session: Session, model: nn.Module, what: str) -> Alarms:
     """Choose, on the validation cases, the scores above which an alarm is raised; empty if none are needed."""
-    cases, scorer = session.data.splits["val"], session.scorer
+    cases, scorer = session.studies("val"), session.scorer
     if session.reported != "test" or not cases or not need_alarms(scorer.metrics):
         return {}
     try:
@@ -481,7 +484,7 @@ def _alarms(session: Session, model: nn.Module, what: str) -> Alarms:
 
 def _evaluate(session: Session) -> None:
     """Score the validation cases and keep the weights if they are the best."""
-    state, cases = session.state, session.data.splits["val"]
+    state, cases = session.state, session.studies("val")
     _agree_on_buffers(session.evaluated, session.accelerator)
     if not cases:
         _keep_best(session)
@@ -544,7 +547,7 @@ def _save(session: Session) -> None:
 def _finish(session: Session) -> None:
     """Score the best weights and the trivial baselines on held-out cases, and write model and report."""
     run, front, splits = session.run, session.accelerator, session.data.splits
-    part = session.reported
+    part, cases = session.reported, session.studies(session.reported)
     best = session.run.checkpoints / "best.safetensors"
     front.wait_for_everyone()
     tensors, _ = checkpoint.read(best)
@@ -553,16 +556,18 @@ def _finish(session: Session) -> None:
     if run.main:
         # first of all: whatever fails below, the model is there
         save_model(network, run.directory / MODEL_FILE, base=session.base)
+    pooling = _fit_pooling(session)
     alarms = _alarms(session, network, "alarm thresholds")
-    rows, summary = _score(session, network, splits[part], f"{part} cases", alarms)
+    rows, summary = _score(session, network, cases, f"{part} cases", alarms)
     if remark := own_alarms(session.scorer.metrics, session.scorer.others, alarms, part):
         session.note(remark)
-    baselines = _baselines(session, splits[part])
+    baselines = _baselines(session, cases)
     session.observers.notify(
         "medvid_evaluated", run=run, step=session.state.step, final=True, rows=rows, summary=summary
     )
     run.update(  # not yet done: the tables that comparisons need are still missing
         split=part,
+        studies=count_studies(splits[part], pooling),
         results=summary,
         alarm_thresholds=alarms,
         baselines=baselines,
@@ -578,7 +583,7 @@ def _finish(session: Session) -> None:
             trained=True,
             record=run.record,
             model=network.eval(),
-            cases=splits[part],
+            cases=cases,
             rows=rows,
             scorer=session.scorer,
             metrics=run.record["metrics"],
@@ -594,6 +599,19 @@ def _finish(session: Session) -> None:
         if session.state.step and (ours <= theirs if session.higher_is_better(name) else ours >= theirs):
             session.progress.say("On these cases, the model is no better than the untrained network.")
     front.wait_for_everyone()
+
+
+def _fit_pooling(session: Session) -> Pooling:
+    """Fit the pooling of the trained network, if it needs that, and save it with the model."""
+    config, network = session.composed.config, session.network.eval()
+    pooling = choose_pooling(config.study, session.data.index.cases, session.info.outputs)
+    if pooling and (fit := pooling_spec(pooling["pool"]).fit):
+        set_pooling(network, {**pooling, "fitted": resolve(fit)(session)})
+        if session.run.main:
+            save_model(network, session.run.directory / MODEL_FILE, base=session.base)
+    for line in study_notes(session.data.splits[session.reported], pooling):
+        session.note(line)
+    return pooling
 
 
 def _baselines(session: Session, cases: Sequence[Case]) -> dict[str, dict[str, float]]:

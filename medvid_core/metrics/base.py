@@ -104,6 +104,8 @@ class ScoredCase:
         last: for numbers, the previous measurement, by output [D]; NaN where unknown. Outputs without one are absent.
         alarms: for anomalies, by output, the scores above which a ``frame`` and a ``video`` raise an alarm, chosen on
             validation cases. If absent, metrics choose them on the cases they are given.
+        clips: for a study, by output, the answers for its videos [N,K]; NaN for those that cannot be read.
+        weights: for a study, by output, the weights of these answers [N,K].
     """
 
     case_id: str
@@ -115,6 +117,8 @@ class ScoredCase:
     spacing: tuple[float, float] = (math.nan, math.nan)
     last: Mapping[str, Floats] = field(default_factory=dict)
     alarms: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
+    clips: Mapping[str, Floats] = field(default_factory=dict)
+    weights: Mapping[str, Floats] = field(default_factory=dict)
 
 
 class CaseMetric:

@@ -24,6 +24,7 @@ from medvid_core.specs import (
     MetricSpec,
     ModelSpec,
     OutputSpec,
+    PoolingSpec,
     PreprocessorSpec,
     ReaderSpec,
     Spec,
@@ -121,7 +122,7 @@ def subject_of(metafunc: pytest.Metafunc) -> Subject:
 def references(spec: Spec) -> Iterator[tuple[str, str]]:
     """Yield field and ``module:attribute`` of every reference a spec holds."""
     fields = ("config", "build", "index", "can_read", "hint", "unlabelled", "run", "prepare", "upstream_config", "task")
-    for name in (*fields, "recognises", "loose", "framing", "implies"):
+    for name in (*fields, "recognises", "loose", "framing", "implies", "predict", "fit"):
         value = getattr(spec, name, "")
         if value:
             yield name, value
@@ -147,6 +148,7 @@ def required_references(spec: Spec) -> tuple[str, ...]:
         CommandSpec: ("add_arguments", "run"),
         ReaderSpec: ("probe", "size", "read", "read_raw"),
         TrackerSpec: ("build",),
+        PoolingSpec: ("predict",),
         BaselineSpec: ("build",),
         PreprocessorSpec: (work, "config"),
     }[type(spec)]

@@ -16,6 +16,7 @@ from medvid_core.specs import (
     LossSpec,
     MetricSpec,
     ModelSpec,
+    PoolingSpec,
     ReaderSpec,
     TaskSpec,
     TrackerSpec,
@@ -665,6 +666,30 @@ def medvid_trackers() -> list[TrackerSpec]:
             name=name, build=f"medvid_standard.trackers:{cls}", card=Card(summary=summary, code_license=_LICENSE)
         )
         for name, (cls, summary) in offered.items()
+    ]
+
+
+@hookimpl
+def medvid_poolings() -> list[PoolingSpec]:
+    """Ways to make one answer of the videos of a study."""
+    fixed = {
+        "mean": "The mean of the videos' answers: for findings that every view shows.",
+        "median": "Their median: for numbers, where some videos are far off.",
+        "top": "The mean of the highest answers: for a finding that few views show.",
+    }
+    fitted = {
+        "views": "A weight for each view, fitted on the validation studies.",
+        "attention": "A weight for each video from its features, fitted on the training studies.",
+    }
+    module = "medvid_standard.pooling"
+    return [
+        PoolingSpec(
+            name=name,
+            predict=f"{module}.{'fitted' if name in fitted else 'bags'}:{name}",
+            fit=f"{module}.fitted:fit_{name}" if name in fitted else "",
+            card=Card(summary=summary, code_license=_LICENSE),
+        )
+        for name, summary in (fixed | fitted).items()
     ]
 
 

@@ -326,7 +326,7 @@ def _case(row: _Row, table: Path, name: str, images: Media, info: CineInfo, colu
             frame_targets[column.output.name] = of_frames
     return Case(
         case_id=name,
-        group_id=cells.get("group_id") or info.patient or name,
+        group_id=cells.get("group_id") or info.patient or cells.get("study_id") or name,
         frames=info.frames,
         streams={"video": images.source()},
         split=split or None,

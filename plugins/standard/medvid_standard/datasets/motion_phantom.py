@@ -4,6 +4,7 @@
 | --- | --- | --- |
 | ``order`` | classification ``order`` | the same frames in physiologic, reversed or shuffled order |
 | ``ejection_fraction`` | regression ``ejection_fraction``, percent | whole beats of a heart of any size |
+| ``study`` | regression ``ejection_fraction``, percent | one of several views of a heart, or only noise |
 | ``arrhythmia`` | anomaly ``arrhythmia`` | several beats, of which one comes early, or all irregularly |
 | ``stall`` | anomaly ``stall`` | several beats; the heart may stand still for a while in mid-motion |
 | ``phase`` | frame_classification ``phase`` | systole or diastole of each frame |
@@ -13,7 +14,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -41,12 +42,16 @@ PHASES = ("systole", "diastole")
 OUTPUTS = {
     "order": OutputSpec(name="order", task="classification", classes=ORDERS),
     "ejection_fraction": OutputSpec(name="ejection_fraction", task="regression", classes=("ejection_fraction",)),
+    "study": OutputSpec(name="ejection_fraction", task="regression", classes=("ejection_fraction",)),
     "arrhythmia": OutputSpec(name="arrhythmia", task="anomaly", classes=("arrhythmia",)),
     "stall": OutputSpec(name="stall", task="anomaly", classes=("stall",)),
     "phase": OutputSpec(name="phase", task="frame_classification", classes=PHASES),
     "progression": OutputSpec(name="next_ejection_fraction", task="regression", classes=("next_ejection_fraction",)),
 }
 """The outputs to predict, by question."""
+
+_VIEWS = {"apical": (0.0, 0.3), "medial": (-0.2, 0.5), "lateral": (0.2, 0.7)}
+"""The views of a study: the tilt of the probe in radians, and how often it misses the heart."""
 
 _AJAR = 0.35  # the mitral valve in diastasis
 _DAY_S = 86_400.0
@@ -77,6 +82,7 @@ def index(root: Path | None, config: MotionPhantomConfig) -> Index:
     draw = {
         "order": _order,
         "ejection_fraction": _ejection_fraction,
+        "study": _study,
         "arrhythmia": _arrhythmia,
         "stall": _stall,
         "phase": _phase,
@@ -176,6 +182,36 @@ def _ejection_fraction(patient: _Patient) -> list[Case]:
     truth = {"ejection_fraction": recording.ejection_fraction}
     metadata = {"edv_ml": f"{heart.edv_ml:.1f}", "esv_ml": f"{heart.esv_ml:.1f}"}
     return [_case(patient, patient.name, Film((recording,)), targets=truth, metadata=metadata)]
+
+
+def _study(patient: _Patient) -> list[Case]:
+    """Two to six clips of one heart; views repeat or are missing. At least one shows the heart, the others may not."""
+    rng, config, cases = patient.rng, patient.config, []
+    count = int(rng.integers(2, 7))
+    sure = int(rng.integers(count))
+    for number in range(count):
+        view = str(rng.choice(list(_VIEWS)))
+        tilt, misses = _VIEWS[view]
+        anatomy = replace(patient.anatomy, tilt_rad=patient.anatomy.tilt_rad + tilt).shifted(rng)
+        rhythm = rhythms.regular(anatomy.heart_rate_bpm, config.length[1], float(rng.uniform()))
+        missed = rng.random() < misses and number != sure
+        # under the noise lies a heart that is the same for any answer
+        recording = record(
+            config, anatomy, 50.0 if missed else patient.ejection_fraction, rhythm, patient.stream(number)
+        )
+        if missed:
+            hidden = replace(recording.heart, hidden=tuple(range(recording.heart.frames)))
+            recording = replace(recording, heart=hidden, noise_db=config.noise_db + 20.0)
+        case = _case(
+            patient,
+            f"{patient.name}-{number}",
+            Film((recording,)),
+            study_id=patient.name,
+            targets={"ejection_fraction": patient.ejection_fraction},
+            metadata={"shows": "noise" if missed else "heart"},
+        )
+        cases.append(replace(case, view=view))
+    return cases
 
 
 def _arrhythmia(patient: _Patient) -> list[Case]:

@@ -26,6 +26,7 @@ Doubles = npt.NDArray[np.float64]
 LENGTHS = {
     "order": (16, 1),
     "ejection_fraction": (16, 1),
+    "study": (16, 1),
     "arrhythmia": (48, 4),
     "stall": (48, 4),
     "phase": (32, 2),
@@ -42,8 +43,8 @@ class MotionPhantomConfig:
     """What the motion phantom asks and draws.
 
     Attributes:
-        question: "order", "ejection_fraction", "arrhythmia", "stall", "phase" or "progression".
-        patients: number of patients; each gives one case, or three for "order".
+        question: "order", "ejection_fraction", "study", "arrhythmia", "stall", "phase" or "progression".
+        patients: number of patients; each gives one case, three for "order", or two to six for "study".
         frames: frames per clip, or per visit for "progression". None: 16; 48 for "arrhythmia" and "stall", 32 for
             "phase".
         beats: beats of usual length that these frames cover, which sets the frame rate. None: 1; 4 for "arrhythmia" and

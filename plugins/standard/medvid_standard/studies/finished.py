@@ -71,6 +71,8 @@ class FinishedRun:
     @property
     def tested(self) -> list[str]:
         """The ids of the cases on which the result is based."""
+        if self.record.get("studies"):  # the splits name their videos
+            return [row["case_id"] for row in lines_of(self.directory / "cases.csv")]
         return list(self.splits.get(str(self.record.get("split")), ()))
 
     @functools.cached_property
@@ -262,6 +264,7 @@ def _compared(one: FinishedRun, other: FinishedRun) -> list[tuple[str, Any, Any]
             ("the format of their records", lambda run: run.record.get("format")),
             ("the fingerprint of their data", lambda run: str(run.data.get("fingerprint"))[:16]),
             ("the part of the data they were scored on", lambda run: run.record.get("split")),
+            ("what they count (study.pool)", lambda run: "studies" if run.info.pooling else "videos"),
             ("evaluate.at", lambda run: run.settings.get("evaluate.at")),
         )
     ]
