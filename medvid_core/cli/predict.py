@@ -16,7 +16,7 @@ def add_path(parser: argparse.ArgumentParser) -> None:
         "settings",
         metavar="key=value",
         nargs="*",
-        help="how PATH is read, where its layout does not say: dataset=ovarian, dataset.classes=[a,b], …",
+        help="how PATH is read, if its layout does not say: dataset=NAME, dataset.KEY=VALUE; for predict also study.…",
     )
 
 

@@ -21,6 +21,7 @@ from medvid_core.engine.kept_rows import KeptRows, forget
 from medvid_core.engine.load import Loaded, described, load
 from medvid_core.engine.open_data import index_data
 from medvid_core.engine.open_videos import compose_for, config_beside
+from medvid_core.engine.pooling import as_studies, count_studies, study_notes, use_pooling
 from medvid_core.engine.prepare_videos import PreparedCases, plan_clips
 from medvid_core.engine.progress import Progress
 from medvid_core.engine.record import environment, fingerprint, now, prepare_lines, read_json, scan_lines, write_json
@@ -35,6 +36,7 @@ from medvid_core.engine.scoring import (
     score_cases,
     set_alarms,
     summarise,
+    unread_clips,
     unseen_classes,
     write_tables,
 )
@@ -45,7 +47,7 @@ from medvid_core.models import describe, weights_hash
 from medvid_core.plugins import Observers, registry
 from medvid_core.specs import MetricSpec, OutputSpec
 
-SETTABLE = ("clip.overlap", "clip.blend", "evaluate.", "metrics", "dataset.", "split.", "cache")
+SETTABLE = ("clip.overlap", "clip.blend", "evaluate.", "metrics", "dataset.", "split.", "study.", "cache")
 """Settings, or their prefixes, that an evaluation accepts; all others belong to the trained model."""
 
 
@@ -96,21 +98,27 @@ def evaluate(
 def _score(asked: _Asked, loaded: Loaded, front: Accelerator, folder: Path, scan: dict[str, str] | None) -> Scored:
     """Score the cases, saying what is done; ``scan``: as `choose_backends` returned it."""
     progress = Progress(front.is_main_process)
-    scorer, cases, prepared = _prepare(asked, front, progress)
+    scorer, videos, prepared = _prepare(asked, front, progress)
+    cases = asked.studies(videos)
     alarms = read_json(loaded.home / "run.json").get("alarm_thresholds") or {}
     notes = [*asked.notes, *(f"left out {name}: {reason}" for name, reason in prepared.skipped.items())]
     if remark := own_alarms(scorer.metrics, scorer.others, alarms, asked.part):
         notes.append(remark)
     requested = _record(asked, loaded, scorer)
     determining = {"weights": weights_hash(loaded.model), "by": registry().distributions, **requested}
-    kept = KeptRows(folder, determining, asked.cases, front)
+    kept = KeptRows(folder, determining, asked.studies(asked.cases), front)
     before = f"; {len(kept)} of them were scored before this command was stopped" if kept else ""
-    progress.say(f"scoring  {len(cases)} of {counted(len(asked.index.cases), 'case')}, split {asked.part}{before}")
+    progress.say(
+        f"scoring  {len(cases)} of {counted(len(asked.studies(asked.index.cases)), 'case')}, split {asked.part}{before}"
+    )
     for line in (*scan_lines(scan), *prepare_lines(prepared.record), *(f"note     {note}" for note in notes)):
         progress.say(line)
     with progress:
         rows = score_cases(loaded.model, cases, scorer, front, lambda mine: progress.track(mine, "evaluating"), kept)
     set_alarms(rows, alarms)
+    for line in (line for case, row in zip(cases, rows, strict=True) for line in unread_clips(case, row.scored)):
+        notes.append(line)
+        progress.say(f"note     {line}")
     if unseen := unseen_classes(rows, asked.info.outputs):
         notes.append(f"no scored case holds {few(unseen)}: the result says nothing about it")
         progress.say(f"note     {notes[-1]}")
@@ -124,11 +132,6 @@ def _score(asked: _Asked, loaded: Loaded, front: Accelerator, folder: Path, scan
         "finished": now(),
         **environment(registry(), front.device, front.num_processes),
     }
-    scored = {case.case_id for case in cases}
-    columns = {
-        column: [value for value, case in zip(values, asked.cases, strict=True) if case.case_id in scored]
-        for column, values in asked.columns.items()
-    }
     return Scored(
         folder=folder,
         trained=False,
@@ -139,7 +142,7 @@ def _score(asked: _Asked, loaded: Loaded, front: Accelerator, folder: Path, scan
         scorer=scorer,
         metrics=_directions(scorer.metrics, record["metrics"]),
         progress=progress,
-        columns=columns,
+        columns={column: [values[case.case_id] for case in cases] for column, values in asked.columns.items()},
     )
 
 
@@ -153,7 +156,7 @@ class _Asked:
         index: the data set.
         part: of the data: ``train``, ``val``, ``test`` or ``all``.
         cases: to be scored, each with what the model's outputs need.
-        columns: by name, each case's value in the columns by which the result is broken down.
+        columns: by name and case id, the values in the columns by which the result is broken down.
         learnt: ids of the cases that the model has learnt from.
         notes: what a reader of the result should know.
     """
@@ -163,9 +166,13 @@ class _Asked:
     index: Index
     part: str
     cases: Sequence[Case]
-    columns: Mapping[str, Sequence[str]]
+    columns: Mapping[str, Mapping[str, str]]
     learnt: Sequence[str]
     notes: Sequence[str]
+
+    def studies(self, videos: Sequence[Case]) -> list[Case]:
+        """Return videos as they are scored: one case per study if answers are pooled."""
+        return as_studies(videos, self.info.pooling, self.index.cases)
 
 
 def _choose(loaded: Loaded, data: str | None, split: str | None, settings: Sequence[str], by: Sequence[str]) -> _Asked:
@@ -179,15 +186,33 @@ def _choose(loaded: Loaded, data: str | None, split: str | None, settings: Seque
     index = index_data(composed)
     _require_same(info.outputs, index.outputs, hasattr(composed.config.dataset.config, "classes"))
     chosen = select_cases(composed, loaded, index, split, settings)
+    pooling = use_pooling(
+        loaded.model, index.cases, settings, "none" if composed.config.study.pool == "none" else "auto"
+    )
+    studies = as_studies(chosen.cases, pooling, index.cases)
+    if not studies:
+        raise DataError(f"No {chosen.part} video has one of study.views={list(pooling['views'])}. Name more views.")
+    parts = {
+        **chosen.parts,
+        **{s.case_id: chosen.parts.get(s.clips[0].case_id, s.split or "") for s in studies if s.clips},
+    }
     return _Asked(
-        info=info,
+        info=describe(loaded.model),
         composed=composed,
         index=index,
         part=chosen.part,
         cases=[case.only(info.outputs) for case in chosen.cases],
-        columns={column: values_by(column, chosen.cases, chosen.parts) for column in by},
+        columns={
+            column: dict(zip((s.case_id for s in studies), values_by(column, studies, parts), strict=True))
+            for column in by
+        },
         learnt=list(chosen.learnt),
-        notes=[*index.notes, *chosen.notes, *on_weights(info, composed.dataset.name)],
+        notes=[
+            *index.notes,
+            *chosen.notes,
+            *study_notes(chosen.cases, pooling),
+            *on_weights(info, composed.dataset.name),
+        ],
     )
 
 
@@ -216,10 +241,11 @@ def _record(asked: _Asked, loaded: Loaded, scorer: Scorer) -> dict[str, Any]:
             "settings": dataclasses.asdict(config.dataset.config),
             "fingerprint": fingerprint(asked.index),
             "split": asked.part,
-            "cases": len(asked.cases),
+            "cases": len(asked.studies(asked.cases)),
             "learnt_by_the_run": asked.learnt,
         },
         "evaluate": dataclasses.asdict(config.evaluate),
+        "studies": count_studies(asked.cases, asked.info.pooling),
         "overlap": clip.overlap,
         "blend": clip.blend,
         "metrics": list(metric_names(config.metrics, asked.info.outputs)),

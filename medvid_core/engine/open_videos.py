@@ -162,8 +162,13 @@ def prepared(opened: Opened, cache: str, front: Accelerator, progress: Progress)
     opened = replace(opened, windows=replace(opened.windows, clips=replace(opened.windows.clips, cache=cache)))
     if opened.preparation is None:
         return opened
-    found = opened.preparation.prepare([case for case, _ in opened.cases], cache, front, progress)
+    videos = [video for case, _ in opened.cases for video in case.clips or (case,)]
+    found = opened.preparation.prepare(videos, cache, front, progress)
     for line in prepare_lines(found.record, most=None):
         progress.say(line)
-    kept = [(found.cases[case.case_id], name) for case, name in opened.cases if case.case_id in found.cases]
+    kept = [
+        (replace(case, clips=tuple(ready)) if case.clips else ready[0], name)
+        for case, name in opened.cases
+        if (ready := found.of(case.clips or (case,)))
+    ]
     return replace(opened, cases=kept, failed={**opened.failed, **found.skipped})

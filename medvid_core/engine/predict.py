@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -13,17 +14,20 @@ from PIL import Image
 
 from medvid_core.data.cases import Case
 from medvid_core.data.fan import fan_box
+from medvid_core.data.identity import fingerprint
 from medvid_core.data.readers import image_size
 from medvid_core.engine.case_folders import MADE, CaseFolders, made_by, report_failed
 from medvid_core.engine.devices import accelerator, choose_backends
 from medvid_core.engine.inference import FrameBlock, Pointing, Prompts, Windows, predict_case, segment_case
 from medvid_core.engine.load import load
-from medvid_core.engine.open_videos import check_words, config_beside, open_videos, prepared
+from medvid_core.engine.open_videos import Opened, check_words, config_beside, open_videos, prepared
+from medvid_core.engine.pooling import as_studies, study_notes, use_pooling
 from medvid_core.engine.progress import Progress
 from medvid_core.engine.record import read_json, scan_lines, write_json
 from medvid_core.engine.results import Predicted
-from medvid_core.engine.scoring import case_columns, frame_columns, mask_classes, with_truth
+from medvid_core.engine.scoring import case_columns, frame_columns, mask_classes, unread_clips, with_truth
 from medvid_core.errors import ConfigError, ReportError, counted, trouble
+from medvid_core.files import safe_names
 from medvid_core.metrics.base import Integers
 from medvid_core.model_info import ModelInfo
 from medvid_core.models import describe, model_spec, sha256
@@ -73,7 +77,8 @@ def predict(
         overlap: frames that neighbouring windows share; they are blended. Not for models with ``clip.blend=centre``.
         prompts: a file of prompts, for models that take them.
         cache: folder of prepared videos, for models whose videos are prepared; empty: in the user's cache folder.
-        settings: ``dataset=NAME`` and ``dataset.KEY=VALUE``, if the layout alone does not say how ``path`` is read.
+        settings: ``dataset=NAME`` and ``dataset.KEY=VALUE``, if the layout alone does not say how ``path`` is read;
+            ``study.KEY=VALUE`` for how the videos of a study get one answer, in one folder.
 
     Returns:
         The folder of each case.
@@ -86,24 +91,26 @@ def predict(
         ConfigError: the overlap does not fit the model's clips, or the model takes no prompts; or several data sets
             know the layout of ``path``, or a setting does not fit.
     """
-    check_words(settings)
+    of_data = [word for word in settings if not word.startswith("study.")]
+    check_words(of_data)
     front = accelerator()
     loaded = None if isinstance(model_or_run, torch.nn.Module) else load(model_or_run)
     model = cast(torch.nn.Module, model_or_run) if loaded is None else loaded.model
     info = describe(model)
     config_file = None if loaded is None else config_beside(loaded.file)
-    opened = open_videos(info, Path(path), overlap, WINDOWS, front.device, settings, config_file)
-    model.to(front.device).eval()
+    opened = open_videos(info, Path(path), overlap, WINDOWS, front.device, of_data, config_file)
+    model = copy.copy(model.to(front.device).eval())  # the caller's model keeps its own pooling
+    progress = Progress(front.is_main_process)
+    opened = _by_study(opened, model, settings, progress)
     pointed = _prompts(prompts, info, [case for case, _ in opened.cases])
     pointed_by = prompts and sha256(Path(prompts))
     made = made_by(model, overlap=overlap, video=video, data=list(settings), prompts=pointed_by)
     results = CaseFolders(Path(out), "prediction", made, opened)
     left = results.left(front)
-    progress = Progress(front.is_main_process)
     if len(left.cases) < len(opened.cases):
         done = len(opened.cases) - len(left.cases)
         progress.say(f"kept     {done} of {counted(len(opened.cases), 'case')}, predicted earlier with this model")
-    for line in scan_lines(choose_backends(model, front.device, trained=model is not model_or_run)):
+    for line in scan_lines(choose_backends(model, front.device, trained=loaded is not None)):
         progress.say(line)
     opened = prepared(left, str(cache), front, progress) if left.cases else left
     windows = replace(opened.windows, watch=progress.frames)
@@ -111,6 +118,8 @@ def predict(
 
     def write(case: Case, folder: Path) -> None:
         predicted = _predict_one(model, info, case, windows, pointed.get(case.case_id), folder, video)
+        for line in unread_clips(case, predicted.scored):
+            progress.say(f"note     {line}")
         try:
             reports.notify("medvid_predicted", predicted=predicted)
         except ReportError as error:  # the prediction is written, and the other videos are waiting
@@ -126,6 +135,20 @@ def predict(
     if failed:
         raise failed[0]
     return folders
+
+
+def _by_study(opened: Opened, model: torch.nn.Module, settings: Sequence[str], progress: Progress) -> Opened:
+    """Return one case per study if the model or the settings ask for that, and say so."""
+    videos, trained_so = [case for case, _ in opened.cases], describe(model).pooling
+    pooling = use_pooling(model, videos, settings)
+    if not pooling:
+        if trained_so and not any(case.study_id for case in videos):
+            progress.say("note     one answer per video: for one per study, give a table with the column study_id")
+        return opened
+    for line in study_notes(videos, pooling):
+        progress.say(f"note     {line}")
+    studies = as_studies([replace(case, recording=fingerprint(case)) for case in videos], pooling)
+    return replace(opened, cases=list(zip(studies, safe_names([study.case_id for study in studies]), strict=True)))
 
 
 def _prompts(path: Path | str | None, info: ModelInfo, cases: Sequence[Case]) -> Mapping[str, Prompts]:

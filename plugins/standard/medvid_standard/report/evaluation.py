@@ -14,6 +14,7 @@ from medvid_standard.report.evidence import evidence_of
 from medvid_standard.report.html import distribution_section, run_title
 from medvid_standard.report.predictions import predictions_section, write_confusions
 from medvid_standard.report.rundata import run_data
+from medvid_standard.report.studies import studies_section
 from medvid_standard.report.tables import metrics_section
 from medvid_standard.report.text import document
 from medvid_standard.studies.breakdown import Breakdown
@@ -38,6 +39,7 @@ def write_evaluation(scored: Scored, breakdowns: Sequence[Breakdown]) -> Path:
         metrics_section(run),
         *(breakdown_section(breakdown) for breakdown in breakdowns),
         predictions_section(run, evidence),
+        studies_section(run),
         distribution_section(run),
     ]
     path = scored.folder / "evaluation.html"

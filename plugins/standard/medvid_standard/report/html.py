@@ -44,10 +44,11 @@ def write_report(run: RunData, evidence: Evidence) -> Path:
     """Write ``report.html`` into a run directory, with confusion matrices as CSV; return the report's path."""
     from medvid_core.engine.record import write_text
     from medvid_standard.report.predictions import predictions_section, write_confusions
+    from medvid_standard.report.studies import studies_section
 
     write_confusions(run, evidence)
     path = run.directory / "report.html"
-    write_text(path, page(run, predictions_section(run, evidence), evidence.merits))
+    write_text(path, page(run, predictions_section(run, evidence) + studies_section(run), evidence.merits))
     return path
 
 
@@ -89,7 +90,7 @@ def subtitle(run: RunData) -> str:
     names = {"train": "training", "val": "validation", "test": "test"}
     cases = [f"{count} {names.get(part, part)}" for part, count in (data.get("cases") or {}).items() if count]
     if cases:
-        parts.append(f"{' + '.join(cases)} cases")
+        parts.append(f"{' + '.join(cases)} {'videos' if run.record.get('studies') else 'cases'}")
     steps = [line["step"] for line in run.log if line.get("kind") == "train"]
     if steps:
         parts.append(f"{counted(int(max(steps)), 'step')} in {duration(as_float(run.record.get('seconds')))}")

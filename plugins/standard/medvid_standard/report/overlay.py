@@ -26,6 +26,7 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of
 from medvid_standard.report.captions import lines, write_captioned
 from medvid_standard.report.draw import Bytes, Still, draw, fitted_size, resize_image, resize_mask, strip
+from medvid_standard.report.studies import leading
 from medvid_standard.report.video import OverlayWriter, read_together
 
 __all__ = ["OverlayWriter", "draw", "write_overlays"]
@@ -123,6 +124,7 @@ def _write_overlay(blocks: Iterable[FrameBlock], case: Case, stem: Path, classes
 
 def _write_captions(case: Case, scored: ScoredCase, stem: Path, outputs: Sequence[OutputSpec]) -> dict[str, Any]:
     """Write video and some frames of one case without masks; return their entry for the index."""
+    case = leading(case, scored)
     shown = shown_frames(case)
     video, still = stem.with_name(f"{stem.name}.webm"), stem.with_name(f"{stem.name}.png")
     picture, fps = write_captioned(video, case, scored, outputs, shown, LONGEST)
@@ -187,6 +189,7 @@ def write_predicted(predicted: Predicted) -> None:
     masks = masks_of(predicted.outputs)
     if masks is None:
         assert predicted.scored is not None
+        case = leading(case, predicted.scored)
         write_captioned(path, case, predicted.scored, predicted.outputs, range(case.frames))
         return
     with OverlayWriter(path, len(masks.classes), case.fps) as writer:

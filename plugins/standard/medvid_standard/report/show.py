@@ -17,6 +17,7 @@ from medvid_standard.report.evidence import evidence_of
 from medvid_standard.report.html import write_report
 from medvid_standard.report.overlay import write_overlays, write_predicted
 from medvid_standard.report.rundata import run_data
+from medvid_standard.report.studies import write_studies, write_study_tables
 from medvid_standard.studies.breakdown import break_down
 
 
@@ -28,6 +29,7 @@ def show_start(run: Run, cases: Sequence[Case], clip: ClipConfig) -> None:
 
 def show_scored(scored: Scored) -> None:
     """Write the report of a run with its overlays; or the page of an evaluation, its breakdowns and all crops."""
+    write_studies(scored)
     if scored.trained:
         run = run_data(scored, write_overlays(scored))
         scored.progress.say(f"report   {write_report(run, evidence_of(run, scored))}")
@@ -38,12 +40,15 @@ def show_scored(scored: Scored) -> None:
     ]
     write_breakdowns(scored.folder, breakdowns)
     write_evaluation(scored, breakdowns)
-    write_crops(scored.folder, scored.cases, scored.scorer.clips.config.fan_crop, scored.progress)
+    videos = [video for case in scored.cases for video in case.clips or (case,)]
+    write_crops(scored.folder, videos, scored.scorer.clips.config.fan_crop, scored.progress)
     for breakdown in breakdowns:
         print("", *map(printable, in_lines(breakdown)), sep="\n")
 
 
 def show_predicted(predicted: Predicted) -> None:
     """Write the video of a case with its predictions, if requested."""
+    if predicted.scored and predicted.scored.clips:
+        write_study_tables(predicted.folder, [(predicted.case, predicted.scored)], predicted.outputs)
     if predicted.video:
         write_predicted(predicted)

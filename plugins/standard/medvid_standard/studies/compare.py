@@ -238,6 +238,8 @@ def _notes(runs: Sequence[FinishedRun], metrics: Metrics) -> list[str]:
     names = {metric.name for metric in metrics}
     if left_out := sorted({name for run in runs for name in _metrics_of(run)} - names):
         notes.append(f"Left out, because not every run was scored with it: {', '.join(left_out)}.")
+    if studies := runs[0].record.get("studies"):
+        notes.append(f"A case is a study: {len(runs[0].rows)} of {studies['studies']} were answered and scored.")
     if any(set(run.splits.get("train", ())) != set(runs[0].splits.get("train", ())) for run in runs):
         notes.append("The runs were not trained on the same cases.")
     if len({run.data.get("recordings") for run in runs}) > 1:

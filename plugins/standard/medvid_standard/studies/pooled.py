@@ -364,6 +364,8 @@ def _notes(
     if any(STRADDLING in (run.record.get("notes") or ()) for run in runs):
         notes.append(f"{STRADDLING[0].upper()}{STRADDLING[1:]}.")
     notes += _of_all(runs)
+    if studies := sum((run.record.get("studies") or {}).get("studies", 0) for run in runs):
+        notes.append(f"{len(pooled.cases)} of {studies} studies were answered and scored.")
     if not several:
         notes.append("Every patient has one case, as far as is known: results per case and per patient are the same.")
     notes += [f"{name} has no result per patient: {reason}." for name, reason in left_out.items()]

@@ -1,0 +1,172 @@
+"""One answer per study: the formulas, the fits, and the commands that count studies."""
+
+import json
+import shlex
+import subprocess
+import sys
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+from PIL import Image
+
+from medvid_core import Case, ConfigError, DataError, OutputSpec, load_model
+from medvid_core.config import StudyConfig
+from medvid_core.engine.pooling import as_studies, choose_pooling, study_notes
+from medvid_core.engine.predict import predict
+from medvid_core.tables import read_rows
+from medvid_standard.pooling import bags, fitted
+
+NUMBER = OutputSpec(name="y", task="regression", classes=("y",))
+CLASS = OutputSpec(name="y", task="classification", classes=("normal", "ill"))
+GRADE = OutputSpec(name="y", task="ordinal", classes=("none", "mild", "severe"))
+LABELS = OutputSpec(name="y", task="multilabel", classes=("a", "b"))
+
+
+def video(name, study="s", patient="p", **more):
+    return Case(case_id=name, group_id=patient, study_id=study, frames=1, streams={}, **more)
+
+
+@pytest.mark.parametrize(
+    ("pool", "output", "answers", "wanted"),
+    [
+        ("mean", NUMBER, [[10], None, [20], [90]], [40]),
+        ("median", NUMBER, [[10], [90], [20]], [20]),
+        ("median", NUMBER, [[10], [90], [20], [30]], [25]),
+        ("median", replace(CLASS, classes=tuple("abc")), np.eye(3).tolist(), [1 / 3] * 3),
+        ("top", NUMBER, [[7]], [7]),
+        ("top", LABELS, [[0.9, 0], [0.7, 0.2], [0, 0.4]], [0.8, 0.3]),
+        ("top", CLASS, [[1, 0], [0.1, 0.9], [1, 0], [0.3, 0.7]], [0.2, 0.8]),
+    ],
+)
+def test_formulas_in_any_order(pool, output, answers, wanted, monkeypatch):
+    def answer(model, outputs, clip, windows):
+        if answers[int(clip.case_id)] is None:
+            raise DataError("damaged")
+        return {"y": torch.tensor(answers[int(clip.case_id)]).float()}
+
+    monkeypatch.setattr(bags, "predict_case", answer)
+    monkeypatch.setattr(bags, "describe", lambda model: SimpleNamespace(pooling={"top": 2}))
+    clips = tuple(video(str(number)) for number in range(len(answers)))
+    for order in (clips, clips[::-1]):
+        assert getattr(bags, pool)(None, [output], video("s", clips=order), None)["y"].tolist() == pytest.approx(wanted)
+
+
+def test_a_study_belongs_to_one_patient_and_counts_copies_once():
+    videos = [
+        video("a", view="A4C", recording="1"),
+        video("copy", view="a4c", recording="1"),
+        video("b", view="PLAX", targets={"y": 5.0}),
+        video("c", patient="q", view="A4C"),
+        video("d", study="t", view="PLAX"),
+    ]
+    pooling = choose_pooling(StudyConfig(views=("A4C",)), videos, [NUMBER])
+    found = [(study.case_id, len(study.clips), study.targets) for study in as_studies(videos, pooling)]
+    assert found == [("p/s", 1, {"y": 5.0}), ("q/s", 1, {})]
+    assert as_studies(videos[:1], pooling, videos)[0].case_id == "p/s"
+    assert study_notes(videos, pooling)[1].startswith("1 of 3 studies")
+
+
+def test_a_classifier_of_views_is_not_pooled():
+    videos = [video("a", targets={"y": 0}), video("b", targets={"y": 1})]
+    assert choose_pooling(StudyConfig(), videos, [CLASS]) == {}
+    with pytest.raises(ConfigError, match="videos of study s differ in y"):
+        choose_pooling(StudyConfig(pool="mean"), videos, [CLASS])
+
+
+@pytest.mark.parametrize(
+    ("output", "truths", "answers"),
+    [
+        (NUMBER, (0.0, 2.0), ([0.0], [2.0])),
+        (CLASS, (0, 1), ([0.9, 0.1], [0.1, 0.9])),
+        (GRADE, (0, 1), ([0.1, 0.1], [0.9, 0.1])),
+        (LABELS, ((0, np.nan), (1, np.nan)), ([0.1, 0.5], [0.9, 0.5])),
+    ],
+)
+def test_fits_find_the_video_that_is_right(output, truths, answers, monkeypatch):
+    monkeypatch.setattr(fitted, "STEPS", 40)
+    torch.manual_seed(0)
+    studies = []
+    for number in range(60):
+        count = 2 + number % 3
+        said = torch.tensor(answers)[[number % 2, *torch.randint(2, (count - 1,)).tolist()]]
+        features = 0.1 * torch.randn(count, 4) + torch.eye(count)[:, :1]
+        bag = bags.Bag(torch.ones(count, dtype=bool), ("good", *["bad"] * (count - 1)), {"y": said}, features)
+        studies.append((bag, video("s", targets={"y": truths[number % 2]})))
+    scores = fitted.view_scores(studies, [output])
+    assert (scores["good"] - scores["bad"])[0].exp() > 10
+    state = fitted.attention_state(studies[:40], studies[40:50], [output], seed=0)
+    assert min(fitted.gated(state, fitted._inputs(bag)).softmax(0)[0, 0] for bag, _ in studies[50:]) > 0.8
+
+
+@pytest.fixture
+def words(tmp_path, monkeypatch):
+    """Twelve studies without patient ids; every third lacks view B."""
+    monkeypatch.chdir(tmp_path)
+    rows, rng = ["file,study_id,view,ef,site"], np.random.default_rng(0)
+    for study in range(12):
+        for view in "AB"[: 1 + bool(study % 3)]:
+            Image.fromarray(rng.integers(0, 30 + 20 * study, (32, 32), np.uint8)).save(f"{study}{view}.png")
+            rows.append(f"{study}{view}.png,s{study},{view},{30 + study},{study % 2}")
+    Path("manifest.csv").write_text("\n".join(rows))
+    data = ("--data", "manifest.csv", "dataset.targets=[ef]", "metrics=[mae]", "split.test=0.3", "split.val=0.2")
+    return ("--model", "cnn-mamba", *data, "preset=tiny", "train.max_steps=2", "evaluate.overlays=1")
+
+
+def answers(table):
+    return {row["case_id"]: float(row["predicted/ef"]) for row in read_rows(Path(table))}
+
+
+def test_commands_count_studies(words, medvid, refused, monkeypatch):
+    monkeypatch.setattr(fitted, "STEPS", 20)
+    medvid(*words, "--out", "run")
+    medvid("evaluate", "run", "study.pool=none", "--out", "videos")
+    single = answers("videos/cases.csv")
+    for study, answer in answers("run/cases.csv").items():
+        own = [value for name, value in single.items() if f"s{name[:-1]}" == study]
+        assert (len(own), answer) == (1 + bool(int(study[1:]) % 3), pytest.approx(np.mean(own)))
+    assert answers("run/clips.csv") == pytest.approx(single)
+    medvid("report", "run")
+    assert "view B alone" in Path("run/report.html").read_text("utf-8")
+
+    advice = refused("evaluate", "run", "study.pool=attention").partition("with: medvid-run ")[2]
+    medvid(*shlex.split(advice.replace("RUN", "run")), "--out", "attention")
+    model = load_model("attention")
+    predict(model, "1A.png", "one", video=False)
+    predict(model, "manifest.csv", video=False)
+    predicted = answers("predictions/predictions.csv")
+    assert len(predicted) == 12
+    assert answers("attention/cases.csv").items() <= predicted.items()
+
+    medvid("evaluate", "run", "--split", "all", "study.views=[b]", "--by", "site", "--out", "b")
+    assert "8 of 12 studies got an answer" in Path("b/evaluation.html").read_text("utf-8")
+    Path("1A.png").write_bytes(Path("1A.png").read_bytes()[:200])
+    medvid("evaluate", "attention", "--split", "all", "--out", "damaged")
+    assert answers("damaged/cases.csv")["s1"] == pytest.approx(answers("b/cases.csv")["s1"])
+    assert "left out 1A" in str(json.loads(Path("damaged/summary.json").read_text())["notes"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", ["views", "attention"])
+def test_folds_comparisons_and_processes(pool, words, medvid, refused):
+    words = (*words, f"study.pool={pool}", "train.max_steps=0")
+    medvid("cv", *(w for w in words if "split.test" not in w), "--folds", "2", "--resamples", "100", "--out", "cv")
+    assert sorted(answers("cv/cases.csv")) == sorted(f"s{number}" for number in range(12))
+    assert "were not scored" not in Path("cv/cv.md").read_text("utf-8")
+    each = []
+    for number, model in enumerate(("cv", "cv/fold0", "cv/fold1")):
+        medvid("predict", model, "manifest.csv", "--no-video", "--out", f"p{number}")
+        each.append(answers(f"p{number}/predictions.csv")["s1"])
+    assert each[0] == pytest.approx(np.mean(each[1:]))
+    medvid(*words, "--out", "one")
+    launch = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", "-m", "medvid_core"]
+    subprocess.run([*launch, *words, "--out", "two"], check=True)
+    assert answers("two/cases.csv") == pytest.approx(answers("one/cases.csv"), abs=1e-3)
+    medvid(*words, "study.pool=median", "--out", "median")
+    medvid("compare", "median", "one", "--resamples", "100", "--out", "compared")
+    assert "A case is a study" in next(Path("compared").glob("*.md")).read_text("utf-8")
+    medvid(*words, "study.pool=none", "--out", "none")
+    assert "studies and videos" in refused("compare", "one", "none")
