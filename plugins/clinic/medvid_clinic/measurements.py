@@ -1,0 +1,67 @@
+"""Echocardiographic measurements with their LOINC codes and UCUM units, for reading and writing structured reports.
+
+The codes are those of DICOM PS3.16, templates 5200 and 5300.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True)
+class Quantity:
+    """Something that is measured.
+
+    Attributes:
+        name: its column in a manifest.
+        unit: in UCUM.
+        site: the structure, as `medvid_standard.vocabulary` names it.
+        codes: method → LOINC code. The empty method says nothing about how it was measured; ``a4c``, ``a2c`` and
+            ``biplane`` are summations of discs.
+        typical: range of a population's mean in that unit; narrow enough to tell cm from mm, and % from a fraction.
+        aliases: other names.
+    """
+
+    name: str
+    unit: str
+    site: str
+    codes: Mapping[str, str]
+    typical: tuple[float, float]
+    aliases: tuple[str, ...] = ()
+
+
+_EF = {"": "18043-0", "a4c": "79993-2", "a2c": "79992-4", "biplane": "79991-6"}
+_TEICHHOLZ = {"teichholz": "77891-0", "teichholz_m_mode": "18049-7"}
+_EDV = {"": "18026-5", "a4c": "79999-9", "a2c": "79998-1", "biplane": "79996-5"}
+_ESV = {"": "18148-7", "a4c": "80004-5", "a2c": "80003-7", "biplane": "80001-1"}
+
+EF = Quantity("ejection_fraction", "%", "lv", _EF | _TEICHHOLZ, (10, 90), ("ef", "lvef"))
+EDV = Quantity("edv", "mL", "lv", _EDV, (5, 500), ("lvedv", "end_diastolic_volume"))
+ESV = Quantity("esv", "mL", "lv", _ESV, (2, 400), ("lvesv", "end_systolic_volume"))
+QUANTITIES = (
+    EF,
+    EDV,
+    ESV,
+    Quantity("lvidd", "cm", "lv", {"": "29436-3", "2d": "80007-8", "m_mode": "80008-6"}, (1, 9), ("lvedd",)),
+    Quantity("lvids", "cm", "lv", {"": "29438-9", "2d": "80011-0", "m_mode": "80012-8"}, (0.8, 7), ("lvesd",)),
+    Quantity("lvpwd", "cm", "lv", {"": "18152-9"}, (0.3, 2.5)),
+    Quantity("ivsd", "cm", "septum", {"": "18154-5"}, (0.3, 2.5)),
+    Quantity("la_volume", "mL", "la", {"a4c": "79986-6", "a2c": "79985-8", "biplane": "79983-3"}, (2, 300)),
+)
+
+BY_CODE = {code: (quantity, method) for quantity in QUANTITIES for method, code in quantity.codes.items()}
+"""LOINC code → what is measured, and by which method."""
+
+METHODS = {"a4c": "125208", "a2c": "125208", "biplane": "125207", "teichholz": "125209", "teichholz_m_mode": "125209"}
+"""Method → its code as a Measurement Method (scheme DCM, CID 12228)."""
+
+
+def quantity_named(name: str) -> Quantity | None:
+    """Return the quantity with this name or alias, whatever its case and separators; None if there is none."""
+    return next((each for each in QUANTITIES if _plain(name) in map(_plain, (each.name, *each.aliases))), None)
+
+
+def _plain(name: str) -> str:
+    return re.sub(r"[\W_]", "", name.lower())
