@@ -26,6 +26,7 @@ And where to look for the rest:
 - ``engine/prepare_videos.py``: how a model's clips are made, and how whole videos are prepared first;
   ``data/streams.py``: what is derived from each clip
 - ``published.py``: what ``--weights`` stands for; ``weights.py``: how other people's files are read
+- ``pseudonyms.py``: the key that keeps patients' ids out of all outputs
 - ``cli/``: the commands
 
 Data sets, file formats, losses, metrics, reports and all other commands come from plugins, above all from

@@ -147,7 +147,7 @@ class Case:
         history: name of a target → (time, value) at earlier visits, oldest first; the target itself is then the value
             at ``visit_time``. All these times are in seconds from the same start as ``times_s``.
         source_frames: for a prepared video, the number of each frame in the original recording; empty: the same.
-        study_uid: hash of the DICOM study the video is from; one study has one patient. Empty where unknown.
+        study_uid: pseudonym of the DICOM study the video is from; one study has one patient. Empty where unknown.
         recording: fingerprint of the video's content, see `medvid_core.data.identity`; data sets leave it empty.
         clips: if the case stands for a study with one answer, its videos; its own streams are those of the first.
     """

@@ -24,11 +24,11 @@ from pydicom.pixels import convert_color_space
 from medvid_core.data.cases import Source
 from medvid_core.data.readers import frame_count, image_size, read_images, read_masks
 from medvid_core.errors import DataError
+from medvid_core.pseudonyms import pseudonym
 from medvid_standard.datasets import manifest
 from medvid_standard.datasets.manifest import ManifestConfig
 from medvid_standard.datasets.unlabelled import find_cases
 from medvid_standard.formats import dicom, dicom_header
-from medvid_standard.formats.dicom_header import patient_hash
 
 SHARED = Path(__file__).resolve().parents[2].parent / "shared" / "data"
 needs_shared = pytest.mark.skipif(not SHARED.is_dir(), reason="the test data ../shared/data is not on this machine")
@@ -311,13 +311,12 @@ def test_spacing(tmp_path, tags, spacing):
     assert info.spacing == (None if spacing is None else pytest.approx(spacing))
 
 
-def test_patients_are_told_apart_by_a_hash(tmp_path):
+def test_patients_are_told_apart_by_a_pseudonym(tmp_path):
     write(tmp_path / "a.dcm", ramp())
     write(tmp_path / "b.dcm", ramp(), PatientID=f"{ID} ")
     write(tmp_path / "c.dcm", ramp(), PatientID="")
     groups = {case.case_id: case.group_id for case in find_cases(tmp_path)[0]}
-    assert groups == {"a": patient_hash(ID), "b": patient_hash(ID), "c": "c"}
-    assert patient_hash("abc") == "ba7816bf8f01"  # SHA-256 of abc, FIPS 180-2
+    assert groups == {"a": pseudonym("patient", ID), "b": pseudonym("patient", ID), "c": "c"}
 
 
 def test_nothing_identifies_the_patient(tmp_path, recwarn, caplog):
@@ -424,8 +423,8 @@ def test_a_file_for_each_frame(tmp_path):
     (tmp_path / "manifest.csv").write_text("file,label\na,x\nb/*.dcm,y\n")
     cases = manifest.index(tmp_path, ManifestConfig()).cases
     assert [(case.case_id, case.frames, case.group_id) for case in cases] == [
-        ("a", 12, patient_hash(ID)),
-        ("b", 12, patient_hash(ID)),
+        ("a", 12, pseudonym("patient", ID)),
+        ("b", 12, pseudonym("patient", ID)),
     ]
     assert (cases[0].fps, cases[0].times_s) == (pytest.approx(25), ())
     assert cases[1].times_s == pytest.approx([0.01 * frame**2 for frame in range(12)])
@@ -482,7 +481,7 @@ def test_manifest_of_dicom(tmp_path):
     table = tmp_path / "manifest.csv"
     table.write_text("file,label,group_id,fps,spacing_mm\na.dcm,x,,,\nb,y,p,10,1\n")
     a, b = manifest.index(tmp_path, ManifestConfig()).cases
-    assert (a.case_id, a.group_id, a.spacing, a.frames) == ("a", patient_hash(ID), (0.5, 0.25), 4)
+    assert (a.case_id, a.group_id, a.spacing, a.frames) == ("a", pseudonym("patient", ID), (0.5, 0.25), 4)
     assert (a.fps, a.times_s) == (pytest.approx(25), pytest.approx((0, 0.02, 0.06, 0.12)))
     assert (b.case_id, b.group_id, b.fps, b.times_s, b.spacing) == ("b", "p", 10, (), (1, 1))
 
@@ -716,7 +715,7 @@ def test_real_cines():
     by_name = {case.case_id: case for case in cases}
     assert by_name["I_000001"].spacing == pytest.approx((0.2286, 0.2857), abs=1e-4)
     assert by_name["examples_ybr_color"].spacing is None  # its region is that of a picture of 640x480
-    assert by_name["I_000001"].group_id == by_name["I_000003"].group_id == patient_hash("HP_EXAMPLE")
+    assert by_name["I_000001"].group_id == by_name["I_000003"].group_id == pseudonym("patient", "HP_EXAMPLE")
 
 
 @needs_shared
@@ -738,7 +737,7 @@ def test_stress_echo_is_one_patient(column, classes):
     table = SHARED / "cls_stress_echo_dicom/labels.csv"
     found = manifest.index(table, ManifestConfig(label_column=column))
     assert (len(found.cases), dict(found.skipped), len(found.outputs[0].classes)) == (18, {}, classes)
-    assert {case.group_id for case in found.cases} == {patient_hash("Stress00001")}
+    assert {case.group_id for case in found.cases} == {pseudonym("patient", "Stress00001")}
     assert all(str(case.frames) == case.metadata["frames"] for case in found.cases)
     assert all(case.spacing == pytest.approx((0.3628, 0.3628), abs=1e-4) for case in found.cases)
     late = next(case for case in found.cases if case.case_id == "I_000013")

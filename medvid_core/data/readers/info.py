@@ -19,8 +19,8 @@ class CineInfo:
         fps: mean frames per second, None where unknown.
         spacing: mm per pixel (row, column), None where unknown.
         times_s: when each frame was taken in seconds, if they are not evenly spaced.
-        patient: hash of the patient's identity, if the file names it, see `dicom_header.hashed`.
-        study: hash of the study it is from, in the same way.
+        patient: pseudonym of the patient, if the file names one, see `medvid_core.pseudonyms`.
+        study: pseudonym of the study it is from, in the same way.
     """
 
     frames: int

@@ -29,7 +29,8 @@ import numpy as np
 
 from medvid_core.data.cases import Array
 from medvid_core.data.readers.info import MOST_DEFLATED, CineInfo, check_range, signature, spread
-from medvid_core.errors import DataError
+from medvid_core.errors import ConfigError, DataError
+from medvid_core.pseudonyms import key_fingerprint
 from medvid_standard.formats import dicom_header as header
 
 if TYPE_CHECKING:
@@ -71,11 +72,11 @@ def probe(path: str) -> CineInfo:
         DataError: if the file is missing, is not a DICOM file, holds no pixels, is truncated, or is compressed in a way
             that nothing installed can read.
     """
-    return _probe(*signature(path, "DICOM file"))
+    return _probe(*signature(path, "DICOM file"), key_fingerprint())
 
 
 @functools.lru_cache(maxsize=4096)
-def _probe(path: str, size: int, changed: int) -> CineInfo:
+def _probe(path: str, size: int, changed: int, key: str) -> CineInfo:
     with _opened(path) as (dataset, file):
         frames = _frames(dataset)
         if not _at_pixels(file, dataset):
@@ -83,7 +84,7 @@ def _probe(path: str, size: int, changed: int) -> CineInfo:
         _decoders(dataset, path)
         _check_complete(file, dataset, path, size)
         fps, times = header.timing(dataset, frames)
-        patient, study = header.hashed(dataset, "PatientID"), header.hashed(dataset, "StudyInstanceUID")
+        patient, study = header.patient(dataset), header.study(dataset)
         return CineInfo(frames, fps, header.spacing(dataset), times, patient, study)
 
 
@@ -103,11 +104,11 @@ def place(path: str) -> header.Place:
     Raises:
         DataError: if the file is missing or not a DICOM file.
     """
-    return _place(*signature(path, "DICOM file"))
+    return _place(*signature(path, "DICOM file"), key_fingerprint())
 
 
 @functools.lru_cache(maxsize=4096)
-def _place(path: str, size: int, changed: int) -> header.Place:
+def _place(path: str, size: int, changed: int, key: str) -> header.Place:
     with _opened(path) as (dataset, _):
         return header.place(dataset, _frames(dataset))
 
@@ -222,7 +223,7 @@ def _opened(path: str) -> Iterator[tuple[Dataset, BinaryIO]]:
             if bare and "TransferSyntaxUID" not in dataset.file_meta:
                 dataset.file_meta.TransferSyntaxUID = _found_syntax(dataset)
             yield dataset, file
-    except DataError:
+    except (DataError, ConfigError):
         raise
     except FileNotFoundError as error:
         raise DataError(

@@ -1,16 +1,17 @@
 """What a DICOM header says about a cine: patient, pixel spacing, frame times.
 
-Only the elements of `TAGS` are ever read from a file. The only ones that identify a patient or a study are `PatientID`,
-`StudyInstanceUID` and `SeriesInstanceUID`, and only their hashes leave this module.
+Only the elements of `TAGS` are ever read from a file. Of those that identify a patient, a study or a series, only
+pseudonyms leave this module.
 """
 
 from __future__ import annotations
 
-import hashlib
 import itertools
 import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
+
+from medvid_core.pseudonyms import pseudonym
 
 if TYPE_CHECKING:
     from pydicom.dataset import Dataset
@@ -23,7 +24,7 @@ TAGS = (
     *("SamplesPerPixel", "PhotometricInterpretation", "PlanarConfiguration", "Rows", "Columns", "BitsAllocated"),
     *("BitsStored", "HighBit", "PixelRepresentation", "RescaleSlope", "RescaleIntercept", "ModalityLUTSequence"),
     *("SeriesInstanceUID", "InstanceNumber", "TriggerTime", "ImagePositionPatient", "ImageType"),
-    "PaletteColorLookupTableUID",
+    *("IssuerOfPatientID", "PaletteColorLookupTableUID"),
     *_WINDOW,
     *(f"{colour}PaletteColorLookupTableDescriptor" for colour in _PALETTE),
     *(f"{colour}PaletteColorLookupTableData" for colour in _PALETTE),
@@ -33,7 +34,6 @@ TAGS = (
 """Keywords of the elements that are read."""
 
 _TWO_DIMENSIONAL, _TISSUE, _COLOUR_FLOW, _CENTIMETRE = 1, 1, 2, 3  # elements of an ultrasound region, PS3.3 C.8.5.5
-_HASH_DIGITS = 12
 
 
 @dataclass(frozen=True)
@@ -41,7 +41,7 @@ class Place:
     """Where a file belongs in its series.
 
     Attributes:
-        series: hash of the series' id.
+        series: pseudonym of the series' id.
         number: its number in the series, None if unknown.
         position: of its slice in the patient, in mm; empty if unknown.
         kind: hash of the kind of image, such as magnitude or phase.
@@ -63,10 +63,10 @@ def place(dataset: Dataset, frames: int) -> Place:
     """Return where a file with so many frames belongs in its series."""
     number, trigger = (numbers(dataset.get(keyword)) for keyword in ("InstanceNumber", "TriggerTime"))
     return Place(
-        series=hashed(dataset, "SeriesInstanceUID"),
+        series=pseudonym("series", _text(dataset, "SeriesInstanceUID")),
         number=number[0] if number else None,
         position=tuple(numbers(dataset.get("ImagePositionPatient"))),
-        kind=hashed(dataset, "ImageType"),
+        kind=pseudonym("kind", _text(dataset, "ImageType")),
         size=tuple(numbers([dataset.get("Rows"), dataset.get("Columns")])),
         trigger_ms=trigger[0] if trigger else None,
         frames=frames,
@@ -82,22 +82,22 @@ def copy_window(origin: Dataset, target: Dataset) -> None:
             setattr(target, keyword, getattr(origin, keyword))
 
 
-def patient_hash(patient_id: str) -> str:
-    """Return a short name for a patient: the first 12 hexadecimal digits of the SHA-256 of the patient id.
-
-    It is the same in every file and on every machine, so that all clips of a patient fall into one group. There is no
-    salt: anyone with a list of ids can find the one behind a hash. It keeps ids out of tables and logs; it does not
-    make data anonymous. An empty id gives an empty name.
-    """
-    text = patient_id.strip()
-    return hashlib.sha256(text.encode()).hexdigest()[:_HASH_DIGITS] if text else ""
+def patient(dataset: Dataset) -> str:
+    """Return the pseudonym of the patient: of `PatientID`, after `IssuerOfPatientID` if given; empty without an id."""
+    issuer, name = _text(dataset, "IssuerOfPatientID"), _text(dataset, "PatientID")
+    return pseudonym("patient", f"{issuer}\\{name}" if issuer and name else name)  # no value may hold a backslash
 
 
-def hashed(dataset: Dataset, keyword: str) -> str:
-    """Return the hash of an id (see `patient_hash`); empty if there is none."""
+def study(dataset: Dataset) -> str:
+    """Return the pseudonym of the study, from `StudyInstanceUID`; empty without one."""
+    return pseudonym("study", _text(dataset, "StudyInstanceUID"))
+
+
+def _text(dataset: Dataset, keyword: str) -> str:
+    """Return an element without outer spaces; empty if it is absent or damaged."""
     try:
-        return patient_hash(str(dataset.get(keyword) or ""))
-    except (ValueError, TypeError, AttributeError):  # the text would contain the id
+        return str(dataset.get(keyword) or "").strip()
+    except (ValueError, TypeError, AttributeError):  # the error would quote it
         return ""
 
 

@@ -1,0 +1,125 @@
+"""Pseudonyms: names that stand for ids, and that only the owner of a secret key can link to them.
+
+A plain hash hides nothing: hashing all ids of a hospital takes seconds. The key is made on first use and stays in the
+user's configuration folder. No run, model or log holds it.
+"""
+
+from __future__ import annotations
+
+import functools
+import hmac
+import os
+import re
+import secrets
+import sys
+import time
+from pathlib import Path
+
+from medvid_core.errors import ConfigError
+
+KEY_FILE = "MEDVID_KEY_FILE"
+"""The environment variable that names another key file, such as one that a group shares."""
+
+_PAUSES_S = (0.01, 0.1, 0.5, 2.0)
+
+
+class NoKeyError(ConfigError):
+    """There is no key, and the configuration folder cannot hold one."""
+
+
+def pseudonym(domain: str, text: str) -> str:
+    """Return the first 16 hexadecimal digits of HMAC-SHA-256 (RFC 2104) over domain, a zero byte and text.
+
+    Args:
+        domain: what the text names: ``patient``, ``study`` or ``file``.
+        text: the id. Outer spaces are ignored; case and leading zeros count. An empty id has an empty pseudonym.
+
+    Raises:
+        ConfigError: the key is damaged, or can be neither read nor made.
+    """
+    text = text.strip()
+    return _keyed(f"{domain}\0{text}")[:16] if text else ""
+
+
+def key_fingerprint() -> str:
+    """Return 8 hexadecimal digits that tell keys apart and reveal nothing of them; empty if there can be no key.
+
+    Raises:
+        ConfigError: the key is damaged or cannot be read.
+    """
+    try:
+        return _keyed("fingerprint")[:8]
+    except NoKeyError:
+        return ""
+
+
+def key_file() -> Path:
+    """Return where the key is kept.
+
+    Raises:
+        NoKeyError: the user has no home folder.
+    """
+    if named := os.environ.get(KEY_FILE):
+        return Path(os.path.abspath(os.path.expanduser(named)))
+    variable, usual = {
+        "win32": ("APPDATA", "~/AppData/Roaming"),
+        "darwin": ("XDG_CONFIG_HOME", "~/Library/Application Support"),
+    }.get(sys.platform, ("XDG_CONFIG_HOME", "~/.config"))
+    for folder in (os.environ.get(variable, ""), os.path.expanduser(usual)):
+        if os.path.isabs(folder):  # a relative one would put a key beside every project
+            return Path(folder, "medvid", "key")
+    raise _no_key("there is no home folder")
+
+
+def _keyed(text: str) -> str:
+    return hmac.new(_key(key_file()), text.encode("utf-8", "surrogatepass"), "sha256").hexdigest()
+
+
+@functools.cache
+def _key(path: Path) -> bytes:
+    """Return the 32 bytes of a key; it is made if the file does not exist, and never replaced."""
+    if not os.path.lexists(path):
+        try:
+            _make(path)
+        except OSError as error:
+            raise _no_key(f"{path} cannot be written ({error.strerror})") from error
+    try:
+        for pause in _PAUSES_S:
+            if content := path.read_bytes():
+                break
+            time.sleep(pause)  # another process is making it
+    except OSError as error:
+        raise ConfigError(
+            f"The pseudonym key {path} cannot be read ({error.strerror}). Get permission to read it, or set {KEY_FILE} "
+            "to another file."
+        ) from error
+    digits = content.decode("utf-8-sig", "replace").strip()
+    if not re.fullmatch("[0-9a-fA-F]{64}", digits):
+        raise ConfigError(
+            f"The pseudonym key {path} is damaged: it must hold 64 hexadecimal digits. Restore it from a backup, or "
+            "move it away to get a new key, and with it new pseudonyms."
+        )
+    return bytes.fromhex(digits)
+
+
+def _make(path: Path) -> None:
+    """Write a new key that only its owner can read. Of several processes that try at once, one succeeds."""
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    try:
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    except FileExistsError:
+        return
+    try:
+        with open(descriptor, "w", encoding="ascii") as file:
+            file.write(f"{secrets.token_hex(32)}\n")
+            file.flush()
+            os.fsync(descriptor)
+    except OSError:  # the disk is full
+        path.unlink()
+        raise
+    print(f"key      made {path} for pseudonyms: keep it secret, and back it up", file=sys.stderr)
+
+
+def _no_key(why: str) -> ConfigError:
+    kind = ConfigError if os.environ.get(KEY_FILE) else NoKeyError  # whoever names a key file relies on it
+    return kind(f"Pseudonyms need a key, but {why}. Set {KEY_FILE} to a file in a private folder that you can write.")
