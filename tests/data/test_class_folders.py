@@ -12,9 +12,9 @@ from PIL import Image
 
 from medvid_core.data.readers import read_images
 from medvid_core.errors import DataError
+from medvid_core.pseudonyms import pseudonym
 from medvid_standard.datasets import class_folders
 from medvid_standard.datasets.class_folders import ClassFoldersConfig
-from medvid_standard.formats.dicom_header import patient_hash
 
 SHARED = Path(__file__).resolve().parents[2].parent / "shared" / "data"
 needs_shared = pytest.mark.skipif(not SHARED.is_dir(), reason="the test data ../shared/data is not on this machine")
@@ -177,4 +177,4 @@ def test_dicom_of_one_patient(tmp_path):
         target = tmp_path / f"view{number % 2}/I_{number}"
         target.parent.mkdir(exist_ok=True)
         target.write_bytes((SHARED / f"cls_stress_echo_dicom/I_{view:06d}.dcm").read_bytes())
-    assert {case.group_id for case in index(tmp_path).cases} == {patient_hash("Stress00001")}
+    assert {case.group_id for case in index(tmp_path).cases} == {pseudonym("patient", "Stress00001")}

@@ -29,7 +29,7 @@ def find_cases(path: Path, nested: bool = False) -> tuple[list[Case], dict[str, 
     """Find what is at a path: a video, DICOM or NIfTI file, a folder of frames, or a folder of any of these.
 
     Every DICOM file is a case, however many are in a folder, unless they are the frames of one cine. The group of a
-    case is the patient if the file names one (a hash, see `medvid_standard.formats.dicom_header.patient_hash`), else
+    case is the patient if the file names one (a pseudonym, see `medvid_core.pseudonyms`), else
     the case. Masks are not videos: files named ``a_mask`` or ``a_gt`` next to ``a``, and images next to those called
     ``…_frame`` in the same folder. On a disc from a hospital, or if nothing else is found, the DICOM files of all
     subfolders are listed, and nothing else: a disc also holds the pictures of its viewer.
