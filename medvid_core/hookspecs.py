@@ -25,6 +25,7 @@ from medvid_core.specs import (
     ReaderSpec,
     TaskSpec,
     TrackerSpec,
+    WriterSpec,
 )
 
 if TYPE_CHECKING:
@@ -77,6 +78,12 @@ def medvid_tasks() -> Iterable[TaskSpec]:
 @hookspec
 def medvid_readers() -> Iterable[ReaderSpec]:
     """Return the formats of video files this plugin reads."""
+    raise NotImplementedError
+
+
+@hookspec
+def medvid_writers() -> Iterable[WriterSpec]:
+    """Return the formats in which this plugin writes predictions."""
     raise NotImplementedError
 
 

@@ -40,6 +40,7 @@ from medvid_core.specs import (
     Spec,
     TaskSpec,
     TrackerSpec,
+    WriterSpec,
     resolve,
 )
 
@@ -53,6 +54,7 @@ KINDS: Mapping[str, tuple[str, type[Spec]]] = {
     "preprocessor": ("medvid_preprocessors", PreprocessorSpec),
     "task": ("medvid_tasks", TaskSpec),
     "reader": ("medvid_readers", ReaderSpec),
+    "writer": ("medvid_writers", WriterSpec),
     "command": ("medvid_commands", CommandSpec),
     "tracker": ("medvid_trackers", TrackerSpec),
     "pooling": ("medvid_poolings", PoolingSpec),

@@ -369,6 +369,21 @@ class ReaderSpec:
 
 
 @dataclass(frozen=True, kw_only=True)
+class WriterSpec:
+    """A format in which ``predict --format`` writes predictions, besides masks and tables.
+
+    Attributes:
+        name: what the user types.
+        build: ``(request: Request) -> Writer``, see `medvid_core.engine.results`. Every process calls it before
+            anything is computed; it raises a `MedvidError` for a model or a video that the format cannot hold.
+    """
+
+    name: str
+    build: str
+    card: Card = Card()
+
+
+@dataclass(frozen=True, kw_only=True)
 class TrackerSpec:
     """An experiment tracker, for runs whose ``train.trackers`` names it.
 
@@ -426,6 +441,7 @@ Spec = (
     | TaskSpec
     | CommandSpec
     | ReaderSpec
+    | WriterSpec
     | TrackerSpec
     | BaselineSpec
     | PoolingSpec

@@ -30,6 +30,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     add_path(parser)
     parser.add_argument("--out", metavar="DIR", type=Path, default=Path("predictions"), help="default: predictions")
+    parser.add_argument("--format", metavar="NAME", default="", help="also write this format: see medvid-run plugins")
     parser.add_argument("--no-video", action="store_true", help="write no overlay videos")
     parser.add_argument("--overlap", metavar="N", type=int, default=0, help="frames that neighbouring windows share")
     parser.add_argument("--prompts", metavar="FILE", type=Path, help="points, boxes and masks (JSON), see the docs")
@@ -45,6 +46,7 @@ def run(arguments: argparse.Namespace) -> None:
         arguments.path,
         arguments.out,
         video=not arguments.no_video,
+        format=arguments.format,
         overlap=arguments.overlap,
         prompts=arguments.prompts,
         cache=arguments.cache or "",

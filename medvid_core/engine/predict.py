@@ -17,14 +17,14 @@ from medvid_core.data.fan import fan_box
 from medvid_core.data.identity import fingerprint
 from medvid_core.data.readers import image_size
 from medvid_core.engine.case_folders import MADE, CaseFolders, made_by, report_failed
-from medvid_core.engine.devices import accelerator, choose_backends
+from medvid_core.engine.devices import accelerator, choose_backends, gathered, waiting_group
 from medvid_core.engine.inference import FrameBlock, Pointing, Prompts, Windows, predict_case, segment_case
 from medvid_core.engine.load import load
 from medvid_core.engine.open_videos import Opened, check_words, config_beside, open_videos, prepared
 from medvid_core.engine.pooling import as_studies, study_notes, use_pooling
 from medvid_core.engine.progress import Progress
 from medvid_core.engine.record import read_json, scan_lines, write_json
-from medvid_core.engine.results import Predicted
+from medvid_core.engine.results import Predicted, Request, Writer
 from medvid_core.engine.scoring import case_columns, frame_columns, mask_classes, unread_clips, with_truth
 from medvid_core.errors import ConfigError, ReportError, counted, trouble
 from medvid_core.files import safe_names
@@ -33,7 +33,7 @@ from medvid_core.model_info import ModelInfo
 from medvid_core.models import describe, model_spec, sha256
 from medvid_core.palette import palette
 from medvid_core.plugins import Observers, registry
-from medvid_core.specs import load_module
+from medvid_core.specs import WriterSpec, load_module, resolve
 from medvid_core.tables import read_rows, write_rows
 from medvid_core.tasks import masks_of, without_masks
 
@@ -53,6 +53,7 @@ def predict(
     out: Path | str = "predictions",
     *,
     video: bool = True,
+    format: str = "",
     overlap: int = 0,
     prompts: Path | str | None = None,
     cache: Path | str = "",
@@ -74,6 +75,7 @@ def predict(
         path: what to predict on.
         out: folder to write to.
         video: whether to write ``<case>/overlay.webm`` as well.
+        format: the name of a plugin's writer, whose format is written as well.
         overlap: frames that neighbouring windows share; they are blended. Not for models with ``clip.blend=centre``.
         prompts: a file of prompts, for models that take them.
         cache: folder of prepared videos, for models whose videos are prepared; empty: in the user's cache folder.
@@ -87,12 +89,14 @@ def predict(
         CheckpointError: the model cannot be loaded. DataError: there is nothing to predict on, or ``out`` already holds
             other predictions for some of the cases (both are checked before anything is computed); or some cases cannot
             be read (raised after all others are written, with the reasons).
+        PluginError: no plugin writes the format.
         ReportError: a plugin could not show a prediction; all predictions are written nevertheless.
         ConfigError: the overlap does not fit the model's clips, or the model takes no prompts; or several data sets
             know the layout of ``path``, or a setting does not fit.
     """
     of_data = [word for word in settings if not word.startswith("study.")]
     check_words(of_data)
+    spec = cast(WriterSpec, registry().find("writer", format).spec) if format else None
     front = accelerator()
     loaded = None if isinstance(model_or_run, torch.nn.Module) else load(model_or_run)
     model = cast(torch.nn.Module, model_or_run) if loaded is None else loaded.model
@@ -104,9 +108,11 @@ def predict(
     opened = _by_study(opened, model, settings, progress)
     pointed = _prompts(prompts, info, [case for case, _ in opened.cases])
     pointed_by = prompts and sha256(Path(prompts))
-    made = made_by(model, overlap=overlap, video=video, data=list(settings), prompts=pointed_by)
+    also = {"format": spec.name} if spec else {}
+    made = made_by(model, overlap=overlap, video=video, data=list(settings), prompts=pointed_by, **also)
     results = CaseFolders(Path(out), "prediction", made, opened)
     left = results.left(front)
+    writer = _writer(spec, results, describe(model), progress) if spec else None
     if len(left.cases) < len(opened.cases):
         done = len(opened.cases) - len(left.cases)
         progress.say(f"kept     {done} of {counted(len(opened.cases), 'case')}, predicted earlier with this model")
@@ -120,6 +126,8 @@ def predict(
         predicted = _predict_one(model, info, case, windows, pointed.get(case.case_id), folder, video)
         for line in unread_clips(case, predicted.scored):
             progress.say(f"note     {line}")
+        if writer:
+            writer.write(predicted)
         try:
             reports.notify("medvid_predicted", predicted=predicted)
         except ReportError as error:  # the prediction is written, and the other videos are waiting
@@ -128,9 +136,12 @@ def predict(
             failed.append(error)
 
     folders, unread = results.write(opened, front, progress, write)
+    waiting = waiting_group(front.num_processes)
     if front.is_main_process and (table := write_list(Path(out))):
         progress.say(f"list     {table}")
-    front.wait_for_everyone()  # until it is written: the first process that ends with an error ends all
+    if writer and front.is_main_process:
+        writer.finish()
+    gathered({}, front.num_processes, waiting)  # until all is written: a process that ends with an error ends all
     report_failed(unread)
     if failed:
         raise failed[0]
@@ -149,6 +160,19 @@ def _by_study(opened: Opened, model: torch.nn.Module, settings: Sequence[str], p
         progress.say(f"note     {line}")
     studies = as_studies([replace(case, recording=fingerprint(case)) for case in videos], pooling)
     return replace(opened, cases=list(zip(studies, safe_names([study.case_id for study in studies]), strict=True)))
+
+
+def _writer(spec: WriterSpec, results: CaseFolders, info: ModelInfo, progress: Progress) -> Writer:
+    """Build the writer of a format, which refuses what it cannot write."""
+    request = Request(
+        out=results.out,
+        cases=[(case, results.out / name) for case, name in results.opened.cases],
+        model=info,
+        made=results.made,
+        prepared=results.opened.preparation is not None,
+        progress=progress,
+    )
+    return cast(Writer, resolve(spec.build)(request))
 
 
 def _prompts(path: Path | str | None, info: ModelInfo, cases: Sequence[Case]) -> Mapping[str, Prompts]:

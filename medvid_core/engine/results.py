@@ -1,6 +1,7 @@
 """What reports are given: a scored model, or the predictions for a case.
 
-Reports themselves come from plugins, through the hooks ``medvid_scored`` and ``medvid_predicted``.
+Reports themselves come from plugins, through the hooks ``medvid_scored`` and ``medvid_predicted``; other formats
+of predictions through ``medvid_writers``.
 """
 
 from __future__ import annotations
@@ -8,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 from torch import nn
 
@@ -16,6 +17,7 @@ from medvid_core.data.cases import Case
 from medvid_core.engine.progress import Progress
 from medvid_core.engine.scoring import CaseRow, Scorer
 from medvid_core.metrics.base import ScoredCase
+from medvid_core.model_info import ModelInfo
 from medvid_core.specs import OutputSpec
 
 
@@ -67,3 +69,34 @@ class Predicted:
     masks: Sequence[Path]
     scored: ScoredCase | None
     video: bool
+
+
+@dataclass(frozen=True, kw_only=True)
+class Request:
+    """What ``predict`` is about to do.
+
+    Attributes:
+        out: holds the folders of the cases, whose names never begin with ``_``.
+        cases: each with its folder, which exists once the case is complete; an earlier command may have written it.
+        model: what predicts.
+        made: the ``model`` with the hash of its ``weights``, versions and ``settings``, as in ``made.json``.
+        prepared: whether the model sees prepared videos, whose frames and pixels are not those of the recordings.
+        progress: shows lines and bars.
+    """
+
+    out: Path
+    cases: Sequence[tuple[Case, Path]]
+    model: ModelInfo
+    made: Mapping[str, Any]
+    prepared: bool
+    progress: Progress
+
+
+class Writer(Protocol):
+    """Writes predictions in the format that ``predict --format`` names."""
+
+    def write(self, predicted: Predicted) -> None:
+        """Write one case, in the process that predicted it. A `DataError` leaves out this case alone."""
+
+    def finish(self) -> None:
+        """Write what spans several cases; called on the main process at the end, even if no case was left to do."""

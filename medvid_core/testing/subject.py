@@ -30,6 +30,7 @@ from medvid_core.specs import (
     Spec,
     TaskSpec,
     TrackerSpec,
+    WriterSpec,
 )
 from medvid_core.testing.pytest_plugin import SUBJECT
 
@@ -147,6 +148,7 @@ def required_references(spec: Spec) -> tuple[str, ...]:
         TaskSpec: ("task",),
         CommandSpec: ("add_arguments", "run"),
         ReaderSpec: ("probe", "size", "read", "read_raw"),
+        WriterSpec: ("build",),
         TrackerSpec: ("build",),
         PoolingSpec: ("predict",),
         BaselineSpec: ("build",),

@@ -20,7 +20,7 @@ import itertools
 import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 import torch
@@ -38,12 +38,24 @@ VIEWS = {"2": re.compile(r"(2ch|a2c|ap2|2c)"), "4": re.compile(r"(4ch|a4c|ap4|4c
 """Names of the apical two- and four-chamber views, in lower case and without separators."""
 
 _UNKNOWN, _ED, _ES = -1, 1, 2
+_Volume = TypeVar("_Volume", float, Floats)
 
 
 def biplane_view(view: str) -> str:
     """Return ``2`` or ``4`` for the apical two- and four-chamber views, empty for any other."""
     plain = re.sub(r"[\W_]", "", view.lower())
     return next((number for number, names in VIEWS.items() if names.fullmatch(plain)), "")
+
+
+def summed_discs(one: Floats, other: Floats) -> float:
+    """Return the volume in ml from the discs [DISCS+1] of two views in mm; a single view is given twice."""
+    length = max(one[DISCS], other[DISCS])
+    return float(math.pi / 4 * length / DISCS * (one[:DISCS] @ other[:DISCS])) / 1000
+
+
+def ejected(edv: _Volume, esv: _Volume) -> _Volume:
+    """Return the ejection fraction in percent from the volumes at end diastole and end systole."""
+    return 100 * (edv - esv) / edv
 
 
 class EjectionFraction(Metric):
@@ -67,8 +79,7 @@ class EjectionFraction(Metric):
 
     def volume_ml(self, one: Floats, other: Floats) -> float:
         """Return the volume from the discs [DISCS+1] of two views in mm; without a unit if measured in pixels."""
-        length = max(one[DISCS], other[DISCS])
-        return float(math.pi / 4 * length / DISCS * (one[:DISCS] @ other[:DISCS])) / 1000
+        return summed_discs(one, other)
 
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
         """Return the discs of annotation and prediction [T,2,DISCS+1], the phase [T], and whether in mm [T]."""
@@ -123,7 +134,7 @@ class EjectionFraction(Metric):
     def _columns(self, views: str, volumes: Floats | None, in_mm: bool) -> dict[str, float]:
         """Return the columns of a case from its volumes, [end diastole and end systole, true and predicted]."""
         edv, esv = np.full((2, 2), math.nan) if volumes is None else volumes
-        ef = 100 * (edv - esv) / edv
+        ef = ejected(edv, esv)
         found = {}
         for quantity, (true, predicted) in zip(QUANTITIES, (ef, edv, esv), strict=True):
             if quantity and not in_mm:
