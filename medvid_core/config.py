@@ -415,7 +415,7 @@ class StudyConfig:
             the mean, if studies (``study_id``) have several videos and one ground truth each.
         views: only videos of these views are used, also in training; a study without any gets no answer. Empty: all.
         top: number of videos that ``top`` takes.
-        features: the layer whose input ``attention`` reads; empty: the last linear layer that runs.
+        features: the layer whose input ``attention`` reads; empty: the first and the last linear layer.
     """
 
     pool: str = "auto"

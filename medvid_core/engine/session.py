@@ -350,8 +350,10 @@ def _info(start: Start, data: Data) -> ModelInfo:
     for part, cases in data.splits.items():
         if cases and not as_studies(cases, pooling):
             raise ConfigError(f"No {part} video has one of study.views={list(pooling['views'])}. Name more views.")
-    if pooling and pooling_spec(pooling["pool"]).fit:  # until it is fitted
-        pooling["pool"] = USUAL
+    if pooling and pooling_spec(pooling["pool"]).fit:
+        if not data.splits["val"]:
+            raise ConfigError(f"study.pool={pooling['pool']} is fitted on validation studies. Set split.val=0.2.")
+        pooling["pool"] = USUAL  # until it is fitted
     info = dataclasses.replace(info, pooling=pooling)
     return info if start.past is None else start.past.info(info)
 

@@ -95,10 +95,10 @@ def test_fits_find_the_video_that_is_right(output, truths, answers, monkeypatch)
         said = torch.tensor(answers)[[number % 2, *torch.randint(2, (count - 1,)).tolist()]]
         features = 0.1 * torch.randn(count, 4) + torch.eye(count)[:, :1]
         bag = bags.Bag(torch.ones(count, dtype=bool), ("good", *["bad"] * (count - 1)), {"y": said}, features)
-        studies.append((bag, video("s", targets={"y": truths[number % 2]})))
+        studies.append((bag, video("s", patient=str(number), targets={"y": truths[number % 2]})))
     scores = fitted.view_scores(studies, [output])
     assert (scores["good"] - scores["bad"])[0].exp() > 10
-    state = fitted.attention_state(studies[:40], studies[40:50], [output], seed=0)
+    state = fitted.attention_state(studies[:50], [output], seed=0)
     assert min(fitted.gated(state, fitted._inputs(bag)).softmax(0)[0, 0] for bag, _ in studies[50:]) > 0.8
 
 
@@ -152,7 +152,9 @@ def test_commands_count_studies(words, medvid, refused, monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize("pool", ["views", "attention"])
 def test_folds_comparisons_and_processes(pool, words, medvid, refused):
-    words = (*words, f"study.pool={pool}", "train.max_steps=0")
+    medvid(*words, "train.max_steps=10", "--out", "first")
+    words = (*words, f"study.pool={pool}", "train.max_steps=0", "--weights", "first/model.safetensors")
+    assert "Leave --final out" in refused("cv", *(w for w in words if "split.test" not in w), "--final")
     medvid("cv", *(w for w in words if "split.test" not in w), "--folds", "2", "--resamples", "100", "--out", "cv")
     assert sorted(answers("cv/cases.csv")) == sorted(f"s{number}" for number in range(12))
     assert "were not scored" not in Path("cv/cv.md").read_text("utf-8")
@@ -160,13 +162,14 @@ def test_folds_comparisons_and_processes(pool, words, medvid, refused):
     for number, model in enumerate(("cv", "cv/fold0", "cv/fold1")):
         medvid("predict", model, "manifest.csv", "--no-video", "--out", f"p{number}")
         each.append(answers(f"p{number}/predictions.csv")["s1"])
+    assert each[1] != each[2]
     assert each[0] == pytest.approx(np.mean(each[1:]))
     medvid(*words, "--out", "one")
     launch = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", "-m", "medvid_core"]
     subprocess.run([*launch, *words, "--out", "two"], check=True)
     assert answers("two/cases.csv") == pytest.approx(answers("one/cases.csv"), abs=1e-3)
     medvid(*words, "study.pool=median", "--out", "median")
-    medvid("compare", "median", "one", "--resamples", "100", "--out", "compared")
+    medvid("compare", "median", "one", "--no-cost", "--resamples", "100", "--out", "compared")
     assert "A case is a study" in next(Path("compared").glob("*.md")).read_text("utf-8")
     medvid(*words, "study.pool=none", "--out", "none")
-    assert "studies and videos" in refused("compare", "one", "none")
+    assert "studies and videos" in refused("compare", "one", "none", "--out", "refused")

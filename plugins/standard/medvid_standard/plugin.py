@@ -679,7 +679,7 @@ def medvid_poolings() -> list[PoolingSpec]:
     }
     fitted = {
         "views": "A weight for each view, fitted on the validation studies.",
-        "attention": "A weight for each video from its features, fitted on the training studies.",
+        "attention": "A weight for each video from its features, fitted on the validation studies.",
     }
     module = "medvid_standard.pooling"
     return [

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor, nn
 
-from medvid_core.data.cases import Case
+from medvid_core.data.cases import Batch, Case
 from medvid_core.engine.inference import OF_CLIPS, OF_WEIGHTS, Windows, predict_case
-from medvid_core.errors import ConfigError, DataError, did_you_mean
+from medvid_core.errors import ConfigError, DataError
 from medvid_core.models import describe
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
@@ -50,7 +50,7 @@ def read_bag(
         except DataError as error:
             problem = str(error)
             continue
-        features.append(torch.cat(seen).mean(0) if seen else torch.zeros(0))
+        features.append(torch.stack(seen).mean(0) if seen else torch.zeros(0))
     if not answers:
         raise DataError(problem)
     return Bag(
@@ -63,24 +63,27 @@ def read_bag(
 
 @contextmanager
 def _inputs(model: nn.Module, layer: str | None) -> Iterator[list[Tensor]]:
-    """Collect, for each call of the model, the input [B,D] of the named layer, or of the last linear one that runs."""
+    """Collect, for each window, the mean input [D] of the named layer, or of the first and the last linear layer.
+
+    The last alone is not enough: by then, a network has dropped much of what a video looks like.
+    """
     seen: list[Tensor] = []
-    latest: dict[str, Tensor] = {}
+    ends: list[Tensor] = []
     modules = {} if layer is None else dict(model.named_modules())
 
     def enter(module: nn.Module, inputs: tuple[Tensor, ...]) -> None:
-        latest["input"] = inputs[0].movedim(-1, 1) if isinstance(module, nn.Linear) else inputs[0]
+        ends[1:] = [inputs[0].movedim(-1 if isinstance(module, nn.Linear) else 1, 0)]
 
-    def leave(*_: object) -> None:
-        if not latest:
-            what = f"layer {layer!r}.{did_you_mean(layer, modules)}" if layer else "linear layer."
-            raise ConfigError(f"The model runs no {what} Name the layer that reads its features: study.features=NAME")
-        found = latest.pop("input").float()
-        seen.append(found.reshape(*found.shape[:2], -1).mean(2).cpu())
+    def leave(module: nn.Module, inputs: tuple[Batch], _: object) -> None:
+        if not ends:
+            what = f"layer {layer!r}" if layer else "linear layer"
+            raise ConfigError(f"The model runs no {what}. Name a layer that reads its features: study.features=NAME")
+        seen.extend([torch.cat([end.float().flatten(1).mean(1) for end in ends]).cpu()] * len(inputs[0]["case_id"]))
+        ends.clear()
 
     with ExitStack() as hooks:
         for name, module in modules.items():
-            if name == layer if layer else isinstance(module, nn.Linear):
+            if (layer and name == layer) or (not layer and isinstance(module, nn.Linear)):
                 hooks.enter_context(module.register_forward_pre_hook(enter))
         if modules:
             hooks.enter_context(model.register_forward_hook(leave))

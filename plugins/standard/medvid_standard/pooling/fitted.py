@@ -1,10 +1,15 @@
-"""Poolings that are fitted after training, on the answers and features of the frozen model: views and attention."""
+"""Poolings that are fitted after training, on the answers and features of the frozen model: views and attention.
+
+Both are fitted on the validation studies, as in stacking (Wolpert, Neural Networks 1992). A network learns its training
+videos by heart, even those that show nothing, so they cannot tell which videos to trust.
+"""
 
 from __future__ import annotations
 
 import base64
+import itertools
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -32,8 +37,10 @@ Labelled = tuple[Bag, Case]
 
 WIDTH = 128
 """Hidden units of the attention."""
-STEPS, STUDIES, DRAWN, DROPPED = 600, 32, 8, 0.3
+STEPS, STUDIES, DRAWN, DROPPED = 300, 32, 8, 0.3
 """Steps of its fit; studies per step; videos drawn of each; probability of dropping one of them."""
+FOLDS, EVERY = 5, 5
+"""Folds that choose the number of steps, and how often they are scored."""
 
 
 @dataclass(frozen=True)
@@ -99,15 +106,23 @@ def _by_output(weights: Tensor, outputs: Sequence[OutputSpec]) -> dict[OutputSpe
     return dict(zip(outputs, torch.split(weights, _heads(outputs), -1), strict=True))
 
 
-def _read(session: Session, part: str, layer: str | None = None) -> list[Labelled]:
-    """Predict the annotated studies of a part, each process its share."""
+def _read(session: Session, layer: str | None = None) -> list[Labelled]:
+    """Predict the annotated validation studies, each process its share.
+
+    Raises:
+        DataError: none can be read.
+    """
     front, outputs, found = session.accelerator, session.info.outputs, {}
-    studies = [study for study in session.studies(part) if any(study.knows(output) for output in outputs)]
+    studies = [study for study in session.studies("val") if any(study.knows(output) for output in outputs)]
     group = waiting_group(front.num_processes)
-    for study in session.progress.track(studies[front.process_index :: front.num_processes], f"pooling, {part}"):
-        with suppress(DataError):  # training and validation have named it
+    for study in session.progress.track(studies[front.process_index :: front.num_processes], "pooling"):
+        with suppress(DataError):  # validation has named it
             found[study.case_id] = read_bag(session.network, outputs, study, session.scorer.windows, layer)
     found = gathered(found, front.num_processes, group)
+    if not found:
+        raise DataError(
+            "No validation study can be read, so the pooling cannot be fitted. The saved model takes the mean."
+        )
     return [(found[study.case_id], study) for study in studies if study.case_id in found]
 
 
@@ -116,7 +131,7 @@ def _packed(state: State) -> str:
 
 
 def _fitted(model: nn.Module) -> State:
-    return load(base64.b64decode(describe(model).pooling["fitted"]))
+    return dict(load(base64.b64decode(describe(model).pooling["fitted"])))
 
 
 def _pooled(model: nn.Module, bag: Bag, outputs: Sequence[OutputSpec], scores: Tensor) -> dict[str, Tensor]:
@@ -125,12 +140,8 @@ def _pooled(model: nn.Module, bag: Bag, outputs: Sequence[OutputSpec], scores: T
 
 
 def fit_views(session: Session) -> str:
-    """Fit the weights of the views on the validation studies; without any, on the training studies."""
-    studies = _read(session, "val")
-    if not studies:
-        session.note("no validation studies: the weights of the views are fitted on the training studies")
-        studies = _read(session, "train")
-    state = view_scores(studies, session.info.outputs)
+    """Fit the weights of the views."""
+    state = view_scores(_read(session), session.info.outputs)
     if len(state) == 1:
         session.note("the videos do not differ in their view (column view): study.pool=views gives the mean")
     return _packed(state)
@@ -167,38 +178,45 @@ def gated(state: State, inputs: Tensor) -> Tensor:
 
 
 def fit_attention(session: Session) -> str:
-    """Fit the attention on the training studies; the validation studies choose the step."""
+    """Fit the attention."""
     config = session.composed.config
-    training, validation = (_read(session, part, config.study.features) for part in ("train", "val"))
-    state = attention_state(training, validation, session.info.outputs, config.seed)
+    state = attention_state(_read(session, config.study.features), session.info.outputs, config.seed)
     if not state["w"].any():
-        session.note("attention did not beat the mean on the validation studies: all videos get the same weight")
+        session.note(
+            "attention did not beat the mean, so all videos get the same weight. It may need a larger split.val"
+        )
     return _packed(state)
 
 
-def attention_state(
-    training: Sequence[Labelled], validation: Sequence[Labelled], outputs: Sequence[OutputSpec], seed: int
-) -> State:
-    """Return the parameters of `gated`. The fit starts from equal weights, that is from the mean."""
-    chance, every = torch.Generator().manual_seed(seed), torch.cat([_inputs(bag) for bag, _ in training])
+def attention_state(studies: Sequence[Labelled], outputs: Sequence[OutputSpec], seed: int) -> State:
+    """Return the parameters of `gated`. Cross-validation over patients chooses how long they are fitted, if at all."""
+    patients = dict.fromkeys(study.group_id for _, study in studies)
+    fold_of = {patient: number % FOLDS for number, patient in enumerate(patients)}
+    losses = torch.zeros(STEPS // EVERY + 1)
+    for fold in set(fold_of.values()) if len(patients) > 1 else ():
+        held_out = Bags.of([pair for pair in studies if fold_of[pair[1].group_id] == fold], outputs, _inputs)
+        rest = [pair for pair in studies if fold_of[pair[1].group_id] != fold]
+        losses += torch.stack([held_out.loss(gated(state, held_out.inputs)) for state in _course(rest, outputs, seed)])
+    return next(itertools.islice(_course(studies, outputs, seed), int(losses.argmin()), None))
+
+
+def _course(studies: Sequence[Labelled], outputs: Sequence[OutputSpec], seed: int) -> Iterator[State]:
+    """Yield the parameters every few steps of a fit that starts from equal weights, that is from the mean."""
+    chance, every = torch.Generator().manual_seed(seed), torch.cat([_inputs(bag) for bag, _ in studies])
     learnt = {name: torch.randn(every.shape[1], WIDTH, generator=chance) / every.shape[1] ** 0.5 for name in "VU"}
     learnt["w"] = torch.zeros(WIDTH, sum(_heads(outputs)))
     optimizer = torch.optim.AdamW([value.requires_grad_() for value in learnt.values()], lr=3e-3, weight_decay=0.1)
     spread = every.std(0, correction=0)
     state = {**learnt, "mean": every.mean(0), "std": spread.masked_fill(spread < 1e-6, 1)}
-    judge = Bags.of(validation or training, outputs, _inputs)
-    best, lowest = state, math.inf
     for step in range(STEPS + 1):
-        with torch.no_grad():
-            if step % 10 == 0 and (loss := float(judge.loss(gated(state, judge.inputs)))) < lowest:
-                best, lowest = {key: value.clone() for key, value in state.items()}, loss
-        chosen = torch.randperm(len(training), generator=chance)[:STUDIES].tolist()
-        bags = Bags.of([training[number] for number in chosen], outputs, _inputs)
+        if step % EVERY == 0:
+            yield {key: value.detach().clone() for key, value in state.items()}
+        chosen = torch.randperm(len(studies), generator=chance)[:STUDIES].tolist()
+        bags = Bags.of([studies[number] for number in chosen], outputs, _inputs)
         scores = gated(state, bags.inputs).masked_fill(~_drawn(bags.present, chance)[..., None], -torch.inf)
         optimizer.zero_grad()
         torch.autograd.backward(bags.loss(scores))
         optimizer.step()
-    return best
 
 
 def _drawn(present: Tensor, chance: torch.Generator) -> Tensor:

@@ -19,6 +19,7 @@ from medvid_core.compose import Composed, compose, read_config_file
 from medvid_core.engine.devices import accelerator
 from medvid_core.engine.folder import reserved
 from medvid_core.engine.load import folds_file
+from medvid_core.engine.pooling import pooling_spec
 from medvid_core.engine.progress import Progress
 from medvid_core.engine.resume import check_formats
 from medvid_core.engine.train import start_of
@@ -271,6 +272,20 @@ def _best(grid: Sequence[GridPoint]) -> GridPoint:
             "another first metric (metrics=[…]) or more validation cases (split.val), in another --out."
         )
     return max(known, key=lambda point: point.validation if point.higher_is_better else -point.validation)
+
+
+def _check_poolings(pools: set[str], final: bool) -> None:
+    """Refuse a pooling that is fitted on validation cases where these must choose it, or where there are none."""
+    for name in sorted(pools - {"auto", "none"}):
+        if pooling_spec(name).fit and len(pools) > 1:
+            raise ConfigError(
+                f"study.pool={name} is fitted on validation cases, so they cannot choose it. Give one value."
+            )
+        if pooling_spec(name).fit and final:
+            raise ConfigError(
+                f"study.pool={name} needs validation cases, and the final model has none. Leave --final out, and "
+                "predict with the folder of the cross-validation."
+            )
 
 
 def _final(job: _Job, words: Sequence[str], runs: Sequence[FinishedRun]) -> Final | None:
