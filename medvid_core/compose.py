@@ -161,7 +161,7 @@ def read_config_file(path: Path) -> dict[str, Any]:
 
 
 def _as_typed(value: Any, typed: Any) -> Any:
-    """Undo what YAML changes in words and numbers: ``off`` and ``False`` to false, ``01`` to 1, ``1.10`` to 1.1.
+    """Undo what YAML changes in words and numbers: ``off`` and ``False`` to false, ``1.10`` to 1.1, ``1:2`` to 62.
 
     They may be the names of classes. Where a setting is a truth value or a number, `_build` converts the text.
 
@@ -176,7 +176,7 @@ def _as_typed(value: Any, typed: Any) -> Any:
     if not isinstance(typed, str):
         return value
     word = isinstance(value, bool) and typed not in ("true", "false")
-    number = isinstance(value, int | float) and re.fullmatch(r"[-+]?[0-9]*\.?[0-9]*", typed) and typed != str(value)
+    number = isinstance(value, int | float) and re.fullmatch(r"[-+]?[0-9:]*\.?[0-9]*", typed) and typed != str(value)
     return typed if word or number else value
 
 

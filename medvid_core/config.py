@@ -392,12 +392,15 @@ class EvaluateConfig:
         overlays: number of best and of worst cases shown in the report.
         prompt: for models that take prompts, what points at each class in a case's first annotated frame: ``point``,
             ``box``, ``mask``, or ``none``. That frame is not scored: an ejection fraction that needs it is undefined.
+        map: for the command ``evaluate``, rules that match the model's classes with the data's: ``a:b`` renames,
+            ``a+b:c`` merges, ``a:-`` drops, ``~a`` marks a different definition, ``data/a@mm`` gives a unit.
     """
 
     at: str = "source"
     batch_size: int = 4
     overlays: int = 2
     prompt: str = "none"
+    map: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         require_choice("evaluate.at", self.at, ("source", "model"))

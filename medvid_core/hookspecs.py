@@ -20,6 +20,7 @@ from medvid_core.specs import (
     LossSpec,
     MetricSpec,
     ModelSpec,
+    OutputSpec,
     PoolingSpec,
     PreprocessorSpec,
     ReaderSpec,
@@ -29,8 +30,10 @@ from medvid_core.specs import (
 )
 
 if TYPE_CHECKING:
+    from medvid_core.compose import Composed
     from medvid_core.config import ClipConfig
-    from medvid_core.data.cases import Case
+    from medvid_core.data.cases import Case, Index
+    from medvid_core.engine.matching import Matching
     from medvid_core.engine.record import Run
     from medvid_core.engine.results import Predicted, Scored
 
@@ -109,6 +112,15 @@ def medvid_poolings() -> Iterable[PoolingSpec]:
 def medvid_baselines() -> Iterable[BaselineSpec]:
     """Return the trivial baselines that this plugin compares models with."""
     raise NotImplementedError
+
+
+@hookspec(firstresult=True)
+def medvid_match(outputs: Sequence[OutputSpec], index: Index, composed: Composed) -> Matching | None:
+    """Say how ``evaluate`` compares a model's ``outputs`` with other data; None if there is nothing to convert.
+
+    ``index`` holds the cases to score. Every process calls it, and the first answer counts. Raise a `ConfigError` if
+    the two cannot be compared.
+    """
 
 
 @hookspec

@@ -19,6 +19,7 @@ from medvid_core.engine.folder import LOCK, reserved
 from medvid_core.engine.kept_rows import FOLDER as UNFINISHED
 from medvid_core.engine.kept_rows import KeptRows, forget
 from medvid_core.engine.load import Loaded, described, load
+from medvid_core.engine.matching import Matching
 from medvid_core.engine.open_data import index_data
 from medvid_core.engine.open_videos import compose_for, config_beside
 from medvid_core.engine.pooling import as_studies, count_studies, study_notes, use_pooling
@@ -40,7 +41,7 @@ from medvid_core.engine.scoring import (
     unseen_classes,
     write_tables,
 )
-from medvid_core.errors import ConfigError, DataError, StoppedError, counted, few, printable, quoted
+from medvid_core.errors import ConfigError, DataError, StoppedError, counted, few, printable
 from medvid_core.metrics.base import CaseMetric, Metric
 from medvid_core.model_info import ModelInfo
 from medvid_core.models import describe, weights_hash
@@ -75,7 +76,7 @@ def evaluate(
         The rows and their summary.
 
     Raises:
-        ConfigError: a model file without its run needs ``data``; or the data's classes are not the model's; or a
+        ConfigError: a model file without its run needs ``data``; or model and data have no common class; or a
             setting that cannot be changed after training; or a column of ``by`` that no case has. DataError: the
             folder to write to is not empty, or in use; or there is no case to score.
     """
@@ -119,11 +120,12 @@ def _score(asked: _Asked, loaded: Loaded, front: Accelerator, folder: Path, scan
     for line in (line for case, row in zip(cases, rows, strict=True) for line in unread_clips(case, row.scored)):
         notes.append(line)
         progress.say(f"note     {line}")
-    if unseen := unseen_classes(rows, asked.info.outputs):
+    if unseen := unseen_classes(rows, asked.outputs):
         notes.append(f"no scored case holds {few(unseen)}: the result says nothing about it")
         progress.say(f"note     {notes[-1]}")
     record = {
         **requested,
+        "mapping": asked.matching.record(rows) if asked.matching else {},
         "scan": scan,
         "preprocess": prepared.record,
         "results": summarise(rows, scorer.metrics),
@@ -155,7 +157,10 @@ class _Asked:
         composed: the settings of its run, overridden by those given now.
         index: the data set.
         part: of the data: ``train``, ``val``, ``test`` or ``all``.
-        cases: to be scored, each with what the model's outputs need.
+        matching: how the model's classes are compared with the data's; None if they are the same.
+        outputs: what is scored.
+        metrics: their names.
+        cases: to be scored, each with what these outputs need.
         columns: by name and case id, the values in the columns by which the result is broken down.
         learnt: ids of the cases that the model has learnt from.
         notes: what a reader of the result should know.
@@ -165,6 +170,9 @@ class _Asked:
     composed: Composed
     index: Index
     part: str
+    matching: Matching | None
+    outputs: tuple[OutputSpec, ...]
+    metrics: Sequence[str]
     cases: Sequence[Case]
     columns: Mapping[str, Mapping[str, str]]
     learnt: Sequence[str]
@@ -184,8 +192,11 @@ def _choose(loaded: Loaded, data: str | None, split: str | None, settings: Seque
     own = (f"clip.frames={info.frames}", f"clip.blend={info.blend}")
     composed = compose_for(info, data, (*own, *settings), config_file)
     index = index_data(composed)
-    _require_same(info.outputs, index.outputs, hasattr(composed.config.dataset.config, "classes"))
     chosen = select_cases(composed, loaded, index, split, settings)
+    at_home = data is None and bool(chosen.parts)
+    if matching := _match(info.outputs, dataclasses.replace(index, cases=tuple(chosen.cases)), composed, at_home):
+        chosen = dataclasses.replace(chosen, cases=list(matching.cases))
+    outputs = matching.outputs if matching else info.outputs
     pooling = use_pooling(
         loaded.model, index.cases, settings, "none" if composed.config.study.pool == "none" else "auto"
     )
@@ -201,7 +212,10 @@ def _choose(loaded: Loaded, data: str | None, split: str | None, settings: Seque
         composed=composed,
         index=index,
         part=chosen.part,
-        cases=[case.only(info.outputs) for case in chosen.cases],
+        matching=matching,
+        outputs=outputs,
+        metrics=matching.metrics if matching else metric_names(composed.config.metrics, outputs),
+        cases=[case.only(outputs) for case in chosen.cases],
         columns={
             column: dict(zip((s.case_id for s in studies), values_by(column, studies, parts), strict=True))
             for column in by
@@ -222,8 +236,10 @@ def _prepare(asked: _Asked, front: Accelerator, progress: Progress) -> tuple[Sco
     pointing = pointing_of(asked.composed.model, config.evaluate)
     how = info.clip_config(config.clip, blend=config.clip.blend)  # may differ from training
     clips, preparation = plan_clips(info, how, registry(), asked.cases, config.cache)
-    metrics = build_metrics(registry(), config.metrics, info.outputs)
-    scorer = Scorer(info.outputs, metrics, clips, config.evaluate, front.device, pointing, progress.frames)
+    metrics = build_metrics(registry(), asked.metrics, asked.outputs)
+    scorer = Scorer(
+        asked.outputs, metrics, clips, config.evaluate, front.device, pointing, progress.frames, asked.matching
+    )
     if preparation is None:
         return scorer, asked.cases, PreparedCases({}, {}, {})
     prepared = preparation.prepare(asked.cases, config.cache, front, progress)
@@ -240,15 +256,17 @@ def _record(asked: _Asked, loaded: Loaded, scorer: Scorer) -> dict[str, Any]:
             "root": config.data_root,
             "settings": dataclasses.asdict(config.dataset.config),
             "fingerprint": fingerprint(asked.index),
+            "outputs": [dataclasses.asdict(output) for output in asked.outputs],
             "split": asked.part,
             "cases": len(asked.studies(asked.cases)),
             "learnt_by_the_run": asked.learnt,
         },
         "evaluate": dataclasses.asdict(config.evaluate),
         "studies": count_studies(asked.cases, asked.info.pooling),
+        "mapping": asked.matching.record() if asked.matching else {},
         "overlap": clip.overlap,
         "blend": clip.blend,
-        "metrics": list(metric_names(config.metrics, asked.info.outputs)),
+        "metrics": list(asked.metrics),
     }
 
 
@@ -258,6 +276,8 @@ def _write(scored: Scored) -> None:
     write_json(scored.folder / "summary.json", scored.record)
     summary = scored.record["results"]
     width = max(28, *map(len, summary))
+    for line in scored.record["mapping"].get("said", ()):
+        print(printable(f"mapped   {line}"))
     for name, value in summary.items():
         print(printable(f"{name:<{width}} {value:.4f}"))
     Observers(registry()).notify("medvid_scored", scored=scored)
@@ -308,23 +328,19 @@ def _require_free(folder: Path) -> None:
         raise DataError(f"{folder} is not empty. Choose another --out.")
 
 
-def _require_same(outputs: Sequence[OutputSpec], offered: Sequence[OutputSpec], named: bool) -> None:
-    """Refuse data that lack the model's outputs; ``named``: whether ``dataset.classes`` names their classes.
+def _match(outputs: Sequence[OutputSpec], index: Index, composed: Composed, own: bool) -> Matching | None:
+    """Ask the plugins how to compare a model with data; None: as they are. ``own``: whether it was trained with them.
 
     Raises:
-        ConfigError: an output is missing, or has other classes.
+        ConfigError: they cannot be compared.
     """
-    for output in outputs:
-        found = next((other for other in offered if (other.name, other.task) == (output.name, output.task)), None)
-        if found is None or found.classes != output.classes:
-            theirs = " and ".join(_described(other) for other in (offered if found is None else [found]))
-            alike = named and found is not None and len(found.classes) == len(output.classes)
-            classes = quoted(f"dataset.classes=[{', '.join(output.classes)}]")
-            raise ConfigError(
-                f"The model predicts {_described(output)}, but the data hold {theirs}. "
-                + (f"If these are the same, say so: {classes}" if alike else "Evaluate on data with the same classes.")
-            )
-
-
-def _described(output: OutputSpec) -> str:
-    return f"{output.name} ({output.task}: {', '.join(output.classes)})"
+    offered = {(output.name, output.task, output.classes) for output in index.outputs}
+    same = not composed.config.evaluate.map and all((o.name, o.task, o.classes) in offered for o in outputs)
+    if same and own:
+        return None
+    found: Matching | None = registry().manager.hook.medvid_match(outputs=outputs, index=index, composed=composed)
+    if found is None and not same:
+        raise ConfigError(
+            "The data's classes are not the model's, and no plugin maps them: see medvid-run plugins list."
+        )
+    return found

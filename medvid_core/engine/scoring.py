@@ -34,6 +34,7 @@ from medvid_core.engine.inference import (
     predict_case,
     segment_case,
 )
+from medvid_core.engine.matching import Matching
 from medvid_core.errors import ConfigError, DataError, quoted
 from medvid_core.metrics.base import (
     CURVE,
@@ -86,6 +87,7 @@ class Scorer:
     device: torch.device
     pointing: Pointing | None = None
     watch: Watch = lambda frame, frames: None
+    matching: Matching | None = None
 
     @property
     def masks(self) -> OutputSpec | None:
@@ -108,16 +110,28 @@ class Scorer:
         Raises:
             DataError: the frame cannot be read.
         """
-        return None if self.pointing is None else self.pointing.annotated(case, self.settings.prompt)
+        if self.pointing is None:
+            return None
+        return self.pointing.annotated(self.matching.for_prompts(case) if self.matching else case, self.settings.prompt)
 
     def segment(self, model: nn.Module, case: Case) -> Iterator[FrameBlock]:
         """Yield the class probabilities of a case as they come."""
-        assert self.masks is not None
-        return segment_case(model, self.masks, case, self.windows, self.prompts(case))
+        own = masks_of(self._predicted)
+        assert own is not None
+        for block in segment_case(model, own, case, self.windows, self.prompts(case)):
+            yield replace(block, probabilities=self._convert({own.name: block.probabilities})[own.name])
 
     def predict(self, model: nn.Module, case: Case) -> ScoredCase:
         """Return the predictions for a case other than masks, with the ground truth."""
-        return with_truth(case, self.others, predict_case(model, self.others, case, self.windows))
+        predicted = predict_case(model, without_masks(self._predicted), case, self.windows)
+        return with_truth(case, self.others, self._convert(predicted))
+
+    @property
+    def _predicted(self) -> tuple[OutputSpec, ...]:
+        return self.matching.predicted if self.matching else self.outputs
+
+    def _convert(self, predicted: dict[str, Tensor]) -> dict[str, Tensor]:
+        return self.matching.convert(predicted) if self.matching else predicted
 
 
 def pointing_of(spec: ModelSpec, settings: EvaluateConfig) -> Pointing | None:

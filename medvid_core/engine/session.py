@@ -241,6 +241,8 @@ class Start:
 def open_session(start: Start) -> Session:
     """Build everything the loop needs, and write the first record."""
     config, registry = start.composed.config, start.registry
+    if config.evaluate.map:
+        raise ConfigError("evaluate.map has no effect on training. Give it to medvid-run evaluate afterwards.")
     front = accelerator(config.train.precision)
     trackers = chosen_trackers(config, registry)
     progress = Progress(enabled=front.is_main_process)

@@ -243,7 +243,8 @@ def test_a_folder_of_test_cases_alone_is_scored(medvid, vtus, tmp_path):
 def test_evaluation_on_other_classes_is_refused(refused, tiny_run, vtus):
     assert refused("evaluate", tiny_run, "--data", vtus(), "--split", "all") == (
         "The model predicts mask (segmentation: background, lv, myocardium), but the data hold mask "
-        "(segmentation: nodule). Evaluate on data with the same classes."
+        "(segmentation: nodule): no class is common. If two names mean the same, say so, as in: "
+        '"evaluate.map=[lv:nodule]"'
     )
 
 
@@ -253,8 +254,8 @@ def test_the_same_classes_under_other_names(refused, medvid, vtus, tmp_path):
     model = create_model("unet", outputs=(OutputSpec(name="mask", task="segmentation", classes=("class1",)),))
     save_model(model, tmp_path / "m.safetensors")
     words = ("evaluate", tmp_path / "m.safetensors", "--data", root, "--out", tmp_path / "e")
-    said, _, advice = refused(*words).rpartition("If these are the same, say so: ")
-    assert said == "The model predicts mask (segmentation: class1), but the data hold mask (segmentation: nodule). "
+    said, _, advice = refused(*words).rpartition(": no class is common. If two names mean the same, say so, as in: ")
+    assert said == "The model predicts mask (segmentation: class1), but the data hold mask (segmentation: nodule)"
     medvid(*words, *shlex.split(advice))
     assert [row["case_id"] for row in csv.DictReader((tmp_path / "e" / "cases.csv").open())] == ["x"]
 

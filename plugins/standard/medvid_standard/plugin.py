@@ -16,6 +16,7 @@ from medvid_core.specs import (
     LossSpec,
     MetricSpec,
     ModelSpec,
+    OutputSpec,
     PoolingSpec,
     ReaderSpec,
     TaskSpec,
@@ -23,8 +24,10 @@ from medvid_core.specs import (
 )
 
 if TYPE_CHECKING:
+    from medvid_core.compose import Composed
     from medvid_core.config import ClipConfig
-    from medvid_core.data.cases import Case
+    from medvid_core.data.cases import Case, Index
+    from medvid_core.engine.matching import Matching
     from medvid_core.engine.record import Run
     from medvid_core.engine.results import Predicted, Scored
 
@@ -711,6 +714,14 @@ def medvid_baselines() -> list[BaselineSpec]:
         )
         for name, (build, summary) in offered.items()
     ]
+
+
+@hookimpl(trylast=True)
+def medvid_match(outputs: Sequence[OutputSpec], index: Index, composed: Composed) -> Matching | None:
+    """Match classes by the vocabulary and by ``evaluate.map``."""
+    from medvid_standard.mapping.match import match
+
+    return match(outputs, index, composed)
 
 
 @hookimpl(tryfirst=True)

@@ -34,7 +34,12 @@ class Term:
 
 _TABLE: dict[Kind, tuple[tuple[str, str, str, str], ...]] = {
     "structure": (
-        ("lv", "Left ventricle", "87878005", "lv_cavity lv_endo lv_blood_pool"),
+        (
+            "lv",
+            "Left ventricle",
+            "87878005",
+            "lv-cavity lv-endo lv-endocardium lv-blood-pool endo endocardium left-ventricle left-ventricular-cavity",
+        ),
         ("myo", "Left ventricle myocardium", "49848007", "myocardium lv_myo lv_myocardium epicardium"),
         ("la", "Left atrium", "82471001", ""),
         ("rv", "Right ventricle", "53085002", "rv_cavity"),
@@ -93,8 +98,8 @@ TERMS = tuple(
 
 
 def folded(name: str) -> str:
-    """Return a name without case, and without spaces, ``_`` and ``-`` between words; ``-1`` and ``1-2`` stay."""
-    return re.sub(r"(?<=[^\W\d_])[\s_-]+(?=\w)|(?<=\d)[\s_-]+(?=[^\W\d_])", "", name.strip().casefold())
+    """Return a name without case, and without spaces, ``_``, ``.`` and ``-`` between words; ``-1`` and ``1-2`` stay."""
+    return re.sub(r"(?<=[^\W\d_])[\s_.-]+(?=\w)|(?<=\d)[\s_-]+(?=[^\W\d_])", "", name.strip().casefold())
 
 
 _BY_NAME = {folded(name): each for each in TERMS for name in (each.name, each.meaning, *each.aliases)}

@@ -19,7 +19,6 @@ side.
 from __future__ import annotations
 
 import math
-import re
 
 import numpy as np
 import numpy.typing as npt
@@ -28,27 +27,10 @@ from scipy import ndimage
 from medvid_core.errors import ConfigError
 from medvid_core.metrics.base import Floats
 from medvid_core.specs import OutputSpec
+from medvid_standard.vocabulary import term
 
 DISCS = 20
-NAMES = (
-    "lv",
-    "lv-cavity",
-    "lv-endo",
-    "lv-endocardium",
-    "lv-blood-pool",
-    "endo",
-    "endocardium",
-    "left-ventricle",
-    "left-ventricular-cavity",
-)
-"""Accepted names for the class of the cavity, in upper or lower case, with or without separators."""
-
 _SIDEWAYS = 0.5
-
-
-def _plain(name: str) -> str:
-    """A name in lower case without separators."""
-    return re.sub(r"[\W_]", "", name.lower())
 
 
 def left_ventricle(output: OutputSpec) -> int:
@@ -57,15 +39,16 @@ def left_ventricle(output: OutputSpec) -> int:
     Raises:
         ConfigError: no foreground class, or more than one, has such a name; the text names the classes.
     """
-    known = {_plain(name) for name in NAMES}
+    lv = term("lv")
+    assert lv is not None
     first = 0 if len(output.classes) == 1 else 1
-    found = [number for number, name in enumerate(output.classes[first:], 1) if _plain(name) in known]
+    found = [number for number, name in enumerate(output.classes[first:], 1) if term(name) is lv]
     if len(found) != 1:
         what = "more than one class has" if found else "no class has"
         raise ConfigError(
             f"The left ventricle is to be measured, but {what} a name for it: {', '.join(output.classes)}. "
-            f"Known names: {', '.join(NAMES)}. Name the class so (dataset.classes=[…] where the data set has that "
-            "setting), or leave out metrics such as ejection-fraction and temporal-consistency."
+            f"Known names: lv, {', '.join(lv.aliases)}. Name the class so (dataset.classes=[…] where the data set has "
+            "that setting), or leave out metrics such as ejection-fraction and temporal-consistency."
         )
     return found[0]
 

@@ -23,6 +23,7 @@ from medvid_standard.phantoms.heart import (
     ISOVOLUMIC_RELAXATION_S,
     WALLS,
     LeftVentricle,
+    chambers,
     echogenicity,
     systole_s,
     valve_opening,
@@ -264,6 +265,15 @@ def render_masks(case: EchoCase) -> Bytes:
     return np.concatenate([scene.masks(slice(k, min(k + step, case.frames))) for k in range(0, case.frames, step)])
 
 
+def render_chambers(case: EchoCase) -> Bytes:
+    """Draw masks [T,H,W] of the whole heart: `CLASSES`, then left atrium, right ventricle and right atrium."""
+    scene = _Scene(case, np.random.default_rng([case.seed, case.index, 1]))
+    masks: Bytes = (
+        chambers(case.ventricle, *scene.to_heart(*scene.pixels, slice(None)), scene.activation) * scene.inside
+    )
+    return masks
+
+
 class _Scene:
     """What stays constant over the frames of a clip."""
 
@@ -289,7 +299,7 @@ class _Scene:
     def draw(self, frames: slice, rng: np.random.Generator) -> Bytes:
         """The video of some frames."""
         case, activation, opening = self.case, self.activation[frames], self.opening[frames]
-        x, y = self._to_heart(*self.beams, frames)
+        x, y = self.to_heart(*self.beams, frames)
         place = case.ventricle.walls(x, y, activation)
         scatter, mirror = echogenicity(case.ventricle, place, y, activation, opening, self.blood)
         speckles = speckle.scatterers(self.texture, *case.ventricle.material(place))
@@ -305,11 +315,11 @@ class _Scene:
 
     def masks(self, frames: slice) -> Bytes:
         """The masks of some frames."""
-        found = self.case.ventricle.mask(*self._to_heart(*self.pixels, frames), self.activation[frames])
+        found = self.case.ventricle.mask(*self.to_heart(*self.pixels, frames), self.activation[frames])
         masks: Bytes = found * self.inside
         return masks
 
-    def _to_heart(self, x: Floats, z: Floats, frames: slice) -> tuple[Floats, Floats]:
+    def to_heart(self, x: Floats, z: Floats, frames: slice) -> tuple[Floats, Floats]:
         """Probe coordinates [H, W] to heart coordinates [T, H, W], in mm."""
         shift_x, shift_z, turn = (m[frames] for m in self.motion)
         dx, dz = x - (self.case.apex_mm[0] + shift_x), z - (self.case.apex_mm[1] + shift_z)
@@ -317,7 +327,7 @@ class _Scene:
         return dx * cos + dz * sin, dz * cos - dx * sin
 
     def from_heart(self, x: Floats, y: Floats) -> tuple[Floats, Floats]:
-        """Heart coordinates [T, N] to probe coordinates, in mm: the inverse of `_to_heart`."""
+        """Heart coordinates [T, N] to probe coordinates, in mm: the inverse of `to_heart`."""
         shift_x, shift_z, turn = (m[:, 0] for m in self.motion)
         cos, sin = np.cos(self.case.tilt_rad + turn), np.sin(self.case.tilt_rad + turn)
         return x * cos - y * sin + self.case.apex_mm[0] + shift_x, x * sin + y * cos + self.case.apex_mm[1] + shift_z

@@ -16,7 +16,7 @@ from medvid_standard.report.predictions import predictions_section, write_confus
 from medvid_standard.report.rundata import run_data
 from medvid_standard.report.studies import studies_section
 from medvid_standard.report.tables import metrics_section
-from medvid_standard.report.text import document
+from medvid_standard.report.text import document, esc, section, tag
 from medvid_standard.studies.breakdown import Breakdown
 
 
@@ -36,6 +36,7 @@ def write_evaluation(scored: Scored, breakdowns: Sequence[Breakdown]) -> Path:
     data = run.record["dataset"]
     cases = f"{counted(len(run.scored), 'case')} of {data['cases']} scored, split {data['split']}"
     parts = [
+        _mapping_section(run.record["mapping"].get("said", ())),
         metrics_section(run),
         *(breakdown_section(breakdown) for breakdown in breakdowns),
         predictions_section(run, evidence),
@@ -46,3 +47,9 @@ def write_evaluation(scored: Scored, breakdowns: Sequence[Breakdown]) -> Path:
     footer = f"medvid · {run.record['finished']}"
     write_text(path, document(f"{run_title(run)}: evaluation", cases, notices(run), parts, footer))
     return path
+
+
+def _mapping_section(lines: Sequence[str]) -> str:
+    """Return how the model's classes were compared with the data's; empty if they are the same."""
+    items = "".join(tag("li", esc(line)) for line in lines)
+    return section("What was compared", tag("ul", items)) if lines else ""

@@ -251,8 +251,7 @@ def run_data(scored: Scored, overlays: Sequence[Mapping[str, Any]] = ()) -> RunD
     """
     record = scored.record
     if not scored.trained:
-        data = {**record["dataset"], "outputs": record["model"]["outputs"]}
-        record = {**record, "metrics": dict(scored.metrics), "dataset": data}
+        record = {**record, "metrics": dict(scored.metrics)}
     columns = dict.fromkeys(name for row in scored.rows for name in row)
     run = dataclasses.replace(_read_files(scored.folder, record), overlays=overlays)
     return run.with_rows([{name: row.get(name, "") for name in columns} for row in scored.rows])

@@ -1,0 +1,1 @@
+"""Compare a model with data that have other classes, names or units: see `match.match`."""
