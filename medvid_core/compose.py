@@ -321,7 +321,7 @@ def detect_dataset(registry: Registry, root: Path) -> DatasetSpec:
             f"{did_you_mean(str(root), names)} Data sets by name: {', '.join(names)}."
         )
     failed: list[Problem] = []
-    able = [spec for spec, can_read in registry.asked(DatasetSpec, "can_read", root, failed) if can_read]
+    able = _able(registry, root, failed)
     if len(able) == 1:
         return able[0]
     readable = ", ".join(spec.name for spec in registry.specs(DatasetSpec) if spec.can_read)
@@ -341,11 +341,12 @@ def detect_dataset(registry: Registry, root: Path) -> DatasetSpec:
 
 def datasets_for(registry: Registry, root: Path) -> list[DatasetSpec]:
     """Return the data sets that can read a folder or file, judging by file names; none if it does not exist."""
-    return (
-        [spec for spec, can_read in registry.asked(DatasetSpec, "can_read", root, []) if can_read]
-        if root.exists()
-        else []
-    )
+    return _able(registry, root, []) if root.exists() else []
+
+
+def _able(registry: Registry, root: Path, failed: list[Problem]) -> list[DatasetSpec]:
+    able = [spec for spec, can_read in registry.asked(DatasetSpec, "can_read", root, failed) if can_read]
+    return [spec for spec in able if not spec.generic] or able
 
 
 def _choose_dataset(registry: Registry, data: str | None, user: _Layers, embedded: str) -> tuple[DatasetSpec, str]:

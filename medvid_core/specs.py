@@ -243,6 +243,7 @@ class DatasetSpec:
 
     Attributes:
         can_read: ``(root: Path) -> bool``, looking at file names only. Empty for data sets without a folder.
+        generic: whether the layout is so general that it gives way to any other that fits.
         hint: ``(root: Path) -> str``: advice for a folder that no data set can read but that nearly has this layout;
             empty text for any other.
         index: ``(root: Path | None, config) -> Index``; opens as few files as it can.
@@ -260,6 +261,7 @@ class DatasetSpec:
     index: str
     config: str = NO_SETTINGS
     can_read: str = ""
+    generic: bool = False
     hint: str = ""
     unlabelled: str = ""
     loose: str = ""

@@ -146,9 +146,10 @@ class Case:
             NaN where unknown. Frames without any are left out.
         history: name of a target → (time, value) at earlier visits, oldest first; the target itself is then the value
             at ``visit_time``. All these times are in seconds from the same start as ``times_s``.
-        source_frames: for a prepared video, the number of each frame in the original recording; empty: the same.
+        source_frames: if frames were left out, the number of each frame in the original recording; empty: the same.
         study_uid: pseudonym of the DICOM study the video is from; one study has one patient. Empty where unknown.
         recording: fingerprint of the video's content, see `medvid_core.data.identity`; data sets leave it empty.
+        public_name: names a recording that several public data sets hold in different files: the same in all of them.
         clips: if the case stands for a study with one answer, its videos; its own streams are those of the first.
     """
 
@@ -173,6 +174,7 @@ class Case:
     source_frames: tuple[int, ...] = ()
     study_uid: str = ""
     recording: str = ""
+    public_name: str = ""
     clips: tuple[Case, ...] = ()
 
     def is_labelled(self, frame: int) -> bool:

@@ -167,12 +167,14 @@ class Remembered:
         patient: of the group.
         study: of the DICOM study; empty if there is none.
         clips: how many clips an epoch has of it.
+        public_name: see `Case`; it is no secret, so it is not hashed.
     """
 
     recording: str
     patient: str
     study: str = ""
     clips: int = 0
+    public_name: str = ""
 
 
 @dataclass(frozen=True)
@@ -201,6 +203,7 @@ class Memory:
                     patient=_salted(salt, case.group_id),
                     study=_salted(salt, case.study_uid),
                     clips=clips.get(case.case_id, 0),
+                    public_name=case.public_name,
                 )
                 for case in cases
             },

@@ -70,9 +70,19 @@ class _Known:
         part_of = {name: part for part, names in self.recorded.items() for name in names}
         return {case_id: part_of[name] for case_id, name in self.names.items() if name in part_of}
 
+    @property
+    def trained(self) -> list[str]:
+        """Return the ids of the run's own cases that it trained or validated on."""
+        return [name for part in ("train", "val") for name in self.recorded.get(part, ())]
+
+    def republished(self, cases: Sequence[Case]) -> list[str]:
+        """Return the cases that the model has learnt from in the files of another data set."""
+        learnt = {each.cases[name].public_name for each in self.memories for name in self.trained if name in each.cases}
+        return [c.case_id for c in cases if c.public_name and c.public_name in learnt and c.case_id not in self.names]
+
     def learnt(self, cases: Sequence[Case]) -> tuple[list[str], list[str]]:
         """Return the cases whose recordings the model has learnt from, and the others of the same patients."""
-        parts, trained = self.parts, [name for part in ("train", "val") for name in self.recorded.get(part, ())]
+        parts, trained = self.parts, self.trained
         same = {name for memory in self.memories for name in memory.same_patients(cases, trained, self.at_home)}
         seen = [case.case_id for case in cases if parts.get(case.case_id) in ("train", "val")]
         return seen, [case.case_id for case in cases if case.case_id in same and case.case_id not in seen]
@@ -103,6 +113,9 @@ def select_cases(
         part, found = _of_the_run(known, cases, split, notes)
     else:
         part, found = _of_others(composed, index, split, settings)
+    if shared := known.republished(found):
+        found = [case for case in found if case.case_id not in shared]
+        notes.append(f"{len(shared)} case(s) left out, which the model learnt from in another data set: {few(shared)}")
     if not found and part == "test" and "train" in known.parts.values():
         elsewhere = f" Results on unseen cases are in {loaded.home / 'cv.md'}." if loaded.runs else ""
         raise DataError(

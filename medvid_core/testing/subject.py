@@ -47,7 +47,7 @@ _OUTPUTS = {
     "regression": (("ejection_fraction",),),
     "ordinal": (("none", "mild", "moderate", "severe"),),
     "anomaly": (("anomaly",),),
-    "points": (("apex", "base"),),
+    "points": (("axis_start", "axis_end"),),
 }
 
 

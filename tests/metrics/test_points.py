@@ -36,3 +36,11 @@ def test_mm_and_pixels_are_never_averaged():
     found = metric.summarise([in_mm, in_pixels])
     assert found["point-error"] == found["point-error/mm"] == 5
     assert "point-error/pixels" not in found
+
+
+def test_a_line_in_the_wrong_place_may_have_the_right_length():
+    metric = create_metric("length-error", [OutputSpec(name="x", task="points", classes=("wall_start", "wall_end"))])
+    assert metric.per_case(scored([7, 9], (0.2, 0.15)))["length-error"] == 0
+    found = metric.summarise([scored([[0, 0], [-20, -5]], (0.2, 0.15)), scored([[0, 0], [50, 0]])])
+    assert found == pytest.approx(dict.fromkeys(("length-error", "length-error/mm", "length-error/wall"), 5 - 3))
+    assert create_metric("length-error", [OUTPUT]).summarise([scored([1, 1])]) == {}

@@ -2,4 +2,59 @@
 
 from __future__ import annotations
 
+from typing import Any
+
+from medvid_core.hookspecs import hookimpl
+from medvid_core.specs import Card, DatasetSpec
+
 MEDVID_PLUGIN_API = (2, 1)
+
+_PHASES = ("frame_classification",)
+
+
+def _public(name: str, tasks: tuple[str, ...], summary: str, **parts: str) -> DatasetSpec:
+    module = name.replace("-", "_")
+    parts = {"can_read": f"{module}:can_read", "index": f"{module}:index", **parts}
+    named: dict[str, Any] = {key: f"medvid_clinic.datasets.{part}" for key, part in parts.items()}
+    return DatasetSpec(name=name, tasks=tasks, card=Card(summary=summary, code_license="Apache-2.0"), **named)
+
+
+PUBLIC = (
+    _public(
+        "echonet-lvh",
+        ("points", "regression"),
+        "EchoNet-LVH: MeasurementsList.csv, Batch*/*.avi; walls and diameters, as lines and in cm.",
+    ),
+    _public(
+        "echonet-pediatric",
+        ("regression",),
+        "EchoNet-Pediatric: A4C/ and PSAX/ with FileList.csv and Videos/; the EF of each study.",
+        config="echonet_pediatric:PediatricConfig",
+    ),
+    _public(
+        "cholec80",
+        _PHASES,
+        "Cholec80: videos/, phase_annotations/, tool_annotations/; phases and tools, one frame a second.",
+        config="cholec80:Cholec80Config",
+        unlabelled="operations:unlabelled",
+    ),
+    _public(
+        "cholect50",
+        _PHASES,
+        "CholecT50: videos/VID*/*.png, labels/VID*.json; phases, divided like Cholec80.",
+        config="operations:PartsConfig",
+    ),
+    _public(
+        "autolaparo",
+        _PHASES,
+        "AutoLaparo, task 1: videos/*.mp4, labels/label_*.txt; phases, one frame a second.",
+        config="autolaparo:AutoLaparoConfig",
+        unlabelled="operations:unlabelled",
+    ),
+)
+
+
+@hookimpl
+def medvid_datasets() -> list[DatasetSpec]:
+    """Public data sets of echocardiograms and operations."""
+    return [*PUBLIC]

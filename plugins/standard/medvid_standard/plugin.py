@@ -263,6 +263,7 @@ def medvid_datasets() -> list[DatasetSpec]:
             name="class-folders",
             tasks=("classification", "ordinal"),
             can_read=f"{module}.class_folders:can_read",
+            generic=True,
             index=f"{module}.class_folders:index",
             config=f"{module}.class_folders:ClassFoldersConfig",
             card=Card(
@@ -580,6 +581,7 @@ _CASE_METRICS = (
     ("video-ap", _ANOMALY, "anomaly:VideoAP", "Average precision of videos, with the prevalence."),
     ("sensitivity-at-95-specificity", _ANOMALY, "anomaly:Sensitivity", "Share of abnormal frames that raise an alarm."),
     ("point-error", _POINTS, "points:PointError", "Mean distance between predicted and true points, in mm.", False),
+    ("length-error", _POINTS, "points:LengthError", "Mean absolute error of the lengths of lines, in mm.", False),
     ("detection-delay", _ANOMALY, "anomaly:DetectionDelay", "Delay from onset to first alarm, in frames.", False),
 )
 

@@ -1,11 +1,11 @@
-"""The metric of points: how far they are from where they should be."""
+"""Metrics of points: how far they are from where they should be, and how wrong the lines between them are."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
 from medvid_core.metrics.base import CaseMetric, ScoredCase, mean
-from medvid_standard.tasks.points import distances, unit_of
+from medvid_standard.tasks.points import distances, lengths, unit_of
 
 
 class PointError(CaseMetric):
@@ -32,5 +32,31 @@ class PointError(CaseMetric):
 
     def summarise(self, cases: Sequence[ScoredCase]) -> dict[str, float]:
         """Return the mean over cases."""
-        measured = [case for case in cases if unit_of(case) == "mm"]
-        return super().summarise(measured or cases) or {self.column(output): mean([]) for output in self.outputs}
+        return super().summarise(_of_one_unit(cases)) or {self.column(output): mean([]) for output in self.outputs}
+
+
+class LengthError(CaseMetric):
+    """Mean absolute error of the length of each line, from ``NAME_start`` to ``NAME_end``; parts: each line.
+
+    Lengths are compared in the frames in which both ends are known. Units as in `PointError`; nothing without lines.
+    """
+
+    def per_case(self, case: ScoredCase) -> dict[str, float]:
+        """Return the error of each line, and their mean."""
+        row: dict[str, float] = {}
+        for output in self.outputs:
+            if output.name not in case.true_frames:
+                continue
+            predicted, true = (lengths(output, case, each[output.name]) for each in (case.predicted, case.true_frames))
+            if errors := {self.column(output, line): mean(abs(predicted[line] - true[line])) for line in true}:
+                value = mean(list(errors.values()))
+                row |= {self.column(output): value, self.column(output, unit_of(case)): value, **errors}
+        return row
+
+    def summarise(self, cases: Sequence[ScoredCase]) -> dict[str, float]:
+        """Return the mean over cases."""
+        return super().summarise(_of_one_unit(cases))
+
+
+def _of_one_unit(cases: Sequence[ScoredCase]) -> Sequence[ScoredCase]:
+    return [case for case in cases if unit_of(case) == "mm"] or cases

@@ -283,6 +283,7 @@ class Bands:
 def bands_plot(rows: Sequence[Bands], colours: Mapping[str, str], title: str, alt: str) -> str:
     """Return coloured bands for the frames of each case, the true class above the predicted one."""
     names = list(colours)
+    columns = min(6, len(names), 72 // (min(24, max(map(len, names))) + 4))  # 72 letters fit beside the title
 
     def draw(axes: Axes) -> None:
         from matplotlib.patches import Patch
@@ -304,7 +305,7 @@ def bands_plot(rows: Sequence[Bands], colours: Mapping[str, str], title: str, al
         axes.grid(visible=False)
         axes.tick_params(axis="y", length=0)
         patches = [Patch(facecolor=colour, label=shortened(name, 24)) for name, colour in colours.items()]
-        axes.legend(handles=patches, loc="lower right", bbox_to_anchor=(1, 1), ncols=min(6, len(patches)))
+        axes.legend(handles=patches, loc="lower right", bbox_to_anchor=(1, 1), ncols=columns)
 
-    rows_of_legend = -(-len(names) // 6)
+    rows_of_legend = -(-len(names) // columns)
     return plot(draw, alt, width=9.2, height=1.0 + 0.25 * rows_of_legend + 0.62 * len(rows))

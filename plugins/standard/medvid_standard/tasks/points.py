@@ -23,6 +23,9 @@ if TYPE_CHECKING:
 _MAPS = 5
 """Number of axes of maps, [B,T,K,H,W]; x and y have one less."""
 
+ENDS = ("_start", "_end")
+"""Two points whose names differ only in these endings are the ends of a line."""
+
 _NAMED = 6
 """Maximum number of points that are named in the picture."""
 
@@ -38,7 +41,7 @@ class Points(Task):
     belongs_to = "frame"
     of_cases = False
     fit_meaning = "how near the predicted points are to the true ones"
-    metrics = ("point-error",)
+    metrics = ("point-error", "length-error")  # the second if there are lines
 
     def is_known(self, case: Case, output: OutputSpec) -> bool:
         """Whether any frame has a point."""
@@ -166,6 +169,18 @@ def distances(output: OutputSpec, case: ScoredCase) -> Floats:
     """Return the distance of each point from its true position [T,K], see `unit_of`; NaN if unknown."""
     predicted = case.predicted[output.name]
     true = case.true_frames.get(output.name, np.full(predicted.shape, math.nan))
+    return _norm(predicted - true, case)
+
+
+def lengths(output: OutputSpec, case: ScoredCase, points: Floats) -> dict[str, Floats]:
+    """Return the length [T] of each line (see `ENDS`) among points [T,K,2] of a case, see `unit_of`."""
+    start, end = ENDS
+    place = dict(zip(output.classes, points.swapaxes(0, 1), strict=True))
+    lines = [name.removesuffix(start) for name in place if name.endswith(start)]
+    return {line: _norm(place[line + end] - place[line + start], case) for line in lines if line + end in place}
+
+
+def _norm(vectors: Floats, case: ScoredCase) -> Floats:
     size = np.array(case.spacing[::-1]) if unit_of(case) == "mm" else np.ones(2)
-    found: Floats = np.hypot(*np.moveaxis((predicted - true) * size, -1, 0))
+    found: Floats = np.hypot(*np.moveaxis(vectors * size, -1, 0))
     return found

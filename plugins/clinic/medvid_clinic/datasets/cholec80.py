@@ -1,0 +1,76 @@
+"""Cholec80: phases and tools of 80 laparoscopic cholecystectomies.
+
+Frames count from 0, at 25 a second. Every frame has a phase; every 25th says which tools it shows.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from medvid_clinic.datasets.operations import (
+    PartsConfig,
+    index_operations,
+    labelled,
+    number_of,
+    open_video,
+    read_labels,
+)
+from medvid_clinic.datasets.reading import videos_in
+from medvid_core.data.cases import Case, Index
+from medvid_core.specs import OutputSpec
+from medvid_standard.datasets.folders import require_folder
+
+LAYOUT = "videos/video01.mp4 and phase_annotations/video01-phase.txt, as Cholec80 is published"
+PHASES = (
+    *("Preparation", "CalotTriangleDissection", "ClippingCutting", "GallbladderDissection"),
+    *("GallbladderPackaging", "CleaningCoagulation", "GallbladderRetraction"),
+)
+PHASE = OutputSpec(name="phase", task="frame_classification", classes=PHASES)
+TOOLS = ("grasper", "bipolar", "hook", "scissors", "clipper", "irrigator", "specimenbag")
+FPS = 25
+
+
+@dataclass(frozen=True, kw_only=True)
+class Cholec80Config(PartsConfig):
+    """What is read, and which videos are held out.
+
+    Attributes:
+        tools: whether each of the seven tools is an output too, ``absent`` or ``present`` in every frame.
+    """
+
+    tools: bool = False
+
+
+def public_name(name: str) -> str:
+    """Return the name that an operation has in both Cholec80 and CholecT50, which share their numbers."""
+    return "" if number_of(name) is None else f"cholec/{number_of(name)}"
+
+
+def _annotated(root: Path) -> set[str]:
+    return {path.name.removesuffix("-phase.txt") for path in root.glob("phase_annotations/video*-phase.txt")}
+
+
+def can_read(root: Path) -> bool:
+    """Whether there is a table of phases."""
+    return bool(_annotated(root))
+
+
+def index(root: Path | None, config: Cholec80Config) -> Index:
+    """List the operations, at one frame a second. Outputs: ``phase``, and the tools if they are asked for.
+
+    Raises:
+        DataError: the folder is missing, or no video is usable.
+    """
+    folder = require_folder(root, LAYOUT)
+    paths = videos_in(folder / "videos")
+
+    def make(name: str) -> Case:
+        case = replace(open_video(paths, name, config), public_name=public_name(name))
+        labels = dict(read_labels(folder / "phase_annotations" / f"{name}-phase.txt", ["phase"], PHASES, 0, FPS))
+        if config.tools:
+            labels |= read_labels(folder / "tool_annotations" / f"{name}-tool.txt", TOOLS, ("0", "1"), 0, FPS)
+        return labelled(case, labels)
+
+    tools = [replace(PHASE, name=tool, classes=("absent", "present")) for tool in TOOLS if config.tools]
+    return index_operations(folder, LAYOUT, {*paths, *_annotated(folder)}, make, (PHASE, *tools))

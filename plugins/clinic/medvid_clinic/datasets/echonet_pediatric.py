@@ -1,0 +1,111 @@
+"""EchoNet-Pediatric: the ejection fraction of children, in two views.
+
+``A4C/`` and ``PSAX/`` each hold ``Videos/`` and ``FileList.csv`` (FileName, EF in percent, Sex, Age, Weight, Height,
+and Split, a fold from 0 to 9). A file is named ``patient-study-clip.avi``. The tracings are not read.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from medvid_clinic.datasets.reading import open_cases, videos_in
+from medvid_core.data.cases import Case, Index
+from medvid_core.data.splits import PARTS
+from medvid_core.errors import ConfigError, DataError, together
+from medvid_standard.datasets.echonet import EJECTION_FRACTION
+from medvid_standard.datasets.folders import make_index, require_folder
+from medvid_standard.datasets.media import Media
+from medvid_standard.datasets.tables import number_in, read_table
+
+LAYOUT = "A4C/ and PSAX/, each with FileList.csv and Videos/, as EchoNet-Pediatric is published"
+VIEWS = ("A4C", "PSAX")
+FOLDS = range(10)
+
+
+@dataclass(frozen=True, kw_only=True)
+class PediatricConfig:
+    """Which videos are read, and how they are divided. The default folds are CardioBench's.
+
+    Attributes:
+        views: ``A4C``, ``PSAX`` or both.
+        test_fold: the fold to test on, 0 to 9.
+        val_fold: the fold to validate on; the other eight are trained on.
+    """
+
+    views: tuple[str, ...] = VIEWS
+    test_fold: int = 0
+    val_fold: int = 1
+
+    def __post_init__(self) -> None:
+        if not self.views or not set(self.views) <= set(VIEWS):
+            raise ConfigError(f"dataset.views={list(self.views)} cannot be used: name A4C, PSAX or both.")
+        if len({self.test_fold, self.val_fold} & set(FOLDS)) != 2:
+            raise ConfigError("dataset.test_fold and dataset.val_fold must be two different folds from 0 to 9.")
+
+
+def can_read(root: Path) -> bool:
+    """Whether the folder of a view has a list of files."""
+    return any((root / view / "FileList.csv").is_file() for view in VIEWS)
+
+
+def index(root: Path | None, config: PediatricConfig) -> Index:
+    """List the cases, ``<view>/<file name>``; the header of every video is opened.
+
+    Both views of an examination are one study. If the folds put a child into several parts, it stays in the last of
+    train, val and test, and its other videos are left out: so the test part is always the published one. Metadata:
+    ``sex``, ``age``, ``weight``, ``height``.
+
+    Raises:
+        DataError: the folder or a table is missing or wrong, or no video is usable.
+    """
+    root = require_folder(root, LAYOUT)
+    there = [view for view in VIEWS if (root / view / "FileList.csv").is_file()]
+    if missing := [view for view in config.views if view not in there]:
+        advice = f"Add it, or set dataset.views=[{there[0]}]" if there else f"Expected: {LAYOUT}"
+        raise DataError(f"{root / missing[0] / 'FileList.csv'} does not exist. {advice}.")
+    listed = [case for view in there for case in _listed(root / view, config)]
+    part_of = {case.group_id: part for part in PARTS for case in listed if case.split == part}
+    chosen = {case.case_id: case for case in listed if case.view in config.views}
+    unwanted = {
+        name: f"the same child is in the {part_of[case.group_id]} fold"
+        for name, case in chosen.items()
+        if case.split != part_of[case.group_id]
+    }
+    paths = {f"{view}/{name}": path for view in there for name, path in videos_in(root / view / "Videos").items()}
+
+    def opened(name: str) -> Case:
+        if name not in paths:
+            raise DataError("FileList.csv names it, but there is no such video in the folder Videos")
+        found = Media("video", (paths[name],)).case(name)
+        return replace(chosen[name], frames=found.frames, fps=found.fps, streams=found.streams)
+
+    cases, skipped = open_cases([name for name in chosen if name not in unwanted], opened)
+    return make_index(cases, (EJECTION_FRACTION,), skipped, root, LAYOUT, unwanted)
+
+
+def _listed(folder: Path, config: PediatricConfig) -> list[Case]:
+    """Return the cases that the table of a view lists, still without their videos."""
+    table, cases = folder / "FileList.csv", []
+    with together() as checked:
+        for number, row in read_table(table, ("filename", "ef", "split")):
+            where, name = f"{table}, row {number}", row["filename"].removesuffix(".avi")
+            with checked():
+                fold, ef = number_in(row, "split", where), number_in(row, "ef", where)
+                if fold is None or fold not in FOLDS:
+                    raise DataError(f"{where}: the split {row['split']!r} is not a fold from 0 to 9.")
+                if name.count("-") != 2:
+                    raise DataError(f"{where}: {name!r} is not patient-study-clip. Keep the published file names.")
+                case = Case(
+                    case_id=f"{folder.name}/{name}",
+                    group_id=name.partition("-")[0],
+                    study_id=name.rpartition("-")[0],
+                    frames=0,
+                    streams={},
+                    split={config.test_fold: "test", config.val_fold: "val"}.get(int(fold), "train"),
+                    view=folder.name,
+                    targets={} if ef is None else {EJECTION_FRACTION.name: ef},
+                    metadata={key: row[key] for key in ("sex", "age", "weight", "height") if row.get(key)},
+                )
+                cases.append(case)
+    return cases
