@@ -60,10 +60,10 @@ def commands() -> dict[str, argparse.ArgumentParser]:
     return dict(found.choices)
 
 
-def options(command: str) -> str:
+def options(*command: str) -> str:
     """Return the options of a sub-command."""
     rows = []
-    for action in commands()[command]._actions:
+    for action in commands()[" ".join(command)]._actions:
         name = ", ".join(action.option_strings) or str(action.metavar or action.dest)
         if action.option_strings and action.nargs != 0:
             name += f" {action.metavar or '{' + ','.join(action.choices or ()) + '}'}"

@@ -338,7 +338,7 @@ class CommandSpec:
     """A command of ``medvid-run``.
 
     Attributes:
-        name: what the user types.
+        name: what the user types. Two words, as in ``data collect``, add an action to another plugin's command.
         module: the module behind it, imported when the command is called: ``add_arguments(parser)`` declares its
             arguments, ``run(arguments)`` carries it out, and its docstring is shown above its help. Errors that the
             user can fix are raised as `medvid_core.errors.MedvidError`.

@@ -84,6 +84,7 @@ def build_parser(*chosen: str) -> argparse.ArgumentParser:
             command.add_arguments(sub)
             sub.set_defaults(run=command.run)
             sub.description = command.__doc__
+            sub.epilog = "\n".join(f"See also: medvid-run {each}" for each in commands() if each.startswith(f"{name} "))
     return parser
 
 
@@ -96,6 +97,8 @@ def parse(words: Sequence[str]) -> argparse.Namespace:
 
     argparse itself accepts them in one place only, and refuses ``evaluate RUN --split all evaluate.at=model``.
     """
+    if (both := " ".join(words[:2])) in commands():
+        words = [both, *words[2:]]
     parser = build_parser(*words[:1])
     arguments, rest = parser.parse_known_args(words)
     stray = [word for word in rest if word.startswith("-") or not hasattr(arguments, "settings")]
@@ -119,7 +122,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="replace")  # a Windows console knows neither ≤ nor →
-    if words and words[0] not in (*(known := commands()), "-h", "--help", "--version"):
+    if words and not {words[0], " ".join(words[:2])} & {*(known := commands()), "-h", "--help", "--version"}:
         if words[0].isalpha():  # neither an option nor a setting
             meant = did_you_mean(words[0], known)
             build_parser().error(f"no command {words[0]!r}; there are {', '.join(known)}.{meant}")

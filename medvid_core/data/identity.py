@@ -25,7 +25,7 @@ from medvid_core.errors import DataError
 from medvid_core.hashes import hash_of, reader_name
 from medvid_core.plain import restored
 
-_MOST_SPELLINGS = 3
+MOST_SPELLINGS = 3
 """More patient ids in one study are not spellings of one id: an anonymiser has written the same study everywhere."""
 
 MEMORY = "identities.json"
@@ -115,7 +115,7 @@ def _without_false_studies(index: Index) -> Index:
     for case in index.cases:
         if case.study_uid and case.group_id != case.case_id:
             patients.setdefault(case.study_uid, set()).add(case.group_id)
-    false = {study: len(groups) for study, groups in patients.items() if len(groups) > _MOST_SPELLINGS}
+    false = {study: len(groups) for study, groups in patients.items() if len(groups) > MOST_SPELLINGS}
     if not false:
         return index
     cases = tuple(dataclasses.replace(case, study_uid="") if case.study_uid in false else case for case in index.cases)

@@ -12,7 +12,7 @@ import pytest
 from medvid_core.compose import compose
 from medvid_core.config import PRESETS
 from medvid_core.plugins import Provided, registry
-from medvid_core.specs import PLUGIN_API, ModelSpec, TaskSpec, resolve
+from medvid_core.specs import CommandSpec, PLUGIN_API, ModelSpec, TaskSpec, resolve
 from medvid_core.testing.subject import Subject, heavy_after_import, references, required_references, subject_of
 
 _NAME = re.compile(r"[a-z0-9]+(-[a-z0-9]+)*")
@@ -70,6 +70,8 @@ def test_name_is_legal(provided: Provided) -> None:
     name = provided.spec.name
     if isinstance(provided.spec, TaskSpec):  # core's own are older than this rule
         name = name.replace("_", "-")
+    if isinstance(provided.spec, CommandSpec):  # may be two words
+        name = name.replace(" ", "-", 1)
     assert _NAME.fullmatch(name), f"{name!r} must be lower case: letters and digits, joined by '-'"
 
 

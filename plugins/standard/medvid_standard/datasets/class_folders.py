@@ -42,6 +42,7 @@ from medvid_standard.datasets.media import (
     reader_by_name,
     require_one_kind,
 )
+from medvid_standard.formats import dicom
 
 LAYOUT = "<class>/<clip> or <class>/<group>/<clip>, two classes or more; a clip is a file or a folder of frames"
 _OTHERS = (buv, camus, cardiac_udc, echonet, ovarian, polyps, videos, vos, vtus)
@@ -121,6 +122,12 @@ def index(root: Path | None, config: ClassFoldersConfig) -> Index:
             f"{root}: every clip is in the folder {names[0]!r}. There must be at least two classes to "
             f"distinguish; expected: {LAYOUT}."
         )
+    if not config.classes and _are_patients([found[name] for name in names]):
+        raise DataError(
+            f"Each folder in {root} holds the DICOM files of one patient: this looks like a hospital export, not like "
+            "classes. List its cines with medvid-run data collect (from medvid-clinic). If the folders are classes, "
+            "name them with dataset.classes=[…]."
+        )
     cases = [
         replace(case, targets={"label": number}, stratum=name)
         for number, name in enumerate(names)
@@ -128,6 +135,18 @@ def index(root: Path | None, config: ClassFoldersConfig) -> Index:
     ]
     task = "ordinal" if config.ordinal else "classification"
     return make_index(cases, (OutputSpec(name="label", task=task, classes=names),), skipped, root, LAYOUT)
+
+
+def _are_patients(folders: list[list[Case]]) -> bool:
+    """Whether no folder holds more than one patient, and there are three patients or more."""
+    everyone: set[str] = set()
+    for cases in folders:
+        videos = [case.streams["video"] for case in cases]
+        patients = {dicom.probe(video.paths[0]).patient if video.reader == "dicom" else "" for video in videos}
+        if len(patients) > 1 or "" in patients:
+            return False
+        everyone |= patients
+    return len(everyone) > 2
 
 
 def _cases(folder: Path, skipped: dict[str, str]) -> list[Case]:

@@ -210,7 +210,18 @@ def _silent() -> Iterator[None]:
 
 
 @contextmanager
-def _opened(path: str) -> Iterator[tuple[Dataset, BinaryIO]]:
+def elements(path: str, keywords: Sequence[str]) -> Iterator[Dataset]:
+    """Yield a header that also holds these elements. Read them inside the block, where no warning quotes their values.
+
+    Raises:
+        DataError: if the file is missing or damaged.
+    """
+    with _opened(path, keywords) as (dataset, _):
+        yield dataset
+
+
+@contextmanager
+def _opened(path: str, more: Sequence[str] = ()) -> Iterator[tuple[Dataset, BinaryIO]]:
     """Read the header and stop where the pixels begin; any failure becomes a `DataError` that names the file."""
     from pydicom import dcmread
     from pydicom.errors import InvalidDicomError
@@ -219,7 +230,7 @@ def _opened(path: str) -> Iterator[tuple[Dataset, BinaryIO]]:
         with _silent(), open(path, "rb") as file:
             bare = _lacks_preamble(file.read(132))
             file.seek(0)
-            dataset = dcmread(file, stop_before_pixels=True, specific_tags=list(header.TAGS), force=bare)
+            dataset = dcmread(file, stop_before_pixels=True, specific_tags=[*header.TAGS, *more], force=bare)
             if bare and "TransferSyntaxUID" not in dataset.file_meta:
                 dataset.file_meta.TransferSyntaxUID = _found_syntax(dataset)
             yield dataset, file

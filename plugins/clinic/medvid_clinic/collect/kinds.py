@@ -1,0 +1,145 @@
+"""What kind of object a DICOM file is: by its header and, since headers lie about colour, by its pixels."""
+
+from __future__ import annotations
+
+import itertools
+import re
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from medvid_core.data.cases import Array
+from medvid_core.data.fan import sector_of
+from medvid_standard.formats.dicom_header import numbers
+from medvid_standard.vocabulary import TERMS, term
+
+if TYPE_CHECKING:
+    from pydicom.dataset import Dataset
+
+_STORAGE = "1.2.840.10008.5.1.4.1.1."
+_ULTRASOUND = ("3.1", "6.1", "3", "6")  # the last two are retired
+_CLASSES = {
+    "6.2": ("3d", "a volume"),
+    "7": ("capture", "a secondary capture, which may show names"),
+    "88": ("report", "a structured report"),
+    "104": ("document", "a PDF or another document"),
+    "11": ("annotation", "a presentation state"),
+    "66": ("annotation", "a segmentation or raw data"),
+}
+_FLAT, _M_MODE, _SPECTRAL = 1, 2, 3  # RegionSpatialFormat, PS3.3 C.8.5.5
+_TISSUE, _FLOW = 1, 2  # RegionDataType
+_M_MODE_BITS, _SPECTRAL_BITS, _COLOUR_BITS, _VOLUME_BITS = 0x22, 0x0C, 0x110, 0x40  # ImageType, PS3.3 C.8.5.6.1.1
+_REST_CODES = ("128975004", "307153007")  # resting state, before procedure: CID 12002
+_REST_NAMES = re.compile(r"rest(ing)?|base(line)?|pre.?(exercise|stress)", re.IGNORECASE)
+_VIEWS = {each.code: each.name for each in TERMS if each.kind == "view"}
+
+_CHROMA, _CHANGE, _SIDE = 30, 8, 200
+COLOURED = 0.005
+"""A cine shows flow if its `flow_share` is larger."""
+
+
+def kind_of(dataset: Dataset, frames: int) -> tuple[str, str]:
+    """Return the kind of a file by its header, and the reason to leave it out: empty for a B-mode cine."""
+    sop_class = str(dataset.get("SOPClassUID") or dataset.file_meta.get("MediaStorageSOPClassUID") or "")
+    if sop_class == "1.2.840.10008.1.3.10":
+        return "directory", "a DICOMDIR"
+    ending = sop_class.removeprefix(_STORAGE)
+    if known := _CLASSES.get(ending) or _CLASSES.get(ending.partition(".")[0]):
+        return known
+    if not sop_class and "Rows" not in dataset:
+        return "damaged", "the header is incomplete"
+    if ending not in _ULTRASOUND and dataset.get("Modality") != "US":
+        return "other modality", "not ultrasound"
+    return _ultrasound_kind(dataset, frames) if "Rows" in dataset else ("damaged", "it holds no image")
+
+
+def _ultrasound_kind(dataset: Dataset, frames: int) -> tuple[str, str]:
+    regions = list(dataset.get("SequenceOfUltrasoundRegions") or ())
+    formats = {region.get("RegionSpatialFormat") for region in regions}
+    written = dataset.get("ImageType") or ""
+    values = [*([written] if isinstance(written, str) else written), "", "", ""]
+    bits = int(values[3], 16) if re.fullmatch("[0-9A-Fa-f]{1,4}", values[3]) else 0
+    flow = any(region.get("RegionDataType") == _FLOW for region in regions)
+    tests = (
+        (_SPECTRAL in formats, "spectral", "spectral Doppler"),
+        (_M_MODE in formats or bits & _M_MODE_BITS, "m-mode", "M-mode"),
+        (bits & _SPECTRAL_BITS, "spectral", "spectral Doppler"),
+        (bits & _VOLUME_BITS, "3d", "a rendering of a volume"),
+        (frames < 2, "still", "one frame"),
+        (values[2] == "INVALID", "invalid", "the machine marked it as invalid"),
+        (flow or bits & _COLOUR_BITS, "colour", "colour Doppler, by its header"),
+        (_side_by_side(regions), "colour", "two sectors side by side"),
+    )
+    return next(((kind, reason) for found, kind, reason in tests if found), ("cine", ""))
+
+
+def _side_by_side(regions: list[Dataset]) -> bool:
+    """Whether one region of tissue ends before another begins."""
+    spans = [
+        numbers([region.get("RegionLocationMinX0"), region.get("RegionLocationMaxX1")])
+        for region in regions
+        if (region.get("RegionSpatialFormat"), region.get("RegionDataType")) == (_FLAT, _TISSUE)
+    ]
+    return any(a[0] < a[1] <= b[0] < b[1] for a, b in itertools.permutations(filter(None, spans), 2))
+
+
+def code_of(item: Dataset, keyword: str) -> str:
+    """Return the code in a code sequence, empty without one; a code of the retired scheme SRT as SNOMED CT."""
+    for code in item.get(keyword) or ():
+        value = str(code.get("CodeValue") or "")
+        if code.get("CodingSchemeDesignator") in ("SRT", "SNM3"):
+            from pydicom.sr.coding import snomed_mapping  # type: ignore[attr-defined]  # slow to import
+
+            return str(snomed_mapping["SRT"].get(value, value))
+        return value
+    return ""
+
+
+def is_rest(code: str) -> bool:
+    """Whether the SNOMED CT code of a stage means rest."""
+    return code in _REST_CODES
+
+
+def stage_of(dataset: Dataset) -> tuple[str, bool]:
+    """Return what tells the stage of a protocol from the others (empty without stages), and whether it is rest."""
+    code, name = code_of(dataset, "StageCodeSequence"), str(dataset.get("StageName") or "").strip()
+    number = numbers(dataset.get("StageNumber"))
+    stage = f"{code}{name}{number or ''}"
+    if code:
+        return stage, is_rest(code)
+    if _REST_NAMES.fullmatch(name):
+        return stage, True
+    return stage, number[0] <= 1 if number else not name
+
+
+def view_of(item: Dataset, keyword: str = "ViewCodeSequence") -> str:
+    """Return the view by its code or name; empty if the vocabulary lacks it, since free text may hold anything."""
+    name = str(item.get("ViewName") or "")
+    named = None if name.isdecimal() else term(name, "view")
+    return _VIEWS.get(code_of(item, keyword), named.name if named else "")
+
+
+def flow_share(images: Array) -> float:
+    """Return the share of the sector, 0 to 1, that shows colour flow in at least half of the frames, uint8 [T,H,W,3].
+
+    A pixel is coloured if max(RGB) - min(RGB) exceeds 30 once the tint of the grey palette is taken off. Coloured
+    logos do not count because they stand still, and ECG traces because they are thin.
+    """
+    step = max(1, max(images.shape[1:3]) // _SIDE)
+    red, green, blue = rgb = np.moveaxis(images[:, ::step, ::step], -1, 0).astype(np.float32, order="C")
+    bright = rgb.max(0)
+    if (bright - rgb.min(0)).max() <= _CHROMA:
+        return 0.0
+    grey = (red + green + blue) / 3
+    sector = sector_of(grey)
+    if sector is None:
+        sector = np.ones(grey.shape[1:], bool)
+    chroma, lit = rgb - grey, sector & (bright > _CHROMA)
+    tint = np.median(chroma[:, lit] / bright[lit], axis=1) if lit.any() else np.zeros(3)
+    # a palette keeps its hue, but its saturation varies with brightness: allow up to twice the usual one
+    amount = np.clip(np.tensordot(tint, chroma, 1) / max(float(tint @ tint), 1e-9), 0, 2 * bright)
+    coloured = np.ptp(chroma - np.multiply.outer(tint, amount), axis=0) > _CHROMA
+    coloured &= sector & (np.ptp(rgb, axis=1).max(0) > _CHANGE)
+    for combine, axis in itertools.product((np.logical_and, np.logical_or), (1, 2)):  # an opening by 3 × 3 pixels
+        coloured = combine.reduce([np.roll(coloured, shift, axis) for shift in (-1, 0, 1)])
+    return float(np.sort(coloured.sum((1, 2)))[len(images) // 2] / sector.sum())
