@@ -38,6 +38,7 @@ nav:
   - How-to:
       - Your own data: how-to/own-data.md
       - Public echo and surgery data: how-to/public-data.md
+      - A hospital export: how-to/hospital-export.md
       - Crop to the sector: how-to/fan-crop.md
       - Classes, actions, anomalies, numbers: how-to/tasks.md
       - Predict while the video is recorded: how-to/stream.md

@@ -62,6 +62,7 @@ if __name__ == "__main__":
     import torch
     from PIL import Image
     from pathlib import Path
+    from pydicom import examples
 
     import medvid_core as medvid
     from medvid_core.cli.main import main
@@ -78,6 +79,9 @@ if __name__ == "__main__":
 
     run("plugins", "list", "--strict-plugins")
     run("data", "check", "echo-phantom", "dataset.cases=4")
+    Path("export").mkdir()
+    examples.ybr_color.save_as("export/cine")
+    run("data", "collect", "export")
     run("train", *heart, "train.workers=1", "--out", "run")
     run("train", "--resume", "run")
     run("evaluate", "run", "--split", "all")
@@ -113,4 +117,4 @@ def test_every_command_runs_without_what_only_posix_has(tmp_path):
     assert done.returncode == 0, done.stdout[-2000:] + done.stderr[-4000:]
     from medvid_core.cli.main import commands
 
-    assert {line.split()[1] for line in done.stdout.splitlines() if line.startswith("== ")} == {*commands()}
+    assert [name for name in commands() if not re.search(rf"^== {name}\b", done.stdout, re.MULTILINE)] == []

@@ -12,7 +12,7 @@ import pytest
 from medvid_core.compose import compose
 from medvid_core.config import PRESETS
 from medvid_core.plugins import Provided, registry
-from medvid_core.specs import CommandSpec, PLUGIN_API, ModelSpec, TaskSpec, resolve
+from medvid_core.specs import PLUGIN_API, CommandSpec, ModelSpec, TaskSpec, resolve
 from medvid_core.testing.subject import Subject, heavy_after_import, references, required_references, subject_of
 
 _NAME = re.compile(r"[a-z0-9]+(-[a-z0-9]+)*")

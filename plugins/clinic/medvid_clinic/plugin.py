@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from medvid_core.hookspecs import hookimpl
-from medvid_core.specs import Card, DatasetSpec
+from medvid_core.specs import Card, CommandSpec, DatasetSpec
 
 MEDVID_PLUGIN_API = (2, 1)
 
@@ -20,6 +20,14 @@ def _public(name: str, tasks: tuple[str, ...], summary: str, **parts: str) -> Da
 
 
 PUBLIC = (
+    _public(
+        "mimic-iv-echo",
+        ("regression", "classification", "ordinal"),
+        "MIMIC-IV-ECHO 1.0: echo-record-list.csv, files/; DICOM studies, labelled by their reports.",
+        config="mimic_iv_echo:MimicConfig",
+        hint="mimic_iv_echo:hint",
+        unlabelled="mimic_iv_echo:unlabelled",
+    ),
     _public(
         "echonet-lvh",
         ("points", "regression"),
@@ -58,3 +66,10 @@ PUBLIC = (
 def medvid_datasets() -> list[DatasetSpec]:
     """Public data sets of echocardiograms and operations."""
     return [*PUBLIC]
+
+
+@hookimpl
+def medvid_commands() -> list[CommandSpec]:
+    """The commands of this wing."""
+    card = Card(summary="list the cines of a hospital's DICOM export in a manifest", code_license="Apache-2.0")
+    return [CommandSpec(name="data collect", module="medvid_clinic.collect.command", card=card)]

@@ -9,7 +9,6 @@ import argparse
 import os
 from pathlib import Path
 
-from medvid_clinic.collect import INCLUDABLE
 from medvid_core.errors import ConfigError, DataError, printable
 
 
@@ -25,7 +24,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     }
     for option, (metavar, text) in several.items():
         add(option, metavar=metavar, nargs="+", action="extend", default=[], help=text)
-    add("--include", nargs="+", action="extend", default=[], choices=INCLUDABLE, help="also use such cines")
+    kinds = ("colour", "stress", "short", "other")
+    add(
+        "--include",
+        nargs="+",
+        action="extend",
+        default=[],
+        choices=kinds,
+        help="also use such cines; other: not ultrasound",
+    )
     add("--workers", metavar="N", type=int, help="processes that read files (default: one per core, at most 8)")
     add("--overwrite", action="store_true", help="replace both tables, including any corrections made in them")
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 import re
 from typing import TYPE_CHECKING
 
@@ -33,7 +34,7 @@ _REST_CODES = ("128975004", "307153007")  # resting state, before procedure: CID
 _REST_NAMES = re.compile(r"rest(ing)?|base(line)?|pre.?(exercise|stress)", re.IGNORECASE)
 _VIEWS = {each.code: each.name for each in TERMS if each.kind == "view"}
 
-_CHROMA, _CHANGE, _SIDE = 30, 8, 200
+_CHROMA, _CHANGE, _SIDE = 30, 8, 256
 COLOURED = 0.005
 """A cine shows flow if its `flow_share` is larger."""
 
@@ -125,7 +126,7 @@ def flow_share(images: Array) -> float:
     A pixel is coloured if max(RGB) - min(RGB) exceeds 30 once the tint of the grey palette is taken off. Coloured
     logos do not count because they stand still, and ECG traces because they are thin.
     """
-    step = max(1, max(images.shape[1:3]) // _SIDE)
+    step = math.ceil(max(images.shape[1:3]) / _SIDE)
     red, green, blue = rgb = np.moveaxis(images[:, ::step, ::step], -1, 0).astype(np.float32, order="C")
     bright = rgb.max(0)
     if (bright - rgb.min(0)).max() <= _CHROMA:

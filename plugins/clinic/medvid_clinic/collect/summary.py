@@ -32,7 +32,9 @@ def _typed(*words: object) -> str:
 def hint(root: Path) -> str:
     """Return how to use a folder of DICOM files that no data set reads; empty for anything else."""
     command = _typed("data", "collect", root, "--out", "manifest.csv")
-    return f"It holds DICOM files. If it is a hospital export, list its cines first: {command}" if has_dicom(root) else ""
+    return (
+        f"It holds DICOM files. If it is a hospital export, list its cines first: {command}" if has_dicom(root) else ""
+    )
 
 
 def counts(files: Sequence[File], rows: Sequence[Cells]) -> Iterator[str]:
@@ -57,7 +59,8 @@ def coverage(rows: Sequence[Cells], columns: Sequence[str]) -> Iterator[str]:
     for name in (name for name in names if name in columns or name.startswith(tuple(quantities))):
         values = list({row["study_id"]: row[name] for row in rows if row.get(name)}.values())
         if name in columns or not name.endswith("_method"):
-            yield f"labels   {name}: {len(values)} of {total} studies, from {'the table' if name in columns else 'reports'}"
+            source = "the table" if name in columns else "reports"
+            yield f"labels   {name}: {len(values)} of {total} studies, from {source}"
         elif len(methods := Counter(values)) > 1:
             yield f"note     {name} varies: {', '.join(f'{count} {each}' for each, count in methods.most_common())}"
         if values and (quantity := quantities.get(name)):

@@ -66,7 +66,11 @@ def manifest_rows(
     """
     used = [file for file in files if not file.reason]
     given, notes = join(labels, files) if labels and used else ({}, [])
-    reported, days, base = _reported(files, tuple(labels.columns) if labels else ()), _days(used), _base(root, folder)
+    reported, days, base = (
+        _reported(files, tuple(labels.columns) if labels else ()),
+        visit_days(used),
+        _base(root, folder),
+    )
     rows = []
     for file in used:
         row = {"file": f"{base}/{file.name}", "case_id": case_id(file), "group_id": file.group}
@@ -90,8 +94,8 @@ def _base(root: Path, folder: Path) -> str:
     return path if re.match(r"[\w.]", path) else f"./{path}"
 
 
-def _days(files: Sequence[File]) -> dict[str, str]:
-    """Study → days since the patient's first study."""
+def visit_days(files: Sequence[File]) -> dict[str, str]:
+    """Return for each study the days since the patient's first study."""
     first: dict[str, int] = {}
     days: dict[str, str] = {}
     for day, group, study in sorted({(file.record.day, file.group, file.study) for file in files if file.record.day}):
