@@ -347,14 +347,14 @@ def test_nothing_is_overwritten(refusal):
 
 def test_a_raw_export_points_to_collect(refusal):
     write("deep/in/here/IM1")
-    main(shlex.split(refusal("data", "check", "export").rpartition("medvid-run")[2]))
+    main(shlex.split(refusal("--model", "unet", "--data", "export").rpartition("medvid-run")[2]))
     assert Path("manifest.csv").is_file()
 
 
 def test_folders_of_patients_are_not_taken_for_classes(refusal):
     for k in range(6):
         write(f"p{k // 2}/{k}.dcm", 1 + k // 2)
-    assert "data collect" in refusal("data", "check", "export")
+    assert "data collect" in refusal("--model", "unet", "--data", "export")
     assert len(open_dataset("export", classes=("p0", "p1", "p2")).cases) == 6
 
 
