@@ -46,6 +46,7 @@ nav:
       - Point at it: how-to/prompts.md
       - Prepare videos: how-to/preprocess.md
       - Evaluate on other data: how-to/evaluate.md
+      - Calibrate and choose thresholds: how-to/calibrate.md
       - Cross-validate: how-to/cross-validate.md
       - Diagnose gait from videos: how-to/gait.md
       - Compare models: how-to/compare.md

@@ -394,6 +394,8 @@ class EvaluateConfig:
             ``box``, ``mask``, or ``none``. That frame is not scored: an ejection fraction that needs it is undefined.
         map: for the command ``evaluate``, rules that match the model's classes with the data's: ``a:b`` renames,
             ``a+b:c`` merges, ``a:-`` drops, ``~a`` marks a different definition, ``data/a@mm`` gives a unit.
+        prevalence: a share between 0 and 1 at which ``evaluate`` also gives the predictive values of each finding.
+        consecutive: whether the cases are a consecutive sample of patients, as needed for decision curves.
     """
 
     at: str = "source"
@@ -401,12 +403,16 @@ class EvaluateConfig:
     overlays: int = 2
     prompt: str = "none"
     map: tuple[str, ...] = ()
+    prevalence: float | None = None
+    consecutive: bool = False
 
     def __post_init__(self) -> None:
         require_choice("evaluate.at", self.at, ("source", "model"))
         require_choice("evaluate.prompt", self.prompt, ("none", "point", "box", "mask"))
         check_setting(self.batch_size >= 1, "evaluate.batch_size", self.batch_size, "at least 1")
         check_setting(self.overlays >= 0, "evaluate.overlays", self.overlays, "0 or more")
+        if (share := self.prevalence) is not None:
+            check_setting(0 < share < 1, "evaluate.prevalence", share, "between 0 and 1, such as 0.05 for 5 %")
 
 
 @dataclass

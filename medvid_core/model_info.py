@@ -22,6 +22,38 @@ OF_CLIPS = ("frames", "size", "stride", "padding", "fan_crop", "blend")
 """Clip settings that a model is trained with and keeps (`ModelInfo`, `ClipConfig`)."""
 
 
+@dataclass(frozen=True, kw_only=True)
+class Calibration:
+    """How the K probabilities of an output are corrected, after pooling: ``activate(slope * logits + intercept)``.
+
+    Attributes:
+        output: its name.
+        slope: [K]; 1 / T for a temperature T.
+        intercept: [K].
+        prior: the prevalences that the corrected probabilities assume, [K].
+        cases: on which it was fitted, in words.
+        answers: whether these were videos or studies, in words.
+        unfitted: labels for which these cases allowed no fit.
+        thresholds: by label and rule, the corrected probability from which a case counts as positive.
+    """
+
+    output: str
+    slope: tuple[float, ...]
+    intercept: tuple[float, ...]
+    prior: tuple[float, ...]
+    cases: str
+    answers: str
+    unfitted: tuple[str, ...] = ()
+    thresholds: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
+
+    def suits(self, output: OutputSpec) -> bool:
+        """Whether it is made for an output, and its numbers can be used."""
+        vectors, count = (self.slope, self.intercept, self.prior), len(task_of(output).labels(output))
+        usable = all(len(vector) == count and np.isfinite(vector).all() for vector in vectors)
+        cuts = all(0 <= cut <= 1 for rules in self.thresholds.values() for cut in rules.values())
+        return self.output == output.name and usable and cuts
+
+
 @dataclass(frozen=True)
 class ModelInfo:
     """What a model is, kept as ``module.medvid`` and in the header of its file.
@@ -41,6 +73,7 @@ class ModelInfo:
         pooling: how the videos of a study get one answer: the fields of `StudyConfig`, and what was ``fitted``.
         preprocess: name and settings of the preprocessor applied to its videos; empty for none.
         weights: ``name``, ``terms``, ``trained_on`` and ``datasets`` of the weights it started from; empty for none.
+        calibration: of the outputs that have one.
     """
 
     name: str
@@ -57,6 +90,7 @@ class ModelInfo:
     pooling: Mapping[str, Any] = field(default_factory=dict)
     preprocess: Mapping[str, Any] = field(default_factory=dict)
     weights: Mapping[str, str] = field(default_factory=dict)
+    calibration: tuple[Calibration, ...] = ()
 
     def clip_config(self, like: ClipConfig | None = None, **changes: Any) -> ClipConfig:
         """Return the settings under which the model's clips are made; all others as in ``like``, or by default."""
@@ -98,7 +132,10 @@ class ModelInfo:
             values["outputs"] = outputs_from(values["outputs"])
             # any_frames is of plugin API 1
             values["clip"] = restored(ClipSpec, {k: v for k, v in values["clip"].items() if k != "any_frames"})
+            values["calibration"] = [restored(Calibration, fit) for fit in values.get("calibration", ())]
             info = restored(ModelInfo, values)
+            if not all(any(map(fit.suits, info.outputs)) for fit in info.calibration):
+                raise TypeError("its calibration does not suit its outputs")
             info.clip_config(mean=info.clip.mean, std=info.clip.std)  # refuses sizes that no clip can have
             return info
         except (KeyError, TypeError, AttributeError) as error:

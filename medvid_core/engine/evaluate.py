@@ -13,6 +13,7 @@ from accelerate import Accelerator
 from medvid_core.compose import Composed, parse_overrides
 from medvid_core.data.cases import Case, Index
 from medvid_core.engine.advice import on_weights
+from medvid_core.engine.calibration import calibration_notes
 from medvid_core.engine.choose_cases import select_cases, values_by
 from medvid_core.engine.devices import accelerator, choose_backends
 from medvid_core.engine.folder import LOCK, reserved
@@ -25,7 +26,16 @@ from medvid_core.engine.open_videos import compose_for, config_beside
 from medvid_core.engine.pooling import as_studies, count_studies, study_notes, use_pooling
 from medvid_core.engine.prepare_videos import PreparedCases, plan_clips
 from medvid_core.engine.progress import Progress
-from medvid_core.engine.record import environment, fingerprint, now, prepare_lines, read_json, scan_lines, write_json
+from medvid_core.engine.record import (
+    environment,
+    fingerprint,
+    now,
+    prepare_lines,
+    read_json,
+    read_splits,
+    scan_lines,
+    write_json,
+)
 from medvid_core.engine.results import Scored
 from medvid_core.engine.scoring import (
     CaseRow,
@@ -34,6 +44,7 @@ from medvid_core.engine.scoring import (
     metric_names,
     own_alarms,
     pointing_of,
+    problems,
     score_cases,
     set_alarms,
     summarise,
@@ -42,7 +53,7 @@ from medvid_core.engine.scoring import (
     write_tables,
 )
 from medvid_core.errors import ConfigError, DataError, StoppedError, counted, few, printable
-from medvid_core.metrics.base import CaseMetric, Metric
+from medvid_core.metrics.base import CaseMetric, Metric, ScoredCase
 from medvid_core.model_info import ModelInfo
 from medvid_core.models import describe, weights_hash
 from medvid_core.plugins import Observers, registry
@@ -86,7 +97,8 @@ def evaluate(
     loaded.model.to(front.device).eval()
     scan = choose_backends(loaded.model, front.device, trained=True)
     asked = _choose(loaded, data, split, settings, by)
-    with reserved(front, out or loaded.home / _default_name(asked.composed, asked.part), check=_require_free) as folder:
+    name = _default_name(asked.composed, asked.part) + (f"-{loaded.file.stem}" if asked.info.calibration else "")
+    with reserved(front, out or loaded.home / name, check=_require_free) as folder:
         try:
             scored = _score(asked, loaded, front, folder, scan)
             if front.is_main_process:
@@ -94,6 +106,33 @@ def evaluate(
         except KeyboardInterrupt as error:
             raise StoppedError("Stopped. What was scored is kept: the same command goes on from there.") from error
     return list(scored.rows), scored.record["results"]
+
+
+def score_validation(loaded: Loaded, data: str | None, settings: Sequence[str]) -> tuple[list[ScoredCase], str]:
+    """Return the predictions for a run's own validation cases, and the name of their data; nothing is written.
+
+    The arguments and errors are those of `evaluate`. DataError: also if the cases are not those of the run.
+    """
+    _check_settings(settings)
+    if not read_splits(loaded.home).get("val"):
+        raise DataError(f"{loaded.home} records no validation cases. Name a run that was trained with split.val > 0.")
+    front = accelerator()
+    choose_backends(loaded.model.to(front.device).eval(), front.device, trained=True)
+    asked = _choose(loaded, data, "val", settings, ())
+    if any(asked.parts.get(case.case_id) != "val" for case in asked.cases):
+        raise DataError(f"These are not the validation cases of {loaded.home}. Use the data that it was trained with.")
+    if asked.composed.config.evaluate.map or asked.outputs != asked.info.outputs:
+        raise ConfigError("Validation needs the model's own classes. Use its data as they were, without evaluate.map.")
+    progress = Progress(front.is_main_process)
+    scorer, videos, prepared = _prepare(asked, front, progress)
+    with progress:
+        rows = score_cases(
+            loaded.model, asked.studies(videos), scorer, front, lambda c: progress.track(c, "validation")
+        )
+    for line in (*problems(rows), *(f"left out {name}: {reason}" for name, reason in prepared.skipped.items())):
+        progress.say(f"note     {line}")
+    source = f"{asked.composed.config.dataset.name} (fingerprint {fingerprint(asked.index)[:8]})"
+    return [row.scored for row in rows if row.scored], source
 
 
 def _score(asked: _Asked, loaded: Loaded, front: Accelerator, folder: Path, scan: dict[str, str] | None) -> Scored:
@@ -162,6 +201,7 @@ class _Asked:
         metrics: their names.
         cases: to be scored, each with what these outputs need.
         columns: by name and case id, the values in the columns by which the result is broken down.
+        parts: by case id, the part of the run that a recording is in.
         learnt: ids of the cases that the model has learnt from.
         notes: what a reader of the result should know.
     """
@@ -175,6 +215,7 @@ class _Asked:
     metrics: Sequence[str]
     cases: Sequence[Case]
     columns: Mapping[str, Mapping[str, str]]
+    parts: Mapping[str, str]
     learnt: Sequence[str]
     notes: Sequence[str]
 
@@ -190,7 +231,8 @@ def _choose(loaded: Loaded, data: str | None, split: str | None, settings: Seque
         raise ConfigError(f"{loaded.file} has no run beside it, so its data are unknown. Name them with --data.")
     # overlaps are checked against the model's clips, not those of a preset
     own = (f"clip.frames={info.frames}", f"clip.blend={info.blend}")
-    composed = compose_for(info, data, (*own, *settings), config_file)
+    sample = ("evaluate.consecutive=false",) if data else ()  # what the run says holds for its own data
+    composed = compose_for(info, data, (*own, *sample, *settings), config_file)
     index = index_data(composed)
     chosen = select_cases(composed, loaded, index, split, settings)
     at_home = data is None and bool(chosen.parts)
@@ -220,11 +262,13 @@ def _choose(loaded: Loaded, data: str | None, split: str | None, settings: Seque
             column: dict(zip((s.case_id for s in studies), values_by(column, studies, parts), strict=True))
             for column in by
         },
+        parts=chosen.parts,
         learnt=list(chosen.learnt),
         notes=[
             *index.notes,
             *chosen.notes,
             *study_notes(chosen.cases, pooling),
+            *calibration_notes(describe(loaded.model)),
             *on_weights(info, composed.dataset.name),
         ],
     )

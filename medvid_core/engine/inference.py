@@ -21,6 +21,7 @@ from medvid_core.data.cases import Array, Batch, Case, Sample
 from medvid_core.data.geometry import to_source
 from medvid_core.data.loader import ClipPlan, collate, load_sample, to_device
 from medvid_core.data.sampling import centred_starts, covering_starts, window
+from medvid_core.engine.calibration import calibrated, uncalibrated
 from medvid_core.engine.ensemble import Ensemble
 from medvid_core.engine.pooling import USUAL, pooling_spec
 from medvid_core.engine.sliding import Sliding, slides
@@ -35,6 +36,8 @@ Watch = Callable[[int, int], None]
 
 OF_CLIPS, OF_WEIGHTS = ":clips", ":weights"
 """After an output's name: the answers and weights of a study's videos, see `PoolingSpec`."""
+UNCALIBRATED = ":uncalibrated"
+"""After the name of a calibrated output: its probabilities before calibration."""
 
 
 @dataclass(frozen=True)
@@ -235,7 +238,8 @@ def predict_case(model: nn.Module, outputs: Sequence[OutputSpec], case: Case, wi
     Clip values are averaged over the windows (with ``clip.overlap`` one less than ``clip.frames``: over every clip of
     the video, as EchoNet-Dynamic does). Frame values of a causal model come from one pass through the whole video, as
     in a stream; for other models, or if ``clip.overlap`` or ``clip.blend`` asks for it, they are blended over the
-    windows. For an `Ensemble`, all values are means over its models. For a study, see `PoolingSpec`.
+    windows. For an `Ensemble`, all values are means over its models. For a study, see `PoolingSpec`. The
+    model's `Calibration` comes last.
 
     Raises:
         DataError: a frame cannot be read.
@@ -245,6 +249,10 @@ def predict_case(model: nn.Module, outputs: Sequence[OutputSpec], case: Case, wi
     if isinstance(model, Ensemble):
         each = [predict_case(one, outputs, case, windows) for one in model]
         return {name: torch.stack([found[name] for found in each]).mean(0) for name in each[0]}
+    if hasattr(model, "medvid") and describe(model).calibration:
+        before = predict_case(uncalibrated(model), outputs, case, windows)
+        after = calibrated(describe(model), before)
+        return before | after | {name + UNCALIBRATED: before[name] for name in after}
     if case.clips:
         pool = describe(model).pooling["pool"] if hasattr(model, "medvid") else USUAL  # a baseline has none
         return dict(resolve(pooling_spec(pool).predict)(model, outputs, case, windows))

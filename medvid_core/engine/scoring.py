@@ -25,6 +25,7 @@ from medvid_core.engine.devices import gathered, waiting_group
 from medvid_core.engine.inference import (
     OF_CLIPS,
     OF_WEIGHTS,
+    UNCALIBRATED,
     Answers,
     FrameBlock,
     Pointing,
@@ -150,9 +151,9 @@ def pointing_of(spec: ModelSpec, settings: EvaluateConfig) -> Pointing | None:
 def with_truth(case: Case, outputs: Sequence[OutputSpec], predicted: Mapping[str, Tensor]) -> ScoredCase:
     """Combine the predictions for a case with its ground truth."""
     arrays = {name: value.double().numpy() for name, value in predicted.items()}
-    clips, weights = (
+    clips, weights, uncalibrated = (
         {name.removesuffix(end): arrays.pop(name) for name in list(arrays) if name.endswith(end)}
-        for end in (OF_CLIPS, OF_WEIGHTS)
+        for end in (OF_CLIPS, OF_WEIGHTS, UNCALIBRATED)
     )
     return ScoredCase(
         case_id=case.case_id,
@@ -160,6 +161,7 @@ def with_truth(case: Case, outputs: Sequence[OutputSpec], predicted: Mapping[str
         predicted=arrays,
         clips=clips,
         weights=weights,
+        uncalibrated=uncalibrated,
         true={
             output.name: np.asarray(case.targets[output.name], np.float64).reshape(
                 (-1,) if task_of(output).several else ()

@@ -106,6 +106,7 @@ class ScoredCase:
             validation cases. If absent, metrics choose them on the cases they are given.
         clips: for a study, by output, the answers for its videos [N,K]; NaN for those that cannot be read.
         weights: for a study, by output, the weights of these answers [N,K].
+        uncalibrated: for calibrated outputs, what ``predicted`` was before calibration.
     """
 
     case_id: str
@@ -119,6 +120,7 @@ class ScoredCase:
     alarms: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
     clips: Mapping[str, Floats] = field(default_factory=dict)
     weights: Mapping[str, Floats] = field(default_factory=dict)
+    uncalibrated: Mapping[str, Floats] = field(default_factory=dict)
 
 
 class CaseMetric:

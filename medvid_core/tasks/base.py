@@ -137,6 +137,10 @@ class Task:
         """Convert a model's raw output [...,K] to probabilities, numbers or scores."""
         return raw
 
+    def logits(self, predicted: Tensor) -> Tensor:
+        """Undo `activate`, with finite results; only tasks whose outputs are calibrated need it."""
+        raise NotImplementedError
+
     def to_recording(self, predicted: Tensor, sample: Sample) -> Tensor:
         """Convert what `activate` gave for a clip to the recording; only positions in the image change."""
         return predicted

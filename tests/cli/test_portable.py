@@ -88,6 +88,8 @@ if __name__ == "__main__":
     run("predict", "run", "clip", "--out", "predicted")
     run("train", *motion, "--out", "motion")
     run("explain", "motion", "clip", "--out", "explained")
+    run("train", *motion, "dataset.question=order", "dataset.patients=16", "split.val=0.7", "--out", "order")
+    run("calibrate", "order")
     run("report", "run")
     run("stream", "motion", "clip", "--out", "streamed")
     run("compare", "run", "--out", "compared", "--resamples", "100")

@@ -23,6 +23,13 @@ TINY = ("preset=tiny", "dataset.cases=7", *DRAWN, "train.max_steps=4", "evaluate
 MIXED = ("--data", "echo-phantom", *DRAWN, "dataset.vendor=mixed", "dataset.cases=12")
 
 
+@pytest.fixture(autouse=True)
+def small_groups(monkeypatch):
+    """Groups of one patient count here; test_subgroups.py holds the real limits."""
+    monkeypatch.setattr("medvid_standard.studies.breakdown.FEWEST_PATIENTS", 1)
+    monkeypatch.setattr("medvid_standard.calibration.findings.Finding.enough", True)
+
+
 @pytest.fixture(scope="module")
 def aster_run(medvid, tmp_path_factory):
     """A run that has seen one vendor alone."""
@@ -51,7 +58,7 @@ def test_a_model_of_one_vendor_on_those_of_all(medvid, aster_run, tmp_path, caps
         dice.setdefault(vendors[row["case_id"]], []).append(float(row["dice"]))
     assert len(dice) > 2
     found = {row["vendor"]: row for row in table(out / "by_vendor.csv")}
-    assert list(found) == [ALL, *sorted(dice)]
+    assert sorted(found) == [ALL, *sorted(dice)]
     for vendor, values in dice.items():
         assert float(found[vendor]["dice"]) == pytest.approx(np.mean(values))
         assert (found[vendor]["cases"], found[vendor]["patients"]) == (str(len(values)), str(len(values)))
@@ -159,12 +166,12 @@ def test_lines_of_text():
     whole = cut(mean_interval({"p0": [0.5, 0.8], "p1": [0.9, 0.6], "p2": [0.7]}), (0, 1))
     assert lines[:4] == [
         "by site, with 95 % intervals over patients",
-        "site   cases  patients  dice",
-        f"(all)      5         3  0.700 ({whole.low:.3f} to {whole.high:.3f})",
-        "lost       0         0  –",
+        "site   cases  patients  dice                    gap to all others",
+        f"(all)      5         3  0.700 ({whole.low:.3f} to {whole.high:.3f})  –",
+        "lost       0         0  too few                 –",
     ]
-    assert lines[-1] == (
-        "fewer than 20 patients: intervals tend to be too narrow; for one patient there is none ((all), lost, s2, s10)"
+    assert lines[-2] == (
+        "fewer than 20 patients: intervals tend to be too narrow; for one patient there is none ((all), s2, s10)"
     )
 
 

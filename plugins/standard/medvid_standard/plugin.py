@@ -548,6 +548,8 @@ _CASE_METRICS = (
     ("f1", _DECIDED, "classification:F1", "Macro F1: mean over classes."),
     ("auroc", _RANKED, "classification:AUROC", "Area under the ROC curve, each class against all others."),
     ("average-precision", _RANKED, "classification:AveragePrecision", "Average precision, with the prevalence."),
+    ("ece", _DECIDED, "calibration:ECE", "Expected calibration error; also adaptive, intercept and slope.", False),
+    ("brier", _DECIDED, "calibration:Brier", "Mean squared error of the probabilities.", False),
     ("grade-mae", _GRADES, "classification:GradeMAE", "Mean absolute error in grades.", False),
     ("kappa", _GRADES, "classification:Kappa", "Cohen's kappa with quadratic weights."),
     ("rmse", _NUMBERS, "regression:RootMeanSquaredError", "Root mean squared error.", False),
@@ -642,6 +644,7 @@ def medvid_commands() -> list[CommandSpec]:
     """Commands beyond training, scoring and predicting."""
     offered = {
         "data": "check a data set before training: unreadable, mismatched, duplicated, lopsided",
+        "calibrate": "calibrate probabilities and choose thresholds on validation cases",
         "explain": "show which parts of a video support a model's prediction",
         "preprocess": "prepare the videos of a data set and cache the result",
         "cv": "cross-validate a model, search settings, train the final one",

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 
 from medvid_core.data.cases import Case
 from medvid_core.data.loader import collate, frame_times, to_device
+from medvid_core.engine.calibration import answers_for, calibration_notes
 from medvid_core.engine.case_folders import CaseFolders, made_by, report_failed
 from medvid_core.engine.devices import accelerator, choose_backends
 from medvid_core.engine.ensemble import Ensemble
@@ -146,6 +147,8 @@ def explain(
     progress = Progress(front.is_main_process)
     for line in scan_lines(choose_backends(model, front.device, trained=model is not model_or_run)):
         progress.say(line)
+    for line in calibration_notes(info, answers_for({})):
+        progress.say(f"note     {line}")
     opened = prepared(left, str(cache), front, progress) if left.cases else left
 
     def write(case: Case, folder: Path) -> None:

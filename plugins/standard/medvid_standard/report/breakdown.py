@@ -9,13 +9,15 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from medvid_core.errors import counted
 from medvid_core.errors import few as few_of
 from medvid_core.files import safe_names
 from medvid_core.tables import write_rows
+from medvid_standard.calibration.findings import TOO_FEW
 from medvid_standard.report.comparison import Table, with_interval
 from medvid_standard.report.comparison_html import table_section
 from medvid_standard.report.figures import breakdown_plot
-from medvid_standard.report.text import UNDEFINED, arrow, esc, metric_name, side_by_side, tag
+from medvid_standard.report.text import UNDEFINED, arrow, esc, in_brackets, metric_name, side_by_side, tag
 from medvid_standard.studies.statistics import FEWEST_GROUPS
 
 if TYPE_CHECKING:
@@ -29,7 +31,7 @@ MOST_PLOTS = 6
 def in_lines(breakdown: Breakdown) -> list[str]:
     """Return the table as lines of text, its columns aligned."""
     names = list(breakdown.metrics)[:MOST_COLUMNS]
-    head = [breakdown.column, "cases", "patients", *names]
+    head = _head(breakdown, names)
     lines = [head, *_rows(breakdown, names)]
     widths = [max(len(line[column]) for line in lines) for column in range(len(head))]
     aligned = [
@@ -40,12 +42,25 @@ def in_lines(breakdown: Breakdown) -> list[str]:
     return [line.rstrip() for line in [lead, *aligned, *_notes(breakdown, names)]]
 
 
+def _counted(breakdown: Breakdown) -> list[str]:
+    """Return the findings whose cases are counted in the table; the CSV counts all."""
+    return list(breakdown.parts[0].positive)[:MOST_COLUMNS]
+
+
+def _head(breakdown: Breakdown, titles: Sequence[str]) -> list[str]:
+    positive = [name.replace("/", ": ", 1) for name in _counted(breakdown)]
+    return [breakdown.column, "cases", "patients", *positive, *titles[:1], "gap to all others", *titles[1:]]
+
+
 def _rows(breakdown: Breakdown, names: Sequence[str]) -> list[list[str]]:
-    """Return the cells of every part: its value, the number of cases and patients, and these metrics."""
+    """Return the cells of every part below `_head`, for these metrics."""
     rows = []
     for part in breakdown.parts:
-        found = [with_interval(part.values[name]) if name in part.values else UNDEFINED for name in names]
-        rows.append([part.value, str(len(part.rows)), str(part.patients), *found])
+        found = [with_interval(part.values[name]) if name in part.values else "too few" for name in names]
+        gap = part.gaps.get(names[0]) if names else None
+        found.insert(1, in_brackets(gap.value, gap.low, gap.high) if gap else UNDEFINED)
+        counts = [len(part.rows), part.patients, *map(part.positive.get, _counted(breakdown))]
+        rows.append([part.value, *(UNDEFINED if count is None else str(count) for count in counts), *found])
     return rows
 
 
@@ -53,23 +68,33 @@ def write_breakdowns(folder: Path, breakdowns: Sequence[Breakdown]) -> None:
     """Write a ``by_<column>.csv`` each: a row for all cases and one per value, every metric with its interval."""
     names = safe_names([breakdown.column for breakdown in breakdowns])
     for name, breakdown in zip(names, breakdowns, strict=True):
-        write_rows(folder / f"by_{name}.csv", [_flat(breakdown, part) for part in breakdown.parts])
+        write_rows(folder / f"by_{name}.csv", in_rows(breakdown))
+
+
+def in_rows(breakdown: Breakdown) -> list[dict[str, Any]]:
+    """Return the rows of ``by_<column>.csv``."""
+    return [_flat(breakdown, part) for part in breakdown.parts]
 
 
 def _flat(breakdown: Breakdown, part: Part) -> dict[str, Any]:
     row: dict[str, Any] = {breakdown.column: part.value, "cases": len(part.rows), "patients": part.patients}
+    row["too_few"] = not part.values
+    row |= {f"positive/{name}": count for name, count in part.positive.items() if count is not None}
     for name, value in part.values.items():
         row |= {name: value.value, f"{name}:low": value.low, f"{name}:high": value.high}
+    for name, gap in part.gaps.items():
+        row |= {f"{name}:gap": gap.value, f"{name}:gap_low": gap.low, f"{name}:gap_high": gap.high}
     return row
 
 
 def breakdown_section(breakdown: Breakdown) -> str:
     """Return the table of all metrics and a picture of each of the first ones."""
     names = list(breakdown.metrics)
-    head = [breakdown.column, "cases", "patients", *(arrow(name, breakdown.metrics) for name in names)]
+    head = _head(breakdown, [arrow(name, breakdown.metrics) for name in names])
     lead = (
         "In brackets the 95 % interval over patients; ↑ higher is better, ↓ lower is better. In the pictures a dot is "
-        "a case, a line the interval, a diamond its value; dotted: all cases."
+        "a case, a line the interval, a diamond its value; dotted: all cases. The gap is the first metric of a "
+        "group minus that of all other cases; the largest comes last."
     )
     return table_section(
         Table(f"By {breakdown.column}", head, _rows(breakdown, names), lead),
@@ -83,7 +108,7 @@ def _drawn(breakdown: Breakdown) -> list[str]:
     defined = [
         name
         for name in breakdown.metrics
-        if any(name in part.values and not math.isnan(part.values[name].value) for part in breakdown.parts)
+        if any(name in part.values and not math.isnan(part.values[name].value) for part in breakdown.parts[1:])
     ]
     return defined[:MOST_PLOTS]
 
@@ -110,6 +135,20 @@ def _notes(breakdown: Breakdown, names: Sequence[str]) -> list[str]:
         own = [remark for remark in remarks if not remark.startswith(("n too small", "with fewer than"))]
         if part.unseen:
             own.append(f"no case holds {few_of(part.unseen)}: the values say nothing about it")
-        for remark in [*([few] if part.patients < FEWEST_GROUPS else []), *own]:
+        if any(name not in part.values for name in names):
+            own.append(f"too few: {TOO_FEW if breakdown.parts[0].positive else TOO_FEW.partition(',')[0]}")
+        elif rare := [name for name, count in part.positive.items() if count is None]:
+            own.append(f"means over classes rest on too few patients for {few_of(rare)}")
+        for remark in [*([few] if part.values and part.patients < FEWEST_GROUPS else []), *own]:
             about.setdefault(remark, {})[part.value] = None
     return [f"{remark} ({', '.join(values)})" for remark, values in about.items()]
+
+
+def looked_at(breakdowns: Sequence[Breakdown]) -> list[str]:
+    """Say how many groups were looked at, over all columns; nothing if there are none."""
+    groups = [part for breakdown in breakdowns for part in breakdown.parts[1:]]
+    said = (
+        f"{counted(len(groups), 'group')} looked at, {sum(bool(part.gaps) for part in groups)} compared with all "
+        "others. The intervals are not corrected for that: by chance alone, about 1 gap in 20 excludes 0"
+    )
+    return [said] if groups else []

@@ -29,15 +29,19 @@ def page(comparison: Comparison) -> str:
     return document(title(comparison), subtitle, comparison.notes, [first, pictures, *rest, _runs(comparison)])
 
 
+def text_table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    """Return a table of texts; the first of each row is its heading."""
+    lines = [
+        tag("tr", tag("th", esc(row[0]), scope="row") + "".join(tag("td", esc(cell)) for cell in row[1:]))
+        for row in rows
+    ]
+    return table([tag("th", esc(name), scope="col") for name in head], lines)
+
+
 def table_section(found: Table, *more: str) -> str:
     """Return a table as a section of a page, followed by more HTML."""
-    head = [tag("th", esc(name), scope="col") for name in found.head]
-    rows = [
-        tag("tr", tag("th", esc(row[0]), scope="row") + "".join(tag("td", esc(cell)) for cell in row[1:]))
-        for row in found.rows
-    ]
     after = tag("p", esc(found.after), class_="lead") if found.after else ""
-    return section(found.title, table(head, rows), after, *more, lead=found.lead)
+    return section(found.title, text_table(found.head, found.rows), after, *more, lead=found.lead)
 
 
 def _runs(comparison: Comparison) -> str:

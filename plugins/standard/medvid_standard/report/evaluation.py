@@ -10,6 +10,7 @@ from medvid_core.engine.results import Scored
 from medvid_core.errors import counted
 from medvid_standard.report.appendix import notices
 from medvid_standard.report.breakdown import breakdown_section
+from medvid_standard.report.calibration import probabilities_section
 from medvid_standard.report.evidence import evidence_of
 from medvid_standard.report.html import distribution_section, run_title
 from medvid_standard.report.predictions import predictions_section, write_confusions
@@ -40,6 +41,7 @@ def write_evaluation(scored: Scored, breakdowns: Sequence[Breakdown]) -> Path:
         metrics_section(run),
         *(breakdown_section(breakdown) for breakdown in breakdowns),
         predictions_section(run, evidence),
+        probabilities_section(run.record.get("probabilities", ()), bool(data["learnt_by_the_run"])),
         studies_section(run),
         distribution_section(run),
     ]

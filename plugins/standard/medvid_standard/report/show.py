@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from medvid_core.config import ClipConfig
 from medvid_core.data.cases import Case
 from medvid_core.engine.progress import Progress
-from medvid_core.engine.record import Run
+from medvid_core.engine.record import Run, write_json
 from medvid_core.engine.results import Predicted, Scored
 from medvid_core.errors import printable
-from medvid_standard.report.breakdown import in_lines, write_breakdowns
+from medvid_standard.calibration.assess import assess
+from medvid_standard.report.breakdown import in_lines, in_rows, looked_at, write_breakdowns
+from medvid_standard.report.calibration import calibration_lines
 from medvid_standard.report.crops import SHOWN, TABLE, write_crops
 from medvid_standard.report.evaluation import write_evaluation
 from medvid_standard.report.evidence import evidence_of
@@ -39,11 +42,19 @@ def show_scored(scored: Scored) -> None:
         for column, values in scored.columns.items()
     ]
     write_breakdowns(scored.folder, breakdowns)
-    write_evaluation(scored, breakdowns)
+    record = {
+        **scored.record,
+        "notes": [*scored.record["notes"], *looked_at(breakdowns)],
+        "subgroups": {breakdown.column: in_rows(breakdown) for breakdown in breakdowns},
+        "probabilities": assess(scored),
+    }
+    write_json(scored.folder / "summary.json", record)
+    write_evaluation(replace(scored, record=record), breakdowns)
     videos = [video for case in scored.cases for video in case.clips or (case,)]
     write_crops(scored.folder, videos, scored.scorer.clips.config.fan_crop, scored.progress)
-    for breakdown in breakdowns:
-        print("", *map(printable, in_lines(breakdown)), sep="\n")
+    for lines in (calibration_lines(record["probabilities"]), *map(in_lines, breakdowns), looked_at(breakdowns)):
+        if lines:
+            print("", *map(printable, lines), sep="\n")
 
 
 def show_predicted(predicted: Predicted) -> None:

@@ -14,6 +14,8 @@ _NAMES = {
     "mae": "MAE",
     "grade-mae": "MAE in grades",
     "mae-low": "MAE, low values",
+    "ece": "ECE",
+    "brier": "Brier score",
     "iou": "IoU",
     "lr": "learning rate",
     "f-measure": "F-measure",
@@ -33,6 +35,7 @@ _CAPITALS = {
 }
 _PARTS = {
     "bland-altman": {"bias": "Bias", "lower": "Limits of agreement, lower", "upper": "Limits of agreement, upper"},
+    "ece": {"intercept": "Calibration intercept", "slope": "Calibration slope"},
     "frame-auroc": {"per-video": "Frame AUROC, mean over videos"},
     "frame-ap": {"per-video": "Frame AP, mean over videos"},
     "video-auroc": {"max": "Video AUROC, by the highest frame"},
@@ -61,7 +64,7 @@ _AGREEMENT = {
     "upper": "limits of agreement, upper",
     "undefined": "share undefined",
 }
-NEUTRAL = ("prevalence", "bias", "lower", "upper", "correlation", "true", "predicted")
+NEUTRAL = ("prevalence", "bias", "lower", "upper", "correlation", "true", "predicted", "intercept", "slope")
 """Parts of metrics without a better direction, or with another direction than their metric."""
 
 

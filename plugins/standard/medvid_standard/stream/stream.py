@@ -24,6 +24,7 @@ from torch import Tensor, nn
 
 from medvid_core.data import geometry, transforms
 from medvid_core.data.loader import to_device
+from medvid_core.engine.calibration import calibrated, calibration_notes
 from medvid_core.engine.devices import accelerator, choose_backends
 from medvid_core.engine.inference import stream_step
 from medvid_core.engine.load import runs_of
@@ -196,7 +197,7 @@ class Streamer:
             value = task_of(output).activate(outputs[output.name].float()).cpu()[0]
             value = task_of(output).to_recording(value, {"video": pixels, "affine": affine})
             found[output.name] = value[0] if task_of(output).belongs_to == "frame" else value
-        return found
+        return found | calibrated(self.info, found)
 
 
 def values(outputs: Iterable[OutputSpec], found: Mapping[str, Tensor]) -> dict[str, float]:
@@ -389,6 +390,8 @@ def predict_stream(
     progress = Progress(front.is_main_process)
     for text in scan_lines(choose_backends(model, front.device, trained=model is not model_or_run)):
         progress.say(text)
+    for text in calibration_notes(streamer.info, "the frames so far"):
+        progress.say(f"note     {text}")
     streamer.warm_up()
     if streamer.clip.stride > 1:
         progress.say(f"note     the model was trained on every {streamer.clip.stride}th frame, and uses only these")

@@ -15,13 +15,14 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from medvid_core.metrics.base import CaseMetric, Metric, ScoredCase, mean
+from medvid_core.metrics.base import CaseMetric, Integers, Metric, ScoredCase, mean
 from medvid_standard.metrics.gather import Drawn
 from medvid_standard.studies.finished import FinishedRun
 from medvid_standard.studies.permutation import PermutationTest, holm, sign_flip_test, swap_test
 from medvid_standard.studies.statistics import (
     Interval,
     bootstrap,
+    bootstrap_places,
     bounds_of,
     by_group,
     cut,
@@ -208,6 +209,25 @@ def values_of(
         name: Value(i.value, i.low, i.high, i.groups, of_runs[name], i.method, i.note)
         for name, i in ((name, intervals[name]) for name in of_runs)
     }
+
+
+def gaps_of(
+    mine: Sequence[RunsCase], others: Sequence[RunsCase], metrics: Metrics, resamples: int
+) -> dict[str, Interval]:
+    """Return every metric of some cases minus that of the others; a patient with cases in both is drawn with all."""
+    cases = [*mine, *others]
+    of_runs, means = _of_runs(cases, metrics)
+    whole = _Summary(cases, _not_means(metrics, means, list(of_runs)))
+    own = {name: np.array(list(_averaged(cases, name).values())) for name in means}
+
+    def score(places: Integers) -> dict[str, float]:
+        return whole(places.tolist()) | {name: mean(own[name][places]) for name in own} if len(places) else {}
+
+    def gap(places: Integers) -> dict[str, float]:
+        one, other = score(places[places < len(mine)]), score(places[places >= len(mine)])
+        return {name: one.get(name, math.nan) - other.get(name, math.nan) for name in of_runs}
+
+    return bootstrap_places([case.group_id for case in cases], gap, resamples)
 
 
 def differences_of(

@@ -33,6 +33,7 @@ Statistic = Callable[[Sequence[T]], Mapping[str, float]]
 """A function from cases to named values, such as `medvid_core.metrics.CaseMetric.summarise`."""
 
 RESAMPLES = 2000
+MOST_DRAWN = 500
 FEWEST_GROUPS = 20
 """With fewer patients, intervals are marked as rough: at 10, some contain the truth 80 % of the time, not 95 %."""
 
@@ -160,6 +161,21 @@ def bootstrap(
     return {
         name: bca_interval(v, column(drawn, name), column(without, name), count, level) for name, v in value.items()
     }
+
+
+def bootstrap_places(
+    patients: npt.ArrayLike, statistic: Callable[[npt.NDArray[np.int64]], Mapping[str, float]], resamples: int
+) -> dict[str, Interval]:
+    """Return the `bootstrap` of a statistic of case indices; ``patients`` [N] names the patient of each case.
+
+    The same patients give the same draws. More than `MOST_DRAWN` are drawn in that many random bundles, which are as
+    independent as patients are: leaving out each patient in turn would take quadratic time.
+    """
+    names, numbers = np.unique(np.asarray(patients), return_inverse=True)
+    bundles = np.random.default_rng(0).permutation(len(names))[numbers] % MOST_DRAWN
+    places = {str(bundle): [np.flatnonzero(bundles == bundle)] for bundle in np.unique(bundles)}
+    found = bootstrap(places, lambda drawn: statistic(np.concatenate(drawn)), resamples)
+    return {name: replace(interval, groups=len(names)) for name, interval in found.items()}
 
 
 def draw_groups(count: int, resamples: int, seed: int) -> npt.NDArray[np.int64]:

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from medvid_core.data.cases import Case
     from medvid_core.metrics.base import ScoredCase
 
+_LOWEST, _HIGHEST = 2.0**-150, 1 - 2.0**-25
+"""In float64, the probabilities that float32 just rounds to 0 and 1."""
 _MOST_NUMBERS = 4
 """At most this many numbers of an output have columns in the report; all are in ``cases.csv``."""
 
@@ -43,6 +45,10 @@ class Classification(Task):
     def activate(self, raw: Tensor) -> Tensor:
         """Return probabilities that add up to 1."""
         return raw.softmax(-1)
+
+    def logits(self, predicted: Tensor) -> Tensor:
+        """Return the logarithms."""
+        return predicted.clamp(min=_LOWEST).log()
 
     def constant(self, output: OutputSpec, known: Floats) -> Floats:
         """Return the logarithm of the share of each class."""
@@ -120,6 +126,10 @@ class Ordinal(Classification):
         """Return a probability for each grade but the last."""
         return raw.sigmoid()
 
+    def logits(self, predicted: Tensor) -> Tensor:
+        """Return the log odds."""
+        return predicted.clamp(_LOWEST, _HIGHEST).logit()
+
     def decide(self, predicted: npt.NDArray[Any]) -> npt.NDArray[np.int64]:
         """Return how many grades a case probably exceeds."""
         above: npt.NDArray[np.int64] = (predicted > 0.5).sum(-1)
@@ -166,6 +176,10 @@ class Multilabel(Task):
     def activate(self, raw: Tensor) -> Tensor:
         """Return a probability for each label."""
         return raw.sigmoid()
+
+    def logits(self, predicted: Tensor) -> Tensor:
+        """Return the log odds."""
+        return predicted.clamp(_LOWEST, _HIGHEST).logit()
 
     def decide(self, predicted: npt.NDArray[Any]) -> npt.NDArray[np.int64]:
         """Return 1 for each label that is probable, [...,K]."""

@@ -1,0 +1,1 @@
+"""Probabilities that can be acted on: their calibration, thresholds, predictive values and net benefit."""

@@ -1,0 +1,64 @@
+"""Subgroups: the gap to all others, and no number for too few patients."""
+
+import numpy as np
+import pytest
+from scipy import stats
+from sklearn.metrics import roc_auc_score
+
+from medvid_core import OutputSpec, create_metric
+from medvid_core.engine.scoring import CaseRow
+from medvid_core.metrics.base import ScoredCase
+from medvid_standard.report.breakdown import breakdown_section, in_rows, looked_at
+from medvid_standard.studies.breakdown import ALL, break_down
+
+
+def of_dice(sites, patients, dice):
+    rows = [
+        CaseRow({"case_id": str(k), "group_id": str(patient), "scored_frames": 1, "dice": float(value)})
+        for k, (patient, value) in enumerate(zip(patients, dice, strict=True))
+    ]
+    metric = create_metric("dice", [OutputSpec(name="mask", task="segmentation", classes=("lv",))])
+    return break_down("site", list(sites), rows, [metric], {"dice": True}, 1000)
+
+
+@pytest.mark.parametrize("size", [40, 400])  # patients are drawn singly, and in bundles
+def test_the_largest_gap_comes_last_with_an_interval_like_welchs(size):
+    dice = np.random.default_rng(0).normal([[0.6], [0.8], [0.7]], 0.05, (3, size)) - [[0.1], [0], [0]]
+    found = of_dice(np.repeat(list("abc"), size), range(3 * size), dice.ravel())
+    assert [part.value for part in found.parts] == [ALL, "c", "b", "a"]
+    gap, (low, high) = (
+        found.parts[-1].gaps["dice"],
+        stats.ttest_ind(dice[0], dice[1:].ravel(), equal_var=False).confidence_interval(),
+    )
+    assert gap.value == pytest.approx(dice[0].mean() - dice[1:].mean())
+    assert (gap.low, gap.high) == pytest.approx((low, high), abs=0.12 * (high - low))
+
+
+def test_a_patient_on_both_sides_is_drawn_with_both():
+    own = np.linspace(0.2, 0.8, 12)
+    gap = of_dice("a" * 12 + "b" * 12, [*range(12)] * 2, [*own + 0.01, *own]).parts[1].gaps["dice"]
+    assert (gap.low, gap.high) == pytest.approx((0.01, 0.01))
+
+
+def test_patients_count_and_no_gap_gives_a_small_group_away():
+    found = of_dice("a" * 18 + "b" * 10, [*range(9), *range(19)], np.linspace(0, 1, 28))
+    _, small, large = in_rows(found)
+    assert small == {"site": "a", "cases": 18, "patients": 9, "too_few": True}
+    assert ("dice" in large, "dice:gap" in large) == (True, False)
+    assert "Too few: fewer than 10 patients (a)" in breakdown_section(found)
+    assert looked_at([found, found])[0].startswith("4 groups looked at, 0 compared")
+
+
+def test_five_of_either_class():
+    y = np.array([[k < x, k < z] for x, z in ((5, 4), (4, 8), (7, 6)) for k in range(12)], float)
+    p, rows = np.random.default_rng(0).random(y.shape), []
+    for k in range(36):
+        rows.append(CaseRow({"case_id": str(k), "group_id": str(k), "scored_frames": 1}))
+        rows[k].scored = ScoredCase(case_id=str(k), group_id=str(k), predicted={"y": p[k]}, true={"y": y[k]})
+    metric = create_metric("auroc", [OutputSpec(name="y", task="multilabel", classes=("x", "z"))])
+    found = {
+        row["site"]: row for row in in_rows(break_down("site", sorted("abc" * 12), rows, [metric], {"auroc": True}, 50))
+    }
+    assert found["b"] == {"site": "b", "cases": 12, "patients": 12, "too_few": True}
+    assert (found["a"]["positive/y/x"], [name for name in found["a"] if "/z" in name]) == (5, [])
+    assert found["c"]["auroc:gap"] == pytest.approx(roc_auc_score(y[24:], p[24:]) - roc_auc_score(y[:24], p[:24]))
