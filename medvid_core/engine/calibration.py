@@ -44,10 +44,11 @@ def answers_for(pooling: Pooling) -> str:
 
 def calibration_notes(info: ModelInfo, answers: str = "") -> list[str]:
     """Say that probabilities are calibrated; ``answers``: what is predicted now, if the model's pooling is not used."""
-    now = answers or answers_for(info.pooling)
+    now, pooled = answers or answers_for(info.pooling), info.pooling and not answers
     return [
         f"{fit.output} was calibrated on {fit.cases}"
         + (f", but no fit was possible for {few(fit.unfitted)}" if fit.unfitted else "")
         + ("" if fit.answers == now else f". These were {fit.answers}: for {now}, the calibration may not hold")
+        + (". The answers shown for a study's videos and views are not calibrated" if pooled else "")
         for fit in info.calibration
     ]

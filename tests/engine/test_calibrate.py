@@ -20,7 +20,7 @@ from medvid_core.engine.calibration import calibrated
 from medvid_core.metrics.base import ScoredCase
 from medvid_core.model_info import ModelInfo
 from medvid_core.models import describe, planned
-from medvid_core.tables import read_rows, write_rows
+from medvid_core.tables import read_rows
 from medvid_standard.calibration.fit import Aims, with_calibration
 from medvid_standard.stream.stream import Streamer
 
@@ -156,13 +156,8 @@ def test_classes_are_mapped_after_calibration(model, medvid, refused):
 
 @pytest.mark.slow
 def test_labels_and_grades_through_the_commands(model, medvid):
-    rows = read_rows(Path("data.csv"))
-    write_rows(Path("labels.csv"), [{**row, "label": "", "labels": row["label"]} for row in rows])
-    for name, data in (
-        ("labels", ["labels.csv"]),
-        ("grades", ["data.csv", "dataset.ordinal=true", "dataset.classes=[a,b,c]"]),
-    ):
-        medvid("--model", "cnn", "--data", *data, *SMALL, "--out", name)
+    for name, task in (("labels", "dataset.multilabel=true"), ("grades", "dataset.ordinal=true")):
+        medvid("--model", "cnn", "--data", "data.csv", task, "dataset.labels=[a,b,c]", *SMALL, "--out", name)
         medvid("calibrate", name, *(["--prevalence", "a=0.1"] if name == "labels" else []))
         medvid(
             "evaluate",

@@ -16,7 +16,7 @@ from medvid_core.metrics.base import ScoredCase
 from medvid_standard.calibration import decisions
 from medvid_standard.calibration.assess import operating_points
 from medvid_standard.calibration.findings import Finding
-from medvid_standard.metrics.calibration import adaptive_ece, bins_of, ece, intercept, slope
+from medvid_standard.metrics.calibration import adaptive_ece, bins_of, ece, ece_by_chance, intercept, slope
 
 Z = np.random.default_rng(0).normal(0, 3, 1000)
 P, Y = expit(Z), np.random.default_rng(1).random(1000) < expit(Z / 2 - 1)
@@ -28,6 +28,7 @@ def test_ece():
     observed, predicted = calibration_curve(Y[:200], P[:200], n_bins=10, strategy="quantile")
     assert adaptive_ece(P[:200], Y[:200]) == pytest.approx(np.abs(observed - predicted).mean())
     assert math.isnan(adaptive_ece(P[:199], Y[:199]))
+    assert ece_by_chance(np.full(100, 0.5)) == pytest.approx(0.05 * (2 / math.pi) ** 0.5, rel=0.15)
     assert bins_of(np.array([0, 0.1, 0.3, 0.31, 1])).tolist() == [0, 0, 2, 3, 9]
 
 

@@ -22,7 +22,7 @@ from medvid_core.tasks import task_of
 from medvid_standard.calibration import decisions
 from medvid_standard.calibration.findings import Finding, findings, has_findings
 from medvid_standard.calibration.fit import method
-from medvid_standard.metrics.calibration import adaptive_ece, bins_of, brier, ece, intercept, slope
+from medvid_standard.metrics.calibration import adaptive_ece, bins_of, brier, ece, ece_by_chance, intercept, slope
 from medvid_standard.metrics.curves import Bools, auroc
 from medvid_standard.metrics.gather import together
 from medvid_standard.pooling.bags import are_shares
@@ -121,7 +121,8 @@ def reliability(finding: Finding) -> Plain:
         p, y = finding.p[bins == number], finding.y[bins == number]
         observed = _wilson(int(y.sum()), len(y))
         found.append({"bin": number, "cases": len(p), "predicted": float(p.mean()), "observed": observed})
-    return _measured(finding, lambda p, y: {measure.__name__: measure(p, y) for measure in MEASURES}) | {"bins": found}
+    measured = _measured(finding, lambda p, y: {measure.__name__: measure(p, y) for measure in MEASURES})
+    return measured | {"ece_by_chance": ece_by_chance(finding.p), "bins": found}
 
 
 def operating_points(finding: Finding, thresholds: Mapping[str, float], prevalence: float | None) -> list[Plain]:

@@ -35,6 +35,12 @@ def ece(p: Floats, y: Bools, count: int = BINS) -> float:
     return _error(p, y, bins_of(p, count))
 
 
+def ece_by_chance(p: Floats) -> float:
+    """Return the mean `ece` if these probabilities were exactly right and the cases independent, by simulation."""
+    chance = np.random.default_rng(0)
+    return mean([ece(p, chance.random(len(p)) < p) for _ in range(200)])
+
+
 def adaptive_ece(p: Floats, y: Bools) -> float:
     """Return the same for bins between the deciles; equal probabilities share a bin. NaN below 200 cases."""
     if len(p) < BINS * FEWEST_IN_A_BIN:

@@ -20,7 +20,7 @@ MOST_OPEN = 3
 
 _STATES = {"uncalibrated": "Before calibration", "calibrated": "After calibration"}
 _MEASURES = {
-    "ece": (f"ECE, {BINS} bins", "0; the mean distance from the diagonal"),
+    "ece": (f"ECE, {BINS} bins", "about {chance:.3f} with this many cases"),
     "adaptive_ece": ("Adaptive ECE", "0; given from 200 cases on"),
     "brier": ("Brier score", "0; guessing the prevalence gives {guess:.3f}"),
     "intercept": ("Intercept", "0; below: probabilities too high"),
@@ -29,7 +29,8 @@ _MEASURES = {
 }
 _LEAD = (
     "Of the cases given 80 %, about 80 % should have the finding: then the dots lie on the diagonal. Their bars are "
-    "95 % intervals over cases; in brackets, 95 % intervals over patients. ECE comes out too high if cases are few."
+    "95 % intervals over cases; in brackets, 95 % intervals over patients. ECE is the mean distance from the "
+    "diagonal; by chance, even a perfect model stays above 0."
 )
 _THRESHOLDS = (
     "A case is positive if its probability reaches the threshold. The best possible threshold was chosen with "
@@ -48,7 +49,8 @@ def probabilities_section(entries: Sequence[Plain], learnt: bool) -> str:
         notes.append("The model was trained or validated on some of these patients: this is no independent test.")
     if any("calibrated" not in entry for entry in shown):
         notes.append(
-            "Decision curves and thresholds from validation need a calibrated model: medvid-run calibrate RUN."
+            "Only calibrated probabilities get a decision curve. medvid-run calibrate RUN writes a calibrated model "
+            "file, with thresholds from validation."
         )
     if any("calibrated" in entry and "decision_curve" not in entry for entry in shown):
         notes.append(
@@ -75,8 +77,9 @@ def _said(text: str) -> str:
 def _finding(entry: Plain) -> str:
     states, share = [state for state in _STATES if state in entry], entry["positive"] / entry["cases"]
     counts = f"Present in {entry['positive']} of {entry['cases']} cases ({share:.1%}) of {entry['patients']} patients"
+    references = {"guess": share * (1 - share), "chance": entry[states[-1]]["ece_by_chance"]}
     measures = [
-        [title, *(in_brackets(*entry[state][name]) for state in states), ideal.format(guess=share * (1 - share))]
+        [title, *(in_brackets(*entry[state][name]) for state in states), ideal.format(**references)]
         for name, (title, ideal) in _MEASURES.items()
     ]
     points = entry["operating_points"]
