@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from medvid_core.hookspecs import hookimpl
-from medvid_core.specs import Card, CommandSpec, DatasetSpec
+from medvid_core.specs import Card, CommandSpec, DatasetSpec, WriterSpec
 
 MEDVID_PLUGIN_API = (2, 1)
 
@@ -73,3 +73,20 @@ def medvid_commands() -> list[CommandSpec]:
     """The commands of this wing."""
     card = Card(summary="list the cines of a hospital's DICOM export in a manifest", code_license="Apache-2.0")
     return [CommandSpec(name="data collect", module="medvid_clinic.collect.command", card=card)]
+
+
+@hookimpl
+def medvid_writers() -> list[WriterSpec]:
+    """Offer results for the PACS."""
+    return [
+        WriterSpec(
+            name="dicom",
+            build="medvid_clinic.results.writer:DicomWriter",
+            card=Card(summary="For the PACS: a Segmentation and an overlay of each cine, and a report of each study."),
+        ),
+        WriterSpec(
+            name="dicom-labelmap",
+            build="medvid_clinic.results.writer:LabelMapWriter",
+            card=Card(summary="The same with masks as label maps: smaller, but fewer viewers read them."),
+        ),
+    ]

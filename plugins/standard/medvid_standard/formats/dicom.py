@@ -176,7 +176,7 @@ class _Hush(logging.Filter):
 
     def __init__(self) -> None:
         super().__init__()
-        self.threads: set[int] = set()
+        self.threads: list[int] = []  # once for each nested block
 
     def filter(self, record: logging.LogRecord) -> bool:
         return threading.get_ident() not in self.threads
@@ -197,16 +197,16 @@ def _hush_pydicom() -> None:
 
 
 @contextmanager
-def _silent() -> Iterator[None]:
+def silent() -> Iterator[None]:
     """Suppress pydicom's warnings and log records: they quote values, which may be names."""
     _hush_pydicom()
     with _alone, warnings.catch_warnings():
         warnings.simplefilter("ignore")
-        _hush.threads.add(threading.get_ident())
+        _hush.threads.append(threading.get_ident())
         try:
             yield
         finally:
-            _hush.threads.discard(threading.get_ident())
+            _hush.threads.remove(threading.get_ident())
 
 
 @contextmanager
@@ -227,7 +227,7 @@ def _opened(path: str, more: Sequence[str] = ()) -> Iterator[tuple[Dataset, Bina
     from pydicom.errors import InvalidDicomError
 
     try:
-        with _silent(), open(path, "rb") as file:
+        with silent(), open(path, "rb") as file:
             bare = _lacks_preamble(file.read(132))
             file.seek(0)
             dataset = dcmread(file, stop_before_pixels=True, specific_tags=[*header.TAGS, *more], force=bare)

@@ -1,0 +1,102 @@
+"""The cine with the prediction drawn in: a multi-frame true colour secondary capture (PS3.3 A.8.5) of JPEG frames."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Iterator
+
+import numpy as np
+from PIL import Image, ImageDraw
+from pydicom import uid
+from pydicom.dataset import Dataset
+from pydicom.encaps import encapsulate
+from pydicom.tag import Tag
+
+from medvid_clinic.results.cines import Cine
+from medvid_clinic.results.objects import Maker, begin, derived, item, source_image
+from medvid_clinic.results.segmentation import read_mask
+from medvid_core.data.cases import Case
+from medvid_core.data.readers import image_size, read_images
+from medvid_core.engine.results import Predicted
+from medvid_core.palette import foreground, palette
+from medvid_core.tasks import masks_of, without_masks
+from medvid_standard.report.captions import captions_for, lines, marked, stacked, tracks
+from medvid_standard.report.draw import draw, fitted_size, font, resize_image, resize_mask
+from medvid_standard.report.video import read_together
+
+_SHORTEST, _MARGIN, _LINE, _TEXT = 256, 6, 18, 12  # pixels
+_QUALITY = 95
+
+
+def overlay(cine: Cine, shown: Case, predicted: Predicted, maker: Maker) -> Dataset:
+    """Return the overlay of a cine; ``shown`` is the cine as the model saw it, which may be a prepared video.
+
+    Raises:
+        DataError: a frame cannot be read.
+    """
+    frames = []
+    for picture in _pictures(shown, (1, 1) if shown.source_frames else cine.pixel, predicted):
+        encoded = io.BytesIO()
+        picture.save(encoded, "JPEG", quality=_QUALITY, subsampling="4:2:2")
+        frames.append(encoded.getvalue())
+    made = begin("overlay", uid.MultiFrameTrueColorSecondaryCaptureImageStorage, cine.header, maker)
+    made.update(derived(cine, (picture.height, picture.width), len(frames), 8))
+    made.update(_timing(shown))
+    made.ImageType, made.ConversionType = ["DERIVED", "SECONDARY"], "WSD"
+    made.SourceImageSequence = [source_image(file) for file in cine.files]
+    made.Laterality = cine.header.get("Laterality", "")
+    made.BurnedInAnnotation = "YES"  # a source that says NO may still show a name
+    made.SamplesPerPixel, made.PhotometricInterpretation, made.PlanarConfiguration = 3, "YBR_FULL_422", 0
+    made.LossyImageCompression, made.LossyImageCompressionMethod = "01", "ISO_10918_1"
+    made.add_new("PixelData", "OB", encapsulate(frames))
+    made.file_meta.TransferSyntaxUID = uid.JPEGBaseline8Bit
+    return made
+
+
+def _timing(video: Case) -> Dataset:
+    """Return the frame times in ms; if they are unknown, frames are only numbered."""
+    if video.frames == 1:
+        return Dataset()
+    if video.fps is None:
+        pages = list(range(1, video.frames + 1))
+        return item(FrameIncrementPointer=Tag("PageNumberVector"), PageNumberVector=pages)
+    rate = item(RecommendedDisplayFrameRate=max(1, round(video.fps)))
+    if video.times_s:
+        rate.FrameIncrementPointer = Tag("FrameTimeVector")
+        rate.FrameTimeVector = [f"{1000 * step:.6g}" for step in (0, *np.diff(video.times_s))]
+    else:
+        rate.FrameIncrementPointer, rate.FrameTime = Tag("FrameTime"), f"{1000 / video.fps:.6g}"
+    return rate
+
+
+def _pictures(video: Case, pixel: tuple[float, float], predicted: Predicted) -> Iterator[Image.Image]:
+    """Yield each frame below its captions. Oblong pixels are made square, so that no viewer has to."""
+    scored, masks, others = predicted.scored, masks_of(predicted.outputs), without_masks(predicted.outputs)
+    size = fitted_size(*image_size(video.streams["video"]), _SHORTEST)
+    square = round(size[0] * pixel[0] / min(pixel)), round(size[1] * pixel[1] / min(pixel))
+    words = ["AI overlay, not for diagnosis", *(["For the whole study:"] if predicted.case.clips else [])]
+    if scored:
+        words += lines(scored, others)
+    captions = captions_for(words, tracks(scored, others) if scored else [], square)
+    legend = _legend(masks.classes if masks else (), captions.width)
+    for numbers in read_together(range(video.frames)):
+        for number, image in zip(numbers, read_images(video.streams["video"], numbers), strict=True):
+            picture = resize_image(np.asarray(marked(image, number, scored, others, size)) if scored else image, square)
+            if masks:
+                mask = resize_mask(read_mask(predicted.masks[number]), square)
+                picture = draw(picture, mask, None, palette(len(masks.classes)))
+            yield stacked(stacked(captions.at(number), legend), Image.fromarray(picture))
+
+
+def _legend(classes: tuple[str, ...], width: int) -> Image.Image:
+    """Return the names of the mask classes in their colours."""
+    sheet = Image.new("RGB", (width, _LINE * len(classes)))
+    left, bottom = width, 0
+    for number, name in foreground(classes).items():
+        length = round(font(_TEXT).getlength(f"■ {name}")) + 2 * _MARGIN
+        if left + length > width:
+            left, bottom = _MARGIN, bottom + _LINE
+        colour = tuple(palette(len(classes))[number].tolist())
+        ImageDraw.Draw(sheet).text((left, bottom - _LINE), f"■ {name}", colour, font(_TEXT))
+        left += length
+    return sheet.crop((0, 0, width, bottom))

@@ -1,0 +1,206 @@
+"""The findings of a study as one Enhanced SR after TID 1500 (PS3.16), with a measurement group (TID 1501) per answer.
+
+A standard code is used only if all that it states is known. Anything else gets a private code that means its name.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+
+import numpy as np
+from highdicom import sr
+from highdicom.sr.utils import collect_evidence
+from pydicom import uid
+from pydicom.dataset import Dataset
+from pydicom.sr.codedict import CONCEPTS, codes
+from pydicom.sr.coding import Code
+
+from medvid_clinic.measurements import EDV, EF, ESV, METHODS, Quantity, quantity_named
+from medvid_clinic.results.cines import Cine
+from medvid_clinic.results.findings import APICAL, Findings
+from medvid_clinic.results.objects import Maker, begin, code_of, item, reference
+from medvid_core.specs import OutputSpec
+from medvid_core.tasks import task_of
+from medvid_core.tasks.tables import ends
+from medvid_standard.metrics.ejection_fraction import ejected, summed_discs
+from medvid_standard.metrics.ventricle import DISCS
+from medvid_standard.vocabulary import folded, term
+
+Entry = tuple[Findings, Sequence[Cine]]
+"""The findings of a case, and the cines that count for them."""
+
+_UNKNOWN_UNIT = Code("[arb'U]", "UCUM", "arbitrary unit")
+_NO_UNIT = Code("1", "UCUM", "no units")
+
+
+@dataclass
+class _Group:
+    """A measurement group in the making."""
+
+    title: str
+    cines: Sequence[Cine]
+    algorithm: sr.AlgorithmIdentification
+    comments: list[str] = field(default_factory=list)
+    numbers: list[sr.Measurement] = field(default_factory=list)
+    classes: list[sr.QualitativeEvaluation] = field(default_factory=list)
+    sites: set[str] = field(default_factory=set)
+
+    def add(self, name: Code, value: float, unit: Code, method: Code | None = None) -> None:
+        rounded = float(f"{value:.4g}")
+        self.numbers.append(sr.Measurement(name, rounded, unit, method=method, algorithm_id=self.algorithm))
+
+    def add_coded(self, quantity: Quantity, value: float, method: str = "") -> None:
+        if value < 0 or (quantity is EF and value > 100):
+            self.comments.append(f"{quantity.name}: left out, because {value:.4g} {quantity.unit} is impossible.")
+            return
+        how = _scheme("DCM")[METHODS[method]] if method else None
+        self.add(_scheme("LN")[quantity.codes[method]], value, Code(quantity.unit, "UCUM", quantity.unit), how)
+        self.sites.add(quantity.site)
+
+
+@functools.cache
+def _scheme(name: str) -> dict[str, Code]:
+    """Return the codes that DICOM lists for a coding scheme, by value."""
+    return {
+        value: Code(value, name, meaning) for each in CONCEPTS[name].values() for value, (meaning, _) in each.items()
+    }
+
+
+def report(entries: Sequence[Entry], outputs: Sequence[OutputSpec], maker: Maker) -> Dataset:
+    """Return the report of a study, under the patient id that most of its cines have."""
+    algorithm = sr.AlgorithmIdentification(maker.name, maker.version)
+    groups = [_of_case(entry, outputs, algorithm) for entry in entries]
+    groups += [_of_discs(views, algorithm) for views in _planes(entries)]
+    cines = [cine for _, used in entries for cine in used]
+    device = sr.DeviceObserverIdentifyingAttributes(maker.uid("device"), name=maker.name)
+    of_heart = any(group.sites for group in groups) or any(cine.is_ultrasound and cine.view for cine in cines)
+    (content,) = sr.MeasurementReport(
+        sr.ObservationContext(observer_device_context=sr.ObserverContext(codes.DCM.Device, device)),
+        procedure_reported=codes.SCT.Echocardiography if of_heart else codes.SCT.ImagingProcedure,
+        imaging_measurements=[_content(group, number) for number, group in enumerate(groups, 1)],
+    )
+    ids = Counter(str(cine.header.get("PatientID")) for cine in cines)
+    usual = max(cines, key=lambda cine: ids[str(cine.header.get("PatientID"))])
+    made = begin("report", uid.EnhancedSRStorage, usual.header, maker)
+    made.update(content)
+    made.CompletionFlag, made.VerificationFlag, made.PreliminaryFlag = "COMPLETE", "UNVERIFIED", "PRELIMINARY"
+    made.ReferencedPerformedProcedureStepSequence, made.PerformedProcedureCodeSequence = [], []
+    files = [file for cine in cines for file in cine.files]
+    made.CurrentRequestedProcedureEvidenceSequence, _ = collect_evidence(files, content, made.StudyInstanceUID)
+    return made
+
+
+def supersede(made: Dataset, earlier: Dataset) -> None:
+    """Mark a report as the next version of an earlier one."""
+    series = item(SeriesInstanceUID=earlier.SeriesInstanceUID, ReferencedSOPSequence=[reference(earlier)])
+    made.PredecessorDocumentsSequence = [
+        item(StudyInstanceUID=made.StudyInstanceUID, ReferencedSeriesSequence=[series])
+    ]
+    made.InstanceNumber = earlier.InstanceNumber + 1
+
+
+def _content(group: _Group, number: int) -> sr.MeasurementsAndQualitativeEvaluations:
+    """Return a group as the template has it. The title names views and stage for viewers that show only text."""
+    stage, views = group.cines[0].stage, "+".join(sorted({cine.view.upper() for cine in group.cines} - {""}))
+    title = ", ".join(filter(None, (f"{number}: {group.title}", views, stage)))
+    files = [file for cine in group.cines for file in cine.files]
+    content = sr.MeasurementsAndQualitativeEvaluations(
+        sr.TrackingIdentifier(uid.generate_uid(None), title),
+        time_point_context=sr.TimePointContext(stage) if stage else None,
+        finding_sites=[sr.FindingSite(code_of(site, term(site))) for site in sorted(group.sites)],
+        measurements=group.numbers,
+        qualitative_evaluations=group.classes,
+        source_images=[sr.SourceImageForMeasurementGroup(file.SOPClassUID, file.SOPInstanceUID) for file in files],
+    )
+    for comment in group.comments:
+        content[0].ContentSequence.append(sr.TextContentItem(codes.DCM.Comment, comment, "CONTAINS"))
+    return content
+
+
+def _of_case(entry: Entry, outputs: Sequence[OutputSpec], algorithm: sr.AlgorithmIdentification) -> _Group:
+    """Return what the model itself answered."""
+    found, cines = entry
+    title = f"Prediction from {len(cines)} cines" if len(cines) > 1 else "Prediction"
+    group = _Group(title, cines, algorithm, list(found.comments))
+    if found.unmeasured:
+        group.comments.append(f"Left ventricle not measured: {found.unmeasured}.")
+    for output in outputs:
+        if output.name in found.decided:
+            _add_classes(group, output, found)
+        elif output.name in found.answers:
+            for number, value in enumerate(found.answers[output.name]):
+                quantity = learnt_quantity(output, number)
+                if quantity and all(cine.is_ultrasound for cine in cines):
+                    group.add_coded(quantity, value)
+                else:
+                    group.add(code_of(ends(output)[number]), value, _UNKNOWN_UNIT)
+    return group
+
+
+def learnt_quantity(output: OutputSpec, number: int) -> Quantity | None:
+    """Return what a learnt number is; None if that, or its unit, is in doubt.
+
+    A model does not record units, so the mean over its training cases must be typical in the quantity's unit.
+    """
+    quantity = quantity_named(output.classes[number])
+    if quantity is None or "" not in quantity.codes or not output.center:
+        return None
+    return quantity if quantity.typical[0] <= output.center[number] <= quantity.typical[1] else None
+
+
+def _add_classes(group: _Group, output: OutputSpec, found: Findings) -> None:
+    """Add the chosen class or the presence of each label, and all probabilities."""
+    task, decided = task_of(output), found.decided[output.name]
+    if task.exclusive:
+        group.classes.append(sr.QualitativeEvaluation(_named(output.name), _named(output.classes[decided[0]])))
+    else:
+        for name, present in zip(output.classes, decided, strict=True):
+            value = codes.SCT.Present if present else codes.SCT.Absent
+            group.classes.append(sr.QualitativeEvaluation(_named(name), value))
+    for name, probability in zip(task.labels(output), found.answers[output.name], strict=True):
+        group.add(code_of(f"Probability of {name} ({output.name})"), probability, _NO_UNIT)
+
+
+def _named(name: str) -> Code:
+    """Return the code of a class. An alias is too little for a diagnosis: ASD is also adult spinal deformity."""
+    known = term(name)
+    if known is None:
+        return code_of(name)
+    vague = known.kind == "structure" or known.name in ("subcostal", "suprasternal")  # their codes say "long axis"
+    certain = (known.meaning,) if vague else (known.meaning, known.name)
+    return code_of(name, known if folded(name) in map(folded, certain) else None)
+
+
+def _planes(entries: Sequence[Entry]) -> Iterator[list[Entry]]:
+    """Yield each measured cine by itself, and for each stage the pair for biplane volumes.
+
+    Of several cines of a view, the pair takes the least foreshortened: that with the longest ventricle.
+    """
+    measured = [entry for entry in entries if entry[0].beat]
+    yield from ([entry] for entry in measured)
+    stages: dict[str, dict[str, Entry]] = {}
+    for found, (cine,) in sorted(measured, key=lambda entry: entry[0].beat[0][DISCS]):
+        if cine.case.spacing:
+            stages.setdefault(cine.stage, {})[cine.view] = found, [cine]
+    yield from ([views[view] for view in APICAL] for views in stages.values() if len(views) == len(APICAL))
+
+
+def _of_discs(views: Sequence[Entry], algorithm: sr.AlgorithmIdentification) -> _Group:
+    """Return ejection fraction and volumes from the masks of one view, or of two."""
+    cines = [used[0] for _, used in views]
+    method = "biplane" if len(views) > 1 else cines[0].view
+    edv, esv = map(summed_discs, np.array(views[0][0].beat), np.array(views[-1][0].beat))
+    group = _Group("Measured in masks", cines, algorithm)
+    group.add_coded(EF, ejected(edv, esv), method)
+    if cines[0].case.spacing:
+        group.add_coded(EDV, edv, method)
+        group.add_coded(ESV, esv, method)
+    else:
+        group.comments.append("No volumes: the pixel spacing is unknown.")
+    for found, (cine,) in views:
+        largest, smallest = found.beat_frames
+        group.comments.append(f"{cine.view.upper()}: largest in frame {largest}, smallest in frame {smallest}.")
+    return group

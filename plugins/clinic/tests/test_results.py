@@ -1,0 +1,451 @@
+"""``predict --format dicom``, read back by pydicom, highdicom and dcmqi, and judged by dicom3tools."""
+
+import csv
+import json
+import math
+import os
+import re
+import shutil
+import subprocess
+import sys
+import sysconfig
+from dataclasses import replace
+from pathlib import Path
+
+import highdicom as hd
+import numpy as np
+import pydicom
+import pytest
+import torch
+from PIL import Image
+from pydicom import uid
+
+from medvid_clinic.results import segmentation
+from medvid_clinic.results.objects import item
+from medvid_clinic.results.writer import DicomWriter
+from medvid_core.cli.main import main
+from medvid_core.engine.predict import predict
+from medvid_core.errors import DataError, PluginError, StoppedError
+from medvid_core.models import create_model, planned, save_model
+from medvid_core.specs import OutputSpec
+
+REAL = Path(__file__).resolve().parents[4] / "shared" / "data"
+SIZE = (75, 61)  # a frame of bits ends inside a byte
+BEAT = (0.9, 1.0, 0.9, 0.8, 0.7, 0.8)
+MASKS = OutputSpec(name="mask", task="segmentation", classes=("background", "LV", "clot"))
+EF = OutputSpec(name="ef", task="regression", classes=("ef",), center=(55.0,), scale=(10.0,))
+
+
+class Known(torch.nn.Module):
+    """White is the ventricle and grey the clot; other answers are given, plus the first pixel's grey value."""
+
+    def __init__(self, *outputs, **answers):
+        super().__init__()
+        info = planned("unet", [MASKS], "tiny", {})
+        clip = replace(info.clip, mean=(0.0,) * 3, std=(1.0,) * 3)
+        self.medvid, self.answers = replace(info, outputs=outputs, clip=clip, size=SIZE), answers
+
+    def forward(self, batch):
+        grey = batch["video"][:, :, :1]
+        masks = -50 * (grey - torch.tensor([0, 1, 0.5])[:, None, None]).abs()
+        return {"mask": masks} | {name: torch.tensor(v) + 255 * grey[:, 0, :, 0, 0] for name, v in self.answers.items()}
+
+
+def heart(width=20, length=30, beat=BEAT, corner=0):
+    """Half an ellipse with these half axes (the long one doubled) in pixels; only its width beats."""
+    y, x = np.indices(SIZE)
+    inside = [(((x - 30) / (width * b)) ** 2 + ((y - 64.5) / (2 * length)) ** 2 < 1) & (y < 65) for b in beat]
+    pixels = 255 * np.array(inside, np.uint8)
+    pixels[1:3, 70:, 50:], pixels[:, 0, 0] = 128, corner
+    return pixels
+
+
+def cine(path, pixels=None, **elements):
+    made = item(
+        SOPClassUID=uid.UltrasoundMultiFrameImageStorage,
+        Modality="US",
+        PatientName="SECRET^ANN",
+        PatientID="SECRET1",
+        StudyInstanceUID="1.2.826.77",
+        SeriesInstanceUID="1.2.826.77.1",
+        StudyDate="20010203",
+        FrameTime=50,
+        PixelSpacing=[1.5, 1.2],
+    )
+    made.set_pixel_data(heart() if pixels is None else pixels, "MONOCHROME2", 8)
+    made.update(elements)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    made.save_as(path, enforce_file_format=True)
+    return made
+
+
+def tool(name, *words):
+    program = shutil.which(name, path=sysconfig.get_path("scripts"))
+    if not program:
+        pytest.skip(f"needs {name}, from the dev extra")
+    return subprocess.run([program, *map(str, words)], capture_output=True, text=True, errors="replace")
+
+
+def errors(name, *files):
+    done = tool(name, *files)
+    found = [line for line in (done.stdout + done.stderr).splitlines() if "Error" in line]
+    assert found or done.returncode == 0, done.stderr
+    return found
+
+
+def written(out, kind=""):
+    return sorted(out.glob(f"_dicom/*/*{kind}.dcm"))
+
+
+def only(out, kind):
+    (path,) = written(out, kind)
+    return path
+
+
+def assert_valid(out):
+    assert written(out)
+    assert [(path.name, line) for path in written(out) for line in errors("dciodvfy", path)] == []
+
+
+def groups(out):
+    """The report's groups by their titles, in order."""
+    found = hd.sr.srread(only(out, "report")).content.get_image_measurement_groups()
+    return {group.tracking_identifier: group for group in found}
+
+
+def numbers(group):
+    return {
+        (n.name.value if n.name.scheme_designator == "LN" else n.name.meaning): n.value
+        for n in group.get_measurements()
+    }
+
+
+def comments(group):
+    return " ".join(each.TextValue for each in group[0].ContentSequence if each.name.meaning == "Comment")
+
+
+def by_dcmqi(report, tmp_path):
+    done = tool("tid1500reader", "--inputDICOM", report, "--outputMetadata", tmp_path / "read.json")
+    assert done.returncode == 0, done.stderr
+    found = json.loads((tmp_path / "read.json").read_text("utf-8"))["Measurements"]
+    return [(n["quantity"]["CodeValue"], float(n["value"])) for g in found for n in g.get("measurementItems") or ()]
+
+
+def assert_masks(path, source, masks):
+    """Frame by frame, through the references: by pydicom, then by highdicom."""
+    seg = pydicom.dcmread(path)
+    found = np.zeros_like(masks)
+    for frame, pixels in zip(seg.PerFrameFunctionalGroupsSequence, seg.pixel_array, strict=True):
+        image = frame.DerivationImageSequence[0].SourceImageSequence[0]
+        assert image.ReferencedSOPInstanceUID == source.SOPInstanceUID
+        binary = seg.SegmentationType == "BINARY"
+        value = frame.SegmentIdentificationSequence[0].ReferencedSegmentNumber if binary else 1
+        found[image.ReferencedFrameNumber - 1] += value * pixels
+    np.testing.assert_array_equal(found, masks)
+    frames = list(range(1, len(masks) + 1))
+    found = hd.seg.segread(path).get_pixels_by_source_frame(source.SOPInstanceUID, frames, combine_segments=True)
+    np.testing.assert_array_equal(found, masks)
+
+
+def classes(pixels):
+    return ((pixels == 255) + 2 * (pixels == 128)).astype(np.uint8)
+
+
+@pytest.fixture
+def data(tmp_path):
+    return tmp_path / "data"
+
+
+@pytest.fixture
+def out(tmp_path):
+    return tmp_path / "out"
+
+
+@pytest.fixture(scope="module")
+def unet(tmp_path_factory):
+    torch.manual_seed(0)
+    model, path = create_model("unet", outputs=[MASKS], preset="tiny"), tmp_path_factory.mktemp("m") / "m.safetensors"
+    for name, values in model.named_parameters():
+        if name.endswith("bias"):
+            values.data.zero_()  # so that the picture decides
+    save_model(model, path)
+    return path
+
+
+@pytest.mark.parametrize("format", ["dicom", "dicom-labelmap"])
+def test_objects_of_a_cine(data, out, format):
+    source = cine(data / "a.dcm", FrameTimeVector=[7, 40, 80, 40, 80, 40], ViewName="A4C")
+    predict(Known(MASKS), data, out, format=format)
+    assert_masks(only(out, "seg"), source, classes(heart()))
+    kinds = [s.SegmentedPropertyTypeCodeSequence[0] for s in pydicom.dcmread(only(out, "seg")).SegmentSequence]
+    assert (kinds[-2].CodeValue, kinds[-1].CodingSchemeDesignator) == ("87878005", "99MEDVID")
+    overlay = pydicom.dcmread(only(out, "overlay"))
+    assert overlay.FrameTimeVector == [0, 40, 80, 40, 80, 40]
+    pixels = overlay.pixel_array.astype(int)
+    assert (pixels[:, -9, -9, 0] - pixels[:, -9, -9, 2] > 40).tolist() == [0, 1, 1, 0, 0, 0]  # the orange clot
+    rows, columns = np.nonzero(pixels[1, -469:, :, 2] > 200)
+    assert np.ptp(rows) / np.ptp(columns) == pytest.approx(60 * 1.5 / (39 * 1.2), rel=0.02)  # as in the patient
+    for path in out.rglob("*.*"):
+        assert not re.search("SECRET|1.2.826", str(path))
+        assert bool(re.search(rb"SECRET|1\.2\.826|20010203", path.read_bytes())) == (path.suffix == ".dcm")
+    assert_valid(out)
+    assert errors("dcentvfy", data / "a.dcm", *written(out)) == []
+
+
+def test_volumes_are_those_of_half_an_ellipsoid_and_stages_stay_apart(data, out, tmp_path):
+    cine(data / "a.dcm", heart(20), ViewName="4CH", StageNumber=1, StageName="Baseline")
+    cine(data / "b.dcm", heart(15), ViewCodeSequence=[item(CodeValue="399232001", CodingSchemeDesignator="SCT")])
+    cine(data / "c.dcm", heart(18, 25), ViewName="A2C")  # foreshortened
+    cine(data / "d.dcm", heart(12, 32), ViewName="A2C", StageNumber=3, StageName="Peak")
+    shutil.copy(data / "a.dcm", data / "copy.dcm")
+    predict(Known(MASKS), data, out, format="dicom", video=False)
+    assert len(written(out)) == 5
+    measured = {title.partition("masks, ")[2]: group for title, group in groups(out).items() if "masks" in title}
+    assert list(measured) == ["A4C", "A2C", "A2C, stress stage 3 Peak", "A2C+A4C"]
+    for title, other, codes in (("A4C", 20, "79993-2 79999-9 80004-5"), ("A2C+A4C", 15, "79991-6 79996-5 80001-1")):
+        edv = 2 / 3 * math.pi * (20 * 1.2) * (other * 1.2) * (60 * 1.5) / 1000
+        expected = dict(zip(codes.split(), (51, edv, 0.49 * edv), strict=True))
+        assert numbers(measured[title]) == pytest.approx(expected, rel=0.03)
+    both = measured["A2C+A4C"].get_measurements()
+    assert [(n.unit.value, n.method.value) for n in both] == [("%", "125207"), ("mL", "125207"), ("mL", "125207")]
+    assert "largest in frame 2, smallest in frame 5" in comments(measured["A4C"])
+    assert by_dcmqi(only(out, "report"), tmp_path) == [n for g in groups(out).values() for n in numbers(g).items()]
+    assert errors("dciodvfy", only(out, "report")) == []
+
+
+@pytest.mark.parametrize(
+    ("elements", "why"),
+    [
+        ({"ViewName": ""}, "view is unknown"),
+        ({"ViewName": "PLAX"}, "not an apical"),
+        ({"Modality": "XA"}, "not an ultrasound"),
+        ({"FrameTime": 10}, "too short"),
+        ({"pixels": 0 * heart()}, "not found in every frame"),
+        ({"pixels": heart(beat=(1, 0.9, 0.2, 0.8, 0.9))}, "jumps"),
+        ({"pixels": heart(beat=(1,) * 6)}, "does not move"),
+    ],
+)
+def test_what_cannot_be_measured_is_said(data, out, capsys, elements, why):
+    cine(data / "a.dcm", **{"ViewName": "A4C", **elements})
+    predict(Known(MASKS), data, out, format="dicom", video=False)
+    (group,) = groups(out).values()
+    assert numbers(group) == {}
+    assert why in comments(group)
+    assert why in capsys.readouterr().err
+
+
+def test_no_volumes_without_spacing(data, out):
+    for view in ("A4C", "A2C"):
+        cine(data / f"{view}.dcm", ViewName=view, PixelSpacing=None)
+    predict(Known(MASKS), data, out, format="dicom", video=False)
+    found = {code: value for group in groups(out).values() for code, value in numbers(group).items()}
+    assert found == pytest.approx({"79993-2": 51, "79992-4": 51}, rel=0.03)
+
+
+@pytest.mark.parametrize(
+    ("output", "value", "modality", "expected"),
+    [
+        (EF, 61.5, "US", {"18043-0": 61.5}),
+        (EF, 61.5, "MR", {"ef": 61.5}),  # that code says "by US"
+        (replace(EF, center=(0.55,)), 0.6, "US", {"ef": 0.6}),
+        (replace(EF, classes=("LVIDd",), center=(4.8,)), 5.0, "US", {"29436-3": 5}),
+        (replace(EF, name="LVIDd", classes=("LVIDd",), center=(48.0,)), 50.0, "US", {"LVIDd": 50}),
+        (replace(EF, name="la_volume", classes=("la_volume",)), 50.0, "US", {"la_volume": 50}),
+        (EF, 104.0, "US", {}),
+        (EF, math.nan, "US", {}),
+    ],
+)
+def test_codes_of_learnt_numbers_claim_only_what_is_known(data, out, output, value, modality, expected):
+    cine(data / "a.dcm", Modality=modality, ViewName="A4C")
+    predict(Known(output, **{output.name: [value]}), data, out, format="dicom", video=False)
+    (group,) = groups(out).values()
+    assert numbers(group) == expected
+    assert expected or comments(group)
+    assert all(number.method is None for number in group.get_measurements())
+
+
+def test_classes_grades_and_labels(data, out, tmp_path):
+    cine(data / "a.dcm")
+    outputs = (
+        OutputSpec(name="gait", task="classification", classes=("normal", "ASD")),
+        OutputSpec(name="aortic_stenosis", task="ordinal", classes=("none", "mild", "severe")),
+        OutputSpec(name="seen", task="multilabel", classes=("pericardial effusion", "a\\b" + "ü" * 70)),
+    )
+    model = Known(*outputs, gait=[0, math.log(3)], aortic_stenosis=[2, -2], seen=[1, -1])
+    predict(model, data, out, format="dicom", video=False)
+    (group,) = groups(out).values()
+    gait, grade, effusion, other = group.get_qualitative_evaluations()
+    assert (gait.value.meaning, gait.value.scheme_designator) == ("ASD", "99MEDVID")
+    assert (grade.name.value, grade.value.meaning) == ("60573004", "mild")
+    assert (effusion.name.value, effusion.value.meaning, other.value.meaning) == ("373945007", "Present", "Absent")
+    assert numbers(group)["Probability of ASD (gait)"] == 0.75
+    assert len(by_dcmqi(only(out, "report"), tmp_path)) == 6
+    assert_valid(out)
+
+
+def test_pooled_answers_never_mix_stages(data, out, tmp_path):
+    sources = [cine(data / f"{n}.dcm", heart(corner=10 * n), StageNumber=1 + n // 2) for n in range(3)]
+    table, model = data / "manifest.csv", Known(EF, ef=[50])
+    table.write_text("file,study_id\n0.dcm,s\n1.dcm,s\n2.dcm,s\n")
+    with pytest.raises(DataError, match="would mix 2 stress stages"):
+        predict(model, table, out, format="dicom", settings=["study.pool=mean"])
+    assert not out.exists()
+    predict(model, table, tmp_path / "each", format="dicom", settings=["study.pool=none"], video=False)
+    assert [numbers(group)["18043-0"] for group in groups(tmp_path / "each").values()] == [50, 60, 70]
+    table.write_text("file,study_id\n0.dcm,s\n1.dcm,s\n2.dcm,t\n")
+    predict(model, table, out, format="dicom", settings=["study.pool=mean"])
+    rest, stress = groups(out).values()
+    assert (numbers(rest), numbers(stress)) == ({"18043-0": 55}, {"18043-0": 70})
+    assert [i.referenced_sop_instance_uid for i in rest.source_images] == [s.SOPInstanceUID for s in sources[:2]]
+    assert_valid(out)
+
+
+@pytest.mark.parametrize(
+    ("declared", "name", "label", "expected"),
+    [
+        ("ISO_IR 100", "Müller^Jörg", "Höhle", "ISO_IR 100"),
+        ("ISO_IR 100", "Müller^Jörg", "血栓", "ISO_IR 192"),
+        (["", "ISO 2022 IR 87"], "Yamada^Tarou=山田^太郎", "clot", ["", "ISO 2022 IR 87"]),
+        ("", "Müller^Jörg", "clot", "ISO_IR 192"),
+        ("", "Łukasz^Ż".encode(), "clot", "ISO_IR 192"),
+    ],
+)
+def test_names_in_any_script(data, out, declared, name, label, expected):
+    cine(data / "a.dcm", SpecificCharacterSet=declared, PatientName=name)
+    predict(Known(replace(MASKS, classes=("background", "lv", label))), data, out, format="dicom", video=False)
+    for made in map(pydicom.dcmread, written(out)):
+        assert made.PatientName == (name.decode() if isinstance(name, bytes) else name)
+        assert made.SpecificCharacterSet == expected
+    assert pydicom.dcmread(only(out, "seg")).SegmentSequence[1].SegmentLabel == label
+    assert_valid(out)
+
+
+def test_series_of_a_file_per_frame(data, out):
+    mr = {"SOPClassUID": uid.MRImageStorage, "Modality": "MR", "FrameOfReferenceUID": "1.2.826.5", "SliceThickness": 8}
+    mr |= {"ImagePositionPatient": [0, 0, 0], "ImageOrientationPatient": [1, 0, 0, 0, 1, 0]}
+    files = [
+        cine(data / f"{9 - n}.dcm", p, InstanceNumber=n + 1, TriggerTime=30 * n, **mr) for n, p in enumerate(heart())
+    ]
+    predict(Known(MASKS), data, out, format="dicom")
+    seg = hd.seg.segread(only(out, "seg"))
+    found = seg.get_pixels_by_source_instance([file.SOPInstanceUID for file in files], combine_segments=True)
+    np.testing.assert_array_equal(found, classes(heart()))
+    assert seg.FrameOfReferenceUID == "1.2.826.5"
+    assert pydicom.dcmread(only(out, "overlay")).FrameTime == 30
+    assert_valid(out)
+
+
+def test_stopped_predictions_resume_and_reports_grow(data, out, tmp_path, monkeypatch):
+    model, write, done = Known(MASKS), DicomWriter.write, []
+
+    def stopping(self, predicted):
+        write(self, predicted)
+        done.append(predicted.case.case_id)
+        if len(done) == 2:
+            raise KeyboardInterrupt
+
+    def run(path=data, to=out):
+        predict(model, path, to, format="dicom", video=False)
+        return {path: path.read_bytes() for path in written(to)}
+
+    monkeypatch.setattr(DicomWriter, "write", stopping)
+    cine(data / "a.dcm", ViewName="A4C")
+    cine(data / "b.dcm", ViewName="A2C")
+    with pytest.raises(StoppedError):
+        run()
+    assert not written(out, "report")
+    assert run() == run()
+    assert (done, len(written(out))) == (["a", "b", "b"], 3)
+    assert "5: Measured in masks, A2C+A4C" in groups(out)
+    first = pydicom.dcmread(only(out, "report"))
+    added = cine(data / "c.dcm")
+    with pytest.raises(DataError, match="covers other cines"):
+        run(data / "c.dcm")
+    run()
+    second = pydicom.dcmread(only(out, "report"))
+    before = second.PredecessorDocumentsSequence[0].ReferencedSeriesSequence[0].ReferencedSOPSequence[0]
+    assert before.ReferencedSOPInstanceUID == first.SOPInstanceUID != second.SOPInstanceUID
+    cine(data / "c.dcm", SOPInstanceUID=added.SOPInstanceUID, PatientName="CORRECTED^ANN")
+    with pytest.raises(DataError, match="another header"):
+        run()
+    assert run(to=tmp_path / "other")
+    assert errors("dciodvfy", only(out, "report")) == []
+
+
+def test_refusals_come_before_any_work(data, out):
+    with pytest.raises(PluginError, match="Did you mean 'dicom'"):
+        predict("no such model", data, out, format="dicon")
+    cine(data / "a.dcm")
+    cine(data / "b.dcm", PatientID="SECRET2", PatientName="SECRET^BOB")
+    with pytest.raises(DataError, match="one study but several patients"):
+        predict(Known(MASKS), data, out, format="dicom")
+    cine(data / "b.dcm", StudyInstanceUID="")
+    with pytest.raises(DataError, match="has no StudyInstanceUID"):
+        predict(Known(MASKS), data, out, format="dicom")
+    (data / "pictures").mkdir()
+    Image.fromarray(heart()[0]).save(data / "pictures" / "0.png")
+    with pytest.raises(DataError, match="not DICOM: pictures"):
+        predict(Known(MASKS), data, out, format="dicom")
+    assert not out.exists()
+    assert len(predict(Known(MASKS), data, out, video=False)) == 3
+
+
+def test_too_many_bits(data, out, monkeypatch):
+    monkeypatch.setattr(segmentation, "_MOST_BITS", 1000)
+    cine(data / "a.dcm")
+    with pytest.raises(DataError, match="Use --format dicom-labelmap"):
+        predict(Known(MASKS), data, out, format="dicom")
+    assert predict(Known(MASKS), data, out, format="dicom-labelmap", video=False)
+
+
+def test_the_command_on_a_still_and_a_cine_without_times(data, out, unet):
+    cine(data / "a.dcm", FrameTime=None)
+    cine(data / "b.dcm", heart()[0], SOPClassUID=uid.UltrasoundImageStorage)
+    main(["predict", str(unet), str(data), "--out", str(out), "--format", "dicom"])
+    assert len(written(out)) == 5
+    assert_valid(out)
+
+
+@pytest.mark.slow
+def test_two_processes_write_one_report(data, out, unet):
+    for name in "abc":
+        cine(data / f"{name}.dcm")
+    launch = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", "-m", "medvid_core"]
+    words = ["predict", unet, data, "--out", out, "--format", "dicom"]
+    subprocess.run([*launch, *words], check=True, env={**os.environ, "ACCELERATE_USE_CPU": "1"})
+    assert (len(written(out)), len(groups(out))) == (7, 3)
+
+
+def check_all(files, unet, tmp_path, format):
+    """Predict on files and read everything back; return the errors of dciodvfy and of dcentvfy."""
+    table, out = tmp_path / "manifest.csv", tmp_path / "out"
+    table.write_text("case_id,file,view\n" + "".join(f"c{n},{file},A4C\n" for n, file in enumerate(files)))
+    main(["predict", str(unet), str(table), "--out", str(out), "--format", format])
+    sources = [pydicom.dcmread(file, stop_before_pixels=True) for file in files]
+    segs = {hd.seg.segread(path).get_source_image_uids()[0][2]: path for path in written(out, "seg")}
+    for number, source in enumerate(sources):
+        masks = np.array([Image.open(path) for path in sorted(out.glob(f"c{number}/masks/*.png"))])
+        assert (masks != masks[0]).any()
+        assert_masks(segs[source.SOPInstanceUID], source, masks)
+    assert len(written(out)) == 2 * len(files) + len({source.StudyInstanceUID for source in sources})
+    for path in written(out, "report"):
+        read = hd.sr.srread(path).content.get_image_measurement_groups()
+        assert by_dcmqi(path, tmp_path) == [pair for group in read for pair in numbers(group).items()]
+    return [line for path in written(out) for line in errors("dciodvfy", path)], errors("dcentvfy", *written(out))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("format", ["dicom", "dicom-labelmap"])
+def test_the_synthetic_export(hospital, unet, tmp_path, format):
+    rows = csv.DictReader((hospital / "truth.csv").read_text("utf-8").splitlines())
+    files = [hospital / "export" / row["file"] for row in rows if row["use"] == "yes"]
+    assert len(files) == 8
+    assert check_all(files, unet, tmp_path, format) == ([], [])
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not REAL.is_dir(), reason="needs ../shared/data beside the repository")
+def test_real_cines(unet, tmp_path):
+    alone, together = check_all(sorted(REAL.glob("*dicom*/*.dcm")), unet, tmp_path, "dicom")
+    assert [line for line in alone if 'Illegal root for UID - "999.999.' not in line] == []  # one source's own UIDs
+    assert together == []
