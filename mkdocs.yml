@@ -39,6 +39,7 @@ nav:
       - Your own data: how-to/own-data.md
       - Public echo and surgery data: how-to/public-data.md
       - A hospital export: how-to/hospital-export.md
+      - Results for the PACS: how-to/dicom-results.md
       - Crop to the sector: how-to/fan-crop.md
       - Classes, actions, anomalies, numbers: how-to/tasks.md
       - Predict while the video is recorded: how-to/stream.md

@@ -9,6 +9,8 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from medvid_standard.vocabulary import folded, term
+
 
 @dataclass(frozen=True)
 class Quantity:
@@ -21,7 +23,6 @@ class Quantity:
         codes: method → LOINC code. The empty method says nothing about how it was measured; ``a4c``, ``a2c`` and
             ``biplane`` are summations of discs.
         typical: range of a population's mean in that unit; narrow enough to tell cm from mm, and % from a fraction.
-        aliases: other names.
     """
 
     name: str
@@ -29,7 +30,6 @@ class Quantity:
     site: str
     codes: Mapping[str, str]
     typical: tuple[float, float]
-    aliases: tuple[str, ...] = ()
 
 
 _EF = {"": "18043-0", "a4c": "79993-2", "a2c": "79992-4", "biplane": "79991-6"}
@@ -37,15 +37,15 @@ _TEICHHOLZ = {"teichholz": "77891-0", "teichholz_m_mode": "18049-7"}
 _EDV = {"": "18026-5", "a4c": "79999-9", "a2c": "79998-1", "biplane": "79996-5"}
 _ESV = {"": "18148-7", "a4c": "80004-5", "a2c": "80003-7", "biplane": "80001-1"}
 
-EF = Quantity("ejection_fraction", "%", "lv", _EF | _TEICHHOLZ, (10, 90), ("ef", "lvef"))
-EDV = Quantity("edv", "mL", "lv", _EDV, (5, 500), ("lvedv", "end_diastolic_volume"))
-ESV = Quantity("esv", "mL", "lv", _ESV, (2, 400), ("lvesv", "end_systolic_volume"))
+EF = Quantity("ejection_fraction", "%", "lv", _EF | _TEICHHOLZ, (10, 90))
+EDV = Quantity("edv", "mL", "lv", _EDV, (5, 500))
+ESV = Quantity("esv", "mL", "lv", _ESV, (2, 400))
 QUANTITIES = (
     EF,
     EDV,
     ESV,
-    Quantity("lvidd", "cm", "lv", {"": "29436-3", "2d": "80007-8", "m_mode": "80008-6"}, (1, 9), ("lvedd",)),
-    Quantity("lvids", "cm", "lv", {"": "29438-9", "2d": "80011-0", "m_mode": "80012-8"}, (0.8, 7), ("lvesd",)),
+    Quantity("lvidd", "cm", "lv", {"": "29436-3", "2d": "80007-8", "m_mode": "80008-6"}, (1, 9)),
+    Quantity("lvids", "cm", "lv", {"": "29438-9", "2d": "80011-0", "m_mode": "80012-8"}, (0.8, 7)),
     Quantity("lvpwd", "cm", "lv", {"": "18152-9"}, (0.3, 2.5)),
     Quantity("ivsd", "cm", "septum", {"": "18154-5"}, (0.3, 2.5)),
     Quantity("la_volume", "mL", "la", {"a4c": "79986-6", "a2c": "79985-8", "biplane": "79983-3"}, (2, 300)),
@@ -60,8 +60,6 @@ METHODS = {"a4c": "125208", "a2c": "125208", "biplane": "125207", "teichholz": "
 
 def quantity_named(name: str) -> Quantity | None:
     """Return the quantity with this name or alias, whatever its case and separators; None if there is none."""
-    return next((each for each in QUANTITIES if _plain(name) in map(_plain, (each.name, *each.aliases))), None)
-
-
-def _plain(name: str) -> str:
-    return re.sub(r"[\W_]", "", name.lower())
+    name = re.sub(r"\W", "", name)  # as in "LVEF (%)"
+    known = term(name, "number")
+    return next((each for each in QUANTITIES if folded(each.name) == folded(known.name if known else name)), None)

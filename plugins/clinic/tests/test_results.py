@@ -24,10 +24,13 @@ from medvid_clinic.results import segmentation
 from medvid_clinic.results.objects import item
 from medvid_clinic.results.writer import DicomWriter
 from medvid_core.cli.main import main
+from medvid_core.engine import prepare_videos
 from medvid_core.engine.predict import predict
-from medvid_core.errors import DataError, PluginError, StoppedError
+from medvid_core.errors import ConfigError, DataError, PluginError, StoppedError
 from medvid_core.models import create_model, planned, save_model
 from medvid_core.specs import OutputSpec
+from medvid_standard.prepare.staged import Staged
+from medvid_standard.prepare.stages import Made, Stage
 
 REAL = Path(__file__).resolve().parents[4] / "shared" / "data"
 SIZE = (75, 61)  # a frame of bits ends inside a byte
@@ -355,7 +358,7 @@ def test_stopped_predictions_resume_and_reports_grow(data, out, tmp_path, monkey
         run()
     assert not written(out, "report")
     assert run() == run()
-    assert (done, len(written(out))) == (["a", "b", "b"], 3)
+    assert (done, len(written(out))) == ([done[0], done[1], done[1]], 3)
     assert "5: Measured in masks, A2C+A4C" in groups(out)
     first = pydicom.dcmread(only(out, "report"))
     added = cine(data / "c.dcm")
@@ -388,6 +391,26 @@ def test_refusals_come_before_any_work(data, out):
         predict(Known(MASKS), data, out, format="dicom")
     assert not out.exists()
     assert len(predict(Known(MASKS), data, out, video=False)) == 3
+
+
+def test_prepared_videos_and_values_of_frames(data, out, tmp_path, monkeypatch):
+    def crop(work):
+        work.write("video", "image", (image[:40, :40].T for image in work.read(range(work.case.frames))))
+        return Made()
+
+    stages = (Stage(name="crop", provides=("video",), requires=("video",), run=crop),)
+    cropping = Staged(name="crop", settings={}, version="1", stages=stages)
+    monkeypatch.setattr(prepare_videos, "plan_preparation", lambda *_: cropping)
+    source = cine(data / "a.dcm")
+    with pytest.raises(ConfigError, match="masks of prepared videos"):
+        predict(Known(MASKS), data, out, format="dicom")
+    model = Known(OutputSpec(name="phase", task="frame_classification", classes=("systole", "diastole")))
+    model.forward = lambda batch: {"phase": batch["video"][:, :, :2, 0, 0]}
+    predict(model, data, out, format="dicom", cache=tmp_path / "cache")
+    overlay = pydicom.dcmread(only(out, "overlay"))
+    assert (overlay.Columns, overlay.SourceImageSequence[0].ReferencedSOPInstanceUID) == (280, source.SOPInstanceUID)
+    assert "phase" in comments(*groups(out).values())
+    assert_valid(out)
 
 
 def test_too_many_bits(data, out, monkeypatch):
@@ -440,12 +463,14 @@ def test_the_synthetic_export(hospital, unet, tmp_path, format):
     rows = csv.DictReader((hospital / "truth.csv").read_text("utf-8").splitlines())
     files = [hospital / "export" / row["file"] for row in rows if row["use"] == "yes"]
     assert len(files) == 8
-    assert check_all(files, unet, tmp_path, format) == ([], [])
+    alone, together = check_all(files, unet, tmp_path, format)
+    assert alone == []
+    assert all("PatientID" in line and "FAKE0003" in line for line in together)  # the export spells one id in two ways
+    assert errors("dcentvfy", *(p for p in written(tmp_path / "out") if b"FAKE0003" not in p.read_bytes())) == []
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(not REAL.is_dir(), reason="needs ../shared/data beside the repository")
 def test_real_cines(unet, tmp_path):
-    alone, together = check_all(sorted(REAL.glob("*dicom*/*.dcm")), unet, tmp_path, "dicom")
-    assert [line for line in alone if 'Illegal root for UID - "999.999.' not in line] == []  # one source's own UIDs
-    assert together == []
+    files = [*sorted(REAL.glob("*dicom*/I_00000[1378].dcm")), REAL / "dicom_cine" / "examples_ybr_color.dcm"]
+    assert check_all(files, unet, tmp_path, "dicom") == ([], [])

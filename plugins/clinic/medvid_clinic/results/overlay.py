@@ -12,7 +12,7 @@ from pydicom.dataset import Dataset
 from pydicom.encaps import encapsulate
 from pydicom.tag import Tag
 
-from medvid_clinic.results.cines import Cine
+from medvid_clinic.results.cines import Cine, is_dicom
 from medvid_clinic.results.objects import Maker, begin, derived, item, source_image
 from medvid_clinic.results.segmentation import read_mask
 from medvid_core.data.cases import Case
@@ -35,7 +35,7 @@ def overlay(cine: Cine, shown: Case, predicted: Predicted, maker: Maker) -> Data
         DataError: a frame cannot be read.
     """
     frames = []
-    for picture in _pictures(shown, (1, 1) if shown.source_frames else cine.pixel, predicted):
+    for picture in _pictures(shown, cine.pixel if is_dicom(shown) else (1, 1), predicted):
         encoded = io.BytesIO()
         picture.save(encoded, "JPEG", quality=_QUALITY, subsampling="4:2:2")
         frames.append(encoded.getvalue())

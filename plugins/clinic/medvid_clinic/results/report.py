@@ -80,7 +80,7 @@ def report(entries: Sequence[Entry], outputs: Sequence[OutputSpec], maker: Maker
     (content,) = sr.MeasurementReport(
         sr.ObservationContext(observer_device_context=sr.ObserverContext(codes.DCM.Device, device)),
         procedure_reported=codes.SCT.Echocardiography if of_heart else codes.SCT.ImagingProcedure,
-        imaging_measurements=[_content(group, number) for number, group in enumerate(groups, 1)],
+        imaging_measurements=[_content(group, number, maker) for number, group in enumerate(groups, 1)],
     )
     ids = Counter(str(cine.header.get("PatientID")) for cine in cines)
     usual = max(cines, key=lambda cine: ids[str(cine.header.get("PatientID"))])
@@ -102,13 +102,13 @@ def supersede(made: Dataset, earlier: Dataset) -> None:
     made.InstanceNumber = earlier.InstanceNumber + 1
 
 
-def _content(group: _Group, number: int) -> sr.MeasurementsAndQualitativeEvaluations:
+def _content(group: _Group, number: int, maker: Maker) -> sr.MeasurementsAndQualitativeEvaluations:
     """Return a group as the template has it. The title names views and stage for viewers that show only text."""
     stage, views = group.cines[0].stage, "+".join(sorted({cine.view.upper() for cine in group.cines} - {""}))
     title = ", ".join(filter(None, (f"{number}: {group.title}", views, stage)))
     files = [file for cine in group.cines for file in cine.files]
     content = sr.MeasurementsAndQualitativeEvaluations(
-        sr.TrackingIdentifier(uid.generate_uid(None), title),
+        sr.TrackingIdentifier(maker.uid(group.title, [str(file.SOPInstanceUID) for file in files]), title),
         time_point_context=sr.TimePointContext(stage) if stage else None,
         finding_sites=[sr.FindingSite(code_of(site, term(site))) for site in sorted(group.sites)],
         measurements=group.numbers,
