@@ -79,5 +79,5 @@ def estimate_prevalence(p: Floats, prior: Floats) -> Floats:
     for _ in range(5000):
         last, estimate = estimate, shifted(p, prior, estimate).mean(0)
         if np.abs(estimate - last).max() < 1e-7:
-            return estimate
+            return np.asarray(estimate)
     return np.full(len(prior), math.nan)
