@@ -160,6 +160,8 @@ def made_by(model: nn.Module, **settings: Any) -> dict[str, Any]:
     """Return what determines the results for any video, as recorded beside them; ``settings`` are plain JSON values."""
     info = describe(model)
     about = {"name": info.name, "version": info.version, "description": hash_of(info.to_dict())}
+    if info.calibration:
+        about["calibration"] = hash_of(info.to_dict()["calibration"])
     return {
         "model": {**about, "weights": weights_hash(model)},
         "by": registry().distributions,

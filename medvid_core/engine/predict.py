@@ -249,6 +249,8 @@ def write_list(out: Path) -> Path | None:
     for table in sorted(out.glob(f"*/{TABLE}")):
         model = read_json(table.with_name(MADE)).get("model", {})
         made = {"folder": table.parent.name, "model": f"{model.get('name')} {model.get('weights', '')[:8]}"}
+        if "calibration" in model:  # the weights are those of the uncalibrated model
+            made["model"] += f" calibration {model['calibration'][:8]}"
         rows += [{**made, **row} for row in read_rows(table)]
     if not rows:
         return None

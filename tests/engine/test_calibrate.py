@@ -122,6 +122,7 @@ def test_evaluate_and_predict_calibrate_the_pooled_answer(model, medvid):
     (out,) = Path("run").glob("evaluation-*-test-calibrated")
     before, after, predicted = map(probabilities, ("run/cases.csv", out / "cases.csv", "predictions/predictions.csv"))
     assert after.items() <= predicted.items()
+    assert "calibration" in next(read_rows(Path("predictions/predictions.csv")))["model"]
     raw, p = np.array([*before.values()]), np.array([*after.values()])
     assert np.allclose(p, softmax(np.log(raw) * fit.slope, 1))
     validation, true = np.log([predicted[f"s{k}"] for k in range(15, 30)]), np.arange(15) % 3
@@ -138,6 +139,7 @@ def test_evaluate_and_predict_calibrate_the_pooled_answer(model, medvid):
         assert words in (out / "evaluation.html").read_text("utf-8")
 
 
+@pytest.mark.slow
 def test_classes_are_mapped_after_calibration(model, medvid, refused):
     rules = "evaluate.map=[a+b:well,c:ill]"
     medvid("evaluate", model, rules, "--out", "ill")
@@ -189,6 +191,7 @@ def test_a_stream_is_calibrated(model):
     assert np.allclose(after, softmax(np.log(before) * info.calibration[0].slope))
 
 
+@pytest.mark.slow
 def test_only_the_runs_validation_cases_and_nothing_overwritten(model, medvid, refused, tiny_run, tmp_path):
     assert "choose another --name" in refused("calibrate", "run")
     medvid("calibrate", model, "--name", "again")
