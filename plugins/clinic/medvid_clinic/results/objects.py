@@ -50,7 +50,8 @@ class Maker:
 def item(**elements: Any) -> Dataset:
     """Return a data set of elements given by keyword; a code stands for a sequence of that code."""
     made = Dataset()
-    made.update({key: [CodedConcept.from_code(v)] if isinstance(v, Code) else v for key, v in elements.items()})
+    for keyword, value in elements.items():
+        setattr(made, keyword, [CodedConcept.from_code(value)] if isinstance(value, Code) else value)
     return made
 
 

@@ -9,13 +9,14 @@ import functools
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from typing import Any
 
 import numpy as np
 from highdicom import sr
 from highdicom.sr.utils import collect_evidence
 from pydicom import uid
 from pydicom.dataset import Dataset
-from pydicom.sr.codedict import CONCEPTS, codes
+from pydicom.sr.codedict import CONCEPTS, codes  # type: ignore[attr-defined]
 from pydicom.sr.coding import Code
 
 from medvid_clinic.measurements import EDV, EF, ESV, METHODS, Quantity, quantity_named
@@ -64,9 +65,8 @@ class _Group:
 @functools.cache
 def _scheme(name: str) -> dict[str, Code]:
     """Return the codes that DICOM lists for a coding scheme, by value."""
-    return {
-        value: Code(value, name, meaning) for each in CONCEPTS[name].values() for value, (meaning, _) in each.items()
-    }
+    listed: Any = CONCEPTS[name].values()
+    return {value: Code(value, name, meaning) for each in listed for value, (meaning, _) in each.items()}
 
 
 def report(entries: Sequence[Entry], outputs: Sequence[OutputSpec], maker: Maker) -> Dataset:
