@@ -225,6 +225,7 @@ def test_volumes_are_those_of_half_an_ellipsoid_and_stages_stay_apart(data, out,
         ({"FrameTime": 10}, "too short"),
         ({"pixels": 0 * heart()}, "not found in every frame"),
         ({"pixels": heart(beat=(1, 0.9, 0.2, 0.8, 0.9))}, "jumps"),
+        ({"pixels": heart() * (np.arange(SIZE[1]) != 30)}, "falls into pieces"),
         ({"pixels": heart(beat=(1,) * 6)}, "does not move"),
     ],
 )
@@ -454,7 +455,9 @@ def check_all(files, unet, tmp_path, format):
     for path in written(out, "report"):
         read = hd.sr.srread(path).content.get_image_measurement_groups()
         assert by_dcmqi(path, tmp_path) == [pair for group in read for pair in numbers(group).items()]
-    return [line for path in written(out) for line in errors("dciodvfy", path)], errors("dcentvfy", *written(out))
+    return [line for path in written(out) for line in errors("dciodvfy", path)], errors(
+        "dcentvfy", *files, *written(out)
+    )
 
 
 @pytest.mark.slow
@@ -466,7 +469,7 @@ def test_the_synthetic_export(hospital, unet, tmp_path, format):
     alone, together = check_all(files, unet, tmp_path, format)
     assert alone == []
     assert all("PatientID" in line and "FAKE0003" in line for line in together)  # the export spells one id in two ways
-    assert errors("dcentvfy", *(p for p in written(tmp_path / "out") if b"FAKE0003" not in p.read_bytes())) == []
+    assert "Different PatientID" in errors("dcentvfy", *files)[0]
 
 
 @pytest.mark.slow

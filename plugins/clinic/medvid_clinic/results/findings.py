@@ -10,17 +10,20 @@ import numpy as np
 
 from medvid_clinic.results.cines import Cine
 from medvid_clinic.results.segmentation import read_mask
+from medvid_core.data.cases import Array
 from medvid_core.engine.results import Predicted
 from medvid_core.palette import foreground
 from medvid_core.tasks import masks_of, task_of, without_masks
 from medvid_standard.metrics.ejection_fraction import summed_discs
-from medvid_standard.metrics.ventricle import discs
+from medvid_standard.metrics.ventricle import DISCS, discs
 from medvid_standard.vocabulary import term
 
 APICAL = ("a4c", "a2c")
 _SYSTOLE_S, _FEWEST_FRAMES = 0.2, 5
 _JUMP = 0.5
 """No heart changes by this share of its largest volume from one frame to the next."""
+_IN_ONE_PIECE = 0.75
+"""Only the largest piece of a mask is measured: it must hold this share of the area."""
 
 
 @dataclass
@@ -64,13 +67,14 @@ def findings_of(predicted: Predicted, cines: Sequence[Cine], names: list[str]) -
                 found.decided[output.name] = np.atleast_1d(task.decide(values)).tolist()
     if masks := masks_of(predicted.outputs):
         classes = foreground(masks.classes)
-        shown = np.sum([np.bincount(read_mask(path).ravel(), minlength=256) > 0 for path in predicted.masks], 0)
+        pixels = np.array([np.bincount(read_mask(path).ravel(), minlength=256) for path in predicted.masks])
+        shown = np.count_nonzero(pixels, 0)
         found.comments += [f"{name}: in {shown[n]} of {len(predicted.masks)} frames." for n, name in classes.items()]
         ventricle = [number for number, name in classes.items() if term(name) == term("lv")]
         if len(ventricle) == 1:
             found.unmeasured = _obstacle(cines[0])
             if not found.unmeasured:
-                _measure(found, cines[0], predicted.masks, ventricle[0])
+                _measure(found, cines[0], predicted.masks, ventricle[0], pixels[:, ventricle[0]])
     return found
 
 
@@ -89,7 +93,7 @@ def _obstacle(cine: Cine) -> str:
     if not cine.is_ultrasound:
         return "not an ultrasound image"
     if not cine.view:
-        return "the view is unknown"
+        return "the view is unknown (a manifest can state it in the column view)"
     if cine.view not in APICAL:
         return "not an apical two- or four-chamber view"
     if video.frames < _FEWEST_FRAMES or (video.fps and video.frames / video.fps < _SYSTOLE_S):
@@ -97,12 +101,15 @@ def _obstacle(cine: Cine) -> str:
     return ""
 
 
-def _measure(found: Findings, cine: Cine, masks: Sequence[Path], value: int) -> None:
-    """Add the largest and the smallest ventricle, unless a failed mask would be one of them."""
+def _measure(found: Findings, cine: Cine, masks: Sequence[Path], value: int, pixels: Array) -> None:
+    """Add the largest and the smallest ventricle, unless a mask has failed; ``pixels`` is the area of each [T]."""
     measured = np.array([discs(read_mask(path) == value, cine.pixel) for path in masks])
     volumes = np.array([summed_discs(each, each) for each in measured])
+    pieces = measured[:, :DISCS].mean(1) * measured[:, DISCS] / np.prod(cine.pixel)  # their areas in pixels
     if np.isnan(volumes).any():
         found.unmeasured = "the ventricle was not found in every frame"
+    elif (pieces < _IN_ONE_PIECE * pixels).any():
+        found.unmeasured = "the ventricle falls into pieces"
     elif np.abs(np.diff(volumes)).max() > _JUMP * volumes.max():
         found.unmeasured = "the ventricle's size jumps between frames"
     elif volumes.min() == volumes.max():

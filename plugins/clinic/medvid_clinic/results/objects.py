@@ -86,9 +86,6 @@ def begin(kind: str, sop_class: str, source: Dataset, maker: Maker) -> Dataset:
         ManufacturerModelName=maker.name,
         DeviceSerialNumber=maker.version,
         SoftwareVersions=__version__,
-        CodingSchemeIdentificationSequence=[
-            item(CodingSchemeDesignator=SCHEME, CodingSchemeName="Names from the model's training data")
-        ],
     )
     for keyword in (*REQUIRED, *OPTIONAL):
         if source.get(keyword):
@@ -134,6 +131,9 @@ def save(made: Dataset, path: Path) -> None:
     texts = [each for each in made.iterall() if each.VR in CUSTOMIZABLE_CHARSET_VR and not str(each.value).isascii()]
     if not all(_holds(made.get("SpecificCharacterSet"), str(each.value)) for each in texts):
         made.SpecificCharacterSet = "ISO_IR 192"
+    if any(each.VR == "SH" and each.value == SCHEME for each in made.iterall()):
+        scheme = item(CodingSchemeDesignator=SCHEME, CodingSchemeName="Names from the model's training data")
+        made.CodingSchemeIdentificationSequence = [scheme]
     path.parent.mkdir(parents=True, exist_ok=True)
     with whole(path) as temporary:
         made.save_as(temporary, enforce_file_format=True)

@@ -74,7 +74,10 @@ def _pictures(video: Case, pixel: tuple[float, float], predicted: Predicted) -> 
     scored, masks, others = predicted.scored, masks_of(predicted.outputs), without_masks(predicted.outputs)
     size = fitted_size(*image_size(video.streams["video"]), _SHORTEST)
     square = round(size[0] * pixel[0] / min(pixel)), round(size[1] * pixel[1] / min(pixel))
-    words = ["AI overlay, not for diagnosis", *(["For the whole study:"] if predicted.case.clips else [])]
+    words = [
+        "AI overlay, not for diagnosis",
+        *(["From several cines together:"] if len(predicted.case.clips) > 1 else []),
+    ]
     if scored:
         words += lines(scored, others)
     captions = captions_for(words, tracks(scored, others) if scored else [], square)
