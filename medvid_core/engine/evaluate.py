@@ -153,6 +153,8 @@ def _score(asked: _Asked, loaded: Loaded, front: Accelerator, folder: Path, scan
     )
     for line in (*scan_lines(scan), *prepare_lines(prepared.record), *(f"note     {note}" for note in notes)):
         progress.say(line)
+    planned = requested["mapping"].get("said", [])
+    _print_mapping(planned, front)
     with progress:
         rows = score_cases(loaded.model, cases, scorer, front, lambda mine: progress.track(mine, "evaluating"), kept)
     set_alarms(rows, alarms)
@@ -173,6 +175,7 @@ def _score(asked: _Asked, loaded: Loaded, front: Accelerator, folder: Path, scan
         "finished": now(),
         **environment(registry(), front.device, front.num_processes),
     }
+    _print_mapping([line for line in record["mapping"].get("said", []) if line not in planned], front)
     return Scored(
         folder=folder,
         trained=False,
@@ -314,14 +317,18 @@ def _record(asked: _Asked, loaded: Loaded, scorer: Scorer) -> dict[str, Any]:
     }
 
 
+def _print_mapping(lines: Sequence[str], front: Accelerator) -> None:
+    """Print lines where the scores go, so that the two stay together."""
+    for line in lines if front.is_main_process else ():
+        print(printable(f"mapped   {line}"), flush=True)
+
+
 def _write(scored: Scored) -> None:
     """Write tables and record, print the result, and let plugins show it."""
     write_tables(scored.folder, scored.rows, scored.scorer.outputs)
     write_json(scored.folder / "summary.json", scored.record)
     summary = scored.record["results"]
     width = max(28, *map(len, summary))
-    for line in scored.record["mapping"].get("said", ()):
-        print(printable(f"mapped   {line}"))
     for name, value in summary.items():
         print(printable(f"{name:<{width}} {value:.4f}"))
     Observers(registry()).notify("medvid_scored", scored=scored)

@@ -192,3 +192,14 @@ def test_the_feature_cache_leaves_the_result_alone(benchmark_named, capsys):
     benchmark_named("cached_features").main(["--encoder", "videomae-tiny", "--patients", "8", "--epochs", "1"])
     errors = [float(line.split("|")[-2]) for line in capsys.readouterr().out.splitlines() if " cache | " in line]
     assert errors == pytest.approx([errors[0]] * 3, abs=0.01)
+
+
+@pytest.mark.slow
+def test_layouts(benchmark_named, tmp_path, capsys):
+    benchmark_named("layouts").main(["--out", str(tmp_path), "--patients", "4", "--steps", "1"])
+    rows = [line.split("|")[2:-1] for line in capsys.readouterr().out.splitlines() if "| lv " in line]
+    assert [[" ".join(cell.split()[::2]) for cell in row] for row in rows] == [
+        ["lv myo la", "lv", "lv la"],
+        ["lv", "lv", "lv"],
+        ["lv la", "lv", "lv la ra rv"],
+    ]

@@ -173,6 +173,7 @@ def test_numbers_as_names_and_rules_for_one_side():
     three, known = output("classification", "0 1 2"), cases("label", [0, 1, 2])
     assert truths(matched(three, three, "data/0:1, data/label/1:0", known)) == [1, 0, 2]
     assert truths(matched(three, three, "2:1", known)) == [0, 1, 1]  # YAML reads 2:1 as 121
+    assert "0, 1: matched by number alone" in said(matched(three, output("classification", "0 1")))
 
 
 def test_two_findings_are_not_matched_by_yes_and_no():

@@ -108,7 +108,9 @@ def _check_plain(path: Path, why: str, quick: bool, progress: Progress) -> Findi
     except DataError:
         raise ConfigError(why) from None
     seen, problems = _look_at(Index(cases=tuple(cases), outputs=(), skipped=unreadable), quick, progress)
-    return Findings("videos without annotation", path, (), seen, [*problems, f"{why}\nYou can predict on these videos."])
+    return Findings(
+        "videos without annotation", path, (), seen, [*problems, f"{why}\nYou can predict on these videos."]
+    )
 
 
 def _look_at(index: Index, quick: bool, progress: Progress) -> tuple[list[Seen], list[str]]:

@@ -13,6 +13,7 @@ from medvid_core.errors import ConfigError, DataError, did_you_mean
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets.folders import class_order
 from medvid_standard.datasets.tables import number_in, read_table, whole
+from medvid_standard.vocabulary import term
 
 FRAME_LABEL = "frame_label"
 """Name of the output created by the column ``frame_labels``."""
@@ -180,8 +181,10 @@ def number_column(rows: Numbered, name: str, table: Path, setting: str = "target
     """
     known = {column for _, cells in rows for column in cells}
     if name not in known:
+        same = sorted(column for column in known if term(name) and term(column) is term(name))
+        hint = f" Here it is called {same[0]!r}: name that instead." if same else did_you_mean(name, known)
         raise DataError(
-            f"{table} has no column {name!r}, which dataset.{setting} names.{did_you_mean(name, known)} Columns found: "
+            f"{table} has no column {name!r}, which dataset.{setting} names.{hint} Columns found: "
             f"{', '.join(sorted(known))}."
         )
     if not _said(rows, name):

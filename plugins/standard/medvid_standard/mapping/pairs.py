@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -151,6 +152,8 @@ class Pair:
         """Yield all that differs from a plain comparison; nothing if there is nothing to convert."""
         if len(self.common) < len(self.groups):
             yield f"scored on {few([group.name for group in self.common], 20)} only"
+            if numbered := [group.name for group in self.common if re.fullmatch(r"(class)?\d+", group.name)]:
+                yield f"{few(numbered)}: matched by number alone; check that both sides mean the same"
         yield from self.renamed()
         if (places := [group.data[0] for group in self.common]) != sorted(places):
             yield "the data's classes are in another order; they are matched by name"
