@@ -111,6 +111,7 @@ def test_training_takes_no_rules(refused, tmp_path):
     assert "no effect on training" in refused("--model", "unet", "evaluate.map=[lv:-]", "--out", tmp_path / "r")
 
 
+@pytest.mark.slow
 def test_studies_with_merged_classes_and_another_unit(medvid, refused, tmp_path):
     kind = OutputSpec(name="kind", task="classification", classes=("a", "b", "c"))
     ef = OutputSpec(name="lvef", task="regression", classes=("lvef",), center=(55.0,), scale=(9.0,))
