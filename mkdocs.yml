@@ -51,6 +51,7 @@ nav:
       - Cross-validate: how-to/cross-validate.md
       - Diagnose gait from videos: how-to/gait.md
       - Compare models: how-to/compare.md
+      - Fill in a reporting checklist: how-to/checklists.md
       - Follow runs in a tracker: how-to/track.md
       - Several processes and GPUs: how-to/several-processes.md
       - Use a published encoder: how-to/encoders.md

@@ -35,6 +35,7 @@ class Selection:
         parts: case id → part of the run that its recording is in, for the run's own recordings.
         learnt: ids of the cases that the run trained or validated on, or whose patients it saw in other cases.
         notes: what a reader of the result should know.
+        own: whether these are the data that the model was trained with, wherever they lie.
     """
 
     part: str
@@ -42,6 +43,7 @@ class Selection:
     parts: Mapping[str, str] = field(default_factory=dict)
     learnt: Sequence[str] = ()
     notes: Sequence[str] = ()
+    own: bool = False
 
 
 @dataclass(frozen=True)
@@ -132,7 +134,7 @@ def select_cases(
             f"the model was trained or validated on other recordings of the patients of {len(related)} case(s), by "
             f"their ids: {few(related)}. The result is too optimistic, unless another hospital gave the same ids"
         )
-    return Selection(part, found, known.parts, [*seen, *related], notes)
+    return Selection(part, found, known.parts, [*seen, *related], notes, known.own)
 
 
 def _known(composed: Composed, loaded: Loaded, cases: Sequence[Case]) -> _Known:

@@ -145,7 +145,7 @@ def _score(asked: _Asked, loaded: Loaded, front: Accelerator, folder: Path, scan
     if remark := own_alarms(scorer.metrics, scorer.others, alarms, asked.part):
         notes.append(remark)
     requested = _record(asked, loaded, scorer)
-    determining = {"weights": weights_hash(loaded.model), "by": registry().distributions, **requested}
+    determining = {"by": registry().distributions, **requested}
     kept = KeptRows(folder, determining, asked.studies(asked.cases), front)
     before = f"; {len(kept)} of them were scored before this command was stopped" if kept else ""
     progress.say(
@@ -205,6 +205,7 @@ class _Asked:
         cases: to be scored, each with what these outputs need.
         columns: by name and case id, the values in the columns by which the result is broken down.
         parts: by case id, the part of the run that a recording is in.
+        own: whether the data are the run's.
         learnt: ids of the cases that the model has learnt from.
         notes: what a reader of the result should know.
     """
@@ -219,6 +220,7 @@ class _Asked:
     cases: Sequence[Case]
     columns: Mapping[str, Mapping[str, str]]
     parts: Mapping[str, str]
+    own: bool
     learnt: Sequence[str]
     notes: Sequence[str]
 
@@ -266,6 +268,7 @@ def _choose(loaded: Loaded, data: str | None, split: str | None, settings: Seque
             for column in by
         },
         parts=chosen.parts,
+        own=chosen.own,
         learnt=list(chosen.learnt),
         notes=[
             *index.notes,
@@ -298,6 +301,7 @@ def _record(asked: _Asked, loaded: Loaded, scorer: Scorer) -> dict[str, Any]:
     config, clip = asked.composed.config, scorer.clips.config
     return {
         "model": described(asked.info, loaded),
+        "weights_hash": weights_hash(loaded.model),
         "dataset": {
             "name": config.dataset.name,
             "root": config.data_root,
@@ -306,6 +310,7 @@ def _record(asked: _Asked, loaded: Loaded, scorer: Scorer) -> dict[str, Any]:
             "outputs": [dataclasses.asdict(output) for output in asked.outputs],
             "split": asked.part,
             "cases": len(asked.studies(asked.cases)),
+            "of_the_run": asked.own,
             "learnt_by_the_run": asked.learnt,
         },
         "evaluate": dataclasses.asdict(config.evaluate),

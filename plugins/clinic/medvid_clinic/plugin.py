@@ -72,7 +72,11 @@ def medvid_datasets() -> list[DatasetSpec]:
 def medvid_commands() -> list[CommandSpec]:
     """The commands of this wing."""
     card = Card(summary="list the cines of a hospital's DICOM export in a manifest", code_license="Apache-2.0")
-    return [CommandSpec(name="data collect", module="medvid_clinic.collect.command", card=card)]
+    tables = Card(summary="write predictions as a table that CardioBench can score", code_license="Apache-2.0")
+    return [
+        CommandSpec(name="cardiobench", module="medvid_clinic.cardiobench.command", card=tables),
+        CommandSpec(name="data collect", module="medvid_clinic.collect.command", card=card),
+    ]
 
 
 @hookimpl

@@ -235,8 +235,11 @@ def test_wrong_parts_are_refused(made, setting, said):
         pytest.param("cholect50", "cholec80", ["video02", "video41"], marks=pytest.mark.slow),
     ],
 )
-def test_operations_learnt_in_one_data_set_are_not_scored_in_the_other(made, tmp_path, capsys, learnt, other, left):
+def test_operations_learnt_in_one_data_set_are_not_scored_in_the_other(
+    made, tmp_path, capsys, change_key, learnt, other, left
+):
     run("--model", "cnn", "--data", made / learnt, *QUICK, "--out", tmp_path / "run")
+    change_key("ab")  # as on another machine
     evaluate = ("evaluate", tmp_path / "run", "evaluate.overlays=0", "--data")
     for k, words in enumerate([("--split", "all"), ("dataset.val=[]", "dataset.test=[1,2,30-99]")]):
         run(*evaluate, made / other, *words, "--out", tmp_path / str(k))
@@ -264,13 +267,25 @@ def test_a_new_operation_is_predicted_at_one_frame_a_second(made, tmp_path, name
 def test_thickness_is_scored_from_points_and_from_numbers(made, tmp_path, model, metric, per_cm):
     run("--model", model, "--data", made / "echonet-lvh", *QUICK, "--out", tmp_path / "run")
     error = json.loads((tmp_path / "run/run.json").read_text())["results"][f"{metric}/LVIDd"] / per_cm
-    assert error > 0
+    run("cardiobench", tmp_path / "run", "EchoNet-LVH/LVIDd", "--out", tmp_path)
+    rows, true = read_rows(tmp_path / "EchoNet-LVH/LVIDd/medvid.csv"), {"0X3": 4.3, "0X4": 4.4}
+    assert np.mean([abs(float(row["LVIDd_pred"]) - true[row["HashedFileName"]]) for row in rows]) == pytest.approx(
+        error
+    )
 
 
 @pytest.mark.slow
 def test_children_are_scored_by_study(made, tmp_path):
     run("--model", "cnn", "--data", made / "echonet-pediatric", *QUICK, "--out", tmp_path / "run")
     assert [row["case_id"] for row in read_rows(tmp_path / "run/cases.csv")] == ["CR0-CRs0", "CR1-CRs1"]
+    run("predict", tmp_path / "run", made / "echonet-pediatric", "--out", tmp_path / "predicted")
+    tables = []
+    for name in ("run", "predicted"):
+        run("cardiobench", tmp_path / name, "EchoNet-Pediatric/EF", "--out", tmp_path, "--name", name)
+        rows = read_rows(tmp_path / f"EchoNet-Pediatric/EF/{name}.csv")
+        tables.append({(row["FileName"], row["view"]): float(row["EF_pred"]) for row in rows})
+    assert [*map(len, tables)] == [4, 10]
+    assert tables[0] == pytest.approx({key: tables[1][key] for key in tables[0]})
 
 
 @pytest.mark.slow

@@ -12,6 +12,7 @@ import numpy as np
 from medvid_core.metrics.base import Floats, mean
 from medvid_standard.metrics.curves import Bools
 
+YOUDEN = "largest Youden index"
 SENSITIVITY = 0.9
 
 
@@ -24,7 +25,7 @@ def choose_thresholds(p: Floats, y: Bools, sensitivity: float = SENSITIVITY) -> 
     """Return, by rule, the highest threshold with this sensitivity, and that of `youden`. Both classes must occur."""
     cuts = _cuts(p)
     highest = float(cuts[_reaching(p[y], cuts) / y.sum() >= sensitivity][-1])
-    return {f"sensitivity at least {sensitivity:g}": highest, "largest Youden index": youden(p, y)}
+    return {f"sensitivity at least {sensitivity:g}": highest, YOUDEN: youden(p, y)}
 
 
 def youden(p: Floats, y: Bools) -> float:

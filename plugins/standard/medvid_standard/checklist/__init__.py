@@ -1,0 +1,1 @@
+"""Reporting checklists, filled in from a run, its evaluations and the authors' ``study.yaml``."""
