@@ -20,12 +20,9 @@ SOONEST_S, LATEST_S = 5.0, 30.0
 
 
 class Progress:
-    """Bars and lines on standard error; silent on all but the main process.
+    """Bars and lines on standard error; silent on all but the main process."""
 
-    With ``lines`` there are no bars, even on a terminal: for work that may run below somebody else's bars.
-    """
-
-    def __init__(self, enabled: bool = True, lines: bool = False) -> None:
+    def __init__(self, enabled: bool = True) -> None:
         self.enabled = enabled
         self.console = Console(stderr=True, quiet=not enabled, soft_wrap=True, highlight=False, markup=False)
         self._bars = Bars(
@@ -36,7 +33,7 @@ class Progress:
             TimeRemainingColumn(),
             TextColumn("{task.fields[note]}", markup=False),
             console=self.console,
-            disable=not enabled or lines or not sys.stderr.isatty(),
+            disable=not enabled or not sys.stderr.isatty(),
         )
         self._training: int | None = None
         self._live: Any = None

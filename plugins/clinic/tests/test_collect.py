@@ -299,6 +299,14 @@ def test_doubtful_tables_are_refused_with_advice_that_works(refusal, text, messa
         main(["data", "collect", "export", *table(text), *advice.split()])
 
 
+def test_odd_labels_are_pointed_out(capsys):
+    write("a"), write("b", 2), write("c", 3)
+    collect(*table("accession,label,EF\n001,l\xe9ger,0.5\n002,le\u0301ger,0.6\n003,LEGER,0.7"))
+    said = capsys.readouterr().out
+    assert "LEGER (1 cine), léger (2 cines)" in said
+    assert "is 0.6: is it in %?" in said
+
+
 def test_only_changed_files_are_read_again(monkeypatch, change_key):
     write("a"), write("b"), write("report", ContentSequence=[number(50)])
     first, read = collect(), []

@@ -153,7 +153,7 @@ def _key(kind: str, text: str, where: str) -> str:
 
 def _cell(name: str, text: str, where: str) -> str:
     """A cell as the manifest reads it: decimals with a point, a measurement without its unit."""
-    quantity = quantity_named(name)
+    quantity, text = quantity_named(name), unicodedata.normalize("NFKC", text)
     if quantity:
         text = re.sub(rf"\s*{quantity.unit}$", "", text, flags=re.IGNORECASE)
     if name not in _COPIED and re.fullmatch(r"-?\d+,(\d\d?|\d{4,})", text):  # 1,234 may be a thousand

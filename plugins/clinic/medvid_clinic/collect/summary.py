@@ -14,7 +14,7 @@ from medvid_clinic.collect.labels import Cells
 from medvid_clinic.collect.scan import has_dicom
 from medvid_clinic.collect.studies import File
 from medvid_clinic.measurements import QUANTITIES
-from medvid_core.errors import counted
+from medvid_core.errors import counted, few
 from medvid_core.plugins import registry
 from medvid_standard.formats.dicom_header import numbers
 
@@ -63,6 +63,9 @@ def coverage(rows: Sequence[Cells], columns: Sequence[str]) -> Iterator[str]:
             yield f"labels   {name}: {len(values)} of {total} studies, from {source}"
         elif len(methods := Counter(values)) > 1:
             yield f"note     {name} varies: {', '.join(f'{count} {each}' for each, count in methods.most_common())}"
+        if name == "label":  # the rarest first: misspellings are rare
+            classes = Counter(row[name] for row in rows if row.get(name)).most_common()[::-1]
+            yield "classes  " + few([f"{each} ({counted(count, 'cine')})" for each, count in classes], 12)
         if values and (quantity := quantities.get(name)):
             middle = median(map(float, values))
             if not quantity.typical[0] <= middle <= quantity.typical[1]:

@@ -7,6 +7,7 @@ data set's own ids, so that results can be joined with the rest of MIMIC-IV.
 from __future__ import annotations
 
 import hashlib
+import os
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
@@ -202,7 +203,8 @@ def _cines(root: Path, config: MimicConfig, studies: Collection[str] | None) -> 
         if studies is None or whole(study) in studies
     }
     views = _views(config.views, owners) if config.views else {}
-    records = scan(root, sorted(owners), Progress(lines=True))
+    with Progress(enabled=os.environ.get("RANK", "0") == "0") as progress:
+        records = scan(root, sorted(owners), progress)
     for name, record in records.items():  # the tables know best
         record.patient, record.study = owners[name]
     files = judge(records, config.include)
