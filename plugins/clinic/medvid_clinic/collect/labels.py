@@ -179,7 +179,7 @@ def join(labels: Labels, files: Sequence[File]) -> tuple[dict[str, Cells], list[
         key = tuple(ids.get(kind, "") for kind in labels.on)
         if all(key) and key in labels.rows:
             owners[key][unit(file)] = file.group
-    rows = defaultdict(list)
+    rows: dict[str, list[tuple[int, Cells]]] = defaultdict(list)
     for key, units in owners.items():
         if (patients := len(set(units.values()))) > 1:
             raise DataError(
