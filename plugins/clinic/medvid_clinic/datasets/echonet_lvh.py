@@ -15,9 +15,9 @@ from pathlib import Path
 from medvid_clinic.datasets.reading import open_cases, videos_in
 from medvid_core.data.cases import Case, Index, Point
 from medvid_core.data.readers import video
-from medvid_core.data.splits import PARTS
 from medvid_core.errors import DataError, counted, few, together
 from medvid_core.specs import NoSettings, OutputSpec
+from medvid_standard.datasets.echonet import SPLITS
 from medvid_standard.datasets.folders import list_folders, make_index, require_folder
 from medvid_standard.datasets.media import Media
 from medvid_standard.datasets.tables import number_in, read_table
@@ -99,7 +99,7 @@ def _read_lines(table: Path) -> dict[str, dict[str, _Line]]:
         for number, row in read_table(table, ("hashedfilename", "calc", "calcvalue", *_PLACE, "split")):
             where, split = f"{table}, row {number}", row["split"].lower()
             with checked():
-                if split not in PARTS:
+                if split not in SPLITS:
                     raise DataError(f"{where}: the split {split!r} is not train, val or test.")
                 cells = {column: number_in(row, column, where) for column in ("fps", "calcvalue", *_PLACE)}
                 line = _Line(split, **{column: math.nan if cell is None else cell for column, cell in cells.items()})

@@ -11,9 +11,8 @@ from pathlib import Path
 
 from medvid_clinic.datasets.reading import open_cases, videos_in
 from medvid_core.data.cases import Case, Index
-from medvid_core.data.splits import PARTS
 from medvid_core.errors import ConfigError, DataError, together
-from medvid_standard.datasets.echonet import EJECTION_FRACTION
+from medvid_standard.datasets.echonet import EJECTION_FRACTION, SPLITS
 from medvid_standard.datasets.folders import make_index, require_folder
 from medvid_standard.datasets.media import Media
 from medvid_standard.datasets.tables import number_in, read_table
@@ -65,7 +64,7 @@ def index(root: Path | None, config: PediatricConfig) -> Index:
         advice = f"Add it, or set dataset.views=[{there[0]}]" if there else f"Expected: {LAYOUT}"
         raise DataError(f"{root / missing[0] / 'FileList.csv'} does not exist. {advice}.")
     listed = [case for view in there for case in _listed(root / view, config)]
-    part_of = {case.group_id: part for part in PARTS for case in listed if case.split == part}
+    part_of = {case.group_id: part for part in SPLITS for case in listed if case.split == part}
     chosen = {case.case_id: case for case in listed if case.view in config.views}
     unwanted = {
         name: f"the same child is in the {part_of[case.group_id]} fold"

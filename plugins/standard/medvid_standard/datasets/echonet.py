@@ -32,7 +32,7 @@ LAYOUT = "FileList.csv, VolumeTracings.csv and Videos/*.avi, as EchoNet-Dynamic 
 MASK = OutputSpec(name="mask", task="segmentation", classes=("lv",))
 EJECTION_FRACTION = OutputSpec(name="ejection_fraction", task="regression", classes=("ejection_fraction",))
 
-_SPLITS = ("train", "val", "test")
+SPLITS = ("train", "val", "test")
 _ENDS = ("x1", "y1", "x2", "y2")
 _LEAST_ROWS = 3  # the long axis and two chords: four corners
 
@@ -133,8 +133,8 @@ def _case(name: str, path: Path | None, row: dict[str, str], where: str, traces:
         DataError: if a cell of its row is wrong.
     """
     split = row.get("split", "").lower()
-    if split and split not in _SPLITS:
-        raise DataError(f"{where}: the split {split!r} is not train, val or test.{did_you_mean(split, _SPLITS)}")
+    if split and split not in SPLITS:
+        raise DataError(f"{where}: the split {split!r} is not train, val or test.{did_you_mean(split, SPLITS)}")
     ef, fps = number_in(row, "ef", where), number_in(row, "fps", where)
     if path is None:
         raise _UnusableError("FileList.csv names it, but there is no such video in the folder Videos")
