@@ -48,6 +48,7 @@ nav:
       - Prepare videos: how-to/preprocess.md
       - Evaluate on other data: how-to/evaluate.md
       - Calibrate and choose thresholds: how-to/calibrate.md
+      - One answer per study: how-to/studies.md
       - Cross-validate: how-to/cross-validate.md
       - Diagnose gait from videos: how-to/gait.md
       - Compare models: how-to/compare.md

@@ -203,3 +203,11 @@ def test_layouts(benchmark_named, tmp_path, capsys):
         ["lv", "lv", "lv"],
         ["lv la", "lv", "lv la ra rv"],
     ]
+
+
+@pytest.mark.slow
+def test_poolings_are_compared_with_the_mean(benchmark_named, tmp_path, capsys):
+    pooling = benchmark_named("pooling")
+    pooling.main(["--quick", "--seeds", "1", "--out", str(tmp_path)])
+    rows = [line for line in capsys.readouterr().out.splitlines() if line.startswith("| ")]
+    assert [row.split(" | ")[0] for row in rows[2:]] == [f"| {name}" for name in pooling.POOLS]
