@@ -138,6 +138,7 @@ def cross_validate(
     first = bases[0]
     _check_options(options, first)
     check_alike(points, bases)
+    _check_poolings({base.config.study.pool for base in bases}, options.final)
     usual = Path("runs") / f"cv-{first.model.name}-{first.dataset.name}"
     with reserved(accelerator(), out or usual) as folder:
         check_formats(folder)
