@@ -205,6 +205,8 @@ def _build(config_class: type[C], section: str, values: Mapping[str, tuple[Any, 
                 f"{section}.{key}={value!r} ({origin}) cannot be used: it stands for a missing value. Give the value "
                 "itself."
             )
+        if types[key] is str and value is None and getattr(config_class, key, None) == "":  # key= with nothing after it
+            value = ""
         if types[key] is str or (typing.get_origin(types[key]) is tuple and str in typing.get_args(types[key])):
             value = _texts(value)
         node = OmegaConf.structured(config_class)

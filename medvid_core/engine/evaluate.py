@@ -244,16 +244,11 @@ def _choose(loaded: Loaded, data: str | None, split: str | None, settings: Seque
     if matching := _match(info.outputs, dataclasses.replace(index, cases=tuple(chosen.cases)), composed, at_home):
         chosen = dataclasses.replace(chosen, cases=list(matching.cases))
     outputs = matching.outputs if matching else info.outputs
-    pooling = use_pooling(
-        loaded.model, index.cases, settings, "none" if composed.config.study.pool == "none" else "auto"
-    )
+    otherwise = "none" if composed.config.study.pool == "none" else "auto"
+    pooling = use_pooling(loaded.model, matching.cases if matching else index.cases, settings, otherwise)
     studies = as_studies(chosen.cases, pooling, index.cases)
     if not studies:
         raise DataError(f"No {chosen.part} video has one of study.views={list(pooling['views'])}. Name more views.")
-    parts = {
-        **chosen.parts,
-        **{s.case_id: chosen.parts.get(s.clips[0].case_id, s.split or "") for s in studies if s.clips},
-    }
     return _Asked(
         info=describe(loaded.model),
         composed=composed,
@@ -264,7 +259,7 @@ def _choose(loaded: Loaded, data: str | None, split: str | None, settings: Seque
         metrics=matching.metrics if matching else metric_names(composed.config.metrics, outputs),
         cases=[case.only(outputs) for case in chosen.cases],
         columns={
-            column: dict(zip((s.case_id for s in studies), values_by(column, studies, parts), strict=True))
+            column: dict(zip((s.case_id for s in studies), values_by(column, studies, chosen.parts), strict=True))
             for column in by
         },
         parts=chosen.parts,
