@@ -27,6 +27,7 @@ from medvid_core.cli.main import main
 from medvid_core.engine import prepare_videos
 from medvid_core.engine.predict import predict
 from medvid_core.errors import ConfigError, DataError, PluginError, StoppedError
+from medvid_core.model_info import ModelInfo
 from medvid_core.models import create_model, planned, save_model
 from medvid_core.specs import OutputSpec
 from medvid_standard.prepare.staged import Staged
@@ -46,7 +47,8 @@ class Known(torch.nn.Module):
         super().__init__()
         info = planned("unet", [MASKS], "tiny", {})
         clip = replace(info.clip, mean=(0.0,) * 3, std=(1.0,) * 3)
-        self.medvid, self.answers = replace(info, outputs=outputs, clip=clip, size=SIZE), answers
+        self.medvid = ModelInfo(info.name, info.version, info.config, outputs, clip, info.frames, SIZE)
+        self.answers = answers
 
     def forward(self, batch):
         grey = batch["video"][:, :, :1]
@@ -186,7 +188,7 @@ def test_objects_of_a_cine(data, out, format):
     assert overlay.FrameTimeVector == [0, 40, 80, 40, 80, 40]
     pixels = overlay.pixel_array.astype(int)
     assert (pixels[:, -9, -9, 0] - pixels[:, -9, -9, 2] > 40).tolist() == [0, 1, 1, 0, 0, 0]  # the orange clot
-    rows, columns = np.nonzero(pixels[1, -469:, :, 2] > 200)
+    rows, columns = np.nonzero(pixels[1, -469:, :, 2] - pixels[1, -469:, :, 0] > 40)
     assert np.ptp(rows) / np.ptp(columns) == pytest.approx(60 * 1.5 / (39 * 1.2), rel=0.02)  # as in the patient
     for path in out.rglob("*.*"):
         assert not re.search("SECRET|1.2.826", str(path))
@@ -424,7 +426,7 @@ def test_too_many_bits(data, out, monkeypatch):
 
 def test_the_command_on_a_still_and_a_cine_without_times(data, out, unet):
     cine(data / "a.dcm", FrameTime=None)
-    cine(data / "b.dcm", heart()[0], SOPClassUID=uid.UltrasoundImageStorage)
+    cine(data / "b.dcm", heart()[0], SOPClassUID=uid.MRImageStorage, Modality="MR")
     main(["predict", str(unet), str(data), "--out", str(out), "--format", "dicom"])
     assert len(written(out)) == 5
     assert_valid(out)
