@@ -88,8 +88,8 @@ def next_steps(out: Path, rows: Sequence[Cells], columns: Sequence[str]) -> Iter
     else:
         settings = [] if name in _CLASSES else [f"dataset.targets=[{name}]"]
         yield f"next     {_typed('data', 'check', out, *settings)}"
-        if "cnn" in registry().names("model"):
-            yield f"then     {_typed('--model', 'cnn', '--data', out, *settings, 'preset=small')}"
+        if "cnn-mamba" in registry().names("model"):
+            yield f"then     {_typed('--model', 'cnn-mamba', '--data', out, *settings, 'preset=small')}"
 
 
 def _is_target(name: str, rows: Sequence[Cells]) -> bool:
