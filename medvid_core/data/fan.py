@@ -192,7 +192,7 @@ def estimate(images: Array) -> Box:
     """
     height, width = images.shape[1:3]
     step = max(1, -(-max(height, width) // _CELLS))
-    sector = sector_of(_cells(images, step))
+    sector = sector_of(cells_of(images, step))
     if sector is None:
         return Box(0, 0, height, width)
     box = around(sector)
@@ -202,7 +202,7 @@ def estimate(images: Array) -> Box:
     return Box(top, left, bottom - top, right - left)
 
 
-def _cells(images: Array, step: int) -> npt.NDArray[np.float32]:
+def cells_of(images: Array, step: int) -> npt.NDArray[np.float32]:
     """Return the mean grey value of squares of ``step`` pixels, [T,h,w]; squares at the edges are padded."""
     grey = images.mean(-1, dtype=np.float32)
     down, right = -grey.shape[1] % step, -grey.shape[2] % step
@@ -216,15 +216,15 @@ def sector_of(grey: npt.NDArray[np.float32]) -> Bools | None:
     """Return where the sector is in small grey frames [T,h,w], bool [h,w]; None if it cannot be found."""
     size = grey.shape[1:]
     area = size[0] * size[1]
-    change, background = np.ptp(grey, axis=0), _background(grey)
-    bright = _solid(grey.max(0) > background + _BRIGHT, size)
-    changing = _solid(change > _CHANGE, size)
+    change, background = np.ptp(grey, axis=0), background_of(grey)
+    bright = solid_part(grey.max(0) > background + _BRIGHT, size)
+    changing = solid_part(change > _CHANGE, size)
     moving = _largest(changing)
     if moving is None or moving.sum() < _LEAST * area:
         found = _largest(bright)
         return None if found is None or found.sum() < _LEAST * area else _with_pieces(found, bright, _PIECE * area)
     moving = _with_pieces(moving, changing, _PIECE * area)
-    for more in (_solid(change > _FAINT_CHANGE, size), bright):  # dark parts, and still ones such as the skin line
+    for more in (solid_part(change > _FAINT_CHANGE, size), bright):  # dark parts, and still ones such as the skin line
         moving = _joined(moving, more)
     return moving
 
@@ -232,7 +232,7 @@ def sector_of(grey: npt.NDArray[np.float32]) -> Bools | None:
 def _with_pieces(sector: Bools, found: Bools, least: float) -> Bools:
     """Add parts of at least ``least`` cells that lie above or below the sector, nearly all within its columns."""
     whole = sector.copy()
-    for part in _parts(found):
+    for part in parts_of(found):
         columns = part.any(0)
         if part.sum() >= least and (columns & sector.any(0)).sum() >= 0.9 * columns.sum():
             whole |= part
@@ -242,26 +242,26 @@ def _with_pieces(sector: Bools, found: Bools, least: float) -> Bools:
 def _joined(sector: Bools, more: Bools) -> Bools:
     """Add the parts of a map that lie half inside the sector or hold half of it."""
     found = sector.copy()
-    for part in _parts(more):
+    for part in parts_of(more):
         if 2 * (part & sector).sum() > min(part.sum(), sector.sum()):
             found |= part
     return found
 
 
-def _parts(found: Bools) -> Iterator[Bools]:
+def parts_of(found: Bools) -> Iterator[Bools]:
     """The connected parts of a map."""
     labels, count = ndimage.label(found)
     for number in range(1, count + 1):
         yield labels == number
 
 
-def _background(grey: npt.NDArray[np.float32]) -> float:
+def background_of(grey: npt.NDArray[np.float32]) -> float:
     """The grey value of the picture's surroundings: the commonest one along its border."""
     border = np.concatenate([grey[:, 0].ravel(), grey[:, -1].ravel(), grey[:, :, 0].ravel(), grey[:, :, -1].ravel()])
     return float(np.bincount(border.astype(np.int64).ravel(), minlength=256).argmax())
 
 
-def _solid(found: Bools, size: tuple[int, ...]) -> Bools:
+def solid_part(found: Bools, size: tuple[int, ...]) -> Bools:
     """Close the gaps of speckle, then remove thin structures: letters, lines, curves."""
     gap, thin = max(1, round(0.01 * max(size))), max(1, round(0.02 * max(size)))
     padded = np.pad(found, gap)  # so that closing does not eat what touches the border
