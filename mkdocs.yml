@@ -76,6 +76,7 @@ nav:
       - Phantoms: explanation/phantoms.md
       - The scan and its backends: explanation/scan.md
       - "Vivim: paper, code, and here": explanation/vivim.md
+      - Privacy: explanation/privacy.md
       - Security: explanation/security.md
   - Changelog: changelog.md
 

@@ -156,6 +156,7 @@ def read_config_file(path: Path) -> dict[str, Any]:
     _refuse_interpolation(settings, str(path))
     if path.with_name("run.json").is_file():
         settings.setdefault("clip.blend", "mean")  # a run from before this setting existed
+        settings.setdefault("clip.black_out", False)
         settings.setdefault("study.pool", "none")
     return _with_names(settings)
 

@@ -64,6 +64,8 @@ class ClipConfig:
         std: standard deviation the difference is divided by, given in the same way.
         fan_crop: crop to the sector of an ultrasound image: ``none``, ``mask`` (a fan mask beside the clip says where
             it is), ``estimate`` (from the clip) or ``auto`` (a fan mask where there is one, else the estimate).
+        black_out: whether the model reads ultrasound DICOM with the text outside the sector blacked out. Pictures and
+            videos that medvid writes are blacked out either way.
         max_numerosity: largest number of clips per patient in a training epoch, over all of the patient's cases; 0: no
             limit.
         numerosity: how these clips are chosen: ``equispaced``, the same in every epoch, or ``random``, drawn again
@@ -81,6 +83,7 @@ class ClipConfig:
     mean: tuple[float, ...] = ()
     std: tuple[float, ...] = ()
     fan_crop: str = "none"
+    black_out: bool = True
     max_numerosity: int = 0
     numerosity: str = "equispaced"
 

@@ -18,7 +18,7 @@ from medvid_core.plugins import Registry
 from medvid_core.specs import ClipSpec, ModelSpec, OutputSpec, Weights, check_tasks, resolve
 from medvid_core.tasks import task_of
 
-OF_CLIPS = ("frames", "size", "stride", "padding", "fan_crop", "blend")
+OF_CLIPS = ("frames", "size", "stride", "padding", "fan_crop", "blend", "black_out")
 """Clip settings that a model is trained with and keeps (`ModelInfo`, `ClipConfig`)."""
 
 
@@ -70,6 +70,7 @@ class ModelInfo:
         padding: what filled clips that extended beyond their video, see `ClipConfig`.
         fan_crop: whether its clips were cropped to the sector, see `ClipConfig`.
         blend: how a frame gets its prediction from windows, see `ClipConfig`.
+        black_out: whether it reads frames without burned-in text, see `ClipConfig`; older models do not.
         pooling: how the videos of a study get one answer: the fields of `StudyConfig`, and what was ``fitted``.
         preprocess: name and settings of the preprocessor applied to its videos; empty for none.
         weights: ``name``, ``terms``, ``trained_on`` and ``datasets`` of the weights it started from; empty for none.
@@ -87,6 +88,7 @@ class ModelInfo:
     padding: str = "repeat"
     fan_crop: str = "none"
     blend: str = "mean"
+    black_out: bool = False
     pooling: Mapping[str, Any] = field(default_factory=dict)
     preprocess: Mapping[str, Any] = field(default_factory=dict)
     weights: Mapping[str, str] = field(default_factory=dict)

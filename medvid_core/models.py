@@ -125,6 +125,7 @@ def planned(
         padding=settings.get("clip.padding", "repeat"),
         fan_crop=settings.get("clip.fan_crop", "none"),
         blend=settings.get("clip.blend", "mean"),
+        black_out=settings.get("clip.black_out", True),
         weights=terms_of(weights),
     )
 

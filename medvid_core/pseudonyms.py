@@ -41,6 +41,11 @@ def pseudonym(domain: str, text: str) -> str:
     return _keyed(f"{domain}\0{text}")[:16] if text else ""
 
 
+def is_pseudonym(name: str) -> bool:
+    """Whether a name has the form of a pseudonym."""
+    return re.fullmatch("[0-9a-f]{16}", name) is not None
+
+
 def key_fingerprint() -> str:
     """Return 8 hexadecimal digits that tell keys apart and reveal nothing of them; empty if there can be no key.
 
@@ -51,6 +56,16 @@ def key_fingerprint() -> str:
         return _keyed("fingerprint")[:8]
     except NoKeyError:
         return ""
+
+
+def other_key(one: str | None, other: str | None) -> str:
+    """Return a sentence for an error about different data if the fingerprints of two keys differ; else nothing."""
+    if one == other:
+        return ""
+    return (
+        f" The pseudonym keys differ too ({one or 'none'} and {other or 'none'}): if cases are named by pseudonyms, "
+        f"use one manifest or one key ({KEY_FILE})."
+    )
 
 
 def key_file() -> Path:

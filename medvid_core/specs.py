@@ -249,9 +249,8 @@ class DatasetSpec:
         index: ``(root: Path | None, config) -> Index``; opens as few files as it can.
         unlabelled: the same for prediction: lists every video, annotated or not, without looking at annotations. Empty
             if ``index`` already lists videos without annotation.
-        loose: ``(path: Path) -> (list[Case], dict[str, str])``, for prediction if no data set knows the layout: the
-            videos at a path, and for each one that cannot be read, the reason. If several data sets offer this, the
-            first is used.
+        loose: ``(path: Path) -> Index``, for prediction if no data set knows the layout: the videos at a path. The pair
+            of its ``cases`` and ``skipped`` will do, too. If several data sets offer this, the first is used.
         config: torch-free dataclass, every field with a default.
         defaults: settings this data set suggests, by dotted key.
     """
@@ -360,6 +359,8 @@ class ReaderSpec:
         recognises: ``(path: Path) -> bool``: recognises such a file by its content, whatever its name. Empty for
             formats recognised by file name alone.
         located: whether files say where in the patient their pixels lie, so that masks are oriented like their clip.
+        notes: ``(cases: Sequence[Case], black_out: bool) -> list[str]``: what a user should know about the files of
+            this format among the cases, given ``clip.black_out``. Shown as a command starts.
     """
 
     name: str
@@ -367,6 +368,7 @@ class ReaderSpec:
     module: str
     recognises: str = ""
     located: bool = False
+    notes: str = ""
     card: Card = Card()
 
 

@@ -26,6 +26,14 @@ def write_rows(path: Path, rows: Sequence[Mapping[str, Any]]) -> None:
         writer.writerows([_cell(row.get(name)) for name in names] for row in rows)
 
 
+def write_paths(folder: Path, paths: Mapping[str, str]) -> str:
+    """Add to the user's own table of the file behind each pseudonym; return the line that tells the user of it."""
+    table = folder / "paths.csv"
+    earlier = [row for row in read_rows(table) if row.get("case_id") not in paths] if table.exists() else []
+    write_rows(table, [*earlier, *({"case_id": name, "path": path} for name, path in paths.items())])
+    return f"private  {table} lists the file behind each pseudonym: remove it before you share the folder"
+
+
 _FORMULA = re.compile(r"'*[=+\-@\t\r]")
 
 

@@ -107,6 +107,8 @@ class Source:
             ``numbers``, such as age, sex or an ECG. Readers return float32 [T,2,H,W] for vectors and [T,K,2] for
             points, an array of the same shape for every case for numbers, and uint8 as above for the others. Numbers
             given in ``options`` need no reader.
+        as_recorded: keep the burned-in text that the format would black out. Core sets it for the input of a model with
+            ``clip.black_out=false``; a reader that reads other sources passes it on.
     """
 
     reader: str
@@ -117,6 +119,7 @@ class Source:
     configured: bool = False
     options: Any = None
     kind: Literal["image", "mask", "vector", "points", "numbers"] = "image"
+    as_recorded: bool = False
 
 
 Target = float | int | tuple[float, ...]
@@ -241,6 +244,8 @@ class Index:
         unlabelled: videos without annotation; core asks the data set for them if a loss learns from them.
         skipped: cases left out, with the reason: shown in the run header.
         notes: what else the user should know about the data, one line each: also shown in the run header.
+        paths: id → path of the cases, skipped ones too, that are named by a pseudonym and that no table of the user's
+            lists. They are written to ``paths.csv`` and nowhere else.
     """
 
     cases: tuple[Case, ...]
@@ -248,3 +253,4 @@ class Index:
     unlabelled: tuple[Case, ...] = ()
     skipped: Mapping[str, str] = field(default_factory=dict)
     notes: tuple[str, ...] = ()
+    paths: Mapping[str, str] = field(default_factory=dict)

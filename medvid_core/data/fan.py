@@ -18,6 +18,7 @@ from __future__ import annotations
 import functools
 import os
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -173,8 +174,12 @@ def _masked_box(path: str, changed: int, video: Source) -> Box:
 @functools.lru_cache(maxsize=4096)
 def _estimated_box(video: Source, frames: int) -> Box:
     """The rectangle around the estimated sector of a clip."""
-    numbers = np.unique(np.linspace(0, frames - 1, min(frames, LOOKED_AT)).round().astype(int))
-    return estimate(read_images(video, [int(number) for number in numbers]))
+    return estimate(read_images(replace(video, as_recorded=True), looked_at(frames)))  # the same for every model
+
+
+def looked_at(frames: int) -> list[int]:
+    """Return the numbers of the frames from which the sector of a clip is estimated."""
+    return [int(number) for number in np.unique(np.linspace(0, frames - 1, min(frames, LOOKED_AT)).round())]
 
 
 def around(inside: Bools) -> Box:
@@ -192,7 +197,7 @@ def estimate(images: Array) -> Box:
     """
     height, width = images.shape[1:3]
     step = max(1, -(-max(height, width) // _CELLS))
-    sector = sector_of(cells_of(images, step))
+    sector = sector_of(_cells(images, step))
     if sector is None:
         return Box(0, 0, height, width)
     box = around(sector)
@@ -202,7 +207,7 @@ def estimate(images: Array) -> Box:
     return Box(top, left, bottom - top, right - left)
 
 
-def cells_of(images: Array, step: int) -> npt.NDArray[np.float32]:
+def _cells(images: Array, step: int) -> npt.NDArray[np.float32]:
     """Return the mean grey value of squares of ``step`` pixels, [T,h,w]; squares at the edges are padded."""
     grey = images.mean(-1, dtype=np.float32)
     down, right = -grey.shape[1] % step, -grey.shape[2] % step
@@ -216,7 +221,7 @@ def sector_of(grey: npt.NDArray[np.float32]) -> Bools | None:
     """Return where the sector is in small grey frames [T,h,w], bool [h,w]; None if it cannot be found."""
     size = grey.shape[1:]
     area = size[0] * size[1]
-    change, background = np.ptp(grey, axis=0), background_of(grey)
+    change, background = np.ptp(grey, axis=0), _background(grey)
     bright = solid_part(grey.max(0) > background + _BRIGHT, size)
     changing = solid_part(change > _CHANGE, size)
     moving = _largest(changing)
@@ -255,7 +260,7 @@ def parts_of(found: Bools) -> Iterator[Bools]:
         yield labels == number
 
 
-def background_of(grey: npt.NDArray[np.float32]) -> float:
+def _background(grey: npt.NDArray[np.float32]) -> float:
     """The grey value of the picture's surroundings: the commonest one along its border."""
     border = np.concatenate([grey[:, 0].ravel(), grey[:, -1].ravel(), grey[:, :, 0].ravel(), grey[:, :, -1].ravel()])
     return float(np.bincount(border.astype(np.int64).ravel(), minlength=256).argmax())

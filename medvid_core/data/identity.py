@@ -24,6 +24,7 @@ from medvid_core.data.readers.info import spread
 from medvid_core.errors import DataError
 from medvid_core.hashes import hash_of, reader_name
 from medvid_core.plain import restored
+from medvid_core.pseudonyms import KEY_FILE, is_pseudonym, key_fingerprint, pseudonym
 
 MOST_SPELLINGS = 3
 """More patient ids in one study are not spellings of one id: an anonymiser has written the same study everywhere."""
@@ -67,6 +68,23 @@ def fingerprint(case: Case) -> str:
     except (OSError, DataError):
         return ""
     return _digest(head, *parts)
+
+
+def is_keyed(case: Case) -> bool:
+    """Whether the patient of a case is named by a pseudonym, which another key would change."""
+    return bool(case.study_uid) and is_pseudonym(case.group_id)
+
+
+def stable_groups(cases: Sequence[Case]) -> list[str]:
+    """Return a name for the patient of each case that is the same with every key, as splits must be.
+
+    A pseudonym is replaced by the least of the patient's case ids or, if these are pseudonyms too, recordings.
+    """
+    names: dict[str, str] = {}
+    for case in filter(is_keyed, cases):
+        name = "~" + (case.recording if case.recording and is_pseudonym(case.case_id) else case.case_id)
+        names[case.group_id] = min(name, names.get(case.group_id, name))
+    return [names.get(case.group_id, case.group_id) for case in cases]
 
 
 def is_blank(case: Case) -> bool:
@@ -160,7 +178,7 @@ def _pairs(cases: Sequence[Case], shared: str) -> Iterator[tuple[Case, Case]]:
 
 @dataclass(frozen=True)
 class Remembered:
-    """What a run remembers of one of its cases: hashes that can only be made with its own salt.
+    """What a run remembers of one of its cases: hashes, of which those of ids can only be made with the key.
 
     Attributes:
         recording: of the fingerprint of the video; empty if there is none.
@@ -184,30 +202,56 @@ class Memory:
     It stays in the run's folder (``identities.json``): neither model files nor tables hold any of it.
 
     Attributes:
-        salt: random and unique to this run: hashes of two runs cannot be matched, nor can ids be looked up in a list.
+        salt: random and unique to this run: hashes of two runs cannot be matched. Recordings need no other
+            secret, as nobody can guess one: they are recognised with every key.
         cases: by case id.
+        key: fingerprint of the key under which ids were hashed; empty if there was none, so that no id was. None for
+            runs from before keys, which used the salt alone.
     """
 
     salt: str
     cases: Mapping[str, Remembered]
+    key: str | None = None
 
     @classmethod
     def of(cls, cases: Iterable[Case], clips: Mapping[str, int]) -> Memory:
         """Remember the cases of a run, and how many clips an epoch has of each, by case id."""
-        salt = secrets.token_hex(32)
-        return cls(
-            salt,
-            {
-                case.case_id: Remembered(
-                    recording=_salted(salt, case.recording),
-                    patient=_salted(salt, case.group_id),
-                    study=_salted(salt, case.study_uid),
-                    clips=clips.get(case.case_id, 0),
-                    public_name=case.public_name,
-                )
-                for case in cases
-            },
-        )
+        memory = cls(secrets.token_hex(32), {}, key_fingerprint())
+        numbers: dict[str, int] = {}  # without a key, only which cases share a patient is kept
+        found = {
+            case.case_id: Remembered(
+                recording=_salted(memory.salt, case.recording),
+                patient=memory._hidden("patient", case.group_id)
+                or f"#{numbers.setdefault(case.group_id, len(numbers))}",
+                study=memory._hidden("study", case.study_uid),
+                clips=clips.get(case.case_id, 0),
+                public_name=case.public_name,
+            )
+            for case in cases
+        }
+        return dataclasses.replace(memory, cases=found)
+
+    def _hidden(self, domain: str, name: str) -> str:
+        """Return an id as it is remembered."""
+        if self.key is None:
+            return _salted(self.salt, name)
+        return _salted(self.salt, pseudonym(domain, name)) if self.key else ""
+
+    @property
+    def _locked(self) -> bool:
+        return self.key == "" or self.key not in (None, key_fingerprint())
+
+    def key_notes(self, cases: Sequence[Case]) -> list[str]:
+        """Return a note if the run's patients cannot be recognised among these cases."""
+        if not self._locked and not (self.key is None and any(case.study_uid for case in cases)):
+            return []
+        what = "only recordings are compared, so other recordings of its patients may go unnoticed"
+        if not self.key:
+            return [f"the run began without a pseudonym key: {what}"]
+        return [
+            f"the run began with another pseudonym key ({self.key}, yours is {key_fingerprint() or 'missing'}): "
+            f"{what}. Set {KEY_FILE} to that key to compare patients too"
+        ]
 
     def to_dict(self) -> dict[str, Any]:
         """Return plain data."""
@@ -222,7 +266,8 @@ class Memory:
         """
         try:
             bytes.fromhex(data["salt"])
-            return cls(data["salt"], {name: restored(Remembered, each) for name, each in data["cases"].items()})
+            cases = {name: restored(Remembered, each) for name, each in data["cases"].items()}
+            return cls(data["salt"], cases, data.get("key"))
         except (KeyError, TypeError, ValueError, AttributeError) as error:
             raise DataError(f"The run's {MEMORY} is damaged ({error!r}): restore it.") from error
 
@@ -249,8 +294,20 @@ class Memory:
                     found[case.case_id] = case.case_id if own else known[recording]
         return found
 
+    def former_ids(self, cases: Sequence[Case]) -> dict[str, str]:
+        """Map the id of each unknown case to that of a missing case of the run with the same recording, one to one."""
+        present, missing = {case.case_id for case in cases}, dict[str, list[str]]()
+        for name, each in self.cases.items():
+            if each.recording and name not in present:
+                missing.setdefault(each.recording, []).append(name)
+        return {
+            case.case_id: names.pop(0)
+            for case in cases
+            if case.case_id not in self.cases and (names := missing.get(_salted(self.salt, case.recording)))
+        }
+
     def same_patients(self, cases: Sequence[Case], learnt: Iterable[str], named: bool) -> set[str]:
-        """Return the ids of the cases whose patients the run has learnt from.
+        """Return the ids of the cases whose patients the run has learnt from; none with another key.
 
         Args:
             cases: any.
@@ -258,17 +315,19 @@ class Memory:
             named: whether a case's name identifies its patient, as in the run's own data. In other data, ``patient01``
                 is somebody else: there, only the ids of patients and studies count.
         """
+        if self._locked:
+            return set()
         known = [self.cases[name] for name in learnt if name in self.cases]
         patients, studies = {each.patient for each in known}, {each.study for each in known if each.study}
         names = set() if named else {case.case_id for case in cases}
         return {
             case.case_id
             for case in cases
-            if _salted(self.salt, case.study_uid) in studies
+            if self._hidden("study", case.study_uid) in studies
             or (
                 (named or case.streams["video"].paths)  # drawn patients do not exist
                 and case.group_id not in names
-                and _salted(self.salt, case.group_id) in patients
+                and self._hidden("patient", case.group_id) in patients
             )
         }
 

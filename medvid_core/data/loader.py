@@ -171,6 +171,8 @@ def _read_pictures(
     from medvid_core.data import transforms
 
     clip = clips.config
+    if not clip.black_out:
+        case = replace(case, streams={**case.streams, "video": replace(case.streams["video"], as_recorded=True)})
     if clips.framing is None:
         images = read_images(case.streams["video"], indices.tolist())
         source_size = (images.shape[1], images.shape[2])

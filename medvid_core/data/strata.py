@@ -11,6 +11,7 @@ import numpy.typing as npt
 from medvid_core.config import SplitConfig
 from medvid_core.data.cases import Case
 from medvid_core.data.contents import Content
+from medvid_core.data.identity import stable_groups
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
@@ -51,8 +52,9 @@ class Cohort:
         """
         words = strata(cases, outputs, contents, config.stratify)
         names = sorted({name for content in contents for name in content.classes})
+        groups = groups_of(cases, config) if config.group == "none" else stable_groups(cases)
         return cls(
-            groups=np.unique(np.array(groups_of(cases, config)), return_inverse=True)[1],
+            groups=np.unique(np.array(groups), return_inverse=True)[1],
             labels=["_".join(each) for each in words],
             holds=np.array([[name in content.classes for name in names] for content in contents], bool),
             shares=_even(words, contents),

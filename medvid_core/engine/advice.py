@@ -11,6 +11,7 @@ from torch import nn
 
 from medvid_core.data.cases import Case
 from medvid_core.data.folds import read_folds
+from medvid_core.data.readers.formats import format_notes
 from medvid_core.data.sampling import RankBatches, steps_per_epoch
 from medvid_core.data.splits import STRADDLING, straddles
 from medvid_core.errors import few, quoted
@@ -43,6 +44,7 @@ def on_training(session: Session, start: Start) -> list[str]:
         notes += session.loss.check_training(session.model, data.splits["train"])
     if anew:
         notes += _too_short(session.batches, session.composed.config.train.max_steps)
+    notes += format_notes(data.index.cases, session.info.black_out)
     if session.reported != "test":  # also where the test cases have gone since
         notes.append(f"no test cases: the result is that of the {session.reported} cases, and too optimistic")
     return notes

@@ -24,6 +24,7 @@ from medvid_core.errors import DataError, StoppedError, counted
 from medvid_core.hashes import hash_of
 from medvid_core.models import describe, weights_hash
 from medvid_core.plugins import registry
+from medvid_core.tables import write_paths
 
 MADE = "made.json"
 """In each folder of results: from what, by which model and with which settings they were made."""
@@ -117,6 +118,8 @@ class CaseFolders:
         failed, folders = dict(opened.failed), list[Path]()
         recorded = {name: case for case, name in self.opened.cases}
         make_folder(self.out)
+        if opened.paths and front.is_main_process:
+            progress.say(write_paths(self.out, opened.paths))
         group = waiting_group(front.num_processes)
         share = opened.cases[front.process_index :: front.num_processes]
         try:

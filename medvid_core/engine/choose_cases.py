@@ -153,6 +153,7 @@ def _known(composed: Composed, loaded: Loaded, cases: Sequence[Case]) -> _Known:
             notes.append(f"{len(changed)} recording(s) have changed since, and are known by name: {few(changed)}")
     elif not memories:
         notes.append("there is no record of the recordings the model was trained on: these may be among them")
+    notes += dict.fromkeys(note for memory in memories for note in memory.key_notes(cases))
     known = bool(names) if at_home else 2 * len(names) > len(cases)
     return _Known(recorded, names, memories, known, at_home, notes)
 

@@ -12,6 +12,7 @@ from accelerate import Accelerator
 
 from medvid_core.compose import Composed, parse_overrides
 from medvid_core.data.cases import Case, Index
+from medvid_core.data.readers.formats import format_notes
 from medvid_core.engine.advice import on_weights
 from medvid_core.engine.calibration import calibration_notes
 from medvid_core.engine.choose_cases import select_cases, values_by
@@ -21,7 +22,7 @@ from medvid_core.engine.kept_rows import FOLDER as UNFINISHED
 from medvid_core.engine.kept_rows import KeptRows, forget
 from medvid_core.engine.load import Loaded, described, load
 from medvid_core.engine.matching import Matching
-from medvid_core.engine.open_data import index_data
+from medvid_core.engine.open_data import index_data, require_one_key
 from medvid_core.engine.open_videos import compose_for, config_beside
 from medvid_core.engine.pooling import as_studies, count_studies, study_notes, use_pooling
 from medvid_core.engine.prepare_videos import PreparedCases, plan_clips
@@ -57,6 +58,7 @@ from medvid_core.metrics.base import CaseMetric, Metric, ScoredCase
 from medvid_core.model_info import ModelInfo
 from medvid_core.models import describe, weights_hash
 from medvid_core.plugins import Observers, registry
+from medvid_core.pseudonyms import key_fingerprint
 from medvid_core.specs import MetricSpec, OutputSpec
 
 SETTABLE = ("clip.overlap", "clip.blend", "evaluate.", "metrics", "dataset.", "split.", "study.", "cache")
@@ -97,6 +99,7 @@ def evaluate(
     loaded.model.to(front.device).eval()
     scan = choose_backends(loaded.model, front.device, trained=True)
     asked = _choose(loaded, data, split, settings, by)
+    require_one_key(front, asked.index)
     name = _default_name(asked.composed, asked.part) + (f"-{loaded.file.stem}" if asked.info.calibration else "")
     with reserved(front, out or loaded.home / name, check=_require_free) as folder:
         try:
@@ -268,6 +271,7 @@ def _choose(loaded: Loaded, data: str | None, split: str | None, settings: Seque
         notes=[
             *index.notes,
             *chosen.notes,
+            *format_notes(chosen.cases, info.black_out),
             *study_notes(chosen.cases, pooling),
             *calibration_notes(describe(loaded.model)),
             *on_weights(info, composed.dataset.name),
@@ -311,6 +315,7 @@ def _record(asked: _Asked, loaded: Loaded, scorer: Scorer) -> dict[str, Any]:
         "evaluate": dataclasses.asdict(config.evaluate),
         "studies": count_studies(asked.cases, asked.info.pooling),
         "mapping": asked.matching.record() if asked.matching else {},
+        "key_fingerprint": key_fingerprint(),
         "overlap": clip.overlap,
         "blend": clip.blend,
         "metrics": list(asked.metrics),

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from accelerate import Accelerator
 from torch import distributed
 
 from medvid_core.compose import Composed
@@ -22,12 +23,13 @@ from medvid_core.data.contents import (
     is_known,
     remember,
 )
-from medvid_core.data.identity import identify
+from medvid_core.data.identity import identify, is_keyed
 from medvid_core.data.splits import Splits, divide, few_reasons, fixes_parts, remarks
 from medvid_core.engine.devices import gathered, waiting_group
 from medvid_core.engine.progress import Progress
-from medvid_core.errors import DataError, counted, few, together
+from medvid_core.errors import ConfigError, DataError, counted, few, together
 from medvid_core.model_info import usable_outputs
+from medvid_core.pseudonyms import KEY_FILE, key_fingerprint
 from medvid_core.specs import DatasetSpec, OutputSpec, resolve
 from medvid_core.tasks import masks_of, task_of
 
@@ -90,11 +92,26 @@ def index_dataset(spec: DatasetSpec, root: Path | None, settings: Any, unlabelle
     every: Index = resolve(spec.unlabelled)(root, settings)
     # what is meant for validation or test is not learnt from, annotated or not
     free = [case for case in every.cases if case.case_id not in seen and case.split in (None, "train")]
+    if every.paths:  # there, an annotated video has another name
+        annotated = {case.streams["video"] for case in index.cases}
+        free = [case for case in free if case.streams["video"] not in annotated]
     more = {case.case_id: replace(case.only(()), split=None) for case in free}
     skipped = {name: why for name, why in index.skipped.items() if name not in more}
     # each patient under one group
     joined = identify(replace(index, cases=(*index.cases, *more.values()), skipped=skipped))
     return replace(joined, cases=joined.cases[: len(seen)], unlabelled=joined.cases[len(seen) :])
+
+
+def require_one_key(front: Accelerator, index: Index) -> None:
+    """Refuse processes whose keys differ, as on machines without a common home: each patient would count twice.
+
+    Raises:
+        ConfigError: they do, and patients are named by pseudonyms.
+    """
+    if front.num_processes > 1 and any(map(is_keyed, index.cases)):
+        keys = gathered({key_fingerprint(): True}, front.num_processes, waiting_group(front.num_processes))
+        if len(keys) > 1:
+            raise ConfigError(f"The processes have different pseudonym keys. Set {KEY_FILE} to a file that all share.")
 
 
 def _check_points(index: Index) -> None:

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import torch
 from accelerate import Accelerator
 
 from medvid_core.compose import Composed, compose, datasets_for, parse_overrides
-from medvid_core.data.cases import Case
+from medvid_core.data.cases import Case, Index
+from medvid_core.data.readers.formats import format_notes
 from medvid_core.engine.inference import Windows
 from medvid_core.engine.open_data import index_data
 from medvid_core.engine.prepare_videos import Preparation, plan_clips
@@ -33,12 +34,14 @@ class Opened:
         failed: id of each video that cannot be read → the reason.
         windows: how they are cut and read.
         preparation: the preprocessing that this model's videos need first; None for none.
+        paths: see `Index`.
     """
 
     cases: Sequence[tuple[Case, str]]
     failed: Mapping[str, str]
     windows: Windows
     preparation: Preparation | None
+    paths: Mapping[str, str] = field(default_factory=dict)
 
 
 def open_videos(
@@ -68,11 +71,12 @@ def open_videos(
     if not 0 <= overlap < info.frames:
         raise ConfigError(f"overlap={overlap} cannot be used: it must be from 0 to {info.frames - 1}.")
     config = info.clip_config(overlap=overlap)
-    cases, failed = find_videos(info, path, settings, config_file)
+    index = find_videos(info, path, settings, config_file)
+    cases = index.cases
     clips, preparation = plan_clips(info, config, registry(), cases)
     names = safe_names([case.case_id for case in cases])
     windows = Windows(clips, batch_size, device)
-    return Opened(list(zip(cases, names, strict=True)), failed, windows, preparation)
+    return Opened(list(zip(cases, names, strict=True)), index.skipped, windows, preparation, index.paths)
 
 
 def config_beside(file: Path) -> Path | None:
@@ -102,9 +106,7 @@ def check_words(settings: Sequence[str]) -> None:
             )
 
 
-def find_videos(
-    info: ModelInfo, path: Path, settings: Sequence[str] = (), config_file: Path | None = None
-) -> tuple[list[Case], Mapping[str, str]]:
+def find_videos(info: ModelInfo, path: Path, settings: Sequence[str] = (), config_file: Path | None = None) -> Index:
     """Find the videos at a path: those of the data set that knows its layout, without annotation, or else all.
 
     Args:
@@ -112,9 +114,6 @@ def find_videos(
         path: a folder or file.
         settings: ``dataset=NAME`` if several data sets know the layout, and ``dataset.KEY=VALUE``.
         config_file: ``config.yaml`` of the model's run, whose settings apply if it was trained on the same data set.
-
-    Returns:
-        The cases, and the reason for each one that cannot be read.
 
     Raises:
         DataError: nothing is there, or nothing readable. ConfigError: several data sets know the layout, or a setting
@@ -127,11 +126,11 @@ def find_videos(
     if composed.dataset.unlabelled:
         config = composed.config
         root = Path(config.data_root) if config.data_root else None
-        index = resolve(composed.dataset.unlabelled)(root, config.dataset.config)
+        index: Index = resolve(composed.dataset.unlabelled)(root, config.dataset.config)
     else:
         index = index_data(composed)
     cases = [replace(case.only(()), targets={}, frame_targets={}, points={}) for case in index.cases]
-    return cases, index.skipped
+    return replace(index, cases=tuple(cases))
 
 
 def is_loose(path: Path, settings: Sequence[str]) -> bool:
@@ -140,7 +139,7 @@ def is_loose(path: Path, settings: Sequence[str]) -> bool:
     return not named and path.exists() and not datasets_for(registry(), path)
 
 
-def loose_videos(path: Path) -> tuple[list[Case], Mapping[str, str]]:
+def loose_videos(path: Path) -> Index:
     """Return the videos at a path whose layout no data set knows, and the reason for each one that cannot be read.
 
     Raises:
@@ -149,8 +148,8 @@ def loose_videos(path: Path) -> tuple[list[Case], Mapping[str, str]]:
     loose = next((spec.loose for spec in registry().specs(DatasetSpec) if spec.loose), "")
     if not loose:
         raise ConfigError(f"No installed data set reads {path}. Install medvid-standard, which reads any video.")
-    found: tuple[list[Case], Mapping[str, str]] = resolve(loose)(path)
-    return found
+    found = resolve(loose)(path)
+    return found if isinstance(found, Index) else Index(cases=tuple(found[0]), outputs=(), skipped=found[1])
 
 
 def prepared(opened: Opened, cache: str, front: Accelerator, progress: Progress) -> Opened:
@@ -160,9 +159,11 @@ def prepared(opened: Opened, cache: str, front: Accelerator, progress: Progress)
         DataError: none can be prepared.
     """
     opened = replace(opened, windows=replace(opened.windows, clips=replace(opened.windows.clips, cache=cache)))
+    videos = [video for case, _ in opened.cases for video in case.clips or (case,)]
+    for note in format_notes(videos, opened.windows.clips.config.black_out):
+        progress.say(f"note     {note}")
     if opened.preparation is None:
         return opened
-    videos = [video for case, _ in opened.cases for video in case.clips or (case,)]
     found = opened.preparation.prepare(videos, cache, front, progress)
     for line in prepare_lines(found.record, most=None):
         progress.say(line)

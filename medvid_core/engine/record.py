@@ -21,7 +21,7 @@ import numpy as np
 import torch
 
 from medvid_core.data.cases import Case, Index
-from medvid_core.data.identity import MEMORY
+from medvid_core.data.identity import MEMORY, is_keyed
 from medvid_core.data.splits import PARTS
 from medvid_core.errors import DataError, counted
 from medvid_core.files import whole
@@ -212,16 +212,17 @@ def fingerprint(index: Index) -> str:
     Paths and the recordings themselves (see `recordings`) do not count: if a recording is damaged between two runs, the
     data remain the same. Of files beside the videos, the sizes count.
     """
-    return hash_of([_known(case) for case in index.cases])
+    first = {case.group_id: case.case_id for case in reversed(index.cases) if is_keyed(case)}  # whatever the key
+    return hash_of([_known(case, first.get(case.group_id, case.group_id)) for case in index.cases])
 
 
-def _known(case: Case) -> dict[str, Any]:
+def _known(case: Case, patient: str) -> dict[str, Any]:
     """Return what is known about a case; numbers as arrays, because as text they would take seconds."""
     values = {"targets": case.targets, "frame_targets": case.frame_targets, "history": case.history}
     arrays = {kind: {name: np.asarray(value, np.float64) for name, value in of.items()} for kind, of in values.items()}
     streams = {name: source for name, source in case.streams.items() if name != "video" or not source.paths}
     return {
-        "case": [case.case_id, case.group_id, case.frames, case.labelled],
+        "case": [case.case_id, patient, case.frames, case.labelled],
         "times_s": np.asarray(case.times_s, np.float64),
         "streams": streams,
         **({"points": case.points} if case.points else {}),

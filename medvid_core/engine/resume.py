@@ -9,13 +9,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from medvid_core.data.cases import Array, Case, Source
+from medvid_core.data.cases import Array, Case, Index, Source
 from medvid_core.data.identity import MEMORY, Memory
 from medvid_core.data.sampling import ClipItem
 from medvid_core.engine.open_data import Data
 from medvid_core.engine.record import FORMAT, fingerprint, read_json, read_splits
 from medvid_core.errors import DataError, few, quoted
 from medvid_core.model_info import ModelInfo, outputs_from
+from medvid_core.pseudonyms import key_fingerprint
 
 
 @dataclass(frozen=True)
@@ -76,6 +77,21 @@ class Past:
                 )
         return dataclasses.replace(info, outputs=outputs, weights=record.get("weights") or {})
 
+    @property
+    def _other_key(self) -> bool:
+        return self.memory is not None and self.memory.key != key_fingerprint()
+
+    def renamed(self, index: Index) -> Index:
+        """Give the run's recordings the ids they had when it began, if another key has changed these."""
+        if self.memory is None or not self._other_key:
+            return index
+        former = self.memory.former_ids([*index.cases, *index.unlabelled])
+        cases, unlabelled = (
+            tuple(dataclasses.replace(case, case_id=former.get(case.case_id, case.case_id)) for case in each)
+            for each in (index.cases, index.unlabelled)
+        )
+        return dataclasses.replace(index, cases=cases, unlabelled=unlabelled)
+
     def restored(self, data: Data) -> tuple[Data, list[str]]:
         """Return the data with a placeholder for every missing training case, and notes on what has changed.
 
@@ -106,6 +122,8 @@ class Past:
                 f"{anew(self.directory)}"
             )
         notes = []
+        if self._other_key and any(case.study_uid for case in there.values()):
+            notes.append("the pseudonym key has changed since the run began: it keeps its cases and their parts")
         if gone:
             notes.append(f"{len(gone)} case(s) of the run are gone, and the run continues without them: {few(gone)}")
         if new:

@@ -27,7 +27,7 @@ from medvid_core.data.sampling import ClipItem, RankBatches, limited, steps_per_
 from medvid_core.engine import checkpoint
 from medvid_core.engine.advice import on_data, on_training
 from medvid_core.engine.devices import accelerator, choose_backends
-from medvid_core.engine.open_data import Data, open_data
+from medvid_core.engine.open_data import Data, index_data, open_data, require_one_key
 from medvid_core.engine.pooling import USUAL, as_studies, choose_pooling, pooling_spec
 from medvid_core.engine.prepare_videos import plan_clips, prepare_index
 from medvid_core.engine.progress import Progress
@@ -52,6 +52,7 @@ from medvid_core.model_info import ModelInfo, model_info
 from medvid_core.models import Base, build_model, describe, import_weights, load_model, model_spec, sha256
 from medvid_core.plain import restored
 from medvid_core.plugins import Observers, Registry
+from medvid_core.pseudonyms import key_fingerprint
 from medvid_core.specs import MetricSpec, ModelSpec, TrackerSpec, check_tasks, resolve
 from medvid_core.weights import ImportReport, normalised_as, read_state
 
@@ -290,7 +291,9 @@ def open_session(start: Start) -> Session:
 def _open(start: Start, front: Accelerator, progress: Progress) -> tuple[Data, _Built, Mapping[str, Any]]:
     """Open the data, build the network, and prepare the videos if it asks for that."""
     composed, parts = start.composed, start.past.parts if start.past is not None else None
-    data = open_data(composed, recorded=parts)
+    index = index_data(composed)
+    require_one_key(front, index)
+    data = open_data(composed, index if start.past is None else start.past.renamed(index), recorded=parts)
     check_fans([case for cases in data.splits.values() for case in cases], composed.config.clip.fan_crop)
     info = _info(start, data)
     read = dict.fromkeys((*info.clip.streams, *composed.loss.streams))
@@ -541,6 +544,7 @@ def _write_start(session: Session, new: bool) -> None:
             "fingerprint": fingerprint(data.index),
             "recordings": recordings(data.index),
         },
+        key_fingerprint=key_fingerprint(),
         weights=session.info.weights,
         scan=session.backend,
         preprocess=session.prepared,

@@ -319,7 +319,8 @@ def serve() -> None:
             KINDS[kind][1](Path(path))
         except MedvidError as error:
             said = str(error)
-            wrong = "" if name in said else f"does not name {name}: {error}"
+            unnamed = name.endswith(".dcm") and "DICOM file" in said  # its name may be a patient's
+            wrong = "" if name in said or unnamed else f"does not name {name}: {error}"
         except BaseException:
             wrong = traceback.format_exc()
         if (taken := peak_mib() - before) > MOST_MIB:

@@ -161,7 +161,7 @@ def test_look_up_table_of_more_bits(tmp_path):
 
 def test_more_bits_without_a_window_are_refused(tmp_path):
     path = write(tmp_path / "a.dcm", ramp().astype(np.uint16))
-    with pytest.raises(DataError, match=r"a\.dcm has 16 bits per pixel and names no grey window.*convert it to 8 bits"):
+    with pytest.raises(DataError, match=r"bytes has 16 bits per pixel and names no grey window.*convert it to 8 bits"):
         read_images(source(path), [0])
 
 
@@ -493,23 +493,23 @@ def test_frames_out_of_range(tmp_path):
     path = write(tmp_path / "a.dcm", ramp())
     for frame in (4, -1):
         with pytest.raises(
-            DataError, match=rf"Frame {frame} was requested from .*a\.dcm, which has 4 frames \(0 to 3\)"
+            DataError, match=rf"Frame {frame} was requested from a DICOM file, which has 4 frames \(0 to 3\)"
         ):
             read_images(source(path), [0, frame])
 
 
 def test_files_that_cannot_be_read(tmp_path):
-    with pytest.raises(DataError, match=r"The DICOM file .*gone\.dcm does not exist"):
+    with pytest.raises(DataError, match=r"The DICOM file does not exist"):
         dicom.probe(str(tmp_path / "gone.dcm"))
-    with pytest.raises(DataError, match=r"The DICOM file .*gone\.dcm does not exist"):
+    with pytest.raises(DataError, match=r"The DICOM file does not exist"):
         dicom.read(str(tmp_path / "gone.dcm"), [0])
     (tmp_path / "text.dcm").write_text("hello" * 100)
-    with pytest.raises(DataError, match=r"text\.dcm is not a DICOM file"):
+    with pytest.raises(DataError, match=r"500 bytes is not a DICOM file"):
         dicom.probe(str(tmp_path / "text.dcm"))
     data = dcmread(write(tmp_path / "report.dcm", ramp()))
     del data.PixelData
     data.save_as(tmp_path / "report.dcm")
-    with pytest.raises(DataError, match=r"report\.dcm holds no pixels"):
+    with pytest.raises(DataError, match=r"bytes holds no pixels"):
         dicom.probe(str(tmp_path / "report.dcm"))
 
 
@@ -519,7 +519,7 @@ def test_truncated_files(tmp_path):
     for path, cut in ((plain, 5), (plain, 200), (jpeg, 40), (jpeg, 400)):
         short = tmp_path / f"{cut}.dcm"
         short.write_bytes(path.read_bytes()[:-cut])
-        with pytest.raises(DataError, match=rf"{cut}\.dcm declares more frames than it holds: it is truncated"):
+        with pytest.raises(DataError, match=r"bytes declares more frames than it holds: it is truncated"):
             dicom.probe(str(short))
     fewer = write(tmp_path / "c.dcm", ramp(), NumberOfFrames=5)
     with pytest.raises(DataError, match=r"declares more frames than it holds"):
@@ -563,7 +563,8 @@ def test_any_damage_is_read_or_a_clear_error(tmp_path, caplog, data):
         damaged[data.draw(st.integers(132, len(damaged) - 1))] = data.draw(st.integers(0, 255))
     path = tmp_path / f"{data.draw(st.integers(0, 10**9))}.dcm"
     error, said = said_of(path, damaged[: data.draw(st.integers(0, len(damaged)))], caplog)
-    assert not error or path.name in error
+    assert not error or "DICOM file" in error
+    assert path.name not in said
     assert_nobody_is_named(said)
 
 
@@ -589,7 +590,7 @@ def test_damaged_lengths_name_nobody(tmp_path, caplog):
             damaged = content[:at] + length.to_bytes(2, "little") + content[at + 2 :]
             error, said = said_of(tmp_path / "a.dcm", damaged, caplog)
             assert_nobody_is_named(said)
-            errors.add(error.partition("a.dcm ")[2][:24])
+            errors.add(error.partition(" bytes ")[2][:24])
     assert {"is compressed as somethi", "holds no pixels: it is t"} <= errors
     assert any(error.startswith("cannot be decoded (") for error in errors)
 
@@ -601,7 +602,7 @@ def test_a_damaged_element_is_not_quoted_as_the_kind_of_pixels(tmp_path, caplog)
     swapped = content.replace(kind, b"\x29\x00\x04\x00CS").replace(name, b"\x28\x00\x04\x00PN")
     assert swapped != content
     error, said = said_of(tmp_path / "b.dcm", swapped, caplog)
-    assert "b.dcm cannot be decoded (ValueError): it is truncated or damaged" in error
+    assert "bytes cannot be decoded (ValueError): it is truncated or damaged" in error
     assert_nobody_is_named(said)
 
 
@@ -635,13 +636,13 @@ def test_what_is_logged_elsewhere_is_not_kept_back(tmp_path, caplog):
 
 def test_pixels_that_are_not_read(tmp_path):
     partial = write(tmp_path / "a.dcm", colours(), PhotometricInterpretation="YBR_PARTIAL_422")
-    with pytest.raises(DataError, match=r"a\.dcm"):
+    with pytest.raises(DataError, match="The DICOM file of"):
         read_images(source(partial), [0])
     deep = write(tmp_path / "b.dcm", colours().astype(np.uint16))
-    with pytest.raises(DataError, match=r"b\.dcm holds RGB pixels of 16 bits, which are not supported"):
+    with pytest.raises(DataError, match=r"bytes holds RGB pixels of 16 bits, which are not supported"):
         read_images(source(deep), [0])
     film = write(tmp_path / "c.dcm", ramp(), syntax=uid.MPEG4HP41, PixelData=encapsulate([b"\0\0\0\1" * 9]))
-    with pytest.raises(DataError, match=r"c\.dcm is compressed as MPEG-4 AVC.*which is not supported\. Convert it"):
+    with pytest.raises(DataError, match=r"bytes is compressed as MPEG-4 AVC.*which is not supported\. Convert it"):
         dicom.probe(str(film))
 
 
@@ -675,7 +676,7 @@ def test_another_decoder_reads_what_the_first_cannot(tmp_path, monkeypatch):
     assert read_images(source(path), range(5))[:, 0, 0, 0].tolist() == [0, 50, 7, 150, 200]
     assert read_images(source(path), [3])[0, 0, 0, 0] == 150
     monkeypatch.setattr(JPEGBaseline8BitDecoder, "_available", {"pillow": picky})
-    with pytest.raises(DataError, match=r"a\.dcm cannot be decoded"):
+    with pytest.raises(DataError, match=r"bytes cannot be decoded"):
         read_images(source(path), [2])
 
 

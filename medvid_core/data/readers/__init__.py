@@ -46,7 +46,9 @@ def read_images(source: Source, frames: Sequence[int]) -> Array:
         _check_range(source, frames)
         return frame_files.read_images(source.paths, frames)
     if _is_file(source):
-        return format_named(source.reader).read(_only_path(source), frames)
+        module = format_named(source.reader)
+        read = getattr(module, "read_as_recorded", module.read) if source.as_recorded else module.read
+        return read(_only_path(source), frames)
     images = _generated(source, frames)
     return images if images.ndim == 4 else np.repeat(images[..., None], 3, axis=-1)
 

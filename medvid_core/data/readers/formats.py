@@ -8,23 +8,25 @@ from pathlib import Path
 from typing import Protocol, cast
 
 from medvid_core import plugins
-from medvid_core.data.cases import Array
+from medvid_core.data.cases import Array, Case
 from medvid_core.data.readers.frames import SUFFIXES as IMAGES
 from medvid_core.data.readers.info import CineInfo
-from medvid_core.specs import ReaderSpec, load_module
+from medvid_core.specs import ReaderSpec, load_module, resolve
 
 
 class Format(Protocol):
     """The interface of the module of a `ReaderSpec`.
 
     Each function raises `medvid_core.errors.DataError` if a file is missing, damaged or something else; its text names
-    the file.
+    the file, unless such files are often named after patients.
 
     ``clip`` is given only for masks, and only if ``ReaderSpec.located`` is true: the path of the mask's clip, if that
     has the same format. The mask is then oriented like the clip, and refused if it lies elsewhere.
 
     A module may also have ``recording(path: str) -> bytes``: a hash of the stored images without the header, the same
     for copies of a recording under another name or title. Without it, the whole file counts.
+
+    If ``read`` blacks out burned-in text, ``read_as_recorded`` takes the same arguments and does not.
     """
 
     def probe(self, path: str) -> CineInfo:
@@ -67,6 +69,11 @@ def format_named(name: str) -> Format:
         PluginError: no plugin offers it, or its module cannot be imported.
     """
     return cast(Format, load_module(format_spec(name).module))
+
+
+def format_notes(cases: Sequence[Case], black_out: bool = True) -> list[str]:
+    """Return what the formats have to say about the files of some cases: see ``ReaderSpec.notes``."""
+    return [note for spec in formats().values() if spec.notes for note in resolve(spec.notes)(cases, black_out)]
 
 
 def clip_suffixes() -> tuple[str, ...]:

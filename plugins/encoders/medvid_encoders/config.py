@@ -198,6 +198,8 @@ def probe_implies(settings: Settings) -> Settings:
         ConfigError: views are named, but the data are not read as studies.
     """
     config, found = _built(ProbeConfig, settings), encoder_implies(settings)
+    if config.design.sector and config.crop == "published":  # its authors' own mask takes the place of ours
+        found["clip.black_out"] = False
     if not config.views:
         return found
     found |= {"clip.frames": len(config.views) * config.clips * config.frames, "clip.stride": 1}

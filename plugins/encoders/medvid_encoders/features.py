@@ -141,6 +141,7 @@ class CachedFeatures:
                 if views
                 else (),
                 "clip": (clips.config.size, clips.config.padding, clips.config.fan_crop),
+                **({"black_out": True} if clips.config.black_out else {}),  # older entries stay valid
                 "normalisation": (clips.spec.mean, clips.spec.std),
             }
         )

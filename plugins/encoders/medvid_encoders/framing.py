@@ -19,10 +19,9 @@ from medvid_core.errors import ConfigError, DataError
 from medvid_encoders.catalogue import Design
 from medvid_encoders.config import ProbeConfig
 from medvid_encoders.studies import SHOWN, Study
-from medvid_standard.formats import series
+from medvid_standard.formats.series import DICOM_READERS
 
 Size = tuple[int, int]
-DICOM_READERS = ("dicom", series.READER)
 
 
 @dataclass(frozen=True)
@@ -69,7 +68,8 @@ class StudyFraming:
             raise ConfigError("A study is one clip: leave out clip.frames, clip.stride, clip.blend and clip.sampling.")
         images, present = np.zeros((len(indices), *clip.size, 3), np.uint8), np.zeros_like(real)
         for slot, inside, frames in study.parts(indices):
-            video = replace(case, frames=slot.length, streams={"video": slot.source})
+            source = replace(slot.source, as_recorded=not clip.black_out)
+            video = replace(case, frames=slot.length, streams={"video": source})
             images[inside], present[inside], _ = self.framing(video, frames, real[inside], clip)
         return images, present, Box(0, 0, SHOWN, SHOWN)
 
@@ -129,7 +129,7 @@ def _sector_of(source: Source, frames: int) -> Array:
     parts = (read_images(source, range(frames)[first : first + 32]) for first in range(0, frames, 32))
     found = sector(image for part in parts for image in part)
     if not found.any():
-        raise DataError(f"No ultrasound sector was found in {source.paths[0]}. Train with model.crop=whole.")
+        raise DataError("No ultrasound sector was found. Train with model.crop=whole.")
     return found
 
 

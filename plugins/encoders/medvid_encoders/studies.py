@@ -174,6 +174,6 @@ def read_study(source: Source, frames: Sequence[int]) -> Array:
     """Read the clips of a study one after another, uint8 [T,224,224,3]; missing views are black."""
     found = np.zeros((len(frames), SHOWN, SHOWN, 3), np.uint8)
     for slot, inside, own in source.options.parts(np.asarray(frames)):
-        images = read_images(slot.source, own.tolist())
+        images = read_images(replace(slot.source, as_recorded=source.as_recorded), own.tolist())
         found[inside] = [np.asarray(Image.fromarray(image).resize((SHOWN, SHOWN))) for image in images]
     return found

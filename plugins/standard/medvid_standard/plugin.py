@@ -239,7 +239,7 @@ def medvid_datasets() -> list[DatasetSpec]:
             can_read=f"{module}.videos:can_read",
             index=f"{module}.videos:index",
             unlabelled=f"{module}.unlabelled:index",
-            loose=f"{module}.unlabelled:find_cases",
+            loose=f"{module}.unlabelled:listed",
             config=f"{module}.videos:VideosConfig",
             card=Card(
                 summary="Video files, each with a mask video name_mask.* or a folder name_mask/ beside it.",
@@ -265,6 +265,7 @@ def medvid_datasets() -> list[DatasetSpec]:
             can_read=f"{module}.class_folders:can_read",
             generic=True,
             index=f"{module}.class_folders:index",
+            unlabelled=f"{module}.class_folders:unlabelled",
             config=f"{module}.class_folders:ClassFoldersConfig",
             card=Card(
                 summary="One folder per class: <class>/<clip> or <class>/<patient>/<clip>, files or folders of frames.",
@@ -632,6 +633,7 @@ def medvid_readers() -> list[ReaderSpec]:
             suffixes=tuple(suffixes.split()),
             module=f"medvid_standard.formats.{name}",
             recognises="medvid_standard.formats.dicom:recognises" if name == "dicom" else "",
+            notes="medvid_standard.formats.dicom_notes:notes" if name == "dicom" else "",
             located=name == "nifti",
             card=Card(summary=summary, code_license=_LICENSE),
         )

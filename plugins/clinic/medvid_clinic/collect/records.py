@@ -98,7 +98,7 @@ def read_record(path: Path) -> Record:
         if record.pixels:
             _look(str(path), record)
     except DataError as error:
-        reason = str(error).replace(f" {path}", "").replace(str(path), "It")
+        reason = re.sub(r" of [\d,]+ bytes", "", str(error))  # files are counted by their reason
         record.kind, record.against, record.pixels = "damaged", {"": reason}, ""
     return record
 
@@ -144,7 +144,9 @@ def _look(path: str, record: Record) -> None:
     record.fps, record.spacing, record.times_s = info.fps, info.spacing, info.times_s
     if info.frames < _LEAST_FRAMES and not (info.fps and info.frames / info.fps >= _LEAST_S):
         record.against["short"] = f"under {_LEAST_FRAMES} frames and {_LEAST_S} s"
-    images = dicom.read(path, np.linspace(0, info.frames - 1, min(info.frames, _LOOKED_AT), dtype=int).tolist())
+    images = dicom.read_as_recorded(
+        path, np.linspace(0, info.frames - 1, min(info.frames, _LOOKED_AT), dtype=int).tolist()
+    )
     if all(np.array_equal(images[0], image) for image in images[1:]):
         record.kind, record.against, record.pixels = "still", {"": "a frozen or blank picture"}, ""
     elif record.kind == "cine" and kinds.flow_share(images) > kinds.COLOURED:

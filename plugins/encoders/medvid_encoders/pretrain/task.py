@@ -20,7 +20,7 @@ from medvid_core.tasks import Task
 from medvid_core.tasks.tables import Cells, Floats, number
 from medvid_encoders import studies
 from medvid_encoders.config import UnlabelledConfig
-from medvid_standard.datasets.unlabelled import find_cases
+from medvid_standard.datasets.unlabelled import listed
 
 OUTPUT = OutputSpec(name="error", task="reconstruction", classes=("error",))
 
@@ -89,8 +89,7 @@ def index(root: Path | None, config: UnlabelledConfig) -> Index:
     if root is not None and studies.can_read(root):
         root = root / studies.TABLE  # as a manifest: every video by itself
     if root is not None and not config.read and not datasets_for(registry(), root):
-        cases, skipped = find_cases(root, nested=True)
-        return Index(cases=tuple(cases), outputs=(OUTPUT,), skipped=skipped)
+        return replace(listed(root, nested=True), outputs=(OUTPUT,))
     spec, root, settings = compose_data(registry(), None if root is None else str(root), config.read)
     found: Index = resolve(spec.unlabelled or spec.index)(root, settings)
     reserved = {case.group_id for case in found.cases if case.split in ("val", "test")}

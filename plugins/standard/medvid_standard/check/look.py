@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from medvid_core.compose import compose_data
@@ -21,6 +21,8 @@ from medvid_core.errors import ConfigError, DataError, counted, few
 from medvid_core.plugins import registry
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of
+from medvid_standard.formats.burned_in import Marks
+from medvid_standard.formats.dicom_notes import marks_of, name_notes, text_notes
 
 AT_ONCE = 100_000_000
 """Bytes of decoded frames that one thread holds."""
@@ -35,12 +37,14 @@ class Seen:
         size: height and width in pixels; zeros if it cannot be read.
         content: its classes and masks.
         problem: why it cannot be used; empty if it can.
+        marks: what is burned into it; None unless it is ultrasound DICOM.
     """
 
     case: Case
     size: tuple[int, int]
     content: Content
     problem: str = ""
+    marks: Marks | None = None
 
 
 @dataclass(frozen=True)
@@ -54,6 +58,7 @@ class Findings:
         seen: every case that the data set lists.
         problems: what would stop a training, or cost it cases.
         remarks: what the user should know, but need not mend.
+        paths: see `Index`.
     """
 
     name: str
@@ -62,6 +67,7 @@ class Findings:
     seen: Sequence[Seen]
     problems: Sequence[str]
     remarks: Sequence[str] = ()
+    paths: Mapping[str, str] = field(default_factory=dict)
 
 
 def check_data(data: str, settings: Sequence[str], quick: bool, progress: Progress) -> Findings:
@@ -89,7 +95,7 @@ def check_data(data: str, settings: Sequence[str], quick: bool, progress: Progre
     seen, problems = _look_at(index, quick, progress)
     usable = [each for each in seen if not each.problem]
     notes = ["only three frames of each video were read"] if quick else []
-    notes += [*index.notes, *patient_notes(index.cases, hasattr(config, "group_column"))]
+    notes += [*index.notes, *patient_notes(index.cases, hasattr(config, "group_column")), *_on_privacy(seen)]
     try:
         notes += _remarks(index, usable)
     except DataError as error:
@@ -104,13 +110,17 @@ def _check_plain(path: Path, why: str, quick: bool, progress: Progress) -> Findi
         ConfigError: there are no videos either; ``why`` says what data sets read.
     """
     try:
-        cases, unreadable = loose_videos(path)
+        index = loose_videos(path)
     except DataError:
         raise ConfigError(why) from None
-    seen, problems = _look_at(Index(cases=tuple(cases), outputs=(), skipped=unreadable), quick, progress)
-    return Findings(
-        "videos without annotation", path, (), seen, [*problems, f"{why}\nYou can predict on these videos."]
-    )
+    seen, problems = _look_at(index, quick, progress)
+    problems.append(f"{why}\nYou can predict on these videos.")
+    return Findings("videos without annotation", path, (), seen, problems, _on_privacy(seen), index.paths)
+
+
+def _on_privacy(seen: Sequence[Seen]) -> list[str]:
+    marks = {each.case.case_id: each.marks for each in seen if each.marks}
+    return [*text_notes(marks), *name_notes([each.case for each in seen])]
 
 
 def _look_at(index: Index, quick: bool, progress: Progress) -> tuple[list[Seen], list[str]]:
@@ -133,7 +143,7 @@ def _look(case: Case, outputs: Sequence[OutputSpec], quick: bool) -> Seen:
                 read_case_masks(case, frames, size)
     except DataError as error:
         return Seen(case, size, content, str(error))
-    return Seen(case, size, content, content.problem)
+    return Seen(case, size, content, content.problem, marks_of(case))
 
 
 def _portions(frames: int, size: tuple[int, int], quick: bool) -> Sequence[Sequence[int]]:

@@ -173,6 +173,7 @@ def _as_row(seen: Seen) -> dict[str, Any]:
         "fps": "" if case.fps is None else case.fps,
         "annotated_frames": seen.content.annotated,
         "classes": "; ".join(sorted(seen.content.classes)),
+        **({"blacked_out": round(seen.marks.share, 4), "text_left": int(seen.marks.text_left)} if seen.marks else {}),
         "problem": seen.problem,
     }
 

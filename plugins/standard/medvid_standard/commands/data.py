@@ -25,6 +25,7 @@ def run(arguments: argparse.Namespace) -> None:
     from medvid_core.engine.progress import Progress
     from medvid_core.errors import DataError, printable
     from medvid_core.files import safe_names
+    from medvid_core.tables import write_paths
     from medvid_standard.check.look import check_data
     from medvid_standard.check.page import lines, write_findings
 
@@ -39,5 +40,7 @@ def run(arguments: argparse.Namespace) -> None:
     found = check_data(arguments.data, arguments.settings, arguments.quick, progress)
     print(printable("\n".join(lines(found))))
     progress.say(f"wrote    {write_findings(out, found)}")
+    if found.paths:
+        progress.say(write_paths(out, found.paths))
     if found.problems:
         sys.exit(1)

@@ -42,7 +42,9 @@ from medvid_standard.datasets.media import (
     reader_by_name,
     require_one_kind,
 )
+from medvid_standard.datasets.unlabelled import listed
 from medvid_standard.formats import dicom
+from medvid_standard.formats.series import DICOM_READERS
 
 LAYOUT = "<class>/<clip> or <class>/<group>/<clip>, two classes or more; a clip is a file or a folder of frames"
 _OTHERS = (buv, camus, cardiac_udc, echonet, ovarian, polyps, videos, vos, vtus)
@@ -147,6 +149,19 @@ def _are_patients(folders: list[list[Case]]) -> bool:
             return False
         everyone |= patients
     return len(everyone) > 2
+
+
+def unlabelled(root: Path | None, config: ClassFoldersConfig) -> Index:
+    """List the clips to predict on. DICOM files get pseudonyms: an export with a folder per patient looks the same.
+
+    Raises:
+        DataError: as in `index`.
+    """
+    root = require_folder(root, LAYOUT)
+    found = (media for folder in list_folders(root) for _, _, media in _media(folder, {}))
+    if not config.classes and any(media.reader in DICOM_READERS for media in found):
+        return listed(root, nested=True)
+    return index(root, config)
 
 
 def _cases(folder: Path, skipped: dict[str, str]) -> list[Case]:

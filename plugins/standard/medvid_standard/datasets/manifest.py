@@ -18,7 +18,7 @@
 
 Columns are separated by comma, semicolon or tab; case and spaces around names do not matter. Cells with
 ``NA``, ``nan`` or ``null`` count as empty, unless ``dataset.labels`` names a class so. Frames count from 0. For a DICOM
-file without ``group_id``, the patient is the hash of its patient id.
+file without ``group_id``, the patient is the pseudonym of its patient id.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ from medvid_core.data.cases import Case, Index, Source, Target
 from medvid_core.data.readers.formats import stem
 from medvid_core.data.readers.info import CineInfo
 from medvid_core.errors import ConfigError, DataError, did_you_mean, few, together
+from medvid_core.pseudonyms import is_pseudonym
 from medvid_standard.datasets.folders import labelled_frames, make_index
 from medvid_standard.datasets.labels import Column, LabelConfig, find_columns, number_column
 from medvid_standard.datasets.masks import MaskConfig, MaskPlan, check_masks, plan
@@ -305,7 +306,9 @@ def _locate(table: Path, row: _Row, column: str) -> Media:
     try:
         return locate(table.parent, row.cells[column])
     except (DataError, ValueError) as error:
-        raise DataError(f"{table}, row {row.number}, column {column}: {error}. Correct the path.") from error
+        # a table that names its cases by pseudonyms keeps its paths to itself
+        why = "no clip is there" if is_pseudonym(row.cells.get("case_id", "")) else error
+        raise DataError(f"{table}, row {row.number}, column {column}: {why}. Correct the path.") from None
 
 
 def _case(row: _Row, table: Path, name: str, images: Media, info: CineInfo, columns: Sequence[Column]) -> Case:

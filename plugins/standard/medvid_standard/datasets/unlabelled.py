@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Set
+from dataclasses import replace
 from pathlib import Path
 
 from medvid_core.data.cases import Case, Index
 from medvid_core.data.readers import frames
 from medvid_core.data.readers.formats import clip_suffixes, stem
 from medvid_core.errors import DataError
+from medvid_core.pseudonyms import pseudonym
 from medvid_standard.datasets.folders import list_files, list_folders, require_folder
 from medvid_standard.datasets.media import Media, clip_reader, is_cine, list_clips, locate, require_one_kind
 from medvid_standard.datasets.ovarian import list_frames
 from medvid_standard.datasets.videos import LAYOUT, MARKS, VideosConfig
+from medvid_standard.formats import series
 
 
 def index(root: Path | None, config: VideosConfig) -> Index:
@@ -21,8 +24,36 @@ def index(root: Path | None, config: VideosConfig) -> Index:
     Raises:
         DataError: there are no videos.
     """
-    cases, skipped = find_cases(require_folder(root, LAYOUT), nested=True)
-    return Index(cases=tuple(cases), outputs=(), skipped=skipped)
+    return listed(require_folder(root, LAYOUT), nested=True)
+
+
+def listed(path: Path, nested: bool = False) -> Index:
+    """List what `find_cases` finds, with DICOM under pseudonyms: exports name files and folders after patients.
+
+    A pseudonym stands for the study and the path within ``path``, so it stays the same if the folder is moved.
+    """
+    found, unreadable = find_cases(path, nested)
+    base = path if path.is_dir() else path.parent
+    cases, skipped, paths = [], {}, {}
+
+    def conceal(file: Path, study: str = "") -> str:
+        name = pseudonym("file", f"{study}/{file.relative_to(base).as_posix()}")
+        paths[name] = str(file.absolute())
+        return name
+
+    for case in found:
+        source = case.streams["video"]
+        if source.reader in series.DICOM_READERS:
+            name = conceal(Path(source.paths[0]), case.study_uid)
+            case = replace(case, case_id=name, group_id=name if case.group_id == case.case_id else case.group_id)
+        cases.append(case)
+    for name, reason in unreadable.items():
+        file = path / name
+        if _is_dicom(file) or (file.is_dir() and any(map(_is_dicom, list_clips(file)))):
+            name = conceal(file)
+            reason = "its folder cannot be read as one cine: give its files one by one" if file.is_dir() else reason
+        skipped[name] = reason
+    return Index(cases=tuple(cases), outputs=(), skipped=skipped, paths=paths)
 
 
 def find_cases(path: Path, nested: bool = False) -> tuple[list[Case], dict[str, str]]:

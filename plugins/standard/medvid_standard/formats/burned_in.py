@@ -6,6 +6,7 @@ mark *and* outside a generous estimate of the sector, so a mistake in one of the
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -18,12 +19,18 @@ from medvid_core.data import fan
 from medvid_core.data.cases import Array
 from medvid_core.data.fan import Bools
 from medvid_core.data.geometry import Box
+from medvid_core.errors import DataError
+
+UNSAFE = "names in it cannot be blacked out. To use it, check it yourself and save it as PNG."
 
 _CELLS = 200
 """Most cells along the longer side of the picture in which the sector is found."""
 
 _STILL, _SHARP, _BRIGHT = 8, 32, 60
 """In grey values: most change of a still pixel; least contrast of a mark with its neighbours; least of a letter."""
+
+_FLICKER = 6
+"""JPEG makes a still edge change by up to its contrast divided by this."""
 
 _MARGIN, _TIP = 0.015, 0.04
 """As shares of the longer side: what is hidden around a mark, and how far thin tissue may stick out of the sector."""
@@ -37,16 +44,23 @@ class Marks:
     """What is burned into a clip.
 
     Attributes:
-        hidden: the pixels to black out, [H,W].
-        scan: whether anything in the picture looks like ultrasound.
+        packed: the pixels to black out, compressed.
+        share: of the picture that they cover, from 0 to 1.
         text_outside: whether some of what is hidden looks like a line of letters.
-        text_left: whether such a line stays visible, because it lies over the sector. Never true of still pictures.
+        text_left: whether such a line stays visible, because it lies over the sector.
     """
 
-    hidden: Bools
-    scan: bool
+    packed: bytes
+    share: float
     text_outside: bool
     text_left: bool
+
+    def black_out(self, images: Array) -> Array:
+        """Black out the marks in frames of the clip, uint8 [T,H,W,3], in place; return the frames."""
+        height, width = images.shape[1:3]
+        hidden = np.unpackbits(np.frombuffer(zlib.decompress(self.packed), np.uint8), count=height * width)
+        images[:, hidden.reshape(height, width) > 0] = 0
+        return images
 
 
 def find_marks(images: Array, regions: Sequence[Box] = (), strips: Sequence[Box] = ()) -> Marks:
@@ -56,18 +70,36 @@ def find_marks(images: Array, regions: Sequence[Box] = (), strips: Sequence[Box]
         images: uint8 [T,H,W,3], spread over the clip.
         regions: where the header says that the sector is; nothing still beyond them is tissue. Empty if unknown.
         strips: where it says that M-mode or a Doppler spectrum is; these are never hidden.
+
+    Raises:
+        DataError: there are marks, but neither movement nor regions to tell them from tissue.
     """
     grey = np.maximum(np.maximum(images[..., 0], images[..., 1]), images[..., 2])  # blue letters are as bright as white
     size, brightest, darkest = grey.shape[1:], grey.max(0), grey.min(0)
-    sector = _sector(grey, _inside(regions, size) if regions else np.ones(size, bool)) | _inside(strips, size)
     contrast = ndimage.morphological_gradient(darkest, size=3 if max(size) < 1000 else 5)
-    still = brightest - darkest <= np.maximum(_STILL, contrast // 6)  # JPEG makes strong edges flicker
-    marks = still & (contrast > _SHARP) & (darkest > _SHARP) & ~sector
-    # whole blocks: blacking out the letters alone would leave them readable on a grey banner
-    hidden = ndimage.maximum_filter(marks, 2 * max(4, round(_MARGIN * max(size))) + 1) & ~sector
-    letters = still & (darkest > _BRIGHT)
-    left = not still.all() and has_line(letters & (contrast > 2 * _BRIGHT) & ~hidden)
-    return Marks(hidden, bool(sector.any()), has_line(letters & hidden), left)
+    still = brightest - darkest <= np.maximum(_STILL, contrast // _FLICKER)
+    declared = _inside(regions, size) if regions else np.ones(size, bool)
+    sector, moves = _sector(grey, declared)
+    sector |= _inside(strips, size)
+    marks = still & (contrast > _SHARP) & (darkest > _SHARP)
+    lines = _lines(still & (darkest > 2 * _BRIGHT))
+    hidden = _blocks(marks, sector)
+    if not moves:  # tissue stands still too: within the regions, only what looks like letters is hidden
+        if not regions and not strips and (hidden.any() or lines.any()):
+            raise DataError(f"Nothing moves in the picture, and its header does not say where the sector is: {UNSAFE}")
+        hidden = _blocks(marks, sector | _inside(regions, size)) | _blocks(lines, sector)
+    return Marks(
+        packed=zlib.compress(np.packbits(hidden).tobytes()),
+        share=float(hidden.mean()),
+        text_outside=bool(((lines | _lines(hidden & (darkest > _BRIGHT))) & hidden).any()),
+        text_left=bool((lines & ~hidden).any()),
+    )
+
+
+def _blocks(marks: Bools, kept: Bools) -> Bools:
+    """Return blocks around marks, except where kept: black letters would be readable on a grey banner."""
+    found: Bools = ndimage.maximum_filter(marks & ~kept, 2 * max(4, round(_MARGIN * max(marks.shape))) + 1)
+    return found & ~kept
 
 
 def _inside(boxes: Sequence[Box], size: tuple[int, ...]) -> Bools:
@@ -77,23 +109,25 @@ def _inside(boxes: Sequence[Box], size: tuple[int, ...]) -> Bools:
     return found
 
 
-def _sector(grey: Array, regions: Bools) -> Bools:
-    """Return all that may be tissue in frames [T,H,W]: several sectors too, and a frozen one beside a live one."""
+def _sector(grey: Array, regions: Bools) -> tuple[Bools, bool]:
+    """Return all that may be tissue in frames [T,H,W], a frozen sector beside a live one too; and if any moves."""
     step = -(-max(grey.shape[1:]) // _CELLS)
-    cells, allowed = grey[:, ::step, ::step], regions[::step, ::step]  # no means: they would blur letters into tissue
+    cells = grey[:, ::step, ::step]  # no means: they would blur letters into tissue
     size, brightest = cells.shape[1:], cells.max(0)
-    lit = (brightest > fan.background_of(cells) + _STILL) & allowed
+    echoes = (_echoes(grey.max(0), float(np.percentile(brightest, 10))) & regions)[::step, ::step]
+    flicker = ndimage.morphological_gradient(cells.min(0), size=3) // _FLICKER
     change = np.ptp(cells, axis=0)
-    moving = _pieces(change > np.maximum(_STILL // 2, ndimage.morphological_gradient(cells.min(0), size=3) // 6))
+    moving = _pieces(change > np.maximum(_STILL // 2, flicker))
     tissue = np.zeros(size, bool)
-    for piece in (*moving, *(piece for piece in _pieces(lit) if _is_speckled(brightest[piece]))):
+    for piece in (*moving, *(piece for piece in _pieces(echoes) if _is_tissue(piece, brightest))):
         tissue |= piece
-    sector = ndimage.binary_dilation(tissue, np.ones((3, 3)), max(1, round(_TIP * max(size))), mask=lit)
+    thin = echoes | ((change > _STILL // 2) & (brightest > _SHARP))  # such as the apex
+    sector = ndimage.binary_dilation(tissue, np.ones((3, 3)), max(1, round(_TIP * max(size))), mask=thin)
     for piece in fan.parts_of(tissue):
         sector |= _hull(piece)  # with its dark chambers and shadows
     sector = ndimage.maximum_filter(sector, 3)
     found: Bools = sector.repeat(step, 0).repeat(step, 1)[: grey.shape[1], : grey.shape[2]]
-    return found
+    return found, bool(moving)
 
 
 def _pieces(found: Bools) -> list[Bools]:
@@ -101,9 +135,20 @@ def _pieces(found: Bools) -> list[Bools]:
     return [part for part in fan.parts_of(fan.solid_part(found, found.shape)) if part.mean() >= _LEAST]
 
 
-def _is_speckled(values: Array) -> bool:
-    """Whether grey values vary as those of tissue do: in a banner or a block of text, two cover most of the area."""
-    return bool(np.sort(np.bincount(values // 4))[-2:].sum() < 0.6 * len(values))
+def _echoes(picture: Array, background: float) -> Bools:
+    """Return what is brighter than the background, but neither thin or steep like a letter nor flat like a banner."""
+    side = max(picture.shape)
+    stroke, run = max(3, side // 100), (1, max(9, side // 25))
+    flat = ndimage.maximum_filter(ndimage.morphological_gradient(picture, size=run) <= 2, run)
+    steep = ndimage.morphological_gradient(picture, size=3) > 2 * _BRIGHT
+    found: Bools = ndimage.grey_opening((picture > background + _STILL) & ~flat & ~steep, stroke)
+    return found
+
+
+def _is_tissue(piece: Bools, picture: Array) -> bool:
+    """Whether a still piece is neither a narrow bar nor a drawing, of which two grey values cover most."""
+    commonest = np.sort(np.bincount(picture[piece] // 4))[-2:]
+    return bool(min(piece.any(0).mean(), piece.any(1).mean()) > 0.15 and commonest.sum() < 0.6 * piece.sum())
 
 
 def _hull(piece: Bools) -> Bools:
@@ -116,11 +161,13 @@ def _hull(piece: Bools) -> Bools:
     return np.asarray(canvas)
 
 
-def has_line(letters: Bools) -> bool:
-    """Whether a map [H,W] holds three shapes of like height, 6 to 40 pixels, side by side."""
-    shapes = ndimage.find_objects(ndimage.label(letters, np.ones((3, 3)))[0])
-    boxes = [(y.start, y.stop, x.start, x.stop) for y, x in shapes if 6 <= y.stop - y.start <= 40]
-    top, bottom, left, right = np.array(boxes, np.int32).reshape(-1, 4).T[..., None]
+def _lines(bright: Bools) -> Bools:
+    """Return the shapes of a map [H,W] that stand in lines: three or more of like height, 6 to 40 pixels."""
+    labels = ndimage.label(bright, np.ones((3, 3)))[0]
+    shapes = enumerate(ndimage.find_objects(labels), 1)
+    boxes = [(label, y.start, y.stop, x.start, x.stop) for label, (y, x) in shapes if 6 <= y.stop - y.start <= 40]
+    label, top, bottom, left, right = np.array(boxes, np.int32).reshape(-1, 5).T[..., None]
     height, gap = bottom - top, left.T - right
     beside = (abs(top - top.T) + abs(bottom - bottom.T) <= height / 5) & (gap >= 0) & (gap <= height)
-    return bool((beside.any(0) & beside.any(1)).any())
+    middle = beside.any(0) & beside.any(1)
+    return np.isin(labels, label[middle | (beside | beside.T)[middle].any(0)])

@@ -7,7 +7,8 @@ MONOCHROME1 is inverted, YBR becomes RGB, a palette is looked up. In masks, pixe
 whose white is 0, is inverted there too.
 
 No name, id or date of a patient is put into any result, error text, warning or log: in a damaged header any element may
-hold them, and pydicom quotes what it cannot read. See also `medvid_standard.formats.dicom_header`.
+hold them, and pydicom quotes what it cannot read. Nor do errors name the path, as exports name files after patients:
+the caller names the case. See also `medvid_standard.formats.dicom_header`.
 """
 
 from __future__ import annotations
@@ -28,10 +29,12 @@ from typing import TYPE_CHECKING, BinaryIO
 import numpy as np
 
 from medvid_core.data.cases import Array
-from medvid_core.data.readers.info import MOST_DEFLATED, CineInfo, check_range, signature, spread
+from medvid_core.data.fan import looked_at
+from medvid_core.data.readers.info import MOST_DEFLATED, CineInfo, Signature, check_range, signature, spread
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.pseudonyms import key_fingerprint
 from medvid_standard.formats import dicom_header as header
+from medvid_standard.formats.burned_in import UNSAFE, Marks, find_marks
 
 if TYPE_CHECKING:
     from pydicom.dataset import Dataset
@@ -43,8 +46,10 @@ _PALETTE = "PALETTE COLOR"
 _DEFLATED = "1.2.840.10008.1.2.1.99"
 _JPEG_12_BIT = "1.2.840.10008.1.2.4.51"
 _DECODERS = ("pydicom", "pillow", "pylibjpeg", "pyjpegls", "gdcm")  # in the same order everywhere: same pixels
+_TOO_SMALL_FOR_TEXT = 32  # pixels
 _UNDEFINED = 0xFFFFFFFF
 _FIRST_ELEMENT = re.compile(rb"[\x02\x08]\0.\0[A-Z]{2}|\x08\0.\0.\0\0\0", re.DOTALL)  # of a file without preamble
+_MISSING = "The DICOM file does not exist. Restore it, or remove its case from the data."
 _REMEDY = "Copy it again from its source, or remove its case from the data."
 
 
@@ -72,7 +77,7 @@ def probe(path: str) -> CineInfo:
         DataError: if the file is missing, is not a DICOM file, holds no pixels, is truncated, or is compressed in a way
             that nothing installed can read.
     """
-    return _probe(*signature(path, "DICOM file"), key_fingerprint())
+    return _probe(*_signature(path), key_fingerprint())
 
 
 @functools.lru_cache(maxsize=4096)
@@ -80,7 +85,7 @@ def _probe(path: str, size: int, changed: int, key: str) -> CineInfo:
     with _opened(path) as (dataset, file):
         frames = _frames(dataset)
         if not _at_pixels(file, dataset):
-            raise DataError(f"The DICOM file {path} holds no pixels: it is truncated, or not an image. {_REMEDY}")
+            raise DataError(f"The DICOM file {_of(path)} holds no pixels: it is truncated, or not an image. {_REMEDY}")
         _decoders(dataset, path)
         _check_complete(file, dataset, path, size)
         fps, times = header.timing(dataset, frames)
@@ -104,7 +109,7 @@ def place(path: str) -> header.Place:
     Raises:
         DataError: if the file is missing or not a DICOM file.
     """
-    return _place(*signature(path, "DICOM file"), key_fingerprint())
+    return _place(*_signature(path), key_fingerprint())
 
 
 @functools.lru_cache(maxsize=4096)
@@ -123,7 +128,50 @@ def recording(path: str) -> bytes:
         return spread(file)
 
 
-def read(path: str, frames: Sequence[int], window_of: str = "") -> Array:
+def read(path: str, frames: Sequence[int]) -> Array:
+    """Read frames as `read_as_recorded` does; in ultrasound, text outside the sector is blacked out.
+
+    Raises:
+        DataError: as there, and as in `marks`.
+    """
+    images = read_as_recorded(path, frames)
+    return found.black_out(images) if len(images) and (found := marks([path])) else images
+
+
+def marks(paths: Sequence[str]) -> Marks | None:
+    """Return what is burned into a cine, given its one file or those of its frames; None if it is not ultrasound.
+
+    Raises:
+        DataError: a file cannot be read; or text cannot be told from tissue, as in a screenshot.
+    """
+    return _marks(*(_signature(paths[number]) for number in looked_at(len(paths))))
+
+
+@functools.lru_cache(maxsize=65536)  # about a kilobyte each
+def _marks(*files: Signature) -> Marks | None:
+    first = files[0][0]
+    with _opened(first) as (dataset, _):
+        frames = _frames(dataset)
+        if frames == len(files) == 1 and header.is_screenshot(dataset):
+            raise DataError(f"The DICOM file is a screenshot: {UNSAFE}")
+        if not header.is_ultrasound(dataset) or max(dataset.Rows, dataset.Columns) <= _TOO_SMALL_FOR_TEXT:
+            return None
+        regions, strips = (header.region_boxes(dataset, kinds) for kinds in (header.SECTORS, header.STRIPS))
+    images = [read_as_recorded(path, looked_at(frames), first) for path, _, _ in files]
+    return find_marks(np.concatenate([each for each in images if each.shape == images[0].shape]), regions, strips)
+
+
+def identifiers_in(path: str, name: str) -> list[str]:
+    """Return the keywords of the identifying elements of a file whose values occur in a name.
+
+    Raises:
+        DataError: if the file is missing or not a DICOM file.
+    """
+    with _opened(path, header.IDENTIFIERS) as (dataset, _):
+        return header.repeated_in(dataset, name)
+
+
+def read_as_recorded(path: str, frames: Sequence[int], window_of: str = "") -> Array:
     """Read the requested frames, in any order and with repeats, as uint8 [T,H,W,3]; the others are not decoded.
 
     Args:
@@ -154,7 +202,7 @@ def _gather(path: str, frames: Sequence[int], raw: bool, window_of: str = "") ->
         places.setdefault(number, []).append(position)
     out: Array | None = None
     with _opened(path) as (dataset, _):
-        check_range(path, wanted, _frames(dataset))
+        check_range("a DICOM file", wanted, _frames(dataset))
         if window_of not in ("", path):
             with _opened(window_of) as (other, _):
                 header.copy_window(other, dataset)
@@ -222,7 +270,7 @@ def elements(path: str, keywords: Sequence[str]) -> Iterator[Dataset]:
 
 @contextmanager
 def _opened(path: str, more: Sequence[str] = ()) -> Iterator[tuple[Dataset, BinaryIO]]:
-    """Read the header and stop where the pixels begin; any failure becomes a `DataError` that names the file."""
+    """Read the header and stop where the pixels begin; any failure becomes a `DataError`."""
     from pydicom import dcmread
     from pydicom.errors import InvalidDicomError
 
@@ -236,17 +284,28 @@ def _opened(path: str, more: Sequence[str] = ()) -> Iterator[tuple[Dataset, Bina
             yield dataset, file
     except (DataError, ConfigError):
         raise
-    except FileNotFoundError as error:
-        raise DataError(
-            f"The DICOM file {path} does not exist. Restore it, or remove its case from the data."
-        ) from error
+    except FileNotFoundError:
+        raise DataError(_MISSING) from None
     except InvalidDicomError as error:
-        raise DataError(f"{path} is not a DICOM file: it does not begin like one. {_REMEDY}") from error
+        raise DataError(f"The file {_of(path)} is not a DICOM file: it does not begin like one. {_REMEDY}") from error
     except Exception as error:  # pydicom and its decoders raise nearly anything on damaged data
         # only the type of the error: its text quotes values, which may be names
         raise DataError(
-            f"The DICOM file {path} cannot be decoded ({type(error).__name__}): it is truncated or damaged. {_REMEDY}"
+            f"The DICOM file {_of(path)} cannot be decoded ({type(error).__name__}): it is truncated or damaged. "
+            f"{_REMEDY}"
         ) from None
+
+
+def _signature(path: str) -> Signature:
+    try:
+        return signature(path, "DICOM file")
+    except DataError:
+        raise DataError(_MISSING) from None
+
+
+def _of(path: str) -> str:
+    """Tell a file from the others of its case without naming it."""
+    return f"of {_signature(path)[1]:,} bytes"
 
 
 def _found_syntax(dataset: Dataset) -> UID:
@@ -312,20 +371,20 @@ def _decoders(dataset: Dataset, path: str) -> list[str]:
         decoder = get_decoder(syntax)
     except NotImplementedError:
         raise DataError(
-            f"The DICOM file {path} is compressed as {_name(syntax)}, which is not supported. Convert it to "
+            f"The DICOM file {_of(path)} is compressed as {_name(syntax)}, which is not supported. Convert it to "
             ".mp4, or to DICOM without compression."
         ) from None
     if not decoder.is_available:
         raise DataError(
-            f"The DICOM file {path} is compressed as {_name(syntax)}, for which no decoder is installed. Install them "
-            'with: pip install "medvid-standard[dicom]".'
+            f"The DICOM file {_of(path)} is compressed as {_name(syntax)}, for which no decoder is installed. "
+            'Install them with: pip install "medvid-standard[dicom]".'
         )
     usable = [name for name in _DECODERS if name in decoder.available_plugins]
     if syntax == _JPEG_12_BIT and _bits(dataset) > 8 and "pillow" in usable:
         usable.remove("pillow")  # reads 8 bits only
         if not usable:
             raise DataError(
-                f"The DICOM file {path} is a JPEG of {_bits(dataset)} bits, for which no decoder is installed. "
+                f"The DICOM file {_of(path)} is a JPEG of {_bits(dataset)} bits, for which no decoder is installed. "
                 'Install one with: pip install "medvid-standard[dicom]".'
             )
     return usable or [""]
@@ -382,7 +441,9 @@ def _check_complete(file: BinaryIO, dataset: Dataset, path: str, size: int) -> N
 
 def _incomplete(path: str) -> DataError:
     """The error for a file that ends early."""
-    return DataError(f"The DICOM file {path} declares more frames than it holds: it is truncated or damaged. {_REMEDY}")
+    return DataError(
+        f"The DICOM file {_of(path)} declares more frames than it holds: it is truncated or damaged. {_REMEDY}"
+    )
 
 
 def _to_rgb(pixels: Array, dataset: Dataset, path: str) -> Array:
@@ -398,7 +459,7 @@ def _to_rgb(pixels: Array, dataset: Dataset, path: str) -> Array:
         pixels = (pixels >> 8).astype(np.uint8) if pixels.dtype == np.uint16 else pixels
     elif kind not in _COLOUR or pixels.dtype != np.uint8:
         raise DataError(  # the kind is a term of the standard: pydicom has already refused all others
-            f"The DICOM file {path} holds {kind} pixels of {_bits(dataset)} bits, which are not supported; "
+            f"The DICOM file {_of(path)} holds {kind} pixels of {_bits(dataset)} bits, which are not supported; "
             f"grey, and {', '.join((_PALETTE, *_COLOUR))} of 8 bits are. Convert it to RGB."
         )
     return pixels
@@ -427,7 +488,7 @@ def _grey(pixels: Array, dataset: Dataset, path: str) -> Array:
     )
     if not center or not width or width[0] < 1:
         raise DataError(
-            f"The DICOM file {path} has {_bits(dataset)} bits per pixel and names no grey window, so it does not "
+            f"The DICOM file {_of(path)} has {_bits(dataset)} bits per pixel and names no grey window, so it does not "
             "say which value is black and which is white. Give it a WindowCenter and WindowWidth, or convert "
             "it to 8 bits with the window you want."
         )

@@ -1,6 +1,6 @@
 """What a DICOM header says about a cine: patient, pixel spacing, frame times.
 
-Only the elements of `TAGS` are ever read from a file. Of those that identify a patient, a study or a series, only
+Only the elements of `TAGS` and `IDENTIFIERS` are ever read. Of those that identify a patient, a study or a series, only
 pseudonyms leave this module.
 """
 
@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import itertools
 import math
+import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from medvid_core.data.geometry import Box
 from medvid_core.pseudonyms import pseudonym
 
 if TYPE_CHECKING:
@@ -24,7 +26,7 @@ TAGS = (
     *("SamplesPerPixel", "PhotometricInterpretation", "PlanarConfiguration", "Rows", "Columns", "BitsAllocated"),
     *("BitsStored", "HighBit", "PixelRepresentation", "RescaleSlope", "RescaleIntercept", "ModalityLUTSequence"),
     *("SeriesInstanceUID", "InstanceNumber", "TriggerTime", "ImagePositionPatient", "ImageType"),
-    *("IssuerOfPatientID", "PaletteColorLookupTableUID"),
+    *("IssuerOfPatientID", "Modality", "SOPClassUID", "PaletteColorLookupTableUID"),
     *_WINDOW,
     *(f"{colour}PaletteColorLookupTableDescriptor" for colour in _PALETTE),
     *(f"{colour}PaletteColorLookupTableData" for colour in _PALETTE),
@@ -34,6 +36,17 @@ TAGS = (
 """Keywords of the elements that are read."""
 
 _TWO_DIMENSIONAL, _TISSUE, _COLOUR_FLOW, _CENTIMETRE = 1, 1, 2, 3  # elements of an ultrasound region, PS3.3 C.8.5.5
+SECTORS, STRIPS = (_TWO_DIMENSIONAL,), (2, 3)
+"""Spatial formats of regions: pictures in two dimensions; M-mode and Doppler spectra."""
+
+_STORAGE = "1.2.840.10008.5.1.4.1.1."
+_ULTRASOUND, _CAPTURE = ("3", "3.1", "6", "6.1", "6.2"), "7"  # SOP classes, PS3.4 B.5
+
+IDENTIFIERS = (
+    *("PatientName", "PatientID", "PatientBirthDate", "AccessionNumber", "StudyDate"),
+    *("StudyInstanceUID", "SeriesInstanceUID", "SOPInstanceUID"),
+)
+"""Elements that exports like to name files after; only `repeated_in` looks at them."""
 
 
 @dataclass(frozen=True)
@@ -91,6 +104,42 @@ def patient(dataset: Dataset) -> str:
 def study(dataset: Dataset) -> str:
     """Return the pseudonym of the study, from `StudyInstanceUID`; empty without one."""
     return pseudonym("study", _text(dataset, "StudyInstanceUID"))
+
+
+def repeated_in(dataset: Dataset, name: str) -> list[str]:
+    """Return the keywords of the `IDENTIFIERS` whose values occur in a name; of a person's name, any part counts."""
+
+    def words(text: str) -> str:
+        return " ".join(["", *re.findall(r"[^\W_]+", text.casefold()), ""])
+
+    return [
+        keyword
+        for keyword in IDENTIFIERS
+        if any(len(part) > 2 and words(part) in words(name) for part in _text(dataset, keyword).split("^"))
+    ]
+
+
+def is_ultrasound(dataset: Dataset) -> bool:
+    """Whether the modality or the SOP class says so."""
+    kind = _text(dataset, "SOPClassUID").removeprefix(_STORAGE)
+    return _text(dataset, "Modality") in ("US", "IVUS") or kind in _ULTRASOUND
+
+
+def is_screenshot(dataset: Dataset) -> bool:
+    """Whether this is a secondary capture of an ultrasound machine's screen, or of an unknown one."""
+    return _text(dataset, "SOPClassUID") == _STORAGE + _CAPTURE and _text(dataset, "Modality") in ("US", "OT", "SC")
+
+
+def region_boxes(dataset: Dataset, kinds: tuple[int, ...]) -> list[Box]:
+    """Return the ultrasound regions of some spatial formats; none if the picture was resized after they were set."""
+    regions = dataset.get("SequenceOfUltrasoundRegions") or ()
+    boxes = []
+    for region in (each for each in regions if each.get("RegionSpatialFormat") in kinds and _area(each)):
+        if not _fits(region, dataset):
+            return []
+        top, left = region.RegionLocationMinY0, region.RegionLocationMinX0
+        boxes.append(Box(top, left, region.RegionLocationMaxY1 + 1 - top, region.RegionLocationMaxX1 + 1 - left))
+    return boxes
 
 
 def _text(dataset: Dataset, keyword: str) -> str:
@@ -151,9 +200,12 @@ def _is_measured(region: Dataset, dataset: Dataset) -> bool:
         and all(region.get(f"PhysicalUnits{axis}Direction") == _CENTIMETRE for axis in "XY")
         and all(len(delta) == 1 and delta[0] != 0 for delta in deltas)
         and _area(region) > 0
-        and region.RegionLocationMaxX1 <= dataset.Columns
-        and region.RegionLocationMaxY1 <= dataset.Rows
+        and _fits(region, dataset)
     )
+
+
+def _fits(region: Dataset, dataset: Dataset) -> bool:
+    return bool(region.RegionLocationMaxX1 <= dataset.Columns and region.RegionLocationMaxY1 <= dataset.Rows)
 
 
 def _area(region: Dataset) -> int:

@@ -67,7 +67,8 @@ def _source(source: Source, number: int) -> Source:
     """Return one of the recordings."""
     parts: tuple[Part, ...] = source.options
     start = sum(part.files for part in parts[:number])
-    return Source(reader=parts[number].reader, paths=source.paths[start : start + parts[number].files])
+    paths = source.paths[start : start + parts[number].files]
+    return Source(reader=parts[number].reader, paths=paths, as_recorded=source.as_recorded)
 
 
 def _fitted(image: Array, size: tuple[int, int]) -> Array:

@@ -15,6 +15,7 @@ from medvid_standard.formats import dicom
 from medvid_standard.formats.dicom_header import steps_timing
 
 READER = f"{__name__}:read_series"
+DICOM_READERS = ("dicom", READER)
 
 _ALIKE = {
     "series": "belong to different series. Put each series",
@@ -86,9 +87,13 @@ def read_series(source: Source, frames: Sequence[int]) -> Array:
     Raises:
         DataError: a file cannot be read, or differs in size from the others.
     """
-    images = {frame: dicom.read(source.paths[frame], [0], source.paths[0])[0] for frame in sorted(set(frames))}
+    if not len(frames):
+        return np.empty((0, 0, 0, 3), np.uint8)
+    images = {
+        frame: dicom.read_as_recorded(source.paths[frame], [0], source.paths[0])[0] for frame in sorted(set(frames))
+    }
     if len({image.shape for image in images.values()}) > 1:
-        raise DataError(
-            f"The frames in {Path(source.paths[0]).parent} differ in size. Remove those that do not belong."
-        )
-    return np.stack([images[frame] for frame in frames]) if images else np.empty((0, 0, 0, 3), np.uint8)
+        raise DataError("The DICOM files of the cine differ in size. Remove those that do not belong.")
+    video = np.stack([images[frame] for frame in frames])
+    marks = None if source.as_recorded else dicom.marks(source.paths)
+    return marks.black_out(video) if marks else video

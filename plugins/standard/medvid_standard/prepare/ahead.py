@@ -48,9 +48,9 @@ def prepare_dataset(model: str, data: str | None, settings: Sequence[str], cache
     progress = Progress(front.is_main_process)
     composed.config.cache = cache or composed.config.cache
     if loose:
-        cases, unreadable = loose_videos(loose)
-        found = preparation.prepare(cases, composed.config.cache, front, progress)
-        index = Index(cases=(), outputs=(), skipped={**unreadable, **found.skipped})
+        index = loose_videos(loose)
+        found = preparation.prepare(index.cases, composed.config.cache, front, progress)
+        index = Index(cases=(), outputs=(), skipped={**index.skipped, **found.skipped})
     else:
         index, found = prepare_index(index_data(composed), composed, preparation, front, progress)
     for line in prepare_lines(found.record, most=None):

@@ -25,7 +25,7 @@ from medvid_standard.prepare.cache import Cache, Entry, files_key
 __all__ = ["Made", "Stage", "Work", "plain"]
 
 
-_READING = {"frames": 2, "dicom": 2}
+_READING = {"frames": 2, "dicom": 3}
 """Version of each file reader: increase it whenever the same file gives different pixels."""
 
 

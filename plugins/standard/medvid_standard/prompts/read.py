@@ -30,8 +30,10 @@ from torch.nn import functional as F
 from medvid_core.data.cases import Array, Case, Source
 from medvid_core.data.geometry import crop_box
 from medvid_core.data.readers import read_masks
+from medvid_core.data.readers.formats import stem
 from medvid_core.errors import DataError, did_you_mean
 from medvid_core.plain import parse_json
+from medvid_core.pseudonyms import is_pseudonym
 from medvid_core.specs import OutputSpec
 
 KINDS = ("point", "box", "mask")
@@ -164,6 +166,9 @@ class _Entry:
         if name is None:
             raise DataError(f"{self.where} does not say for which of the {len(names)} videos it is: add case.")
         if name not in names:
+            by_file = [case for case in cases if is_pseudonym(case.case_id) and _lies_at(case, str(name))]
+            if len(by_file) == 1:
+                return by_file[0]
             raise DataError(f"{self.where}: there is no video {name!r}.{did_you_mean(str(name), names)}")
         return cases[names.index(name)]
 
@@ -272,3 +277,10 @@ def from_mask(mask: Array, frame: int, kind: str) -> tuple[Prompt, ...]:
             y, x = np.unravel_index(int(depth.argmax()), depth.shape)
             prompts.append(Prompt(frame=frame, label=label, points=((float(x), float(y)),), positive=(True,)))
     return tuple(prompts)
+
+
+def _lies_at(case: Case, name: str) -> bool:
+    """Whether the path of a video's file, without its ending, or that of its folder of frames ends with a name."""
+    files = [Path(path) for path in case.streams["video"].paths[:2]]
+    places = (file.parent if len(files) > 1 else file.with_name(stem(file)) for file in files)
+    return any(f"/{place.as_posix()}".endswith(f"/{name}") for place in places)

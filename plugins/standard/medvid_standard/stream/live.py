@@ -10,7 +10,7 @@ import os
 import re
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -57,7 +57,9 @@ class LiveFrame:
     time_s: float | None
 
 
-def live_frames(path: str, device_format: str | None = None, idle_s: float = 5.0) -> Iterator[LiveFrame]:
+def live_frames(
+    path: str, device_format: str | None = None, idle_s: float = 5.0, black_out: bool = True
+) -> Iterator[LiveFrame]:
     """Yield frames as they arrive.
 
     A file gives the same frames and times as when it is read completely. A folder of images has no times.
@@ -68,6 +70,7 @@ def live_frames(path: str, device_format: str | None = None, idle_s: float = 5.0
         device_format: FFmpeg's name of the device's kind: ``v4l2`` (Linux), ``avfoundation`` (macOS), ``dshow``
             (Windows), ``lavfi`` (a synthetic picture).
         idle_s: a folder is considered complete after this many seconds without a new file.
+        black_out: see ``clip.black_out``.
 
     Raises:
         DataError: the source cannot be opened, or a frame cannot be read.
@@ -75,19 +78,19 @@ def live_frames(path: str, device_format: str | None = None, idle_s: float = 5.0
     if device_format is None and Path(path).is_dir():
         yield from _folder(Path(path), idle_s)
     elif device_format is None and Path(path).is_file():
-        yield from _file(Path(path))
+        yield from _file(Path(path), black_out)
     else:
         yield from _decoded(path, device_format)
 
 
-def _file(path: Path) -> Iterator[LiveFrame]:
+def _file(path: Path, black_out: bool) -> Iterator[LiveFrame]:
     """All frames of a file."""
     media = locate(path.parent, path.name)
     if media.reader == "video":
         for number, (image, time_s) in enumerate(video.iterate(str(path))):
             yield LiveFrame(number, image, time_s)
         return
-    info, source = media.measure(), media.source()
+    info, source = media.measure(), replace(media.source(), as_recorded=not black_out)
     for number in range(info.frames):
         time_s = info.times_s[number] if info.times_s else number / info.fps if info.fps else None
         yield LiveFrame(number, read_images(source, [number])[0], time_s)

@@ -396,7 +396,7 @@ def predict_stream(
     if streamer.clip.stride > 1:
         progress.say(f"note     the model was trained on every {streamer.clip.stride}th frame, and uses only these")
     folder = Path(out)
-    frames = live_frames(path, device_format, idle_s)
+    frames = live_frames(path, device_format, idle_s, streamer.info.black_out)
     result = StreamResult()
     try:
         with progress:

@@ -31,6 +31,7 @@ from medvid_core.engine.record import fingerprint, read_json, write_json
 from medvid_core.errors import ConfigError, DataError, MedvidError, few
 from medvid_core.model_info import input_spec, usable_outputs
 from medvid_core.plugins import Registry
+from medvid_core.pseudonyms import key_fingerprint, other_key
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of
 from medvid_standard.studies.make_folds import check_classes, lacking, made_with, make_folds
@@ -241,7 +242,7 @@ def check_trained(directory: Path, divided: Divided, fold: int | None) -> None:
     if data.get("fingerprint") != divided.fingerprint:
         raise DataError(
             f"{directory} was trained on different data: cases or their annotations have changed since. "
-            "Restore the data, or choose another --out."
+            f"Restore the data, or choose another --out.{other_key(record.get('key_fingerprint'), key_fingerprint())}"
         )
     memory, damaged = read_json(directory / MEMORY), record.get("damaged", ())
     if memory and (other := Memory.from_dict(memory).changed(c for c in divided.cases if c.case_id not in damaged)):

@@ -20,6 +20,7 @@ from medvid_core.errors import CheckpointError, DataError, quoted
 from medvid_core.metrics.base import ScoredCase
 from medvid_core.model_info import ModelInfo
 from medvid_core.models import MODEL_FILE
+from medvid_core.pseudonyms import other_key
 from medvid_core.specs import OutputSpec
 from medvid_core.tables import read_rows
 from medvid_core.tasks import Cells, read_last, task_of, without_masks
@@ -220,11 +221,12 @@ def check_comparable(runs: Sequence[FinishedRun]) -> None:
     """
     first = runs[0]
     for run in runs[1:]:
+        keys = other_key(first.record.get("key_fingerprint"), run.record.get("key_fingerprint"))
         for what, mine, other in _compared(first, run):
             if mine != other:
                 raise DataError(
                     f"{first.directory} and {run.directory} cannot be compared: they differ in {what} "
-                    f"({mine} and {other}). Train both with the same."
+                    f"({mine} and {other}). Train both with the same.{keys}"
                 )
         if mismatch := sorted(set(first.tested) ^ set(run.tested)) or sorted(first.rows.keys() ^ run.rows.keys()):
             raise DataError(

@@ -26,6 +26,7 @@ import numpy.typing as npt
 from scipy import special, stats
 
 from medvid_core.errors import DataError
+from medvid_core.pseudonyms import is_pseudonym
 
 Floats = npt.NDArray[np.float64]
 T = TypeVar("T")
@@ -100,8 +101,11 @@ def paired(first: Sequence[C], second: Sequence[C]) -> dict[str, list[tuple[C, C
             f"The models were scored on different cases: {len(lonely)} of one are missing from the other, the first is "
             f"{lonely[0]!r}. Evaluate both on the same split."
         )
+    there, back = dict[str, str](), dict[str, str]()  # another key gives the same patients other pseudonyms
     for case in first:
-        if theirs[case.case_id].group_id != case.group_id:
+        mine, other = case.group_id, theirs[case.case_id].group_id
+        one_to_one = (there.setdefault(mine, other), back.setdefault(other, mine)) == (other, mine)
+        if not one_to_one or (mine != other and not (is_pseudonym(mine) and is_pseudonym(other))):
             raise DataError(
                 f"Case {case.case_id!r} is of patient {case.group_id!r} for one model and of "
                 f"{theirs[case.case_id].group_id!r} for the other. Evaluate both on the same data."

@@ -1,0 +1,73 @@
+"""Tell the user what is blacked out in DICOM files, and what may still identify a patient."""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from medvid_core.data.cases import Case
+from medvid_core.errors import DataError, counted, few
+from medvid_standard.datasets.media import clip_reader
+from medvid_standard.formats import dicom, series
+from medvid_standard.formats.burned_in import Marks
+
+SAMPLE = 24
+"""Most cases that are looked at as a command starts. ``data check`` looks at all."""
+
+
+def marks_of(case: Case) -> Marks | None:
+    """Return what is burned into the first cine of a case; None if that is not ultrasound DICOM or cannot be read."""
+    source = case.streams["video"]
+    with suppress(DataError):  # reported when the case is read
+        if _is_dicom(case):
+            return dicom.marks(source.paths if source.reader == series.READER else source.paths[:1])
+    return None
+
+
+def _is_dicom(case: Case) -> bool:
+    return any(clip_reader(Path(path)) == "dicom" for path in case.streams["video"].paths[:1])
+
+
+def notes(cases: Sequence[Case], black_out: bool) -> list[str]:
+    """Return notes on a sample of the cases: see `medvid_core.specs.ReaderSpec`."""
+    candidates = [case for case in cases if case.study_uid or case.streams["video"].reader == "dicom"]
+    sample = candidates[:: max(1, -(-len(candidates) // SAMPLE))]
+    found = {case.case_id: marks for case in sample if (marks := marks_of(case))}
+    lines = text_notes(found)
+    if not black_out and any(marks.share for marks in found.values()):
+        lines.append(
+            "clip.black_out=false: the model's own preprocessing starts from the frames as recorded, unless it reads "
+            "prepared videos, which are always blacked out"
+        )
+    return [*lines, *name_notes(sample)]
+
+
+def text_notes(found: Mapping[str, Marks]) -> list[str]:
+    """Return how much is blacked out, and where text is left, given the marks of ultrasound cases by id."""
+    lines = []
+    if shares := [100 * marks.share for marks in found.values() if marks.share]:
+        lines.append(
+            f"marks outside the sector are blacked out in {len(shares)} of {counted(len(found), 'ultrasound clip')} "
+            f"looked at: {statistics.mean(shares):.1f} % of their picture, at most {max(shares):.1f} %; lines of text "
+            f"in {sum(marks.text_outside for marks in found.values())}"
+        )
+    if left := [name for name, marks in found.items() if marks.text_left]:
+        lines.append(f"text seems to touch the sector and stays visible: look at {few(left)} before you share pictures")
+    return lines
+
+
+def name_notes(cases: Sequence[Case]) -> list[str]:
+    """Warn if the ids that the user gave to cases repeat what identifies their patients."""
+    repeated: set[str] = set()
+    for case in filter(_is_dicom, cases):
+        with suppress(DataError):
+            names = " ".join([case.case_id, case.group_id, case.study_id])
+            repeated.update(dicom.identifiers_in(case.streams["video"].paths[0], names))
+    if not repeated:
+        return []
+    return [
+        f"the ids of cases, patients or studies repeat the files' {', '.join(sorted(repeated))}, and all results show "
+        "these ids. For pseudonyms, list the files with medvid-run data collect"
+    ]
