@@ -11,6 +11,7 @@ import sys
 import sysconfig
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import highdicom as hd
 import numpy as np
@@ -20,6 +21,7 @@ import torch
 from PIL import Image
 from pydicom import uid
 
+from medvid_clinic.results import overlay as overlays
 from medvid_clinic.results import segmentation
 from medvid_clinic.results.objects import item
 from medvid_clinic.results.writer import DicomWriter
@@ -27,7 +29,7 @@ from medvid_core.cli.main import main
 from medvid_core.engine import prepare_videos
 from medvid_core.engine.predict import predict
 from medvid_core.errors import ConfigError, DataError, PluginError, StoppedError
-from medvid_core.model_info import ModelInfo
+from medvid_core.model_info import Calibration, ModelInfo
 from medvid_core.models import create_model, planned, save_model
 from medvid_core.specs import OutputSpec
 from medvid_standard.prepare.staged import Staged
@@ -224,6 +226,7 @@ def test_volumes_are_those_of_half_an_ellipsoid_and_stages_stay_apart(data, out,
         ({"ViewName": ""}, "view is unknown"),
         ({"ViewName": "PLAX"}, "not an apical"),
         ({"Modality": "XA"}, "not an ultrasound"),
+        ({"ImageType": ["ORIGINAL", "PRIMARY", "", "0002"]}, "M-mode"),
         ({"FrameTime": 10}, "too short"),
         ({"pixels": 0 * heart()}, "not found in every frame"),
         ({"pixels": heart(beat=(1, 0.9, 0.2, 0.8, 0.9))}, "jumps"),
@@ -268,6 +271,37 @@ def test_codes_of_learnt_numbers_claim_only_what_is_known(data, out, output, val
     assert numbers(group) == expected
     assert expected or comments(group)
     assert all(number.method is None for number in group.get_measurements())
+
+
+def test_strips_stills_and_stress_do_not_pass_for_cines_at_rest(data, out, capsys, monkeypatch):
+    cine(data / "a.dcm", StageName="Peak")
+    cine(data / "b.dcm", SequenceOfUltrasoundRegions=[item(RegionSpatialFormat=3, RegionDataType=3)])
+    box = {"RegionLocationMinX0": 0, "RegionLocationMinY0": 0, "RegionLocationMaxX1": 60, "RegionLocationMaxY1": 74}
+    cine(data / "c.dcm", heart()[0], SequenceOfUltrasoundRegions=[item(RegionSpatialFormat=1, RegionDataType=1, **box)])
+    captions = Mock(wraps=overlays.captions_for)
+    monkeypatch.setattr(overlays, "captions_for", captions)
+    predict(Known(EF, ef=[50]), data, out, format="dicom")
+    found = {title.partition(", ")[2]: [*numbers(group)] for title, group in groups(out).items()}
+    assert found == {"stress stage Peak": ["18043-0"], "spectral Doppler": ["ef"], "one frame": ["ef"]}
+    assert {call.args[0][1] for call in captions.call_args_list} == {*found}
+    assert "data collect" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("pool", ["mean", "median"])
+def test_a_calibrated_answer_says_so(data, out, pool):
+    for n in range(2):
+        cine(data / f"{n}.dcm", heart(corner=n))
+    (data / "manifest.csv").write_text("file,study_id\n0.dcm,s\n1.dcm,s\n")
+    model = Known(OutputSpec(name="x", task="classification", classes=("a", "b")), x=[0, math.log(9)])
+    fit = {"slope": (0.5, 0.5), "intercept": (0, 0), "prior": (0.5, 0.5), "answers": "studies pooled by mean"}
+    model.medvid = replace(model.medvid, calibration=(Calibration(output="x", cases="40 cases", **fit),))
+    predict(model, data, out, format="dicom", video=False, settings=[f"study.pool={pool}"])
+    (group,) = groups(out).values()
+    assert numbers(group)["Probability of b (x)"] == 0.75
+    assert "calibrated on 40 cases" in comments(group)
+    assert ("may not hold" in comments(group)) == (pool == "median")
+    assert "calibration" in pydicom.dcmread(only(out, "report")).DeviceSerialNumber
+    assert_valid(out)
 
 
 def test_classes_grades_and_labels(data, out, tmp_path):

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from pydicom.dataset import Dataset
 
-from medvid_clinic.collect.kinds import stage_of, view_of
+from medvid_clinic.collect.kinds import kind_of, stage_of, view_of
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
 from medvid_standard.formats import dicom, series
@@ -59,6 +59,12 @@ class Cine:
     def is_ultrasound(self) -> bool:
         """Whether the codes and formulas of echocardiography may apply."""
         return bool(self.header.get("Modality") == "US")
+
+    @property
+    def oddity(self) -> str:
+        """What an ultrasound file shows instead of a moving sector, such as M-mode; else empty."""
+        kind, words = kind_of(self.header, self.case.frames)
+        return words if kind in ("spectral", "m-mode", "3d", "still") else ""
 
     @property
     def stage(self) -> str:

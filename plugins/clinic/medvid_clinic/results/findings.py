@@ -92,6 +92,8 @@ def _obstacle(cine: Cine) -> str:
     video = cine.case
     if not cine.is_ultrasound:
         return "not an ultrasound image"
+    if cine.oddity:
+        return f"the file shows {cine.oddity}"
     if not cine.view:
         return "the view is unknown (a manifest can state it in the column view)"
     if cine.view not in APICAL:

@@ -34,7 +34,7 @@ class Maker:
 
     Attributes:
         name: ``distribution/name``.
-        version: of the distribution, and the start of the hash of the weights.
+        version: of the distribution, and the start of the hashes of the weights and any calibration.
         digest: hash of the model and all settings.
     """
 

@@ -35,7 +35,7 @@ def overlay(cine: Cine, shown: Case, predicted: Predicted, maker: Maker) -> Data
         DataError: a frame cannot be read.
     """
     frames = []
-    for picture in _pictures(shown, cine.pixel if is_dicom(shown) else (1, 1), predicted):
+    for picture in _pictures(cine, shown, predicted):
         encoded = io.BytesIO()
         picture.save(encoded, "JPEG", quality=_QUALITY, subsampling="4:2:2")
         frames.append(encoded.getvalue())
@@ -69,13 +69,15 @@ def _timing(video: Case) -> Dataset:
     return rate
 
 
-def _pictures(video: Case, pixel: tuple[float, float], predicted: Predicted) -> Iterator[Image.Image]:
+def _pictures(cine: Cine, video: Case, predicted: Predicted) -> Iterator[Image.Image]:
     """Yield each frame below its captions. Oblong pixels are made square, so that no viewer has to."""
     scored, masks, others = predicted.scored, masks_of(predicted.outputs), without_masks(predicted.outputs)
+    pixel = cine.pixel if is_dicom(video) else (1, 1)
     size = fitted_size(*image_size(video.streams["video"]), _SHORTEST)
     square = round(size[0] * pixel[0] / min(pixel)), round(size[1] * pixel[1] / min(pixel))
     words = [
         "AI overlay, not for diagnosis",
+        *filter(None, (cine.stage, cine.oddity)),  # the machine's own captions are blacked out
         *(["From several cines together:"] if len(predicted.case.clips) > 1 else []),
     ]
     if scored:

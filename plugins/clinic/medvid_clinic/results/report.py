@@ -105,7 +105,8 @@ def supersede(made: Dataset, earlier: Dataset) -> None:
 def _content(group: _Group, number: int, maker: Maker) -> sr.MeasurementsAndQualitativeEvaluations:
     """Return a group as the template has it. The title names views and stage for viewers that show only text."""
     stage, views = group.cines[0].stage, "+".join(sorted({cine.view.upper() for cine in group.cines} - {""}))
-    title = ", ".join(filter(None, (f"{number}: {group.title}", views, stage)))
+    oddities = sorted({cine.oddity for cine in group.cines})
+    title = ", ".join(filter(None, (f"{number}: {group.title}", views, stage, *oddities)))
     files = [file for cine in group.cines for file in cine.files]
     content = sr.MeasurementsAndQualitativeEvaluations(
         sr.TrackingIdentifier(maker.uid(group.title, [str(file.SOPInstanceUID) for file in files]), title),
@@ -133,7 +134,7 @@ def _of_case(entry: Entry, outputs: Sequence[OutputSpec], algorithm: sr.Algorith
         elif output.name in found.answers:
             for number, value in enumerate(found.answers[output.name]):
                 quantity = learnt_quantity(output, number)
-                if quantity and all(cine.is_ultrasound for cine in cines):
+                if quantity and all(cine.is_ultrasound and not cine.oddity for cine in cines):
                     group.add_coded(quantity, value)
                 else:
                     group.add(code_of(ends(output)[number]), value, _UNKNOWN_UNIT)

@@ -21,6 +21,7 @@ from medvid_clinic.results.report import Entry, learnt_quantity, report, superse
 from medvid_clinic.results.segmentation import segmentation
 from medvid_core.data.cases import Case
 from medvid_core.data.identity import fingerprint
+from medvid_core.engine.calibration import answers_for, calibration_notes
 from medvid_core.engine.record import read_json, write_json
 from medvid_core.engine.results import Predicted, Request
 from medvid_core.errors import ConfigError, DataError, counted, few
@@ -61,14 +62,23 @@ class DicomWriter:
         _check_request(request)
         self.request, model = request, request.model
         version = f"{model.version} {request.made['model']['weights'][:8]}"
+        if model.calibration:
+            version += f" calibration {request.made['model']['calibration'][:8]}"
+        self.comments = [f"{note}." for note in calibration_notes(model, answers_for(model.pooling))]
         self.maker = Maker(label(model.name), label(version), hash_of(request.made))
         self.recorded = {self._key(video): case for case, _ in request.cases for video in case.clips or (case,)}
         self.studies: dict[str, _Study] = {}
+        self.oddities = Counter[str]()
         with request.progress:
             for case, folder in request.progress.track(request.cases, "headers"):
                 self._add(case, folder)
         for name in self.studies:
             self._check_study(name)
+        if self.oddities:
+            request.progress.say(
+                f"note     no B-mode cine in {counted(self.oddities.total(), 'file')} ({', '.join(self.oddities)}): "
+                "answers may be meaningless. To leave such files out, predict on a manifest from data collect"
+            )
 
     def write(self, predicted: Predicted) -> None:
         """Write the Segmentation and the overlay of a case, and keep its findings for the report."""
@@ -76,6 +86,7 @@ class DicomWriter:
         cines = _cines(self.recorded[self._key(shown)])
         cine = next(cine for cine in cines if cine.case.case_id == shown.case_id)
         found = findings_of(predicted, cines, [self._name(each) for each in cines])
+        found.comments += self.comments
         made = {}
         with dicom.silent():
             if masks := masks_of(predicted.outputs):
@@ -125,6 +136,7 @@ class DicomWriter:
             raise DataError(
                 f"{folder} was predicted with another header, view, spacing or pseudonym key. Choose another --out."
             )
+        self.oddities.update(cine.oddity for cine in cines if cine.oddity)
         study = self.studies.setdefault(cines[0].study, _Study())
         study.cases.append((case, folder))
         for file in (file for cine in cines for file in cine.files):
