@@ -51,6 +51,7 @@ PUBLIC = (
         _PHASES,
         "CholecT50: videos/VID*/*.png, labels/VID*.json; phases, divided like Cholec80.",
         config="operations:PartsConfig",
+        unlabelled="cholect50:unlabelled",
     ),
     _public(
         "autolaparo",

@@ -11,12 +11,14 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from medvid_clinic.datasets.cholec80 import PHASES
+from medvid_clinic.datasets.cholec80 import PHASE, PHASES
 from medvid_core.cli.main import main
 from medvid_core.compose import compose, datasets_for
 from medvid_core.data.readers import read_images
 from medvid_core.engine.open_data import index_data
+from medvid_core.engine.open_videos import find_videos
 from medvid_core.errors import ConfigError, DataError
+from medvid_core.models import planned
 from medvid_core.plugins import registry
 from medvid_core.tables import read_rows
 
@@ -185,6 +187,13 @@ def test_each_second_has_its_own_frame_and_label(made, name):
     case = index.cases[0]
     assert (case.fps, case.frame_targets, index.notes) == (1, {"phase": tuple(range(SECONDS))}, ())
     assert read_images(case.streams["video"], [6, 0, 1, 1])[:, 0, 0, 0].tolist() == [150, 0, 25, 25]
+
+
+@pytest.mark.parametrize("name", ["cholec80", "cholect50", "autolaparo"])
+def test_new_videos_are_read_by_the_second(made, name):
+    info, videos = planned("cnn", [PHASE], "tiny", {}), made / "cholec80/videos"
+    for path, count in ((made / name, 4), (videos, 4), (videos / "video01.mp4", 1)):
+        assert [case.frames for case in find_videos(info, path, [f"dataset={name}"]).cases] == [SECONDS] * count
 
 
 def test_nothing_is_interpolated(made):

@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
+from medvid_clinic.datasets import operations
 from medvid_clinic.datasets.cholec80 import PHASE, PHASES, public_name
 from medvid_clinic.datasets.operations import PartsConfig, index_operations, labelled, number_of
 from medvid_core.data.cases import Case, Index
@@ -42,6 +43,14 @@ def index(root: Path | None, config: PartsConfig) -> Index:
 
     names = {path.stem for pattern in ("labels/VID*.json", "videos/VID*") for path in folder.glob(pattern)}
     return index_operations(folder, LAYOUT, names, make, (PHASE,))
+
+
+def unlabelled(root: Path | None, config: PartsConfig) -> Index:
+    """List the data set itself, or else new videos at one frame a second. DataError: there are none."""
+    if root is None or not can_read(root):
+        return operations.unlabelled(root, config)
+    found = index(root, config)
+    return replace(found, outputs=(), cases=tuple(replace(case, frame_targets={}) for case in found.cases))
 
 
 def _pictures(folder: Path) -> tuple[Path, ...]:

@@ -155,8 +155,11 @@ def open_video(paths: Mapping[str, Path], name: str, config: PartsConfig) -> Cas
 
 
 def unlabelled(root: Path | None, config: PartsConfig) -> Index:
-    """List the videos of a folder, or of its folder ``videos``, at one frame a second. DataError: there are none."""
+    """List a video, or those in a folder or its ``videos``, at one frame a second. DataError: there are none."""
     layout = "videos, or a folder videos/"
-    root = require_folder(root, layout)
-    paths = videos_in(root / "videos") or videos_in(root)
+    if root and root.is_file():
+        paths = {root.stem: root}
+    else:
+        root = require_folder(root, layout)
+        paths = videos_in(root / "videos") or videos_in(root)
     return index_operations(root, layout, set(paths), lambda name: open_video(paths, name, config), ())
