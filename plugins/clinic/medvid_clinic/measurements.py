@@ -5,6 +5,7 @@ The codes are those of DICOM PS3.16, templates 5200 and 5300.
 
 from __future__ import annotations
 
+import functools
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -32,10 +33,10 @@ class Quantity:
     typical: tuple[float, float]
 
 
-_EF = {"": "18043-0", "a4c": "79993-2", "a2c": "79992-4", "biplane": "79991-6"}
+_EF = {"": "18043-0", "a4c": "79993-2", "a2c": "79992-4", "biplane": "79991-6", "3d": "79990-8"}
 _TEICHHOLZ = {"teichholz": "77891-0", "teichholz_m_mode": "18049-7"}
-_EDV = {"": "18026-5", "a4c": "79999-9", "a2c": "79998-1", "biplane": "79996-5"}
-_ESV = {"": "18148-7", "a4c": "80004-5", "a2c": "80003-7", "biplane": "80001-1"}
+_EDV = {"": "18026-5", "a4c": "79999-9", "a2c": "79998-1", "biplane": "79996-5", "3d": "79995-7"}
+_ESV = {"": "18148-7", "a4c": "80004-5", "a2c": "80003-7", "biplane": "80001-1", "3d": "80000-3"}
 
 EF = Quantity("ejection_fraction", "%", "lv", _EF | _TEICHHOLZ, (10, 90))
 EDV = Quantity("edv", "mL", "lv", _EDV, (5, 500))
@@ -46,8 +47,8 @@ QUANTITIES = (
     ESV,
     Quantity("lvidd", "cm", "lv", {"": "29436-3", "2d": "80007-8", "m_mode": "80008-6"}, (1, 9)),
     Quantity("lvids", "cm", "lv", {"": "29438-9", "2d": "80011-0", "m_mode": "80012-8"}, (0.8, 7)),
-    Quantity("lvpwd", "cm", "lv", {"": "18152-9"}, (0.3, 2.5)),
-    Quantity("ivsd", "cm", "septum", {"": "18154-5"}, (0.3, 2.5)),
+    Quantity("lvpwd", "cm", "lv", {"": "18152-9", "2d": "80032-6", "m_mode": "80031-8"}, (0.3, 2.5)),
+    Quantity("ivsd", "cm", "septum", {"": "18154-5", "2d": "79969-2", "m_mode": "79968-4"}, (0.3, 2.5)),
     Quantity("la_volume", "mL", "la", {"a4c": "79986-6", "a2c": "79985-8", "biplane": "79983-3"}, (2, 300)),
 )
 
@@ -58,8 +59,12 @@ METHODS = {"a4c": "125208", "a2c": "125208", "biplane": "125207", "teichholz": "
 """Method → its code as a Measurement Method (scheme DCM, CID 12228)."""
 
 
+@functools.cache
 def quantity_named(name: str) -> Quantity | None:
-    """Return the quantity with this name or alias, whatever its case and separators; None if there is none."""
-    name = re.sub(r"\W", "", name)  # as in "LVEF (%)"
-    known = term(name, "number")
-    return next((each for each in QUANTITIES if folded(each.name) == folded(known.name if known else name)), None)
+    """Return the quantity with this name or alias, which its own unit may follow, as in ``EDV (mL)``; else None."""
+    for quantity in QUANTITIES:
+        bare = folded(re.sub(r"\W", "", name)).removesuffix(quantity.unit.lower())
+        known = term(bare, "number")
+        if folded(quantity.name) == folded(known.name if known else bare):
+            return quantity
+    return None

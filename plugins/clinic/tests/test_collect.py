@@ -135,6 +135,8 @@ def regions(*specs):
         ({"StageName": "Pre Peak"}, "cine", ["stress"]),
         ({"StageNumber": 1, "StageCodeSequence": code("434161005", "SCT")}, "cine", ["stress"]),
         ({"StageCodeSequence": code("F-01604", "SRT")}, "cine", []),
+        ({"StageCodeSequence": code("F-01602", "SRT")}, "cine", []),
+        ({"StageCodeSequence": code("P5-01201", "SRT")}, "cine", []),
         ({"pixels": noise(0, 9), "FrameTime": 40}, "cine", ["short"]),
         ({"pixels": noise(0, 4), "FrameTime": 100}, "cine", []),
         ({"pixels": noise(0, 1).repeat(10, 0)}, "still", [""]),
@@ -190,6 +192,13 @@ def test_patients_are_joined_through_unused_files_and_recordings():
     assert column(rows, "visit_time") == ["0", "1", "2", "0"]
 
 
+def test_a_patient_stays_one_if_only_some_studies_name_the_issuer():
+    for study, (issuer, born) in enumerate([("", "19610302"), ("PACS", "19610302"), ("ELSEWHERE", "19700101")], 1):
+        write(f"{study}", study, PatientID="SECRET", IssuerOfPatientID=issuer, PatientBirthDate=born)
+    a, b, c = column(collect()[0], "group_id")
+    assert a == b != c
+
+
 def test_an_anonymisers_placeholders_join_nobody(capsys):
     for study in range(1, 5):
         write(f"{study}", study, StudyInstanceUID="1.1", SOPInstanceUID="1.2")
@@ -239,6 +248,8 @@ EF = "ejection_fraction"
         ([number(50), number(44, loinc="79991-6")], {EF: "44", f"{EF}_method": "biplane"}),
         ([number(70, modifier("G-C036", "125209", "SRT"))], {EF: None, f"{EF}_teichholz": "70"}),
         ([number(50), group(modifier("18139-6", "434161005"), number(75))], {EF: "50"}),
+        ([number(50, loinc="79993-2"), number(44, loinc="79990-8")], {EF: "44", f"{EF}_method": "3d"}),
+        ([number(9, loinc=each, unit="mm") for each in ("79969-2", "80031-8")], {"ivsd": "0.9", "lvpwd": "0.9"}),
         ([number(50, modifier("111001", "medvid"))], {EF: None}),
         ([number(48, modifier("370129005", "125209"), loinc="29436-3", unit="mm")], {"lvidd": "4.8"}),
     ],
@@ -297,6 +308,19 @@ def test_doubtful_tables_are_refused_with_advice_that_works(refusal, text, messa
     assert "SECRET" not in said
     if advice:
         main(["data", "collect", "export", *table(text), *advice.split()])
+
+
+def test_a_column_may_name_the_usual_unit():
+    write("a")
+    row = collect(*table("accession,EDV (ml),IVSd_cm,LVIDd [mm]\n001,120,0.9,48"))[0]["a"]
+    assert [row.get(name) for name in ("edv", "ivsd", "lvidd")] == ["120", "0.9", None]
+
+
+def test_a_split_need_not_cover_the_export():
+    write("a"), write("b", 2), write("c", 3)
+    rows, files = collect(*table("accession,EF,split\n001,50,train\n002,60,test"))
+    assert column(rows, "split") == ["train", "test"]
+    assert files["c"]["reason"] == "the table gives it no split"
 
 
 def test_odd_labels_are_pointed_out(capsys):

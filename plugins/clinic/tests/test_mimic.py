@@ -1,6 +1,7 @@
 """MIMIC-IV-ECHO: the join, the labels and the split."""
 
 import gzip
+import shlex
 from pathlib import Path
 
 import numpy as np
@@ -97,6 +98,12 @@ def test_grades_and_views(root):
     assert index.outputs[0].classes == ("low", "high")
     assert {int(case.group_id): case.targets["label"] for case in index.cases} == {0: 1, 1: 0, 4: 1, 5: 0, 8: 1, 9: 0}
     assert [case.view for case in index.cases[:2]] == ["a4c", ""]
+
+
+def test_collect_points_to_the_labels_of_the_data_set(root, capsys):
+    main(["data", "collect", root.name])
+    main(shlex.split(capsys.readouterr().out.rpartition("medvid-run")[2]))
+    assert "40 to 51" in capsys.readouterr().out
 
 
 def test_mistakes(root):

@@ -86,4 +86,4 @@ def run(arguments: argparse.Namespace) -> None:
     columns = list(labels.columns) if labels else []
     lines = [*summary.coverage(rows, columns), *(f"note     {note}" for note in (*notes, *studies.remarks(files)))]
     lines.append(f"wrote    {out} and {listing}; their paths may name patients, so keep both private")
-    print(printable("\n".join([*lines, *summary.next_steps(out, rows, columns)])))
+    print(printable("\n".join([*lines, *summary.next_steps(root, out, rows, columns)])))

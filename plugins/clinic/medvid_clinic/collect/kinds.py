@@ -30,7 +30,8 @@ _CLASSES = {
 _FLAT, _M_MODE, _SPECTRAL = 1, 2, 3  # RegionSpatialFormat, PS3.3 C.8.5.5
 _TISSUE, _FLOW = 1, 2  # RegionDataType
 _M_MODE_BITS, _SPECTRAL_BITS, _COLOUR_BITS, _VOLUME_BITS = 0x22, 0x0C, 0x110, 0x40  # ImageType, PS3.3 C.8.5.6.1.1
-_REST_CODES = ("128975004", "307153007")  # resting state, before procedure: CID 12002
+# resting state, before procedure (CID 12002); baseline state; retired codes for images at baseline and before stress
+_REST_CODES = ("128975004", "307153007", "128974000", "P5-01201", "P5-01202")
 _REST_NAMES = re.compile(r"rest(ing)?|base(line)?|pre.?(exercise|stress)", re.IGNORECASE)
 _VIEWS = {each.code: each.name for each in TERMS if each.kind == "view"}
 
@@ -97,7 +98,7 @@ def code_of(item: Dataset, keyword: str) -> str:
 
 
 def is_rest(code: str) -> bool:
-    """Whether the SNOMED CT code of a stage means rest."""
+    """Whether the code of a stage means rest."""
     return code in _REST_CODES
 
 

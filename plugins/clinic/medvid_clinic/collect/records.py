@@ -21,7 +21,7 @@ from medvid_standard.formats import dicom_header as header
 if TYPE_CHECKING:
     from pydicom.dataset import Dataset
 
-VERSION = 1
+VERSION = 2
 """Raise it when a file would get another record, so that caches are not used."""
 
 IDS = {"uid": "StudyInstanceUID", "accession": "AccessionNumber", "patient": "PatientID"}
@@ -44,6 +44,7 @@ class Record:
         kind: such as ``cine``, ``colour``, ``still`` or ``report``.
         against: the reasons to leave it out, each under the word of ``--include`` that overrules it, or under ``""``.
         patient: a pseudonym, like ``study``, ``instance`` and ``stage``.
+        person: a pseudonym of PatientID and birth date, whoever issued the id.
         ids: keys of `IDS`, and ``date`` → `hidden` value.
         day: of the study, counted from a day that depends on the key.
         series: number of its series.
@@ -56,6 +57,7 @@ class Record:
     kind: str
     against: dict[str, str]
     patient: str = ""
+    person: str = ""
     study: str = ""
     instance: str = ""
     stage: str = ""
@@ -111,12 +113,13 @@ def _from_header(dataset: Dataset) -> Record:
     stage, rest = kinds.stage_of(dataset)
     if not rest:
         against["stress"] = "a stage other than rest"
-    date = date_of(_text(dataset, "StudyDate"))
+    date, born = (date_of(_text(dataset, keyword)) for keyword in ("StudyDate", "PatientBirthDate"))
     ids = {name: _text(dataset, keyword) for name, keyword in IDS.items()} | {"date": str(date or "")}
     return Record(
         kind,
         against,
         patient=header.patient(dataset),
+        person=hidden(f"{ids['patient']} {born}") if ids["patient"] and born else "",
         study=header.study(dataset),
         instance=pseudonym("file", _text(dataset, "SOPInstanceUID")),
         stage=pseudonym("stage", stage),

@@ -17,7 +17,7 @@ _NAME, _VALUE = "ConceptNameCodeSequence", "ConceptCodeSequence"
 _METHOD, _VIEW, _STAGE, _SELECTED, _ALGORITHM = "370129005", "111031", "18139-6", "121404", "111001"
 _FACTORS = {"%": {"%": 1.0}, "cm": {"cm": 1.0, "mm": 0.1, "m": 100.0}, "mL": {"ml": 1.0, "cm3": 1.0, "l": 1000.0}}
 _BY_METHOD = {"": "", METHODS["biplane"]: "biplane", METHODS["teichholz"]: "teichholz", "125206": "cube"}
-_PREFERRED = ("biplane", "", "a4c", "a2c", "single_plane", "2d", "m_mode", "other")
+_PREFERRED = ("biplane", "3d", "", "a4c", "a2c", "single_plane", "2d", "m_mode", "other")
 _FROM_DIAMETERS = ("teichholz", "teichholz_m_mode", "cube")
 
 

@@ -100,7 +100,7 @@ def _join_patients(files: Sequence[File]) -> None:
         return name
 
     for file in files:
-        for shared in filter(None, (file.record.patient, file.record.pixels)):
+        for shared in filter(None, (file.record.patient, file.record.person, file.record.pixels)):
             parents[root(file.study)] = root(shared)
     counts = Counter(file.record.patient for file in files if file.record.patient)
     names: dict[str, str] = {}
@@ -118,7 +118,7 @@ def remarks(files: Sequence[File]) -> list[str]:
         (
             {file.group for file in files if file.record.patient not in ("", file.group)},
             "patient",
-            "with several ids that share a study or a recording: joined",
+            "with several ids or issuers: joined by study, recording, or id and birth date",
         ),
         (
             [file for file in used if file.study != file.record.study],

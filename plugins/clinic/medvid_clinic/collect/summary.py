@@ -13,6 +13,7 @@ from statistics import median
 from medvid_clinic.collect.labels import Cells
 from medvid_clinic.collect.scan import has_dicom
 from medvid_clinic.collect.studies import File
+from medvid_clinic.datasets.mimic_tables import RECORDS, find_table
 from medvid_clinic.measurements import QUANTITIES
 from medvid_core.errors import counted, few
 from medvid_core.plugins import registry
@@ -72,8 +73,11 @@ def coverage(rows: Sequence[Cells], columns: Sequence[str]) -> Iterator[str]:
                 yield f"note     the median {name} is {middle:g}: is it in {quantity.unit}?"
 
 
-def next_steps(out: Path, rows: Sequence[Cells], columns: Sequence[str]) -> Iterator[str]:
+def next_steps(root: Path, out: Path, rows: Sequence[Cells], columns: Sequence[str]) -> Iterator[str]:
     """Yield the commands that follow: for the classes, or else for the first column of numbers."""
+    if not columns and find_table(root, RECORDS):  # MIMIC-IV-ECHO brings its own labels
+        yield f"next     {_typed('data', 'check', root, 'dataset=mimic-iv-echo')}"
+        return
     wanted = [name for name in (*_CLASSES, *columns, *(each.name for each in QUANTITIES)) if _is_target(name, rows)]
     if not wanted:
         yield "next     to train, repeat this with --labels TABLE --overwrite (classes: --columns label=COLUMN)"

@@ -61,16 +61,19 @@ def manifest_rows(
 ) -> tuple[list[Cells], list[str]]:
     """Return the rows of a manifest in ``folder`` for the export ``root``, and remarks on the labels.
 
+    A manifest needs a split in every row or in none, so files that lack one get that as their ``reason``.
+
     Raises:
         DataError: see `join`.
     """
     used = [file for file in files if not file.reason]
     given, notes = join(labels, files) if labels and used else ({}, [])
-    reported, days, base = (
-        _reported(files, tuple(labels.columns) if labels else ()),
-        visit_days(used),
-        _base(root, folder),
-    )
+    if any("split" in cells for cells in given.values()):
+        for file in used:
+            file.reason = "" if "split" in given.get(file.name, {}) else "the table gives it no split"
+        used = [file for file in used if not file.reason]
+    reported = _reported(files, tuple(labels.columns) if labels else ())
+    days, base = visit_days(used), _base(root, folder)
     rows = []
     for file in used:
         row = {"file": f"{base}/{file.name}", "case_id": case_id(file), "group_id": file.group}
