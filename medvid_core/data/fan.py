@@ -25,8 +25,8 @@ import numpy as np
 import numpy.typing as npt
 from scipy import ndimage
 
+from medvid_core.data.box import Box
 from medvid_core.data.cases import Array, Case, Source
-from medvid_core.data.geometry import Box
 from medvid_core.data.readers import frames as frame_files
 from medvid_core.data.readers import image_size, read_images
 from medvid_core.data.readers.formats import stem

@@ -3,29 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple, TypeVar
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from medvid_core.data.cases import Array
-
-X = TypeVar("X", Tensor, Array)
-
-
-class Box(NamedTuple):
-    """A rectangle of whole source pixels."""
-
-    top: int
-    left: int
-    height: int
-    width: int
-
-    def cut(self, x: X) -> X:
-        """Return this part of pictures [...,H,W], a tensor of any kind or an array."""
-        part = x[..., self.top : self.top + self.height, self.left : self.left + self.width]
-        return part.as_subclass(type(x)) if isinstance(x, Tensor) else part
+from medvid_core.data.box import Box
 
 
 def resize_affine(source: tuple[int, int], size: Sequence[int]) -> Tensor:

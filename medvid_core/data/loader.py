@@ -18,9 +18,9 @@ from torch.utils.data import DataLoader, Dataset
 
 from medvid_core.config import AugmentConfig, ClipConfig
 from medvid_core.data import geometry
+from medvid_core.data.box import Box
 from medvid_core.data.cases import LATEST, UNLABELLED, Array, Batch, Case, Sample
 from medvid_core.data.fan import fan_box
-from medvid_core.data.geometry import Box
 from medvid_core.data.readers import image_size, read_images, read_masks, read_numbers, read_stream
 from medvid_core.data.sampling import ClipItem, ClipKey, RankBatches, random_start, sample_rng, window
 from medvid_core.data.streams import Step

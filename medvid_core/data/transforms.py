@@ -19,8 +19,8 @@ from torchvision.transforms import v2
 from torchvision.transforms.v2 import functional as VF
 
 from medvid_core.config import AugmentConfig
+from medvid_core.data.box import Box
 from medvid_core.data.cases import UNLABELLED, Array
-from medvid_core.data.geometry import Box
 from medvid_core.specs import ClipSpec
 
 LUMA = (0.299, 0.587, 0.114)

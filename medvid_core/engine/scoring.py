@@ -17,9 +17,10 @@ from torch import Tensor, nn
 
 from medvid_core.config import EvaluateConfig
 from medvid_core.contract import mapping_of
+from medvid_core.data.box import Box
 from medvid_core.data.cases import UNLABELLED, Case
 from medvid_core.data.contents import all_classes, classes_of
-from medvid_core.data.geometry import Box, crop_box, to_source
+from medvid_core.data.geometry import crop_box, to_source
 from medvid_core.data.loader import ClipPlan, read_case_masks
 from medvid_core.engine.devices import gathered, waiting_group
 from medvid_core.engine.inference import (

@@ -15,9 +15,10 @@ from PIL import Image, ImageDraw
 from medvid_core.compose import compose
 from medvid_core.config import ClipConfig
 from medvid_core.data import fan
+from medvid_core.data.box import Box
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.fan import estimate, fan_box
-from medvid_core.data.geometry import Box, crop_affine
+from medvid_core.data.geometry import crop_affine
 from medvid_core.data.loader import ClipPlan, load_sample
 from medvid_core.data.sampling import window
 from medvid_core.engine.inference import FrameBlock

@@ -18,6 +18,7 @@ from medvid_core import open_dataset
 from medvid_core.cli.main import main
 from medvid_core.engine.progress import Progress
 from medvid_core.tables import read_rows
+from medvid_core.testing.subject import heavy_after_import
 
 
 @pytest.fixture(autouse=True)
@@ -407,3 +408,7 @@ def test_the_printed_commands_work(name, capsys):
     collect()
     main(*printed("or "))
     assert len([path for path in Path("predictions").iterdir() if path.is_dir()]) == 7
+
+
+def test_processes_that_read_files_import_no_torch():
+    assert "torch" not in heavy_after_import(("medvid_clinic.collect.records",))

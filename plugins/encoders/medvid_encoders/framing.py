@@ -11,9 +11,9 @@ import numpy as np
 
 from medvid_core.config import ClipConfig
 from medvid_core.data import transforms
+from medvid_core.data.box import Box
 from medvid_core.data.cases import Array, Case, Source
 from medvid_core.data.fan import fan_box
-from medvid_core.data.geometry import Box
 from medvid_core.data.readers import read_images
 from medvid_core.errors import ConfigError, DataError
 from medvid_encoders.catalogue import Design

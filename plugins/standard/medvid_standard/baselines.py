@@ -13,9 +13,9 @@ from torch import Tensor, nn
 
 from medvid_core.config import ClipConfig
 from medvid_core.data import transforms
+from medvid_core.data.box import Box
 from medvid_core.data.cases import Case
 from medvid_core.data.fan import fan_box
-from medvid_core.data.geometry import Box
 from medvid_core.data.loader import read_case_masks
 from medvid_core.data.readers import frame_size, image_size
 from medvid_core.engine.inference import Answers

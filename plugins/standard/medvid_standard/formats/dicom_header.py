@@ -12,7 +12,7 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from medvid_core.data.geometry import Box
+from medvid_core.data.box import Box
 from medvid_core.pseudonyms import pseudonym
 
 if TYPE_CHECKING:

@@ -8,9 +8,9 @@ from typing import Any
 
 from PIL import Image, ImageDraw
 
+from medvid_core.data.box import Box
 from medvid_core.data.cases import Case
 from medvid_core.data.fan import fan_box, fan_mask
-from medvid_core.data.geometry import Box
 from medvid_core.data.readers import image_size, read_images
 from medvid_core.engine.progress import Progress
 from medvid_core.errors import DataError
