@@ -20,7 +20,7 @@ from medvid_core.engine import checkpoint
 from medvid_core.errors import CheckpointError, ConfigError, did_you_mean
 from medvid_core.files import locked
 from medvid_core.model_info import ModelInfo
-from medvid_core.models import model_spec, sha256
+from medvid_core.models import MODEL_FILE, model_spec, sha256
 from medvid_core.specs import ModelSpec, Weights, resolve
 from medvid_core.weights import downloads, read_state
 
@@ -87,6 +87,8 @@ def find(models: Sequence[ModelSpec], given: Path, source: str | None = None) ->
     if not given.is_file():
         if weights := listed.get(str(given)):
             return Found(downloads() / weights.file, weights.source, weights, named=True)
+        if (given / MODEL_FILE).is_file():
+            raise CheckpointError(f"{given} is a folder. Give the file in it: {given / MODEL_FILE}")
         names = f"{did_you_mean(str(given), listed)} To see weights by name: medvid-run plugins weights"
         raise CheckpointError(f"The weights file {given} does not exist.{names if listed else ''}")
     if source in listed:

@@ -11,12 +11,16 @@ from torch import nn
 
 from medvid_core.data.cases import Case
 from medvid_core.data.folds import read_folds
+from medvid_core.data.identity import MEMORY, Memory
 from medvid_core.data.readers.formats import format_notes
 from medvid_core.data.sampling import RankBatches, steps_per_epoch
 from medvid_core.data.splits import STRADDLING, straddles
+from medvid_core.engine.pooling import choice_notes
+from medvid_core.engine.record import read_json, read_splits
 from medvid_core.errors import few, quoted
 from medvid_core.losses.base import ChecksTraining
 from medvid_core.model_info import ModelInfo
+from medvid_core.models import run_of
 
 if TYPE_CHECKING:
     from medvid_core.engine.session import Session, Start
@@ -45,9 +49,27 @@ def on_training(session: Session, start: Start) -> list[str]:
     if anew:
         notes += _too_short(session.batches, session.composed.config.train.max_steps)
     notes += format_notes(data.index.cases, session.info.black_out)
+    if start.weights is not None and start.past is None:
+        notes += _learnt_before(run_of(start.weights), data.splits["test"])
     if session.reported != "test":  # also where the test cases have gone since
         notes.append(f"no test cases: the result is that of the {session.reported} cases, and too optimistic")
     return notes
+
+
+LEARNT_BEFORE = (
+    "the run that made --weights was trained or validated on some of the test cases, or on patients with their ids: "
+    "the result is too optimistic"
+)
+
+
+def _learnt_before(run: Path, tested: Sequence[Case]) -> list[str]:
+    """Warn if the run whose weights this one starts from has learnt from its test cases."""
+    if not (stored := read_json(run / MEMORY)):
+        return []
+    memory, parts = Memory.from_dict(stored), read_splits(run)
+    learnt = {*parts["train"], *parts["val"]}
+    seen = learnt.intersection(memory.same_recordings(tested).values())
+    return [LEARNT_BEFORE] if seen or memory.same_patients(tested, learnt, named=False) else []
 
 
 def _frozen_at_random(model: nn.Module) -> list[str]:
@@ -109,6 +131,7 @@ def on_data(session: Session) -> list[str]:
             f"on more (split.val){other}"
         )
     notes += [*session.data.notes, *on_weights(session.info, composed.dataset.name)]
+    notes += choice_notes(composed.config.study, session.data.index.cases, session.info.outputs)
     if straddles(splits):
         notes.append(STRADDLING)
     file, skipped = composed.config.split.file, session.data.index.skipped

@@ -24,7 +24,7 @@ from medvid_core.engine.load import Loaded, described, load
 from medvid_core.engine.matching import Matching
 from medvid_core.engine.open_data import index_data, require_one_key
 from medvid_core.engine.open_videos import compose_for, config_beside
-from medvid_core.engine.pooling import as_studies, count_studies, study_notes, use_pooling
+from medvid_core.engine.pooling import as_studies, count_studies, other_views, study_notes, use_pooling
 from medvid_core.engine.prepare_videos import PreparedCases, plan_clips
 from medvid_core.engine.progress import Progress
 from medvid_core.engine.record import (
@@ -273,6 +273,7 @@ def _choose(loaded: Loaded, data: str | None, split: str | None, settings: Seque
             *chosen.notes,
             *format_notes(chosen.cases, info.black_out),
             *study_notes(chosen.cases, pooling),
+            *other_views(info.pooling, studies),
             *calibration_notes(describe(loaded.model)),
             *on_weights(info, composed.dataset.name),
         ],

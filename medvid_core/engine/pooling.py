@@ -14,7 +14,7 @@ from medvid_core.compose import build_section, parse_overrides
 from medvid_core.config import StudyConfig
 from medvid_core.data.cases import Case
 from medvid_core.engine.ensemble import Ensemble
-from medvid_core.errors import ConfigError, few
+from medvid_core.errors import ConfigError, did_you_mean, few
 from medvid_core.models import describe
 from medvid_core.plugins import registry
 from medvid_core.specs import OutputSpec, PoolingSpec
@@ -39,6 +39,8 @@ def choose_pooling(config: StudyConfig, cases: Sequence[Case], outputs: Sequence
     Raises:
         ConfigError: pooling was asked for, but outputs, ground truth or views do not allow it.
     """
+    if config.pool == "none" and config.views:
+        raise ConfigError("study.views needs one answer per study. Set study.views=[], or study.pool=mean.")
     studies = _by_study(cases)
     asked = config.pool != "auto" or bool(config.views)
     if config.pool == "none" or (not asked and len(studies) == len(cases)):
@@ -69,6 +71,28 @@ def _obstacle(studies: Sequence[Sequence[Case]], outputs: Sequence[OutputSpec]) 
     return ""
 
 
+def choice_notes(config: StudyConfig, cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> list[str]:
+    """Say what may be a typo: ground truth that keeps studies from being pooled, and views that no video has."""
+    studies, notes = list(_by_study(cases).values()), []
+    expected = config.pool == "auto" and len(studies) < len(cases)
+    if expected and all(task_of(o).belongs_to == "clip" for o in outputs) and (why := _obstacle(studies, outputs)):
+        notes.append(f"one answer per video, not per study: {why}")
+    known = {case.view for case in cases}
+    for view in config.views:
+        if view.casefold() not in map(str.casefold, known):
+            notes.append(f"no video has the view {view!r} of study.views.{did_you_mean(view, known)}")
+    return notes
+
+
+def other_views(trained: Pooling, cases: Sequence[Case]) -> list[str]:
+    """Warn if videos or studies are answered from views that a model, whose own pooling is ``trained``, never saw."""
+    config = StudyConfig(views=trained.get("views", ()))
+    other = [video.case_id for case in cases for video in case.clips or (case,) if not config.takes(video.view)]
+    if not other:
+        return []
+    return [f"the model is made for {few(config.views)}, but {len(other)} video(s) name no such view: {few(other)}"]
+
+
 def use_pooling(model: nn.Module, cases: Sequence[Case], settings: Sequence[str], otherwise: str = "none") -> Pooling:
     """Set and return the pooling of a trained model for some data: its own, changed by words ``study.KEY=VALUE``.
 
@@ -82,6 +106,8 @@ def use_pooling(model: nn.Module, cases: Sequence[Case], settings: Sequence[str]
     words = {key.partition(".")[2]: v for key, v in parse_overrides(settings).items() if key.startswith("study.")}
     values = {"pool": "auto" if words or own else otherwise, **own, **words}
     values.pop("fitted", None)
+    if values["pool"] == "none" and "views" not in words:
+        values.pop("views", None)
     chosen = choose_pooling(build_section("medvid_core.config:StudyConfig", "study", values), cases, info.outputs)
     fitted = bool(chosen and pooling_spec(chosen["pool"]).fit)
     if fitted and any(chosen[key] != own.get(key) for key in ("pool", "features")):

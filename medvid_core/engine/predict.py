@@ -22,7 +22,7 @@ from medvid_core.engine.devices import accelerator, choose_backends, gathered, w
 from medvid_core.engine.inference import FrameBlock, Pointing, Prompts, Windows, predict_case, segment_case
 from medvid_core.engine.load import load
 from medvid_core.engine.open_videos import Opened, check_words, config_beside, open_videos, prepared
-from medvid_core.engine.pooling import as_studies, study_notes, use_pooling
+from medvid_core.engine.pooling import as_studies, other_views, study_notes, use_pooling
 from medvid_core.engine.progress import Progress
 from medvid_core.engine.record import read_json, scan_lines, write_json
 from medvid_core.engine.results import Predicted, Request, Writer
@@ -155,12 +155,12 @@ def _by_study(opened: Opened, model: torch.nn.Module, settings: Sequence[str], p
     """Return one case per study if the model or the settings ask for that, and say so."""
     videos, trained_so = [case for case, _ in opened.cases], describe(model).pooling
     pooling = use_pooling(model, videos, settings)
+    for line in (*study_notes(videos, pooling), *other_views(trained_so, as_studies(videos, pooling))):
+        progress.say(f"note     {line}")
     if not pooling:
         if trained_so and not any(case.study_id for case in videos):
             progress.say("note     one answer per video: for one per study, give a table with the column study_id")
         return opened
-    for line in study_notes(videos, pooling):
-        progress.say(f"note     {line}")
     studies = as_studies([replace(case, recording=fingerprint(case)) for case in videos], pooling)
     return replace(opened, cases=list(zip(studies, safe_names([study.case_id for study in studies]), strict=True)))
 

@@ -438,8 +438,9 @@ def _start_from(model: nn.Module, weights: Path, source: str | None) -> ImportRe
     if "base" in header:
         tensors = load_model(weights).state_dict()
     if isinstance(header.get("model"), dict):
-        theirs = ModelInfo.from_dict(header["model"]).clip
-        normalised_as(model, theirs.mean, theirs.std)
+        theirs = ModelInfo.from_dict(header["model"])
+        _require_same_order(describe(model), theirs, weights)
+        normalised_as(model, theirs.clip.mean, theirs.clip.std)
     try:
         model.load_state_dict(tensors)
     except RuntimeError as error:
@@ -448,6 +449,16 @@ def _start_from(model: nn.Module, weights: Path, source: str | None) -> ImportRe
             why = "its outputs or settings differ. To take only the encoder, add --source encoder"
         raise CheckpointError(f"The weights in {weights} do not fit this model: {why}") from error
     return None
+
+
+def _require_same_order(ours: ModelInfo, theirs: ModelInfo, weights: Path) -> None:
+    """Refuse weights for the same classes in another order: they would load, and give each class another's answer."""
+    for output, before in zip(ours.outputs, theirs.outputs, strict=False):
+        if tuple(output.classes) != tuple(before.classes) and set(output.classes) == set(before.classes):
+            raise CheckpointError(
+                f"{weights} predicts {output.name} in the order [{','.join(before.classes)}], but the data have "
+                f"[{','.join(output.classes)}]. Give them the file's order, with dataset.labels or dataset.classes."
+            )
 
 
 def _base(start: Start, model: nn.Module, begun: ImportReport | None) -> Base | None:

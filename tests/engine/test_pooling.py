@@ -15,9 +15,10 @@ from PIL import Image
 
 from medvid_core import Case, ConfigError, DataError, OutputSpec, load_model
 from medvid_core.config import StudyConfig
-from medvid_core.engine.pooling import as_studies, choose_pooling, study_notes
+from medvid_core.engine.pooling import as_studies, choice_notes, choose_pooling, study_notes
 from medvid_core.engine.predict import predict
 from medvid_core.tables import read_rows
+from medvid_standard.datasets import manifest
 from medvid_standard.pooling import bags, fitted
 
 NUMBER = OutputSpec(name="y", task="regression", classes=("y",))
@@ -73,6 +74,8 @@ def test_a_study_belongs_to_one_patient_and_counts_copies_once():
 def test_a_classifier_of_views_is_not_pooled():
     videos = [video("a", targets={"y": 0}), video("b", targets={"y": 1})]
     assert choose_pooling(StudyConfig(), videos, [CLASS]) == {}
+    assert "videos of study s differ in y" in choice_notes(StudyConfig(), videos, [CLASS])[0]
+    assert choice_notes(StudyConfig(pool="none"), videos, [CLASS]) == []
     with pytest.raises(ConfigError, match="videos of study s differ in y"):
         choose_pooling(StudyConfig(pool="mean"), videos, [CLASS])
 
@@ -149,6 +152,48 @@ def test_commands_count_studies(words, medvid, refused, monkeypatch):
     assert "left out 1A" in str(json.loads(Path("damaged/summary.json").read_text())["notes"])
 
 
+def notes(record):
+    return " ".join(json.loads(Path(record).read_text("utf-8"))["notes"])
+
+
+def test_a_patient_named_in_one_row_holds_for_the_study(words):
+    Path("merged.csv").write_text("file,study_id,group_id,label\n1A.png,s,p,a\n1B.png,s,,a\n2A.png,t,,b")
+    for read in (manifest.index, manifest.unlabelled):
+        assert [case.group_id for case in read(Path("merged.csv"), manifest.ManifestConfig()).cases] == ["p", "p", "t"]
+
+
+@pytest.mark.slow
+def test_views_are_never_ignored_in_silence(words, medvid, refused):
+    assert "needs one answer per study" in refused(*words, "study.views=[A]", "study.pool=none")
+    medvid(*words, "study.views=[a,BB]", "--out", "run")
+    assert "no video has the view 'BB'" in notes("run/run.json")
+    assert "the view 'a'" not in notes("run/run.json")
+    medvid("evaluate", "run", "study.pool=none", "--split", "all", "--out", "videos")
+    assert "8 video(s) name no such view" in notes("videos/summary.json")
+
+
+@pytest.mark.slow
+def test_a_refit_notices_other_parts_and_another_order_of_classes(words, medvid, refused):
+    medvid(*words, "dataset.label_column=site", "--out", "run")
+    refit = ("--config", "run/config.yaml", "train.max_steps=0", "--weights", "run/model.safetensors")
+    assert "is a folder" in refused(*refit[:-1], "run")
+    assert "in the order [0,1]" in refused(*refit, "dataset.labels=[1,0]")
+    medvid(*refit, "dataset.labels=[0,1]", "--out", "same")
+    assert "too optimistic" not in notes("same/run.json")
+    medvid(*refit, "split.test=0.5", "--out", "other")
+    assert "too optimistic" in notes("other/run.json")
+
+
+@pytest.mark.slow
+def test_attention_does_not_depend_on_the_cache_of_features(words, medvid, monkeypatch):
+    uneven = {"w": torch.ones(fitted.WIDTH, 1), "std": torch.ones(1)}
+    monkeypatch.setattr(fitted, "attention_state", lambda *given: next(fitted._course(*given)) | uneven)
+    medvid(*words[2:], "--model", "probe", "model.tuning=frozen", "study.pool=attention", "--out", "run")
+    for out in ("cold", "warm"):
+        medvid("evaluate", "run", "--split", "all", "cache=new", "--out", out)
+    assert Path("cold/clips.csv").read_text() == Path("warm/clips.csv").read_text()
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("pool", ["views", "attention"])
 def test_folds_comparisons_and_processes(pool, words, medvid, refused):
@@ -157,6 +202,7 @@ def test_folds_comparisons_and_processes(pool, words, medvid, refused):
     assert "Leave --final out" in refused("cv", *(w for w in words if "split.test" not in w), "--final")
     medvid("cv", *(w for w in words if "split.test" not in w), "--folds", "2", "--resamples", "100", "--out", "cv")
     assert sorted(answers("cv/cases.csv")) == sorted(f"s{number}" for number in range(12))
+    assert "that made --weights was trained" in Path("cv/cv.md").read_text("utf-8")
     assert "were not scored" not in Path("cv/cv.md").read_text("utf-8")
     each = []
     for number, model in enumerate(("cv", "cv/fold0", "cv/fold1")):

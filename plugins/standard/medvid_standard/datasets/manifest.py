@@ -209,7 +209,19 @@ def _rows(table: Path, config: ManifestConfig) -> list[_Row]:
     if len(lines) == 1:
         raise DataError(f"{table} has a header and no rows. Add one row for each clip.")
     classes = (*config.labels, *config.classes)
-    return [_row(table, header, number, cells, classes) for number, cells in lines[1:]]
+    return _with_patients([_row(table, header, number, cells, classes) for number, cells in lines[1:]])
+
+
+def _with_patients(rows: list[_Row]) -> list[_Row]:
+    """Give a study's patient to all its rows, or a split could divide it; merged cells fill only the first row."""
+    patients: dict[str, set[str]] = {}
+    for row in rows:
+        if row.cells.get("study_id") and row.cells.get("group_id"):
+            patients.setdefault(row.cells["study_id"], set()).add(row.cells["group_id"])
+    for row in rows:
+        if len(named := patients.get(row.cells.get("study_id", ""), set())) == 1:
+            (row.cells["group_id"],) = named
+    return rows
 
 
 def _header(table: Path, columns: list[str], config: ManifestConfig) -> list[str]:

@@ -79,13 +79,14 @@ def _inputs(model: nn.Module, layer: str | None) -> Iterator[list[Tensor]]:
             what = f"layer {layer!r}" if layer else "linear layer"
             raise ConfigError(f"The model runs no {what}. Name a layer that reads its features: study.features=NAME")
         seen.extend([torch.cat([end.float().flatten(1).mean(1) for end in ends]).cpu()] * len(inputs[0]["case_id"]))
-        ends.clear()
 
     with ExitStack() as hooks:
         for name, module in modules.items():
             if (layer and name == layer) or (not layer and isinstance(module, nn.Linear)):
                 hooks.enter_context(module.register_forward_pre_hook(enter))
         if modules:
+            # a frozen encoder runs before the model, and only if its features are not yet cached
+            hooks.enter_context(model.register_forward_pre_hook(lambda *_: ends.clear()))
             hooks.enter_context(model.register_forward_hook(leave))
         yield seen
 

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 
 from medvid_core.data.splits import STRADDLING, UNTESTED
+from medvid_core.engine.advice import LEARNT_BEFORE
 from medvid_core.engine.scoring import build_metrics, own_alarms
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.metrics.base import CaseMetric, Metric
@@ -226,8 +227,9 @@ def _notes(runs: Sequence[FinishedRun], metrics: Metrics) -> list[str]:
     part = runs[0].record.get("split")
     if part != "test":
         notes.append(f"There were no test cases: these are the {part} cases, and the results are too optimistic.")
-    if any(STRADDLING in (run.record.get("notes") or ()) for run in runs):
-        notes.append(f"{STRADDLING[0].upper()}{STRADDLING[1:]}.")
+    for leak in (STRADDLING, LEARNT_BEFORE):
+        if any(leak in (run.record.get("notes") or ()) for run in runs):
+            notes.append(f"{leak[0].upper()}{leak[1:]}.")
     notes += [
         f"{note[0].upper()}{note[1:]}." for note in runs[0].record.get("notes") or () if note.startswith(UNTESTED)
     ]

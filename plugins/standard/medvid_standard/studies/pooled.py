@@ -19,6 +19,7 @@ import numpy as np
 import numpy.typing as npt
 
 from medvid_core.data.splits import STRADDLING
+from medvid_core.engine.advice import LEARNT_BEFORE
 from medvid_core.engine.scoring import mask_classes, own_alarms, read_holding
 from medvid_core.metrics.base import CaseMetric, Metric, ScoredCase, confusion, mean
 from medvid_core.plain import parse_json
@@ -361,8 +362,9 @@ def _notes(
     if folds.held_out:
         notes.append(f"{len(folds.held_out)} case(s) are held out: they are in no fold.")
     notes += _skipped(runs, divided.lost)
-    if any(STRADDLING in (run.record.get("notes") or ()) for run in runs):
-        notes.append(f"{STRADDLING[0].upper()}{STRADDLING[1:]}.")
+    for leak in (STRADDLING, LEARNT_BEFORE):
+        if any(leak in (run.record.get("notes") or ()) for run in runs):
+            notes.append(f"{leak[0].upper()}{leak[1:]}.")
     notes += _of_all(runs)
     if studies := sum((run.record.get("studies") or {}).get("studies", 0) for run in runs):
         notes.append(f"{len(pooled.cases)} of {studies} studies were answered and scored.")
@@ -400,7 +402,7 @@ def _skipped(runs: Sequence[FinishedRun], lost: Mapping[str, frozenset[str]]) ->
 def _of_all(runs: Sequence[FinishedRun]) -> list[str]:
     """Return what every run noted at its start, except what is already said here in other words."""
     first, *others = [[str(note) for note in run.record.get("notes") or ()] for run in runs]
-    told = ("left out ", "… and ", STRADDLING)
+    told = ("left out ", "… and ", STRADDLING, LEARNT_BEFORE)
     return [
         f"All folds: {note.rstrip('.')}."
         for note in first
