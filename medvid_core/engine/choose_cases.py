@@ -218,12 +218,22 @@ def values_by(column: str, cases: Sequence[Case], splits: Mapping[str, str]) -> 
             f"The cases can be divided by: {', '.join(names)}."
         )
     found = [attributes.get(column, UNKNOWN) for attributes in known]
+    if column == "age" and len(set(found)) > 10:  # fewer may be bands already
+        found = list(map(_decade, found))
     if (count := len(set(found))) > MOST_PARTS:
         raise ConfigError(
             f"--by {column}: the {len(cases)} cases have {count} different values; a division has {MOST_PARTS} at "
-            "most. Every case's own values are in cases.csv."
+            "most. Add a column with a few bands to the manifest, and name that."
         )
     return found
+
+
+def _decade(age: str) -> str:
+    """Return ``60-69`` for 63 years, and ``90+`` for 90 or more; anything but a number stays as it is."""
+    if not age.replace(".", "", 1).isdecimal():
+        return age
+    start = int(float(age)) // 10 * 10
+    return f"{start}-{start + 9}" if start < 90 else "90+"
 
 
 def _attributes(case: Case, splits: Mapping[str, str]) -> dict[str, str]:

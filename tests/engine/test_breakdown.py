@@ -117,14 +117,14 @@ def test_columns_are_metadata_and_what_a_case_says_itself():
 
 
 def test_a_column_of_numbers_is_no_division():
-    cases = [case(number, metadata={"age": str(number)}) for number in range(MOST_PARTS + 1)]
+    cases = [case(number, metadata={"weight": str(number)}) for number in range(MOST_PARTS + 1)]
     with pytest.raises(ConfigError) as error:
-        values_by("age", cases, {})
+        values_by("weight", cases, {})
     assert str(error.value) == (
-        "--by age: the 41 cases have 41 different values; a division has 40 at most. Every case's own values are in "
-        "cases.csv."
+        "--by weight: the 41 cases have 41 different values; a division has 40 at most. "
+        "Add a column with a few bands to the manifest, and name that."
     )
-    assert len(set(values_by("age", cases[1:], {}))) == MOST_PARTS
+    assert len(set(values_by("weight", cases[1:], {}))) == MOST_PARTS
 
 
 # --- tables -------------------------------------------------------------------------------------------------------

@@ -22,6 +22,7 @@ from medvid_core.model_info import ModelInfo
 from medvid_core.models import describe, planned
 from medvid_core.tables import read_rows
 from medvid_standard.calibration.fit import Aims, with_calibration
+from medvid_standard.report.calibration import calibration_lines
 from medvid_standard.stream.stream import Streamer
 
 SMALL = ("preset=tiny", "clip.frames=2", "train.epochs=6", "train.evaluate_every=6", "evaluate.overlays=0")
@@ -210,3 +211,15 @@ def test_two_processes_write_the_same_file(model):
     subprocess.run([*launch, "calibrate", "run", "--name", "two"], check=True)
     one, two = (describe(load_model(file)).calibration[0] for file in (model, "run/two.safetensors"))
     assert (two.cases, two.slope) == (one.cases, pytest.approx(one.slope, rel=1e-4))
+
+
+def test_thresholds_and_prevalence_are_those_of_the_disease_not_of_normal(model, medvid):
+    medvid("evaluate", model, "evaluate.map=[a:abnormal,b+c:normal]", "--out", "abnormal")
+    (found,) = json.loads(Path("abnormal/summary.json").read_text())["probabilities"]
+    (fit,) = describe(load_model(model)).calibration
+    assert (found["finding"], found["positive"]) == ("abnormal", 5)
+    assert found["prevalence"]["assumed"] == pytest.approx(fit.prior[0])
+    assert {point["rule"]: point["threshold"] for point in found["operating_points"][:2]} == fit.thresholds["a"]
+
+    del found["calibrated"]  # as for a model that is flawless in validation
+    assert "largest Youden index" in calibration_lines([found])[-1]

@@ -6,6 +6,8 @@ from scipy import stats
 from sklearn.metrics import roc_auc_score
 
 from medvid_core import OutputSpec, create_metric
+from medvid_core.data.cases import Case
+from medvid_core.engine.choose_cases import values_by
 from medvid_core.engine.scoring import CaseRow
 from medvid_core.metrics.base import ScoredCase
 from medvid_standard.report.breakdown import breakdown_section, in_rows, looked_at
@@ -62,3 +64,10 @@ def test_five_of_either_class():
     assert found["b"] == {"site": "b", "cases": 12, "patients": 12, "too_few": True}
     assert (found["a"]["positive/y/x"], [name for name in found["a"] if "/z" in name]) == (5, [])
     assert found["c"]["auroc:gap"] == pytest.approx(roc_auc_score(y[24:], p[24:]) - roc_auc_score(y[:24], p[:24]))
+
+
+def test_ages_are_grouped_by_decade():
+    ages = ["0.5", "69.9", "101", "90+", *map(str, range(20, 70))]
+    cases = [Case(case_id=age, group_id=age, frames=1, streams={}, metadata={"age": age}) for age in ages]
+    assert values_by("age", cases, {})[:5] == ["0-9", "60-69", "90+", "90+", "20-29"]
+    assert values_by("age", cases[4:7], {}) == ["20", "21", "22"]

@@ -111,6 +111,11 @@ def test_export_pooling_calibration_and_other_data(medvid, checklist, refused, m
     assert "20 validation cases" in tripod["12f"]
     assert "not stated" not in [tripod[number] for number in ("12d", "20c", "23b", "24")]
 
+    assert re.search(r"evaluation 3 [^<]*cases\), uncalibrated: ECE [^<]* slope", tripod["23a"])
+    assert "NOT independent" not in claim["38"]
+    medvid("evaluate", "run/calibrated.safetensors", "--split", "val", "--out", "seen")
+    assert "NOT independent" in checklist("claim", "--evaluation", "seen")["38"]
+
     medvid("cardiobench", "run/a", "TMED2/AS")
     fit = json.loads(Path("run/a/summary.json").read_text())["model"]["calibration"][0]
     cut = fit["thresholds"]["as"]["largest Youden index"]

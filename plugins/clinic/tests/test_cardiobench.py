@@ -36,6 +36,8 @@ ANY = "--column p/label/mild --column p/label/severe --threshold 0.5"
         (f"{EF} PSAX/C-D-4,55", "EchoNet-Pediatric/EF", "FileName,EF_pred,view C-D-4.avi,55.0,PSAX"),
         (f"{EF} patient0027/2CH,50 patient0027/4CH,61", "CAMUS/EF", "patient_id,EF_pred patient0027,55.5"),
         ("case_id,predicted/m/lvesd,predicted/m/lvedd 0X,3,4", "EchoNet-LVH/LVIDd", "HashedFileName,LVIDd_pred 0X,4.0"),
+        (f"{EF} 0X1,0.5", "EchoNet-Dynamic/EF", "FileName,EF_pred 0X1,50.0"),
+        ("case_id,predicted/lvidd_mm 0X,45", "EchoNet-LVH/LVIDd", "HashedFileName,LVIDd_pred 0X,4.5"),
         (GRADES, f"TMED2/AS {ANY}", "study_id,as_pred,prob_as 13s1,1,0.5"),
         (
             "case_id,p/stemi/0,p/stemi/1 ES15_A4C,0.4,0.6",
@@ -82,6 +84,21 @@ def test_the_threshold_from_validation_holds_for_the_same_kind_of_answer(bench):
         bench(ASD, "CardiacNet/ASD")
     Path("summary.json").write_text(json.dumps({"model": {"calibration": [fit], "pooling": {}}}))
     assert bench(ASD, "CardiacNet/ASD")["CardiacNet/ASD/medvid.csv"].endswith(" 7,1,0.25")
+
+
+def test_a_renamed_class_keeps_its_threshold_and_a_merged_one_has_none(bench, capsys):
+    def mapped(*names):
+        fit = {"output": "label", "answers": "single videos", "thresholds": {"hole": {YOUDEN: 0.2}, "ASD": {YOUDEN: 1}}}
+        mapping = {"outputs": {"label": {"classes": {"ASD": {"model": names}}}}}
+        Path("summary.json").write_text(
+            json.dumps({"model": {"calibration": [fit], "pooling": {}}, "mapping": mapping})
+        )
+        return bench(ASD, "CardiacNet/ASD")["CardiacNet/ASD/medvid.csv"]
+
+    with pytest.raises(SystemExit):
+        mapped("hole", "ASD")
+    assert "merged classes" in capsys.readouterr().err
+    assert mapped("hole").endswith(" 7,1,0.25")
 
 
 def test_nothing_is_overwritten(bench):

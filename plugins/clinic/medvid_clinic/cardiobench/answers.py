@@ -17,6 +17,7 @@ from medvid_core.engine.record import read_json
 from medvid_core.errors import ConfigError, DataError, few
 from medvid_core.tables import read_rows
 from medvid_standard.calibration.decisions import YOUDEN
+from medvid_standard.mapping.units import split_unit, unit_by_range
 from medvid_standard.report.rundata import as_float
 from medvid_standard.studies.finished import read_scored
 from medvid_standard.tasks.points import lengths
@@ -84,7 +85,7 @@ def _column(results: Results, task: str) -> str:
     offered, found = results.columns("p" if task in FINDINGS else "predicted"), []
     for column in offered:
         *_, before, last = column.split("/")
-        if term(before if last.lower() in _YES else last) == term(task):
+        if term(before if last.lower() in _YES else split_unit(last)[0]) == term(task):
             found.append(column)
     if len(found) != 1:
         raise ConfigError(
@@ -99,8 +100,19 @@ def numbers(results: Results, task: str, columns: Sequence[str]) -> Answers:
     if not columns and f"{task}_start" in POINTS.classes and "mm/row" in results.rows[0]:
         values = _lengths(results, task)
     else:
-        values = results.values(columns or [_column(results, task)])
+        values = _converted(results, task, results.values(columns or [_column(results, task)]))
     return {name: {f"{task}_pred": value} for name, value in values.items()}
+
+
+def _converted(results: Results, task: str, values: Mapping[str, float]) -> dict[str, float]:
+    """Return numbers in % or cm. Tables hold them in the model's unit, whatever that of the data."""
+    median = float(np.median([*values.values()])) if values else math.nan
+    unit, size = unit_by_range(task, median)
+    if size != 1:
+        results.notes.append(
+            f"judged by their median, {median:.3g}, the answers' unit is {unit}: multiplied by {size:g}"
+        )
+    return {name: value * size for name, value in values.items()}
 
 
 def _lengths(results: Results, line: str) -> dict[str, float]:
@@ -135,14 +147,28 @@ def decisions(results: Results, task: str, columns: Sequence[str], threshold: fl
 def _from_validation(results: Results, columns: Sequence[str]) -> float:
     """Return the threshold that ``calibrate`` chose, if it was chosen for these very probabilities."""
     model = results.record.get("model", {})
-    for fit in () if results.unpooled or results.record.get("mapping") else model.get("calibration", ()):
-        for label, rules in fit["thresholds"].items():
+    for fit in () if results.unpooled else model.get("calibration", ()):
+        for label, cut in _thresholds(results.record, fit).items():
             if [f"p/{fit['output']}/{label}"] == list(columns) and fit["answers"] == answers_for(model["pooling"]):
-                return float(rules[YOUDEN])
+                return cut
+    if model.get("calibration"):
+        raise ConfigError(
+            f"The model has no threshold from validation for {' + '.join(columns)}: merged classes and differently "
+            "pooled answers have none. Choose one on validation cases, and give it with --threshold."
+        )
     raise ConfigError(
         "CardioBench scores only the decision, 0 or 1, and these results hold no threshold from validation. Give one "
         "with --threshold, or run medvid-run calibrate RUN and evaluate the calibrated model."
     )
+
+
+def _thresholds(record: Mapping[str, Any], fit: Mapping[str, Any]) -> dict[str, float]:
+    """Return the thresholds of a calibration under the names that its classes have after a mapping."""
+    own = {label: float(rules[YOUDEN]) for label, rules in fit["thresholds"].items()}
+    pair = record.get("mapping", {}).get("outputs", {}).get(fit["output"])
+    if pair is None:
+        return own
+    return {name: own[label] for name, sides in pair["classes"].items() for label in own if sides["model"] == [label]}
 
 
 def views(results: Results, columns: Sequence[str]) -> Answers:

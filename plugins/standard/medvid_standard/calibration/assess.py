@@ -20,7 +20,7 @@ from medvid_core.models import describe
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 from medvid_standard.calibration import decisions
-from medvid_standard.calibration.findings import Finding, findings, has_findings
+from medvid_standard.calibration.findings import Finding, findings, has_findings, to_act_on
 from medvid_standard.calibration.fit import method
 from medvid_standard.metrics.calibration import adaptive_ece, bins_of, brier, ece, ece_by_chance, intercept, slope
 from medvid_standard.metrics.curves import Bools, auroc
@@ -34,13 +34,15 @@ RESAMPLES = 1000
 MEASURES = (ece, adaptive_ece, brier, intercept, slope, auroc)
 RISKS = np.arange(1, 100) / 100
 """The thresholds of a decision curve."""
+NO_FIT = "not calibrated"
+"""The ``method`` of an output for which the model holds no calibration."""
 
 
 def assess(scored: Scored) -> list[Plain]:
     """Return an entry for every finding of every output that has probabilities for whole cases."""
     cases = [row.scored for row in scored.rows if row["scored_frames"] and row.scored]
     outputs = filter(has_findings, scored.scorer.outputs)
-    each = [(output, finding) for output in outputs for finding in findings(output, cases)]
+    each = [(output, finding) for output in outputs for finding in to_act_on(output, cases)]
     if not each:
         return []
     with scored.progress:
@@ -61,7 +63,7 @@ def _from_validation(scored: Scored, output: OutputSpec, column: int) -> _Carrie
     info, matching = describe(scored.model), scored.scorer.matching
     fit = next((fit for fit in info.calibration if fit.output == output.name), None)
     if fit is None:
-        return _Carried("not calibrated")
+        return _Carried(NO_FIT)
 
     def mapped(values: Floats) -> Floats:
         return matching.convert({output.name: torch.tensor(values)})[output.name].numpy() if matching else values

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -18,6 +19,7 @@ from medvid_standard.tasks.clips import Classification, Multilabel
 
 FEWEST_PATIENTS, FEWEST_OF_A_CLASS = 10, 5
 TOO_FEW = f"fewer than {FEWEST_PATIENTS} patients, or fewer than {FEWEST_OF_A_CLASS} with or without the finding"
+_ABSENT = re.compile(r"normal|healthy|controls?|negative|absent|none|(no|non|not|without)([ _-].+)?", re.IGNORECASE)
 
 
 @dataclass(frozen=True)
@@ -68,3 +70,10 @@ def findings(output: OutputSpec, cases: Sequence[ScoredCase], both: bool = False
         known = ~np.isnan(y)
         found.append(Finding(name, column, predicted[known, column], y[known] > 0.5, patients[known]))
     return found[1:] if are_shares(output) and len(found) == 2 and not both else found
+
+
+def to_act_on(output: OutputSpec, cases: Sequence[ScoredCase]) -> list[Finding]:
+    """Return the `findings`, but the first of two classes if the second has a name such as ``normal``."""
+    if are_shares(output) and [bool(_ABSENT.fullmatch(name)) for name in output.classes] == [False, True]:
+        return findings(output, cases, both=True)[:1]
+    return findings(output, cases)

@@ -94,7 +94,7 @@ def preprocessing(of: Records) -> Facts:
     info = of.run.info
     clips = f"Clips of {info.frames} frames at stride {info.stride}, resized to {info.size[0]} × {info.size[1]} pixels"
     yield f"{clips}; mean {list(info.clip.mean)}, standard deviation {list(info.clip.std)}", "model.safetensors"
-    yield _settings(of, "clip.fan_crop", "clip.padding", "preprocess."), CONFIG
+    yield _settings(of, "clip.black_out", "clip.fan_crop", "clip.padding", "preprocess."), CONFIG
 
 
 def split(of: Records) -> Facts:
@@ -223,13 +223,21 @@ def _result(each: Scoring) -> Facts:
     shown = "; ".join(f"{metric_name(name)} {in_brackets(v.value, v.low, v.high)}" for name, v in values.items())
     said = [f"{each.name}, {_scored(each)}: {shown}"]
     said += dict.fromkeys(f"Caution: {value.note}" for value in values.values() if value.note)
+    if lost := each.record.get("mapping", {}).get("left_out"):
+        said.append(f"Caution: the mapping of classes left out {counted(len(lost), 'video')}")
+    yield ". ".join([*said, *_cautions(each)]), "cases.csv"
+
+
+def _cautions(each: Scoring) -> list[str]:
+    """Say why a result may be too good."""
+    said = []
     if each.record.get("split") in ("train", "val"):
         said.append("NOT independent: the run had no test cases")
     if learnt := each.tables.data.get("learnt_by_the_run"):
         said.append(f"NOT independent: the model learnt from {len(learnt)} of these videos, or from their patients")
     if each.tables.data["name"] in each.tables.info.weights.get("datasets", "").split():
         said.append("Caution: the initial weights were trained on this data set")
-    yield ". ".join(said), "cases.csv"
+    return said
 
 
 def internal_test(of: Records) -> Facts:
@@ -248,6 +256,12 @@ def other_results(of: Records) -> Facts:
     yield from (fact for each in of.scorings if each.other for fact in _result(each))
 
 
+def all_results(of: Records) -> Facts:
+    """Metrics on all data, calibration and subgroups."""
+    for part in (results, other_results, reliability, subgroups):
+        yield from part(of)
+
+
 def mapping(of: Records) -> Facts:
     """How classes were matched."""
     for each in of.scorings:
@@ -259,8 +273,9 @@ def mapping(of: Records) -> Facts:
             ]
             lines += [f"not scored, of the {side}: {', '.join(own)}" for side, own in pair["not_scored"].items() if own]
             yield f"{each.name}, {output} (model = data): {'; '.join(lines)}", SUMMARY
+            yield from ((f"{each.name}: {line}", SUMMARY) for line in pair.get("units", ()))
         if lost := mapped.get("left_out"):
-            yield f"{each.name}: the mapping left out {counted(len(lost), 'case')}", SUMMARY
+            yield f"{each.name}: the mapping left out {counted(len(lost), 'video')}", SUMMARY
 
 
 def _breakdowns(of: Records) -> Iterator[tuple[Scoring, str, list[dict[str, Any]], str]]:
@@ -331,15 +346,27 @@ def thresholds(of: Records) -> Facts:
 def _findings(of: Records) -> Iterator[tuple[str, dict[str, Any]]]:
     for each in of.scorings:
         for entry in each.record.get("probabilities", ()):
-            yield f"{each.name}, {entry['finding']} ({entry['positive']} of {entry['cases']} cases)", entry
+            about = "; ".join([f"{entry['positive']} of {entry['cases']} cases", *_cautions(each)])
+            yield f"{each.name}, {entry['finding']} ({about})", entry
+
+
+def _reliability(name: str, entry: Mapping[str, Any], state: str) -> tuple[str, str]:
+    shown = (f"{key} {_interval(entry[state][key.lower()])}" for key in ("ECE", "Brier", "intercept", "slope"))
+    return f"{name}, {state}: {'; '.join(shown)}", SUMMARY
+
+
+def reliability(of: Records) -> Facts:
+    """The calibration of the probabilities as they were scored."""
+    for name, entry in _findings(of):
+        if not entry["too_few"]:
+            yield _reliability(name, entry, "calibrated" if "calibrated" in entry else "uncalibrated")
 
 
 def calibration_results(of: Records) -> Facts:
     """Calibration before and after."""
     for name, entry in _findings(of):
         for state in ("uncalibrated", "calibrated") if "calibrated" in entry else ():
-            shown = (f"{key} {_interval(entry[state][key.lower()])}" for key in ("ECE", "Brier", "intercept", "slope"))
-            yield f"{name}, {state}: {'; '.join(shown)}", SUMMARY
+            yield _reliability(name, entry, state)
 
 
 def operating_points(of: Records) -> Facts:

@@ -69,7 +69,7 @@ flow                | How many went in, and how many dropped out       | 35 | 20
 characteristics     | Who the patients were                            | 36 | 20b | characteristics
 populations         | Patients of the other data, beside the run's own |    | 20c | populations
 numbers             | How many cases each analysis had                 |    | 21  | counts
-results             | Results with intervals                           | 37 | 23a | results other_results subgroups
+results             | Results with intervals                           | 37 | 23a | all_results
 diagnostic_accuracy | Sensitivity and specificity with intervals       | 38 |     | operating_points
 site_results        | Results by site                                  |    | 23b | site_results
 updating_results    | What the adjustments changed                     |    | 24  | calibration_results

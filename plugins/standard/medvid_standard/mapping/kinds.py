@@ -248,6 +248,10 @@ class Numbers(Pair):
         """Return bias and limits of agreement, if the data may have measured by another method."""
         return ("bland-altman",) if any(self.renamed()) else ()
 
+    def record(self) -> dict[str, Any]:
+        """Also say what was done about units."""
+        return {**super().record(), "units": [line for _, lines in self._units for line in lines]}
+
 
 class Points(Pair):
     """Points are matched one to one."""

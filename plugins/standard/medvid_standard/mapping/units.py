@@ -95,6 +95,14 @@ def _fitting(names: Sequence[str], values: np.ndarray) -> list[str]:
     return [unit for unit in shares if shares[unit] == 1] or [unit for unit in shares if shares[unit] > _STRAY]
 
 
+def unit_by_range(name: str, value: float) -> tuple[str, float]:
+    """Return the only unit in which a well-known number is plausible, and its size in cm, ml or %; else ``"", 1``."""
+    fitting = _fitting([name], np.array([value]))
+    if len(fitting) != 1:
+        return "", 1.0
+    return fitting[0], (_LENGTH | _VOLUME | _SHARE)[fitting[0]]
+
+
 def conversion(model: Values, data: Values, advise: Callable[[str], str]) -> tuple[dict[str, float], list[str]]:
     """Return the factors other than 1 that bring the data to the model's unit, by case id, and what to tell the user.
 

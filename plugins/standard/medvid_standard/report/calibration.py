@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from medvid_core.errors import few
-from medvid_standard.calibration.assess import Plain
+from medvid_standard.calibration.assess import NO_FIT, Plain
 from medvid_standard.calibration.findings import TOO_FEW
 from medvid_standard.metrics.calibration import BINS
 from medvid_standard.report.comparison_html import text_table
@@ -21,7 +21,7 @@ MOST_OPEN = 3
 _STATES = {"uncalibrated": "Before calibration", "calibrated": "After calibration"}
 _MEASURES = {
     "ece": (f"ECE, {BINS} bins", "about {chance:.3f} with this many cases"),
-    "adaptive_ece": ("Adaptive ECE", "0; given from 200 cases on"),
+    "adaptive_ece": ("Adaptive ECE", "0; needs 200 cases"),
     "brier": ("Brier score", "0; guessing the prevalence gives {guess:.3f}"),
     "intercept": ("Intercept", "0; below: probabilities too high"),
     "slope": ("Slope", "1; below: too sure"),
@@ -48,10 +48,9 @@ def probabilities_section(entries: Sequence[Plain], learnt: bool) -> str:
     if shown and learnt:
         notes.append("The model was trained or validated on some of these patients: this is no independent test.")
     if any("calibrated" not in entry for entry in shown):
-        notes.append(
-            "Only calibrated probabilities get a decision curve. medvid-run calibrate RUN writes a calibrated model "
-            "file, with thresholds from validation."
-        )
+        notes.append("Only calibrated probabilities get a decision curve.")
+    if any(entry["method"] == NO_FIT for entry in shown):
+        notes.append("medvid-run calibrate RUN writes a calibrated model file, with thresholds from validation.")
     if any("calibrated" in entry and "decision_curve" not in entry for entry in shown):
         notes.append(
             "There is no decision curve: it means nothing if cases and controls were selected, as in most public "
@@ -122,6 +121,7 @@ def reliability_diagram(entry: Plain, state: str) -> str:
     bins = entry[state]["bins"]
     observed, low, high = np.array([one["observed"] for one in bins]).T
     predicted = [one["predicted"] for one in bins]
+    title = _STATES[state] if "calibrated" in entry else "Not calibrated"
 
     def draw(axes: Axes) -> None:
         grid = axes.get_subplotspec().subgridspec(2, 1, height_ratios=(4, 1))
@@ -130,7 +130,7 @@ def reliability_diagram(entry: Plain, state: str) -> str:
         above.plot([0, 1], [0, 1], ":", color=INK, linewidth=1)
         above.vlines(predicted, low, high, color=ACCENT, linewidth=1, alpha=0.6)
         above.plot(predicted, observed, "o-", color=ACCENT, ms=5)
-        above.set(title=_STATES[state], ylabel="share with the finding", xlim=(-0.02, 1.02), ylim=(-0.03, 1.03))
+        above.set(title=title, ylabel="share with the finding", xlim=(-0.02, 1.02), ylim=(-0.03, 1.03))
         middles = [(one["bin"] + 0.5) / BINS for one in bins]
         below.bar_label(below.bar(middles, [one["cases"] for one in bins], 0.9 / BINS, color=ACCENT), fontsize=8)
         below.margins(y=0.35)
@@ -146,7 +146,7 @@ def _decisions(entry: Plain) -> str:
         axes.plot(curve["threshold"], curve["model"], color=ACCENT, label="follow the model")
         axes.plot(curve["threshold"], curve["treat_all"], "--", color=INK, linewidth=1, label="treat all")
         axes.axhline(0, color=INK, linewidth=1, label="treat none")
-        axes.set(title="Decision curve", xlabel="risk from which you would act", ylabel="net benefit")
+        axes.set(title="Decision curve", xlabel="risk above which you would act", ylabel="net benefit")
         axes.set(xlim=(0, 1), ylim=(-0.2 * most, 1.1 * most))
         axes.legend(loc="best")
 
@@ -159,9 +159,9 @@ def _decisions(entry: Plain) -> str:
 def calibration_lines(entries: Sequence[Plain]) -> list[str]:
     """Return, for the console, what calibration changed and what the thresholds from validation achieve."""
     lines = []
-    for entry in (entry for entry in entries if "calibrated" in entry):
+    for entry in (entry for entry in entries if entry.get("method", NO_FIT) != NO_FIT):
         changes = [
-            f"{name} {' -> '.join(number(entry[state][name][0]) for state in _STATES)}"
+            f"{name} {' -> '.join(number(entry[state][name][0]) for state in _STATES if state in entry)}"
             for name in ("ece", "brier", "slope")
         ]
         lines.append(f"{_name(entry)}, {entry['method']}: {', '.join(changes)}")

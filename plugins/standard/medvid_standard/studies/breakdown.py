@@ -11,7 +11,7 @@ from medvid_core.engine.choose_cases import UNKNOWN
 from medvid_core.engine.scoring import CaseRow, unseen_classes
 from medvid_core.metrics.base import CaseMetric
 from medvid_core.specs import OutputSpec
-from medvid_standard.calibration.findings import FEWEST_PATIENTS, Finding, findings, has_findings
+from medvid_standard.calibration.findings import FEWEST_PATIENTS, Finding, findings, has_findings, to_act_on
 from medvid_standard.datasets.folders import natural_key
 from medvid_standard.metrics.thresholds import at_best_thresholds
 from medvid_standard.studies.contrast import Metrics, RunsCase, Value, gaps_of, values_of
@@ -133,8 +133,8 @@ def _part(value: str, rows: Sequence[CaseRow], values: Mapping[str, Value], metr
     outputs = list({output.name: output for metric in metrics for output in metric.outputs}.values())
     positive = {
         f"{output.name}/{one.name}": int(one.y.sum()) if one.enough or value == ALL else None
-        for output in outputs
-        for one in _findings(output, rows)
+        for output in filter(has_findings, outputs)
+        for one in to_act_on(output, [row.scored for row in rows if row.scored])
     }
     return Part(value, rows, values, unseen_classes(rows, outputs) if values else (), positive=positive)
 
