@@ -3,28 +3,22 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 from accelerate import Accelerator
 
-from medvid_core.compose import Composed, parse_overrides
-from medvid_core.data.cases import Case, Index
-from medvid_core.data.readers.formats import format_notes
-from medvid_core.engine.advice import on_weights
-from medvid_core.engine.calibration import calibration_notes
-from medvid_core.engine.choose_cases import select_cases, values_by
+from medvid_core.compose import Composed
+from medvid_core.data.cases import Case
+from medvid_core.engine.asked import Asked, ask, check_settings
 from medvid_core.engine.devices import accelerator, choose_backends
 from medvid_core.engine.folder import LOCK, reserved
 from medvid_core.engine.kept_rows import FOLDER as UNFINISHED
 from medvid_core.engine.kept_rows import KeptRows, forget
 from medvid_core.engine.load import Loaded, described, load
-from medvid_core.engine.matching import Matching
-from medvid_core.engine.open_data import index_data, require_one_key
-from medvid_core.engine.open_videos import compose_for, config_beside
-from medvid_core.engine.pooling import as_studies, count_studies, other_views, study_notes, use_pooling
+from medvid_core.engine.open_data import require_one_key
+from medvid_core.engine.pooling import count_studies
 from medvid_core.engine.prepare_videos import PreparedCases, plan_clips
 from medvid_core.engine.progress import Progress
 from medvid_core.engine.record import (
@@ -42,7 +36,6 @@ from medvid_core.engine.scoring import (
     CaseRow,
     Scorer,
     build_metrics,
-    metric_names,
     own_alarms,
     pointing_of,
     problems,
@@ -55,14 +48,10 @@ from medvid_core.engine.scoring import (
 )
 from medvid_core.errors import ConfigError, DataError, StoppedError, counted, few, printable
 from medvid_core.metrics.base import CaseMetric, Metric, ScoredCase
-from medvid_core.model_info import ModelInfo
-from medvid_core.models import describe, weights_hash
+from medvid_core.models import weights_hash
 from medvid_core.plugins import Observers, registry
 from medvid_core.pseudonyms import key_fingerprint
 from medvid_core.specs import MetricSpec, OutputSpec
-
-SETTABLE = ("clip.overlap", "clip.blend", "evaluate.", "metrics", "dataset.", "split.", "study.", "cache")
-"""Settings, or their prefixes, that an evaluation accepts; all others belong to the trained model."""
 
 
 def evaluate(
@@ -82,7 +71,7 @@ def evaluate(
         split: ``train``, ``val``, ``test`` or ``all``; None for ``test`` if the run or the data say which cases these
             are, else ``all``.
         out: where to write; None for a folder beside the model.
-        settings: ``key=value`` words that override those of the run, of the kinds in `SETTABLE`.
+        settings: ``key=value`` words that override those of the run, of the kinds in `asked.SETTABLE`.
         by: columns by which the result is also broken down, written as ``by_<column>.csv``.
 
     Returns:
@@ -93,12 +82,12 @@ def evaluate(
             setting that cannot be changed after training; or a column of ``by`` that no case has. DataError: the
             folder to write to is not empty, or in use; or there is no case to score.
     """
-    _check_settings(settings)
+    check_settings(settings)
     front = accelerator()
     loaded = load(run_or_file)
     loaded.model.to(front.device).eval()
     scan = choose_backends(loaded.model, front.device, trained=True)
-    asked = _choose(loaded, data, split, settings, by)
+    asked = ask(loaded, data, split, settings, by)
     require_one_key(front, asked.index)
     name = _default_name(asked.composed, asked.part) + (f"-{loaded.file.stem}" if asked.info.calibration else "")
     with reserved(front, out or loaded.home / name, check=_require_free) as folder:
@@ -116,12 +105,12 @@ def score_validation(loaded: Loaded, data: str | None, settings: Sequence[str]) 
 
     The arguments and errors are those of `evaluate`. DataError: also if the cases are not those of the run.
     """
-    _check_settings(settings)
+    check_settings(settings)
     if not read_splits(loaded.home).get("val"):
         raise DataError(f"{loaded.home} records no validation cases. Name a run that was trained with split.val > 0.")
     front = accelerator()
     choose_backends(loaded.model.to(front.device).eval(), front.device, trained=True)
-    asked = _choose(loaded, data, "val", settings, ())
+    asked = ask(loaded, data, "val", settings, ())
     if any(asked.parts.get(case.case_id) != "val" for case in asked.cases):
         raise DataError(f"These are not the validation cases of {loaded.home}. Use the data that it was trained with.")
     if asked.composed.config.evaluate.map or asked.outputs != asked.info.outputs:
@@ -138,7 +127,7 @@ def score_validation(loaded: Loaded, data: str | None, settings: Sequence[str]) 
     return [row.scored for row in rows if row.scored], source
 
 
-def _score(asked: _Asked, loaded: Loaded, front: Accelerator, folder: Path, scan: dict[str, str] | None) -> Scored:
+def _score(asked: Asked, loaded: Loaded, front: Accelerator, folder: Path, scan: dict[str, str] | None) -> Scored:
     """Score the cases, saying what is done; ``scan``: as `choose_backends` returned it."""
     progress = Progress(front.is_main_process)
     scorer, videos, prepared = _prepare(asked, front, progress)
@@ -161,12 +150,9 @@ def _score(asked: _Asked, loaded: Loaded, front: Accelerator, folder: Path, scan
     with progress:
         rows = score_cases(loaded.model, cases, scorer, front, lambda mine: progress.track(mine, "evaluating"), kept)
     set_alarms(rows, alarms)
-    for line in (line for case, row in zip(cases, rows, strict=True) for line in unread_clips(case, row.scored)):
-        notes.append(line)
-        progress.say(f"note     {line}")
-    if unseen := unseen_classes(rows, asked.outputs):
-        notes.append(f"no scored case holds {few(unseen)}: the result says nothing about it")
-        progress.say(f"note     {notes[-1]}")
+    for note in _notes_on(cases, rows, asked.outputs):
+        notes.append(note)
+        progress.say(f"note     {note}")
     record = {
         **requested,
         "mapping": asked.matching.record(rows) if asked.matching else {},
@@ -193,94 +179,15 @@ def _score(asked: _Asked, loaded: Loaded, front: Accelerator, folder: Path, scan
     )
 
 
-@dataclass(frozen=True)
-class _Asked:
-    """What is to be scored.
-
-    Attributes:
-        info: the model.
-        composed: the settings of its run, overridden by those given now.
-        index: the data set.
-        part: of the data: ``train``, ``val``, ``test`` or ``all``.
-        matching: how the model's classes are compared with the data's; None if they are the same.
-        outputs: what is scored.
-        metrics: their names.
-        cases: to be scored, each with what these outputs need.
-        columns: by name and case id, the values in the columns by which the result is broken down.
-        parts: by case id, the part of the run that a recording is in.
-        own: whether the data are the run's.
-        learnt: ids of the cases that the model has learnt from.
-        notes: what a reader of the result should know.
-    """
-
-    info: ModelInfo
-    composed: Composed
-    index: Index
-    part: str
-    matching: Matching | None
-    outputs: tuple[OutputSpec, ...]
-    metrics: Sequence[str]
-    cases: Sequence[Case]
-    columns: Mapping[str, Mapping[str, str]]
-    parts: Mapping[str, str]
-    own: bool
-    learnt: Sequence[str]
-    notes: Sequence[str]
-
-    def studies(self, videos: Sequence[Case]) -> list[Case]:
-        """Return videos as they are scored: one case per study if answers are pooled."""
-        return as_studies(videos, self.info.pooling, self.index.cases)
+def _notes_on(cases: Sequence[Case], rows: Sequence[CaseRow], outputs: Sequence[OutputSpec]) -> Iterator[str]:
+    """Yield what is known only after scoring: unreadable videos of studies, and classes that no case holds."""
+    for case, row in zip(cases, rows, strict=True):
+        yield from unread_clips(case, row.scored)
+    if unseen := unseen_classes(rows, outputs):
+        yield f"no scored case holds {few(unseen)}: the result says nothing about it"
 
 
-def _choose(loaded: Loaded, data: str | None, split: str | None, settings: Sequence[str], by: Sequence[str]) -> _Asked:
-    """Open the data and choose the cases; refuse early whatever can be refused."""
-    info, config_file = describe(loaded.model), config_beside(loaded.file)
-    if config_file is None and data is None:
-        raise ConfigError(f"{loaded.file} has no run beside it, so its data are unknown. Name them with --data.")
-    # overlaps are checked against the model's clips, not those of a preset
-    own = (f"clip.frames={info.frames}", f"clip.blend={info.blend}")
-    sample = ("evaluate.consecutive=false",) if data else ()  # what the run says holds for its own data
-    composed = compose_for(info, data, (*own, *sample, *settings), config_file)
-    index = index_data(composed)
-    chosen = select_cases(composed, loaded, index, split, settings)
-    at_home = data is None and bool(chosen.parts)
-    if matching := _match(info.outputs, dataclasses.replace(index, cases=tuple(chosen.cases)), composed, at_home):
-        chosen = dataclasses.replace(chosen, cases=list(matching.cases))
-    outputs = matching.outputs if matching else info.outputs
-    otherwise = "none" if composed.config.study.pool == "none" else "auto"
-    pooling = use_pooling(loaded.model, matching.cases if matching else index.cases, settings, otherwise)
-    studies = as_studies(chosen.cases, pooling, index.cases)
-    if not studies:
-        raise DataError(f"No {chosen.part} video has one of study.views={list(pooling['views'])}. Name more views.")
-    return _Asked(
-        info=describe(loaded.model),
-        composed=composed,
-        index=index,
-        part=chosen.part,
-        matching=matching,
-        outputs=outputs,
-        metrics=matching.metrics if matching else metric_names(composed.config.metrics, outputs),
-        cases=[case.only(outputs) for case in chosen.cases],
-        columns={
-            column: dict(zip((s.case_id for s in studies), values_by(column, studies, chosen.parts), strict=True))
-            for column in by
-        },
-        parts=chosen.parts,
-        own=chosen.own,
-        learnt=list(chosen.learnt),
-        notes=[
-            *index.notes,
-            *chosen.notes,
-            *format_notes(chosen.cases, info.black_out),
-            *study_notes(chosen.cases, pooling),
-            *other_views(info.pooling, studies),
-            *calibration_notes(describe(loaded.model)),
-            *on_weights(info, composed.dataset.name),
-        ],
-    )
-
-
-def _prepare(asked: _Asked, front: Accelerator, progress: Progress) -> tuple[Scorer, Sequence[Case], PreparedCases]:
+def _prepare(asked: Asked, front: Accelerator, progress: Progress) -> tuple[Scorer, Sequence[Case], PreparedCases]:
     """Return the scorer, the cases that can be scored, and what was prepared."""
     config, info = asked.composed.config, asked.info
     pointing = pointing_of(asked.composed.model, config.evaluate)
@@ -296,7 +203,7 @@ def _prepare(asked: _Asked, front: Accelerator, progress: Progress) -> tuple[Sco
     return scorer, prepared.of(asked.cases), prepared
 
 
-def _record(asked: _Asked, loaded: Loaded, scorer: Scorer) -> dict[str, Any]:
+def _record(asked: Asked, loaded: Loaded, scorer: Scorer) -> dict[str, Any]:
     """Return what was requested, as recorded in ``summary.json``."""
     config, clip = asked.composed.config, scorer.clips.config
     return {
@@ -352,14 +259,6 @@ def _directions(metrics: Sequence[Metric | CaseMetric], names: Sequence[str]) ->
     return found
 
 
-def _check_settings(settings: Sequence[str]) -> None:
-    """Refuse settings that the trained model has fixed: they would be silently ignored."""
-    for key in parse_overrides(settings):
-        if not any(key.startswith(known) if known.endswith(".") else key == known for known in SETTABLE):
-            kinds = ", ".join(f"{known}*" if known.endswith(".") else known for known in SETTABLE)
-            raise ConfigError(f"{key} was fixed when the model was trained. evaluate takes {kinds}, not {key}.")
-
-
 def _default_name(composed: Composed, part: str) -> str:
     """Return a folder name that distinguishes data sets, and folders of one layout."""
     config = composed.config
@@ -383,21 +282,3 @@ def _require_free(folder: Path) -> None:
         raise DataError(f"{folder} already holds an evaluation. Choose another --out.")
     if any(entry.name != LOCK for entry in folder.iterdir()):
         raise DataError(f"{folder} is not empty. Choose another --out.")
-
-
-def _match(outputs: Sequence[OutputSpec], index: Index, composed: Composed, own: bool) -> Matching | None:
-    """Ask the plugins how to compare a model with data; None: as they are. ``own``: whether it was trained with them.
-
-    Raises:
-        ConfigError: they cannot be compared.
-    """
-    offered = {(output.name, output.task, output.classes) for output in index.outputs}
-    same = not composed.config.evaluate.map and all((o.name, o.task, o.classes) in offered for o in outputs)
-    if same and own:
-        return None
-    found: Matching | None = registry().manager.hook.medvid_match(outputs=outputs, index=index, composed=composed)
-    if found is None and not same:
-        raise ConfigError(
-            "The data's classes are not the model's, and no plugin maps them: see medvid-run plugins list."
-        )
-    return found
