@@ -71,6 +71,7 @@ class ModelInfo:
         fan_crop: whether its clips were cropped to the sector, see `ClipConfig`.
         blend: how a frame gets its prediction from windows, see `ClipConfig`.
         black_out: whether it reads frames without burned-in text, see `ClipConfig`; older models do not.
+        fps: lowest and highest frame rate of its training videos; empty if unknown.
         pooling: how the videos of a study get one answer: the fields of `StudyConfig`, and what was ``fitted``.
         preprocess: name and settings of the preprocessor applied to its videos; empty for none.
         weights: ``name``, ``terms``, ``trained_on`` and ``datasets`` of the weights it started from; empty for none.
@@ -89,6 +90,7 @@ class ModelInfo:
     fan_crop: str = "none"
     blend: str = "mean"
     black_out: bool = False
+    fps: tuple[float, ...] = ()
     pooling: Mapping[str, Any] = field(default_factory=dict)
     preprocess: Mapping[str, Any] = field(default_factory=dict)
     weights: Mapping[str, str] = field(default_factory=dict)
@@ -252,6 +254,7 @@ def model_info(
     preprocess = config.preprocess
     known = preprocess.name != NO_PREPROCESSOR
     chosen = {"name": registry.find("preprocessor", preprocess.name).full_name} if known else {}
+    rates = [float(case.fps) for case in training if case.fps]
     return ModelInfo(
         name=provided.full_name,
         version=provided.version,
@@ -260,5 +263,6 @@ def model_info(
         clip=input_spec(composed),
         **{name: getattr(config.clip, name) for name in OF_CLIPS},
         preprocess={**chosen, **dataclasses.asdict(preprocess.config)},
+        fps=(min(rates), max(rates)) if rates else (),
         weights=terms_of(composed.weights),
     )

@@ -158,6 +158,21 @@ def on_weights(info: ModelInfo, dataset: str) -> list[str]:
     ]
 
 
+def on_rates(info: ModelInfo, cases: Sequence[Case]) -> list[str]:
+    """Warn of videos whose frame rate is more than three times off that of any training video."""
+    if not info.fps or info.preprocess:  # a preprocessor may choose the frames
+        return []
+    low, high = min(info.fps), max(info.fps)
+    off = [f"{case.case_id} ({case.fps:.3g})" for case in cases if case.fps and not low / 3 <= case.fps <= 3 * high]
+    if not off:
+        return []
+    learnt = f"{low:.3g}" if low == high else f"{low:.3g} to {high:.3g}"
+    return [
+        f"the model was trained at {learnt} fps, far from the rate of {few(off)}: its answers may be wrong. If its "
+        "data set skips frames, read these videos likewise with dataset=NAME"
+    ]
+
+
 PATIENT_COLUMNS = ("patient", "patientid", "subject", "subjectid", "participant", "participantid", "person", "personid")
 """Names, ignoring case and separators, of a column that identifies the patient."""
 

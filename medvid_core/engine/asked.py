@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from medvid_core.compose import Composed, parse_overrides
 from medvid_core.data.cases import Case, Index
 from medvid_core.data.readers.formats import format_notes
-from medvid_core.engine.advice import on_weights
+from medvid_core.engine.advice import on_rates, on_weights
 from medvid_core.engine.calibration import calibration_notes
 from medvid_core.engine.choose_cases import select_cases, values_by
 from medvid_core.engine.load import Loaded
@@ -114,6 +114,7 @@ def ask(loaded: Loaded, data: str | None, split: str | None, settings: Sequence[
             *study_notes(chosen.cases, pooling),
             *other_views(info.pooling, studies),
             *calibration_notes(describe(loaded.model)),
+            *on_rates(info, chosen.cases),
             *on_weights(info, composed.dataset.name),
         ],
     )

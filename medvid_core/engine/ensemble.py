@@ -41,7 +41,7 @@ class Ensemble(nn.ModuleList):
 
 def _shape(info: ModelInfo) -> dict[str, object]:
     """Return what models must share to be averaged: what they predict, and how clips are read."""
-    own = ("name", "version", "config", "outputs")
+    own = ("name", "version", "config", "fps", "outputs")
     clip = {item.name: getattr(info, item.name) for item in dataclasses.fields(info) if item.name not in own}
     clip["pooling"] = {**info.pooling, "fitted": ""}
     return {**clip, "outputs": [(output.name, output.task, output.classes) for output in info.outputs]}

@@ -16,6 +16,7 @@ from medvid_core.data.cases import Case
 from medvid_core.data.fan import fan_box
 from medvid_core.data.identity import fingerprint
 from medvid_core.data.readers import image_size
+from medvid_core.engine.advice import on_rates
 from medvid_core.engine.calibration import calibration_notes
 from medvid_core.engine.case_folders import MADE, CaseFolders, made_by, report_failed
 from medvid_core.engine.devices import accelerator, choose_backends, gathered, waiting_group
@@ -107,7 +108,7 @@ def predict(
     model = copy.copy(model.to(front.device).eval())  # the caller's model keeps its own pooling
     progress = Progress(front.is_main_process)
     opened = _by_study(opened, model, settings, progress)
-    for line in calibration_notes(describe(model)):
+    for line in (*calibration_notes(describe(model)), *on_rates(info, [case for case, _ in opened.cases])):
         progress.say(f"note     {line}")
     pointed = _prompts(prompts, info, [case for case, _ in opened.cases])
     pointed_by = prompts and sha256(Path(prompts))

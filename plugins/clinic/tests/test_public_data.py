@@ -264,11 +264,14 @@ def test_operations_learnt_in_one_data_set_are_not_scored_in_the_other(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "settings"), [("autolaparo", ()), ("cholec80", ("dataset.tools=true",))])
-def test_a_new_operation_is_predicted_at_one_frame_a_second(made, tmp_path, name, settings):
+def test_a_new_operation_is_predicted_at_one_frame_a_second(made, tmp_path, name, settings, capsys):
     run("--model", "cnn", "--data", made / name, *QUICK, *settings, "--out", tmp_path / "run")
     write_video(tmp_path / "new/monday.mp4", 0, 150, rate=30)
     run("predict", tmp_path / "run", tmp_path / "new", f"dataset={name}", "--out", tmp_path / "out")
     assert len(list(read_rows(tmp_path / "out/monday/frames.csv"))) == 5
+    assert "was trained at" not in capsys.readouterr().err
+    run("predict", tmp_path / "run", tmp_path / "new", "--no-video", "--out", tmp_path / "all")
+    assert "trained at 1 fps, far from the rate of monday (30)" in capsys.readouterr().err
 
 
 @pytest.mark.slow
