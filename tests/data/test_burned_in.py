@@ -73,14 +73,43 @@ def test_a_frozen_sector_beside_a_live_one_stays(tmp_path):
     assert np.array_equal(found[:, 40:], (video * np.tile(SECTOR, 2))[:, 40:])  # but for the very tip
 
 
+def test_a_still_wall_above_fluid_stays(tmp_path):
+    video = cine()
+    video[:, :110] = 0
+    video[:, 10:34] = ((120 + 80 * np.sin(Y + X / 8)) * np.exp(-(((X - 160) / 60) ** 2)))[10:34]  # in layers
+    assert np.array_equal(read(case_of(tmp_path / "a", video)), video)
+
+
+def test_a_shaded_banner_is_not_taken_for_a_wall(tmp_path):
+    video = cine()
+    video[:, :24] = (30 + 3 * Y + 80 * (letters((90, 4)) | letters((160, 4))))[:24]
+    assert not read(case_of(tmp_path / "a", video))[:, 7:18, 90:220].any()
+
+
+@pytest.mark.parametrize("frames", [1, 4])
+def test_still_tissue_stays_if_the_header_lists_only_the_colour_box(tmp_path, frames):
+    video = cine(1).repeat(frames, 0)
+    video[:, 120:170, 130:190] = cine(frames)[:, 120:170, 130:190]
+    case = case_of(tmp_path / "a", video, SequenceOfUltrasoundRegions=[files.region((130, 120, 189, 169))])
+    assert np.array_equal(read(case)[:, 40:], (video * SECTOR)[:, 40:])
+
+
+def test_dim_text_that_stays_in_a_still_is_pointed_out(tmp_path):
+    video = np.where(letters(), 100, cine(1))
+    case = case_of(tmp_path / "a", video, SequenceOfUltrasoundRegions=[files.region((0, 0, 319, 239))])
+    assert "stays visible" in "".join(notes([case], True))
+
+
 def test_text_over_the_sector_stays_with_a_warning(tmp_path):
     case = case_of(tmp_path / "a", video := cine(place=(130, 150)))
     assert np.array_equal(read(case), video)
     assert "stays visible: look at a" in notes([case], True)[0]
 
 
-def test_other_modalities_are_untouched(tmp_path):
-    case = case_of(tmp_path / "a", cine(), Modality="XA", SOPClassUID=uid.XRayAngiographicImageStorage)
+@pytest.mark.parametrize("modality", ["XA", "MR", "ES"])
+@pytest.mark.parametrize("kind", [uid.XRayAngiographicImageStorage, uid.UltrasoundMultiFrameImageStorage])
+def test_other_modalities_are_untouched(tmp_path, modality, kind):
+    case = case_of(tmp_path / "a", cine(), Modality=modality, SOPClassUID=kind)
     assert np.array_equal(read(case), cine())
     assert notes([case], True) == []
 

@@ -35,6 +35,12 @@ _FLICKER = 6
 _MARGIN, _TIP = 0.015, 0.04
 """As shares of the longer side: what is hidden around a mark, and how far thin tissue may stick out of the sector."""
 
+_UPRIGHT = 0.6
+"""Around a mark, grey values change along rows by more than this share of their change along columns."""
+
+_BAR, _PANEL = 0.15, 0.3
+"""Most that a grey bar, and a banner or side panel, span of the picture in their narrow direction."""
+
 _LEAST = 0.01
 """Smallest share of the picture that a piece of the sector covers."""
 
@@ -47,7 +53,7 @@ class Marks:
         packed: the pixels to black out, compressed.
         share: of the picture that they cover, from 0 to 1.
         text_outside: whether some of what is hidden looks like a line of letters.
-        text_left: whether such a line stays visible, because it lies over the sector.
+        text_left: whether such a line stays visible: over the sector, or dim and within the regions of a still.
     """
 
     packed: bytes
@@ -68,7 +74,7 @@ def find_marks(images: Array, regions: Sequence[Box] = (), strips: Sequence[Box]
 
     Args:
         images: uint8 [T,H,W,3], spread over the clip.
-        regions: where the header says that the sector is; nothing still beyond them is tissue. Empty if unknown.
+        regions: where the header says that the sector is. Empty if unknown.
         strips: where it says that M-mode or a Doppler spectrum is; these are never hidden.
 
     Raises:
@@ -79,21 +85,29 @@ def find_marks(images: Array, regions: Sequence[Box] = (), strips: Sequence[Box]
     contrast = ndimage.morphological_gradient(darkest, size=3 if max(size) < 1000 else 5)
     still = brightest - darkest <= np.maximum(_STILL, contrast // _FLICKER)
     declared = _inside(regions, size) if regions else np.ones(size, bool)
+    marks = still & (contrast > _SHARP) & (darkest > _SHARP) & _upright(darkest)
     sector, moves = _sector(grey, declared)
     sector |= _inside(strips, size)
-    marks = still & (contrast > _SHARP) & (darkest > _SHARP)
     lines = _lines(still & (darkest > 2 * _BRIGHT))
     hidden = _blocks(marks, sector)
     if not moves:  # tissue stands still too: within the regions, only what looks like letters is hidden
         if not regions and not strips and (hidden.any() or lines.any()):
             raise DataError(f"Nothing moves in the picture, and its header does not say where the sector is: {UNSAFE}")
         hidden = _blocks(marks, sector | _inside(regions, size)) | _blocks(lines, sector)
+        lines |= _lines(~sector & (darkest > _BRIGHT))  # too dim to be sure of: only pointed out
     return Marks(
         packed=zlib.compress(np.packbits(hidden).tobytes()),
         share=float(hidden.mean()),
         text_outside=bool(((lines | _lines(hidden & (darkest > _BRIGHT))) & hidden).any()),
         text_left=bool((lines & ~hidden).any()),
     )
+
+
+def _upright(picture: Array) -> Bools:
+    """Return the upright strokes of a picture, as of letters. Echoes are wider than deep: skin and fascia have none."""
+    down, across = (ndimage.morphological_gradient(picture, size=size) for size in ((3, 1), (1, 3)))
+    found: Bools = (across > _SHARP // 2) & (ndimage.uniform_filter(across - _UPRIGHT * down, 7) > 0)
+    return found
 
 
 def _blocks(marks: Bools, kept: Bools) -> Bools:
@@ -114,7 +128,10 @@ def _sector(grey: Array, regions: Bools) -> tuple[Bools, bool]:
     step = -(-max(grey.shape[1:]) // _CELLS)
     cells = grey[:, ::step, ::step]  # no means: they would blur letters into tissue
     size, brightest = cells.shape[1:], cells.max(0)
-    echoes = (_echoes(grey.max(0), float(np.percentile(brightest, 10))) & regions)[::step, ::step]
+    echoes = _echoes(grey.max(0), float(np.percentile(brightest, 10)))[::step, ::step]
+    declared = regions[::step, ::step]  # not believed if much tissue lies beyond, as around a colour box
+    if not any(_is_tissue(piece, brightest, _PANEL) for piece in _pieces(echoes & ~declared)):
+        echoes &= declared
     flicker = ndimage.morphological_gradient(cells.min(0), size=3) // _FLICKER
     change = np.ptp(cells, axis=0)
     moving = _pieces(change > np.maximum(_STILL // 2, flicker))
@@ -145,10 +162,10 @@ def _echoes(picture: Array, background: float) -> Bools:
     return found
 
 
-def _is_tissue(piece: Bools, picture: Array) -> bool:
+def _is_tissue(piece: Bools, picture: Array, narrow: float = _BAR) -> bool:
     """Whether a still piece is neither a narrow bar nor a drawing, of which two grey values cover most."""
     commonest = np.sort(np.bincount(picture[piece] // 4))[-2:]
-    return bool(min(piece.any(0).mean(), piece.any(1).mean()) > 0.15 and commonest.sum() < 0.6 * piece.sum())
+    return bool(min(piece.any(0).mean(), piece.any(1).mean()) > narrow and commonest.sum() < 0.6 * piece.sum())
 
 
 def _hull(piece: Bools) -> Bools:

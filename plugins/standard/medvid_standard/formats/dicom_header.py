@@ -41,6 +41,7 @@ SECTORS, STRIPS = (_TWO_DIMENSIONAL,), (2, 3)
 
 _STORAGE = "1.2.840.10008.5.1.4.1.1."
 _ULTRASOUND, _CAPTURE = ("3", "3.1", "6", "6.1", "6.2"), "7"  # SOP classes, PS3.4 B.5
+_OTHER_MODALITIES = ("CT", "ES", "GM", "IVOCT", "MR", "NM", "OCT", "OP", "OPT", "PT", "RF", "XA", "XC")
 
 IDENTIFIERS = (
     *("PatientName", "PatientID", "PatientBirthDate", "AccessionNumber", "StudyDate"),
@@ -120,9 +121,10 @@ def repeated_in(dataset: Dataset, name: str) -> list[str]:
 
 
 def is_ultrasound(dataset: Dataset) -> bool:
-    """Whether the modality or the SOP class says so."""
+    """Whether the modality says so or, if that is vague, the SOP class, which converters use for any video."""
     kind = _text(dataset, "SOPClassUID").removeprefix(_STORAGE)
-    return _text(dataset, "Modality") in ("US", "IVUS") or kind in _ULTRASOUND
+    modality = _text(dataset, "Modality")
+    return modality in ("US", "IVUS") or (kind in _ULTRASOUND and modality not in _OTHER_MODALITIES)
 
 
 def is_screenshot(dataset: Dataset) -> bool:

@@ -54,7 +54,7 @@ def text_notes(found: Mapping[str, Marks]) -> list[str]:
             f"in {sum(marks.text_outside for marks in found.values())}"
         )
     if left := [name for name, marks in found.items() if marks.text_left]:
-        lines.append(f"text seems to touch the sector and stays visible: look at {few(left)} before you share pictures")
+        lines.append(f"what looks like text stays visible: look at {few(left)} before you share pictures")
     return lines
 
 
