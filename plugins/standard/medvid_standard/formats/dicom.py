@@ -1,11 +1,5 @@
 """DICOM cines, one frame or many, through pydicom, imported only when such a file is read.
 
-How pixels are converted: 8-bit grey is used as it is, and fewer bits are stretched to 8. More bits, or signed values,
-pass through the grey window or look-up table that the file names (PS3.3 C.11.2; one for all frames, so that they stay
-comparable); a file that names none is refused, because a guess would silently darken 10- and 12-bit recordings.
-MONOCHROME1 is inverted, YBR becomes RGB, a palette is looked up. In masks, pixels keep their raw integers; MONOCHROME1,
-whose white is 0, is inverted there too.
-
 No name, id or date of a patient is put into any result, error text, warning or log: in a damaged header any element may
 hold them, and pydicom quotes what it cannot read. Nor do errors name the path, as exports name files after patients:
 the caller names the case. See also `medvid_standard.formats.dicom_header`.
@@ -21,7 +15,7 @@ import re
 import struct
 import threading
 import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
@@ -35,17 +29,13 @@ from medvid_core.errors import ConfigError, DataError
 from medvid_core.pseudonyms import key_fingerprint
 from medvid_standard.formats import dicom_header as header
 from medvid_standard.formats.burned_in import UNSAFE, Marks, find_marks
+from medvid_standard.formats.dicom_pixels import bits_of, decode_with_any, decoders_for, to_rgb
 
 if TYPE_CHECKING:
     from pydicom.dataset import Dataset
     from pydicom.uid import UID
 
-_GREY = ("MONOCHROME1", "MONOCHROME2")
-_COLOUR = ("RGB", "YBR_FULL", "YBR_FULL_422", "YBR_ICT", "YBR_RCT")
-_PALETTE = "PALETTE COLOR"
 _DEFLATED = "1.2.840.10008.1.2.1.99"
-_JPEG_12_BIT = "1.2.840.10008.1.2.4.51"
-_DECODERS = ("pydicom", "pillow", "pylibjpeg", "pyjpegls", "gdcm")  # in the same order everywhere: same pixels
 _TOO_SMALL_FOR_TEXT = 32  # pixels
 _UNDEFINED = 0xFFFFFFFF
 _FIRST_ELEMENT = re.compile(rb"[\x02\x08]\0.\0[A-Z]{2}|\x08\0.\0.\0\0\0", re.DOTALL)  # of a file without preamble
@@ -86,7 +76,7 @@ def _probe(path: str, size: int, changed: int, key: str) -> CineInfo:
         frames = _frames(dataset)
         if not _at_pixels(file, dataset):
             raise DataError(f"The DICOM file {_of(path)} holds no pixels: it is truncated, or not an image. {_REMEDY}")
-        _decoders(dataset, path)
+        decoders_for(dataset, _of(path))
         _check_complete(file, dataset, path, size)
         fps, times = header.timing(dataset, frames)
         patient, study = header.patient(dataset), header.study(dataset)
@@ -206,11 +196,12 @@ def _gather(path: str, frames: Sequence[int], raw: bool, window_of: str = "") ->
         if window_of not in ("", path):
             with _opened(window_of) as (other, _):
                 header.copy_window(other, dataset)
+        which = _of(path)
         for number, pixels in zip(wanted, _decode(path, dataset, wanted), strict=True):
             if not raw:
-                picture = _to_rgb(pixels, dataset, path)
+                picture = to_rgb(pixels, dataset, which)
             elif dataset.PhotometricInterpretation == "MONOCHROME1":
-                picture = 2 ** _bits(dataset) - 1 - pixels
+                picture = 2 ** bits_of(dataset) - 1 - pixels
             else:
                 picture = pixels
             if out is None:
@@ -328,7 +319,7 @@ def _decode(path: str, dataset: Dataset, wanted: Sequence[int]) -> Iterator[Arra
     from pydicom import dcmread
     from pydicom.pixels.utils import iter_pixels
 
-    syntax, decoders = dataset.file_meta.TransferSyntaxUID, _decoders(dataset, path)
+    syntax, decoders = dataset.file_meta.TransferSyntaxUID, decoders_for(dataset, _of(path))
     if syntax == _DEFLATED:  # has to be read completely
         read = functools.partial(iter_pixels, dcmread(path))
     else:  # from the path, so that other frames are not even read
@@ -338,73 +329,7 @@ def _decode(path: str, dataset: Dataset, wanted: Sequence[int]) -> Iterator[Arra
         # pydicom 3.0 treats the second frame it yields, and all that follow, as not subsampled
         at_once = [[number] for number in wanted]
     for indices in at_once:
-        yield from _with_any(decoders, read, indices)
-
-
-def _with_any(decoders: Sequence[str], read: Callable[..., Iterator[Array]], indices: Sequence[int]) -> Iterator[Array]:
-    """Yield frames from the first decoder; only those that it cannot read come from the next one."""
-    first, *others = decoders
-    done = 0
-    while done < len(indices):
-        try:
-            for pixels in read(indices=indices[done:], decoding_plugin=first):
-                yield pixels
-                done += 1
-            return
-        except Exception:  # decoders raise nearly anything
-            if not others:
-                raise
-            yield from _with_any(others, read, indices[done : done + 1])
-            done += 1
-
-
-def _decoders(dataset: Dataset, path: str) -> list[str]:
-    """Name the decoders that may read a file, the preferred one first; one empty name if pixels are not compressed.
-
-    Raises:
-        DataError: if none is installed, or none exists.
-    """
-    from pydicom.pixels.decoders.base import get_decoder
-
-    syntax = dataset.file_meta.TransferSyntaxUID
-    try:
-        decoder = get_decoder(syntax)
-    except NotImplementedError:
-        raise DataError(
-            f"The DICOM file {_of(path)} is compressed as {_name(syntax)}, which is not supported. Convert it to "
-            ".mp4, or to DICOM without compression."
-        ) from None
-    if not decoder.is_available:
-        raise DataError(
-            f"The DICOM file {_of(path)} is compressed as {_name(syntax)}, for which no decoder is installed. "
-            'Install them with: pip install "medvid-standard[dicom]".'
-        )
-    usable = [name for name in _DECODERS if name in decoder.available_plugins]
-    if syntax == _JPEG_12_BIT and _bits(dataset) > 8 and "pillow" in usable:
-        usable.remove("pillow")  # reads 8 bits only
-        if not usable:
-            raise DataError(
-                f"The DICOM file {_of(path)} is a JPEG of {_bits(dataset)} bits, for which no decoder is installed. "
-                'Install one with: pip install "medvid-standard[dicom]".'
-            )
-    return usable or [""]
-
-
-def _name(syntax: UID) -> str:
-    """The name of a transfer syntax; empty for text that is not one: in a damaged file it may be a person's name."""
-    return str(syntax.name) if syntax.is_transfer_syntax else "something unknown"
-
-
-def _bits(dataset: Dataset) -> int:
-    """Return the bits per pixel.
-
-    Raises:
-        ValueError: if the number is impossible.
-    """
-    bits = int(dataset.BitsStored)
-    if not 1 <= bits <= 64:
-        raise ValueError
-    return bits
+        yield from decode_with_any(decoders, read, indices)
 
 
 def _at_pixels(file: BinaryIO, dataset: Dataset) -> bool:
@@ -444,64 +369,3 @@ def _incomplete(path: str) -> DataError:
     return DataError(
         f"The DICOM file {_of(path)} declares more frames than it holds: it is truncated or damaged. {_REMEDY}"
     )
-
-
-def _to_rgb(pixels: Array, dataset: Dataset, path: str) -> Array:
-    """Return one decoded frame as uint8 [H,W,3]."""
-    from pydicom.pixels.processing import apply_color_lut
-
-    kind = str(dataset.PhotometricInterpretation)
-    if kind in _GREY:
-        grey = _grey(pixels, dataset, path)
-        return np.repeat((255 - grey if kind == "MONOCHROME1" else grey)[..., None], 3, axis=-1)
-    if kind == _PALETTE:
-        pixels = apply_color_lut(pixels, dataset)
-        pixels = (pixels >> 8).astype(np.uint8) if pixels.dtype == np.uint16 else pixels
-    elif kind not in _COLOUR or pixels.dtype != np.uint8:
-        raise DataError(  # the kind is a term of the standard: pydicom has already refused all others
-            f"The DICOM file {_of(path)} holds {kind} pixels of {_bits(dataset)} bits, which are not supported; "
-            f"grey, and {', '.join((_PALETTE, *_COLOUR))} of 8 bits are. Convert it to RGB."
-        )
-    return pixels
-
-
-def _grey(pixels: Array, dataset: Dataset, path: str) -> Array:
-    """Return grey values as uint8 [H,W], through the file's window if they have more than 8 bits."""
-    from pydicom.pixels.processing import apply_modality_lut, apply_voi
-
-    if _bits(dataset) <= 8 and not dataset.get("PixelRepresentation"):
-        white = 2 ** _bits(dataset) - 1
-        return np.asarray(pixels if white == 255 else (pixels & white) * np.uint16(255) // white, np.uint8)
-    if dataset.get("ModalityLUTSequence"):
-        values = apply_modality_lut(pixels, dataset)
-    else:
-        slope, intercept = (
-            header.numbers(header.element(dataset, f"Rescale{part}", "PixelValueTransformationSequence"))
-            for part in ("Slope", "Intercept")
-        )
-        values = pixels * slope[0] + intercept[0] if slope and intercept else pixels
-    if dataset.get("VOILUTSequence"):
-        levels = 2 ** dataset.VOILUTSequence[0].LUTDescriptor[2] - 1
-        return np.asarray(np.round(apply_voi(values.astype(np.int64), dataset) * (255 / levels)), np.uint8)
-    center, width = (
-        header.numbers(header.element(dataset, f"Window{part}", "FrameVOILUTSequence")) for part in ("Center", "Width")
-    )
-    if not center or not width or width[0] < 1:
-        raise DataError(
-            f"The DICOM file {_of(path)} has {_bits(dataset)} bits per pixel and names no grey window, so it does not "
-            "say which value is black and which is white. Give it a WindowCenter and WindowWidth, or convert "
-            "it to 8 bits with the window you want."
-        )
-    function = str(header.element(dataset, "VOILUTFunction", "FrameVOILUTSequence") or "LINEAR")
-    return np.round(255 * _window(values.astype(np.float64), center[0], width[0], function)).astype(np.uint8)
-
-
-def _window(values: Array, center: float, width: float, function: str) -> Array:
-    """Map values to 0 (black) to 1 (white) according to PS3.3 C.11.2.1.2 and C.11.2.1.3."""
-    if function == "SIGMOID":
-        return np.asarray(1 / (1 + np.exp(-4 * (values - center) / width)))
-    if function == "LINEAR":
-        center, width = center - 0.5, width - 1
-    if width == 0:
-        return (values > center).astype(np.float64)
-    return np.clip((values - center) / width + 0.5, 0, 1)
