@@ -102,13 +102,13 @@ def index_dataset(spec: DatasetSpec, root: Path | None, settings: Any, unlabelle
     return replace(joined, cases=joined.cases[: len(seen)], unlabelled=joined.cases[len(seen) :])
 
 
-def require_one_key(front: Accelerator, index: Index) -> None:
+def require_one_key(front: Accelerator, cases: Sequence[Case]) -> None:
     """Refuse processes whose keys differ, as on machines without a common home: each patient would count twice.
 
     Raises:
         ConfigError: they do, and patients are named by pseudonyms.
     """
-    if front.num_processes > 1 and any(map(is_keyed, index.cases)):
+    if front.num_processes > 1 and any(map(is_keyed, cases)):
         keys = gathered({key_fingerprint(): True}, front.num_processes, waiting_group(front.num_processes))
         if len(keys) > 1:
             raise ConfigError(f"The processes have different pseudonym keys. Set {KEY_FILE} to a file that all share.")

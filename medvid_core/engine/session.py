@@ -292,7 +292,7 @@ def _open(start: Start, front: Accelerator, progress: Progress) -> tuple[Data, _
     """Open the data, build the network, and prepare the videos if it asks for that."""
     composed, parts = start.composed, start.past.parts if start.past is not None else None
     index = index_data(composed)
-    require_one_key(front, index)
+    require_one_key(front, index.cases)
     data = open_data(composed, index if start.past is None else start.past.renamed(index), recorded=parts)
     check_fans([case for cases in data.splits.values() for case in cases], composed.config.clip.fan_crop)
     info = _info(start, data)

@@ -83,7 +83,7 @@ def test_a_still_wall_above_fluid_stays(tmp_path):
 def test_a_shaded_banner_is_not_taken_for_a_wall(tmp_path):
     video = cine()
     video[:, :24] = (30 + 3 * Y + 80 * (letters((90, 4)) | letters((160, 4))))[:24]
-    assert not read(case_of(tmp_path / "a", video))[:, 7:18, 90:220].any()
+    assert not read(case_of(tmp_path / "a", video))[:, letters((90, 4)) | letters((160, 4))].any()
 
 
 @pytest.mark.parametrize("frames", [1, 4])
@@ -182,7 +182,7 @@ def test_no_pixel_of_a_real_sector_is_changed(pattern):
         ImageDraw.Draw(inside).polygon([(x * inside.width, y * inside.height) for x, y in OUTLINES[pattern]], fill=1)
         assert not (before != after)[:, np.asarray(inside)].any(), path
         if "stress" in pattern:  # ticks and lines reach into dark corners: nothing that moves may go with them
-            assert np.ptp(before, axis=0)[(before != after).any(0)].max() <= 32, path
+            assert np.ptp(before, axis=0)[(before != after).any(0)].max(initial=0) <= 32, path
         if "dicom_cine" in pattern:
             name = letters((4, 30), before.shape[1:3])
             before[:, name] = 200

@@ -1,6 +1,8 @@
 """Another key changes the pseudonyms, and nothing else."""
 
 import json
+import subprocess
+import sys
 from pathlib import Path
 
 import numpy as np
@@ -11,11 +13,14 @@ from medvid_core.config import SplitConfig
 from medvid_core.data.splits import split_cases
 from medvid_core.engine import checkpoint
 from medvid_core.engine.record import fingerprint
+from medvid_core.errors import DataError
 from medvid_core.models import load_model, weights_hash
 from medvid_core.pseudonyms import key_fingerprint, pseudonym
 from medvid_core.tables import read_rows, write_rows
 from medvid_core.testing.parity import load_module
+from medvid_standard.datasets.unlabelled import listed
 from medvid_standard.formats import dicom
+from medvid_standard.prompts.read import read_prompts
 
 files = load_module(Path(__file__).parents[1] / "data" / "test_dicom.py")
 WORDS = ("--model", "cnn", "--data", "manifest.csv", "preset=tiny", "train.max_steps=2", "evaluate.overlays=0")
@@ -70,6 +75,44 @@ def test_an_export_that_looks_like_class_folders_is_predicted_under_pseudonyms(c
     assert {paths[folder.name] for folder in folders} == set(Path("export").absolute().glob("*/*"))
     assert "Doe" not in "".join([*capfd.readouterr(), Path("out/predictions.csv").read_text()])
     assert medvid_core.predict(model, Path("export").rename("moved"), "out", video=False) == []
+
+
+def test_prompts_name_a_file_by_as_much_of_its_path_as_tells_it_apart():
+    def pointed_at(name):
+        Path("p.json").write_text(json.dumps({"prompts": [{"case": name, "frame": 0, "points": [[4, 4]]}]}))
+        (case,) = read_prompts(Path("p.json"), index.cases, output)
+        return Path(index.paths[case]).parts[-2:]
+
+    Path("export/Doe3/3.dcm").rename("export/Doe3/2.dcm")
+    index = listed(Path("export"), nested=True)
+    output = medvid_core.OutputSpec(name="mask", task="segmentation", classes=("background", "lv"))
+    assert pointed_at("1") == ("Doe1", "1.dcm")  # not 11 or 21
+    with pytest.raises(DataError, match=r"2 videos.*Put its folder"):
+        pointed_at("2")
+    assert pointed_at("Doe3/2") == ("Doe3", "2.dcm")
+
+
+OWN_KEYS = """
+import os, pathlib, pytest, medvid_core
+from medvid_core.engine.evaluate import evaluate
+from medvid_core.errors import ConfigError
+os.environ["MEDVID_KEY_FILE"] = "key" + os.environ["RANK"]
+run = pathlib.Path("run")
+for command in (lambda: medvid_core.predict(run, "export", "out"), lambda: evaluate(run, None, None, None, ())):
+    with pytest.raises(ConfigError, match="different pseudonym keys"):
+        command()
+os.environ["MEDVID_KEY_FILE"] = "shared"
+medvid_core.predict("run", "export", "out", video=False)
+"""
+
+
+@pytest.mark.slow
+def test_processes_must_share_one_key(medvid):
+    medvid(*WORDS, "--out", "run")
+    Path("two.py").write_text(OWN_KEYS)
+    launch = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", "two.py"]
+    subprocess.run(launch, check=True, timeout=600)
+    assert [Path("out", row["case_id"]).is_dir() for row in read_rows(Path("out/paths.csv"))] == [True] * 24
 
 
 @pytest.mark.slow

@@ -21,11 +21,14 @@ from pydicom.misc import is_dicom
 from safetensors.numpy import load_file
 
 from medvid_core.cli.main import commands, main
+from medvid_core.data.cases import Source
 from medvid_core.pseudonyms import key_file
 from medvid_core.tables import read_rows, write_rows
+from medvid_standard.calibration.findings import Finding
 from medvid_standard.datasets import unlabelled
-from medvid_standard.formats import dicom
+from medvid_standard.formats import dicom, stored
 from medvid_standard.formats.burned_in import Marks
+from medvid_standard.prepare.stages import Made, Stage
 
 cv2 = pytest.importorskip("cv2")
 
@@ -35,7 +38,7 @@ NAMED = "export/PT000000/ST000001/SE000000/IM000000"
 TINY = "preset=tiny train.max_steps=1 split.val=0"
 CNN = f"--model cnn --data lists/manifest.csv {TINY}"
 TRACKED = "train.trackers=[tensorboard]" if importlib.util.find_spec("tensorboard") else ""
-GAIT = "--model two-stream preset=tiny preprocess.person=background preprocess.mask=background preprocess.flow=dis"
+GAIT = "--model cnn preset=tiny preprocess=gait"
 COLLECT = "data collect ../export --labels ../labels.csv --workers 1 --out lists/manifest.csv"
 
 PICTURES = {
@@ -45,6 +48,7 @@ PICTURES = {
     f"train --model unet --data ../masks.csv {TINY} --out unet": 0,
     f"predict unet ../{NAMED} --out masks": 0,
     f"explain cnn ../{NAMED} --out explained": 0,
+    f"preprocess {GAIT} --data ../export": 0,
 }
 """Commands that show the named cine, with their exit codes."""
 
@@ -53,8 +57,9 @@ OTHERS = {
     "train --model cnn --data ../export": 2,
     "data check ../export": 1,
     "report cnn": 0,
-    "calibrate cnn": 2,  # three patients leave none to calibrate on
-    "cardiobench scored CAMUS/EF": 2,  # takes only its public data sets
+    f"train {CNN} split.val=0.3 split.test=0 evaluate.overlays=0 --out validated": 0,
+    "calibrate validated": 0,
+    "cardiobench scored EchoNet-Dynamic/EF --column p/label/a": 0,
     "report cnn --checklist claim": 0,
     "report cnn --checklist tripod": 0,
     "predict cnn lists/manifest.csv --out studies": 0,
@@ -67,7 +72,6 @@ OTHERS = {
     "compare cnn probe --no-cost --resamples 100 --out compared": 0,
     f"cv {CNN} --folds 3 --resamples 100 evaluate.overlays=0 --out cv": 0,
     f"pretrain --data ../export {TINY} --out pretrained": 0,
-    f"preprocess {GAIT} --data ../export": 2,  # finds nobody walking
 }
 
 EXEMPT = {
@@ -140,11 +144,21 @@ class Search:
                 content = re.sub(r"Copy of FAKE ANNA|FAKE_CLARA\.dcm", "", "\n".join(cells)).encode()
             if not (name.startswith("pacs") and content[128:132] == b"DICM"):
                 hits += self.in_text(content)
-            if any(map(self.in_picture, pictures(content))):
+            if any(map(self.in_picture, prepared(path) if path.suffix == ".frames" else pictures(content))):
                 hits.append("burned in")
             if hits:
                 found[name] = hits
         return found
+
+
+def prepared(path: Path):
+    """Return the first frame of a prepared video."""
+    return map(Image.fromarray, stored.read_stored(Source(reader=stored.READER, paths=(str(path),)), [0]))
+
+
+def whole_frames(work) -> Made:
+    work.write("video", "image", work.read(range(work.case.frames)).transpose(0, 3, 1, 2))
+    return Made()
 
 
 def pictures(content: bytes):
@@ -187,6 +201,9 @@ def run(hospital, tmp_path, monkeypatch, capfd):
     (tmp_path / "out" / "lists").mkdir(parents=True)
     monkeypatch.chdir(tmp_path / "out")
     monkeypatch.setenv("XDG_CACHE_HOME", os.path.abspath("cache"))
+    monkeypatch.setattr(Finding, "enough", True)  # the export has three patients, and nobody who walks
+    stage = Stage(name="whole", provides=("video",), requires=("video",), run=whole_frames)
+    monkeypatch.setattr("medvid_two_stream.preprocess.stages.stages", lambda config: [stage])
     run({COLLECT: 0})
     annotate(tmp_path)
     yield run
@@ -231,6 +248,7 @@ def test_control_without_the_protection_leaks_are_found(run, tmp_path, monkeypat
     found = Search(tmp_path).in_folder(Path())
     shown = {(name.split("/")[0], Path(name).suffix) for name, hits in found.items() if "burned in" in hits}
     assert shown >= {
+        ("cache", ".frames"),
         ("check", ".html"),
         ("scored", ".html"),
         ("unet", ".html"),
@@ -246,17 +264,19 @@ def test_control_without_the_protection_leaks_are_found(run, tmp_path, monkeypat
 def test_cached_features_do_not_depend_on_the_name(run, tmp_path):
     """They cannot be searched, so they are made again from the same cine without its text."""
 
-    def stored(name: str, setting: str = "") -> list[bytes]:
+    def features(name: str, setting: str = "") -> list[bytes]:
         probe = f"--model probe --data ../masks.csv {TINY} model.tuning=frozen evaluate.overlays=0"
         run({f"train {probe} {setting} cache={name} --out {name}-run": 0})
         return sorted(load_file(path)["features"].tobytes() for path in Path(name).rglob("*.safetensors"))
 
-    named, control = stored("named"), stored("control", "clip.black_out=false")
+    named, control = features("named"), features("control", "clip.black_out=false")
+    shutil.copytree("control", "stale")  # as from before the black-out
+    assert features("stale") == sorted(named + control)
     dataset = dcmread(tmp_path / NAMED)
     pixels = dataset.pixel_array.copy()
     pixels[:, :25, :33] = 0
     dataset.PixelData = pixels.tobytes()
     dataset.save_as(tmp_path / NAMED)
     assert named
-    assert stored("nameless") == named
+    assert features("nameless") == named
     assert control != named

@@ -85,7 +85,8 @@ def find_marks(images: Array, regions: Sequence[Box] = (), strips: Sequence[Box]
     contrast = ndimage.morphological_gradient(darkest, size=3 if max(size) < 1000 else 5)
     still = brightest - darkest <= np.maximum(_STILL, contrast // _FLICKER)
     declared = _inside(regions, size) if regions else np.ones(size, bool)
-    marks = still & (contrast > _SHARP) & (darkest > _SHARP) & _upright(darkest)
+    marks = still & (contrast > _SHARP) & (darkest > _SHARP)
+    marks &= ndimage.maximum_filter(marks & _upright(darkest), 9)  # with the rest of each letter
     sector, moves = _sector(grey, declared)
     sector |= _inside(strips, size)
     lines = _lines(still & (darkest > 2 * _BRIGHT))

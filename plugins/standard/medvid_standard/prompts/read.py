@@ -169,6 +169,8 @@ class _Entry:
             by_file = [case for case in cases if is_pseudonym(case.case_id) and _lies_at(case, str(name))]
             if len(by_file) == 1:
                 return by_file[0]
+            if by_file:
+                raise DataError(f"{self.where}: {len(by_file)} videos have this name. Put its folder and / before it.")
             raise DataError(f"{self.where}: there is no video {name!r}.{did_you_mean(str(name), names)}")
         return cases[names.index(name)]
 
