@@ -75,7 +75,7 @@ def test_cases_are_what_the_contract_says(question):
     made = index(None, config)
     assert made.outputs == (OUTPUTS[question],)
     output = made.outputs[0]
-    assert len(made.cases) == (12 if question == "order" else 4)
+    assert len(made.cases) == {"order": 12, "study": 19}.get(question, 4)
     assert len({case.case_id for case in made.cases}) == len(made.cases)
     assert len({case.group_id for case in made.cases}) == 4
     frames, _ = LENGTHS[question]
@@ -337,8 +337,8 @@ def test_the_drift_shows_in_the_visits_and_measuring_blurs_it():
     [
         (
             {"question": "ordre"},
-            "motion phantom: question='ordre' is unknown; allowed: order, ejection_fraction, arrhythmia, stall, phase, "
-            "progression. Did you mean 'order'?",
+            "motion phantom: question='ordre' is unknown; allowed: order, ejection_fraction, study, arrhythmia, stall, "
+            "phase, progression. Did you mean 'order'?",
         ),
         ({"patients": 0}, "motion phantom: patients=0 is out of range; allowed: 1 to 1000000."),
         (

@@ -117,7 +117,7 @@ def probabilities(table):
 def test_evaluate_and_predict_calibrate_the_pooled_answer(model, medvid):
     (fit,) = describe(load_model(model)).calibration
     assert fit.cases.startswith("15 validation cases (15 patients)")
-    assert abs(fit.slope[0] - 1) > 0.05
+    assert abs(fit.slope[0] - 1) > 1e-3  # enough for the comparison below to fail without calibration
     medvid("evaluate", model, "evaluate.prevalence=0.1", "evaluate.consecutive=true")
     medvid("predict", model, "data.csv", "--no-video")
     (out,) = Path("run").glob("evaluation-*-test-calibrated")

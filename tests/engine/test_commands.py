@@ -576,7 +576,10 @@ def test_names_of_others_do_not_steer_the_terminal(medvid, refused, tmp_path, ca
     assert f"Columns found: path{shown}. " in refused(*QUICK, "--data", tmp_path)
     output = OutputSpec(name="mask", task="segmentation", classes=("background", "lv", f"wall{CLEAR}"))
     save_model(create_model("unet", outputs=(output,), preset="tiny"), file)
-    assert f"background, lv, wall{shown})" in refused("evaluate", file, "--data", "echo-phantom")
+    medvid("evaluate", file, "--data", "echo-phantom", "dataset.cases=2", "dataset.size=[32,32]", "dataset.frames=2")
+    said = "".join(capsys.readouterr())
+    assert f"wall{shown} (only in the model)" in said
+    assert not set(said) & set("\x1b\x07\u202e")
     Progress().say(f"left out {CLEAR}")
     assert capsys.readouterr().err == f"left out {shown}\n"
     medvid("--model", "unet", "--print-config", r'cache="\x1b[2J"')
