@@ -89,6 +89,8 @@ def test_everything_it_offers_is_listed(site, tmp_path):
         "commands": [],
         "trackers": [],
         "baselines": [],
+        "poolings": [],
+        "writers": [],
     }
     assert listing["plugins"]["acme-video"] == "1.0"
     assert listing["problems"] == []
