@@ -4,7 +4,6 @@ import errno
 import fcntl
 import json
 import os
-import re
 import signal
 import subprocess
 import sys
@@ -208,7 +207,7 @@ def test_a_file_that_cannot_be_read_is_not_kept(cache, tmp_path):
         source = Source(reader="dicom", paths=(str(path),))
         case = Case(case_id=path.stem, group_id="a", frames=4, fps=10.0, streams={"video": source})
         stages = Counted()
-        with pytest.raises(DataError, match=re.escape(str(path))):
+        with pytest.raises(DataError, match="was requested from a DICOM file"):
             stages.prepare(case, cache)
         assert stages.ran == ["half"]
     assert not list(cache.root.glob("entries/*/*"))

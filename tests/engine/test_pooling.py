@@ -123,6 +123,7 @@ def answers(table):
     return {row["case_id"]: float(row["predicted/ef"]) for row in read_rows(Path(table))}
 
 
+@pytest.mark.slow
 def test_commands_count_studies(words, medvid, refused, monkeypatch):
     monkeypatch.setattr(fitted, "STEPS", 20)
     medvid(*words, "--out", "run")

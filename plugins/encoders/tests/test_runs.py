@@ -139,6 +139,7 @@ def test_a_run_encodes_each_window_once_and_resumes_to_the_bit(echonet, monkeypa
     assert any("augment.preset=none" in note for note in record("augmented")["notes"])
 
 
+@pytest.mark.slow
 def test_one_answer_per_study_from_the_view_that_holds_it(refused):
     """View A is noise, and often missing; only B is bright or dark."""
     rows = ["file,study_id,view,label"]
