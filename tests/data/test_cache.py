@@ -200,7 +200,7 @@ def unreadable(folder):
 
 
 def test_a_file_that_cannot_be_read_is_not_kept(cache, tmp_path):
-    """Its error names it: of the same content under another name it would say the name of the first."""
+    """An error may name its file, so it must not be reused for the same content under another name."""
     for name in ("Jane Doe.dcm", "b.dcm"):
         path = tmp_path / name
         path.write_bytes(bytes(128) + b"DICM" + b"damaged")
