@@ -180,6 +180,11 @@ class Case:
     public_name: str = ""
     clips: tuple[Case, ...] = ()
 
+    @property
+    def videos(self) -> tuple[Case, ...]:
+        """The videos of a study, or this video alone."""
+        return self.clips or (self,)
+
     def is_labelled(self, frame: int) -> bool:
         """Whether this frame carries a mask."""
         return "mask" in self.streams and (self.labelled is None or frame in self.labelled)

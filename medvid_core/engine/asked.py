@@ -17,9 +17,7 @@ from medvid_core.engine.matching import Matching
 from medvid_core.engine.open_data import index_data
 from medvid_core.engine.open_videos import compose_for, config_beside
 from medvid_core.engine.pooling import as_studies, other_views, study_notes, use_pooling
-from medvid_core.engine.scoring import (
-    metric_names,
-)
+from medvid_core.engine.scoring import metric_names
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.model_info import ModelInfo
 from medvid_core.models import describe

@@ -67,7 +67,7 @@ class CaseFolders:
             DataError: there are other results under the same name: nothing is overwritten, and this is said at once
                 rather than hours later.
         """
-        require_one_key(front, [video for case, _ in self.opened.cases for video in case.clips or (case,)])
+        require_one_key(front, [video for case, _ in self.opened.cases for video in case.videos])
         there = from_main(front, self._there)
         return replace(self.opened, cases=[(case, name) for case, name in self.opened.cases if name not in there])
 

@@ -240,7 +240,7 @@ def _attributes(case: Case, splits: Mapping[str, str]) -> dict[str, str]:
     """Return the attributes of a case that have a value."""
     own = {
         "view": case.view,
-        "split": splits.get(case.clips[0].case_id if case.clips else case.case_id, case.split or ""),
+        "split": splits.get(case.videos[0].case_id, case.split or ""),
         "group": case.group_id,
         "stratum": case.stratum,
     }

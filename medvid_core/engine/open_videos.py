@@ -159,7 +159,7 @@ def prepared(opened: Opened, cache: str, front: Accelerator, progress: Progress)
         DataError: none can be prepared.
     """
     opened = replace(opened, windows=replace(opened.windows, clips=replace(opened.windows.clips, cache=cache)))
-    videos = [video for case, _ in opened.cases for video in case.clips or (case,)]
+    videos = [video for case, _ in opened.cases for video in case.videos]
     for note in format_notes(videos, opened.windows.clips.config.black_out):
         progress.say(f"note     {note}")
     if opened.preparation is None:
@@ -170,6 +170,6 @@ def prepared(opened: Opened, cache: str, front: Accelerator, progress: Progress)
     kept = [
         (replace(case, clips=tuple(ready)) if case.clips else ready[0], name)
         for case, name in opened.cases
-        if (ready := found.of(case.clips or (case,)))
+        if (ready := found.of(case.videos))
     ]
     return replace(opened, cases=kept, failed={**opened.failed, **found.skipped})

@@ -87,7 +87,7 @@ def choice_notes(config: StudyConfig, cases: Sequence[Case], outputs: Sequence[O
 def other_views(trained: Pooling, cases: Sequence[Case]) -> list[str]:
     """Warn if videos or studies are answered from views that a model, whose own pooling is ``trained``, never saw."""
     config = StudyConfig(views=trained.get("views", ()))
-    other = [video.case_id for case in cases for video in case.clips or (case,) if not config.takes(video.view)]
+    other = [video.case_id for case in cases for video in case.videos if not config.takes(video.view)]
     if not other:
         return []
     return [f"the model is made for {few(config.views)}, but {len(other)} video(s) name no such view: {few(other)}"]

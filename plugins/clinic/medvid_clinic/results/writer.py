@@ -66,7 +66,7 @@ class DicomWriter:
             version += f" calibration {request.made['model']['calibration'][:8]}"
         self.comments = [f"{note}." for note in calibration_notes(model, answers_for(model.pooling))]
         self.maker = Maker(label(model.name), label(version), hash_of(request.made))
-        self.recorded = {self._key(video): case for case, _ in request.cases for video in case.clips or (case,)}
+        self.recorded = {self._key(video): case for case, _ in request.cases for video in case.videos}
         self.studies: dict[str, _Study] = {}
         self.oddities = Counter[str]()
         with request.progress:
@@ -203,7 +203,7 @@ class LabelMapWriter(DicomWriter):
 
 
 def _cines(case: Case) -> list[Cine]:
-    return [read_cine(video) for video in case.clips or (case,)]
+    return [read_cine(video) for video in case.videos]
 
 
 def _check_request(request: Request) -> None:
@@ -214,7 +214,7 @@ def _check_request(request: Request) -> None:
             f"{request.model.name} predicts masks of prepared videos, which do not fit the frames of the DICOM files. "
             "Leave --format out."
         )
-    if others := [video.case_id for case, _ in request.cases for video in case.clips or (case,) if not is_dicom(video)]:
+    if others := [video.case_id for case, _ in request.cases for video in case.videos if not is_dicom(video)]:
         raise DataError(
             f"DICOM results take patient and study from their source, and these videos are not DICOM: {few(others)}. "
             "Predict on the original DICOM files, or leave --format out."

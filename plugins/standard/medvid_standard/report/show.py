@@ -50,7 +50,7 @@ def show_scored(scored: Scored) -> None:
     }
     write_json(scored.folder / "summary.json", record)
     write_evaluation(replace(scored, record=record), breakdowns)
-    videos = [video for case in scored.cases for video in case.clips or (case,)]
+    videos = [video for case in scored.cases for video in case.videos]
     write_crops(scored.folder, videos, scored.scorer.clips.config.fan_crop, scored.progress)
     for lines in (calibration_lines(record["probabilities"]), *map(in_lines, breakdowns), looked_at(breakdowns)):
         if lines:

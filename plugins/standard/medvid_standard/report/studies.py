@@ -125,7 +125,7 @@ def _scores(studies: Sequence[Answered], metric: CaseMetric, pool: str) -> Itera
 
 
 def _shown(study: Case, answer: ScoredCase, outputs: Sequence[OutputSpec]) -> dict[str, Any]:
-    """Return a study's answer in words, and a frame, answer and weight of its weightiest videos."""
+    """Return a study's answer in words, and a frame, answer and weight for each of its top videos."""
 
     def words(case: ScoredCase) -> str:
         return "; ".join(line for output in outputs for line in task_of(output).words(output, case))
