@@ -87,6 +87,7 @@ OURS = (
     "medvid-two-stream",
     "medvid-encoders",
     "medvid-clinic",
+    "medvid-deploy",
 )
 
 

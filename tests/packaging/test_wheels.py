@@ -20,6 +20,7 @@ PROJECTS = {
     "medvid_medivista_sam": ROOT / "plugins" / "mediVista_sam",
     "medvid_encoders": ROOT / "plugins" / "encoders",
     "medvid_clinic": ROOT / "plugins" / "clinic",
+    "medvid_deploy": ROOT / "plugins" / "deploy",
     "medvid_two_stream": ROOT / "plugins" / "two_stream",
 }
 
@@ -100,6 +101,7 @@ def test_the_plugin_pulls_core_and_runs_in_an_empty_environment(wheels, tmp_path
         "medvid-two-stream",
         "medvid-encoders",
         "medvid-clinic",
+        "medvid-deploy",
     )
     for package in PROJECTS:
         place, modules = json.loads(run(python, "-c", IMPORT_ALL, package))

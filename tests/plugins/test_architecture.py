@@ -12,7 +12,7 @@ CORE = ROOT / "medvid_core"
 SHIPPED = {
     path.parent.name: path.parent for path in sorted((ROOT / "plugins").glob("*/*/plugin.py"))
 }  # import name → package folder
-WINGS = ("medvid_scan", "medvid_standard", "medvid_encoders", "medvid_clinic")
+WINGS = ("medvid_scan", "medvid_standard", "medvid_encoders", "medvid_clinic", "medvid_deploy")
 PLUGINS = {name: folder for name, folder in SHIPPED.items() if name not in WINGS}
 
 PUBLIC = (
@@ -124,7 +124,7 @@ def test_the_standard_wing_knows_no_plugin():
         assert ours(path) <= {"medvid_core", "medvid_scan", "medvid_standard"}, where(path)
 
 
-@pytest.mark.parametrize("wing", ["medvid_encoders", "medvid_clinic"])
+@pytest.mark.parametrize("wing", ["medvid_encoders", "medvid_clinic", "medvid_deploy"])
 def test_the_later_wings_know_no_plugin(wing):
     for path in files(SHIPPED[wing]):
         assert ours(path) <= {"medvid_core", "medvid_scan", "medvid_standard", wing}, where(path)
