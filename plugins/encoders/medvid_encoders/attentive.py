@@ -69,7 +69,7 @@ class AttentivePooler(nn.Module):
         return each, self._read(tokens, mask)
 
     def _read(self, tokens: Tensor, mask: Tensor | None) -> Tensor:
-        found: Tensor = self.cross_attention_block(self.query_tokens.expand(len(tokens), -1, -1), tokens, mask)
+        found: Tensor = self.cross_attention_block(self.query_tokens.expand(tokens.shape[0], -1, -1), tokens, mask)
         return found[:, 0]
 
 

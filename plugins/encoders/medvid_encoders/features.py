@@ -85,14 +85,14 @@ class OnEncoder(nn.Module):
             places = torch.eye(tokens.shape[2]).view(-1, *encoder.grid)
             tokens = F.adaptive_avg_pool2d(places, self.grid).flatten(1).T.to(tokens) @ tokens
         found: Tensor = pooled if self.pooled else tokens
-        return found.reshape(len(video), video.shape[1] // self.step, -1, self.width)
+        return found.reshape(video.shape[0], video.shape[1] // self.step, -1, self.width)
 
     def features(self, batch: Mapping[str, Any]) -> tuple[Tensor, Tensor]:
         """Return the features of a batch, 0 for padding, and which time steps are real [B,T/step]."""
         found = batch["features"] if "features" in batch else self.encode(batch["video"])
         if "frame_real" not in batch:
             return found, found.new_ones(found.shape[:2], dtype=torch.bool)
-        real = batch["frame_real"].view(len(found), -1, self.step).any(2)
+        real = batch["frame_real"].view(found.shape[0], -1, self.step).any(2)
         return found * real[..., None, None], real
 
     def cached_clips(self, clips: ClipPlan) -> ClipPlan:

@@ -99,7 +99,7 @@ class Probe(OnEncoder):
         """Return every output of a batch with ``video`` [B,T,3,H,W] or cached ``features``."""
         features, real = self.features(batch)
         steps, pooled = self.head["pool"](self.head["enter"](features), real)
-        frames = None if steps is None else self.head["unfold"](steps).reshape(len(steps), -1, steps.shape[2])
+        frames = None if steps is None else self.head["unfold"](steps).reshape(steps.shape[0], -1, steps.shape[2])
         found: dict[str, Tensor] = self.head["outputs"](frames, pooled)
         return found
 

@@ -49,7 +49,7 @@ class Segmenter(OnEncoder):
         def scaled(maps: Tensor, divisor: int) -> Tensor:
             return F.interpolate(maps, [side // divisor for side in frames.shape[2:]], mode="bilinear")
 
-        maps = head["unfold"](self.features(batch)[0]).mT.reshape(len(frames), -1, *self.grid)
+        maps = head["unfold"](self.features(batch)[0]).mT.reshape(frames.shape[0], -1, *self.grid)
         maps = head["eighth"](scaled(maps.contiguous(memory_format=torch.channels_last), 8))
         maps = scaled(head["quarter"](scaled(maps, 4)), 2)
         if "details" in head:

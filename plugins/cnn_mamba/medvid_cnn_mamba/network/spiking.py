@@ -201,7 +201,7 @@ class SpikingNet(nn.Module):
     def forward(self, batch: Mapping[str, Any]) -> dict[str, Tensor]:
         """Return every output of a batch with ``video`` [B,T,C,H,W] and ``frame_real`` [B,T]."""
         video = batch["video"]
-        return self._run(video, batch["frame_real"], self.initial_state(len(video)))[0]
+        return self._run(video, batch["frame_real"], self.initial_state(video.shape[0]))[0]
 
     def initial_state(self, batch: int) -> SpikingState:
         """Return the state from which ``batch`` streams start: all neurons at rest."""

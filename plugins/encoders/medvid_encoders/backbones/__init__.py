@@ -76,7 +76,7 @@ class Encoder(nn.Module):
 
     def by_step(self, tokens: Tensor) -> Tensor:
         """[B,T'·N,D] -> [B,T',N,D]."""
-        return tokens.reshape(len(tokens), self.window // self.time_stride, -1, tokens.shape[-1])
+        return tokens.reshape(tokens.shape[0], self.window // self.time_stride, -1, tokens.shape[-1])
 
 
 def build_encoder(design: Design, window: int = 0, size: tuple[int, int] | None = None) -> Encoder:

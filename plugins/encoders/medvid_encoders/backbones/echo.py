@@ -74,7 +74,7 @@ class PanEcho(PanEchoFrames):
         frames of one colour. The weights were trained like this, and the tokens do not belong to frames.
         """
         pictures = video.transpose(1, 2).reshape(-1, 3, *video.shape[-2:])
-        sequence = self.network(pictures).view(len(video), self.window, -1)
+        sequence = self.network(pictures).view(video.shape[0], self.window, -1)
         tokens = self.transformer(sequence + sines(self.window, self.width).to(sequence))
         return Features(tokens[:, :, None], tokens.mean(1))
 

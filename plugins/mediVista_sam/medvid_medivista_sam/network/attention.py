@@ -35,7 +35,8 @@ class Clip(NamedTuple):
         """Return, for each frame, the number of the nearest real frame before it [B,T], or its own if there is none."""
         number = torch.arange(self.frames, device=device).expand(self.clips, -1)
         real = number if self.real is None else torch.where(self.real, number, -1)
-        latest = torch.cat([real.new_full((self.clips, 1), -1), real.cummax(1).values[:, :-1]], 1)
+        earlier = number[:, None] < number[..., None]  # [B,T,T]; not cummax, which ONNX lacks
+        latest = torch.where(earlier, real[:, None], -1).amax(2)
         return torch.where(latest < 0, number, latest)
 
 
@@ -84,7 +85,7 @@ class CrossFrameAttention(nn.Module):
     def forward(self, x: Tensor, previous: Tensor) -> Tensor:
         """[B*T,N,D] and, for each frame, which one it looks at [B,T] -> [B*T,N,D]."""
         q, k, v = self.qkv(x).chunk(3, -1)
-        first = torch.arange(len(previous), device=previous.device)[:, None] * previous.shape[1]
+        first = torch.arange(previous.shape[0], device=previous.device)[:, None] * previous.shape[1]
         index = (first + previous).flatten()
         y = F.scaled_dot_product_attention(
             by_head(q, self.heads), by_head(k[index], self.heads), by_head(v[index], self.heads)

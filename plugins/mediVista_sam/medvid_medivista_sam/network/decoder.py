@@ -130,7 +130,7 @@ class MaskDecoder(nn.Module):
         Returns:
             Tokens [M,1+K+n,D], the first of which is unused here; and the embedding [M,D,h,w].
         """
-        frames, grid = len(image), image.shape[2:]
+        frames, grid = image.shape[0], image.shape[2:]
         own = torch.cat([self.iou_token.weight, self.mask_tokens.weight]).to(sparse.dtype)
         tokens = torch.cat([own.expand(frames, -1, -1), sparse.expand(frames, -1, -1)], 1)
         flat = (image + dense).flatten(2).transpose(1, 2)

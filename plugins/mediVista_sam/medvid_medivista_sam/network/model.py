@@ -106,7 +106,7 @@ class MediViSTA(nn.Module):
         real: Tensor | None = batch.get("frame_real")
         if self.config.wiring != "fusion":  # its encoder expects frames as SAM does
             video = min_max(video, real)
-        clip = Clip(len(video), video.shape[1], real)
+        clip = Clip(video.shape[0], video.shape[1], real)
         features = self.encode(video, clip)
         logits = torch.unflatten(self.decode(features), 0, video.shape[:2])
         prompts = self._prompts(batch)

@@ -57,7 +57,7 @@ class Pool(nn.Module):
 
     def forward(self, features: Tensor, real: Tensor) -> Tensor:
         """Frames [B,T,D] -> [B,D]."""
-        return self.step(features, real, self.initial_state(len(features), features))[0]
+        return self.step(features, real, self.initial_state(features.shape[0], features))[0]
 
 
 class Ordinal(nn.Module):

@@ -134,7 +134,7 @@ def over_time(maps: Tensor, real: Tensor) -> tuple[Tensor, Tensor]:
 
 def _add_to_frames(frames: Tensor, clips: Tensor) -> Tensor:
     """[B*T,C,h,w] + [B,C,h,w]."""
-    return (torch.unflatten(frames, 0, (len(clips), -1)) + clips[:, None]).flatten(0, 1)
+    return (torch.unflatten(frames, 0, (clips.shape[0], -1)) + clips[:, None]).flatten(0, 1)
 
 
 def _channels_last(x: Tensor) -> Tensor:
