@@ -117,11 +117,14 @@ def misfit(name: str, device: torch.device, dtype: torch.dtype) -> str | None:
 def choose_backend(name: str, device: torch.device | str, dtype: torch.dtype = torch.float32) -> Choice:
     """The backend that ``name`` stands for, for tensors of this device and type.
 
-    ``auto`` is the first of `PREFERRED` that fits.
+    ``auto`` is the first of `PREFERRED` that fits. During an export to ONNX every name stands for ``cpu``, whose
+    operators `medvid_scan.onnx` translates: the loops of other backends would be unrolled.
 
     Raises:
         ScanError: the backend is unknown, not available here, or does not take such tensors.
     """
+    if exporting_onnx():
+        return Choice("cpu", "translated to ONNX")
     device = torch.device(device)
     if name == "auto":
         passed_over: list[str] = []
@@ -148,6 +151,11 @@ def choose_backend(name: str, device: torch.device | str, dtype: torch.dtype = t
     if unfit is not None:
         raise ScanError(f"Scan backend {name!r} cannot be used here: {unfit}. Choose auto.")
     return Choice(name, "asked for by name")
+
+
+def exporting_onnx() -> bool:
+    """Whether ``torch.onnx.export`` is tracing this call."""
+    return torch.compiler.is_exporting() and torch.onnx.is_in_onnx_export()
 
 
 def refuse_tangents(*tensors: Tensor | None) -> None:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from typing import NamedTuple, cast
+from collections.abc import Callable
+from typing import Any, NamedTuple, cast
 
 import torch
 import torch.nn.functional as F
@@ -84,6 +85,12 @@ class ScanMixer(nn.Module):
         if choice.name == "cpu" and not kernels_compiled():
             return choice.name, f"{choice.reason}; first its kernels are compiled, and kept: up to half a minute"
         return choice.name, choice.reason
+
+    def onnx_translations(self) -> dict[Callable[..., Any], Callable[..., Any]]:
+        """Return how the mixer's operators are written in ONNX, see `medvid_scan.onnx`. Needs onnxscript."""
+        from medvid_scan.onnx import translations
+
+        return translations()
 
     def _add_branch(self, suffix: str) -> None:
         inner, low = self.d_inner, self.dt_rank

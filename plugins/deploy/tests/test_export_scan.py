@@ -1,0 +1,82 @@
+"""The scan and its convolutions in ONNX: one Scan node, for any length."""
+
+import subprocess
+import sys
+
+import numpy as np
+import onnxruntime
+import pytest
+import torch
+from torch import nn
+
+from medvid_scan import BidirectionalMixer, MambaMixer, SpatioTemporalMixer, depthwise_conv, selective_scan
+from medvid_scan.onnx import translations
+
+
+class Calls(nn.Module):
+    def __init__(self, function, part=None):
+        super().__init__()
+        self.function, self.part = function, part
+
+    def forward(self, x):
+        return self.function(self.part, x)
+
+
+def padded(mixer, x):
+    return mixer(x, torch.arange(x.shape[1]).expand(x.shape[0], -1) < x.shape[1] - 2)
+
+
+def bare(_, x):
+    """Two groups, from a state; without skip, gate, bias and softplus."""
+    u = x.mT
+    B, C = u.unflatten(1, (2, 4)), u.flip(1).unflatten(1, (2, 4))
+    A, start = -torch.arange(1.0, 33).view(8, 4) / 8, u[..., :4].cos()
+    return selective_scan(u, u.abs(), A, B, C, return_last_state=True, initial_state=start, backend="torch")
+
+
+def on_grid(conv, x):
+    return depthwise_conv(x.unflatten(1, (-1, 2, 2)), conv.weight[:, 0], conv.bias)
+
+
+def slow(*values):
+    return pytest.param(*values, marks=pytest.mark.slow)
+
+
+@pytest.mark.parametrize(
+    ("function", "part", "scans"),
+    [
+        (lambda mixer, x: mixer(x, x.shape[1] // 4), lambda: SpatioTemporalMixer(8, scan_backend="reference"), 1),
+        slow(lambda mixer, x: mixer(x), lambda: MambaMixer(8), 1),
+        slow(padded, lambda: BidirectionalMixer(8, scan_backend="torch"), 1),
+        slow(bare, lambda: None, 1),
+        slow(on_grid, lambda: nn.Conv3d(8, 8, 3, groups=8), 0),
+    ],
+)
+def test_any_length_and_batch(function, part, scans):
+    torch.manual_seed(0)
+    module = Calls(function, part()).eval().requires_grad_(False)
+    for weight in module.parameters():  # steps large enough for the state to matter
+        weight.normal_(std=0.5)
+    free = [dict.fromkeys((0, 1), torch.export.Dim.AUTO)]
+    program = torch.onnx.export(
+        module, (torch.randn(2, 12, 8),), dynamic_shapes=free, custom_translation_table=translations(), verbose=False
+    )
+    proto = program.model_proto
+    assert [node.op_type for node in proto.graph.node].count("Scan") == scans
+    assert {node.domain for node in proto.graph.node} == {""}
+    session = onnxruntime.InferenceSession(proto.SerializeToString())
+    for clips, length in ((1, 4), (3, 20), (2, 200)):
+        x = torch.randn(clips, length, 8)
+        wanted = module(x)
+        wanted = wanted if isinstance(wanted, tuple) else (wanted,)
+        for found, right in zip(session.run(None, {"x": x.numpy()}), wanted, strict=True):
+            np.testing.assert_allclose(found, right, atol=1e-5 * right.abs().max().item())
+
+
+@pytest.mark.slow
+def test_the_scan_works_without_onnx():
+    code = (
+        "import sys; sys.modules.update(onnx=None, onnxscript=None, onnx_ir=None); import torch, medvid_scan;"
+        "medvid_scan.MambaMixer(8, scan_backend='torch')(torch.zeros(1, 3, 8))"
+    )
+    subprocess.run([sys.executable, "-c", code], check=True)
