@@ -1,0 +1,135 @@
+"""The metadata of an exported model: all that its script needs, and what the script leaves to the user."""
+
+from __future__ import annotations
+
+from pathlib import PurePosixPath, PureWindowsPath
+from typing import Any, cast
+
+import torch
+from torch import nn
+
+from medvid_core.engine.ensemble import Ensemble
+from medvid_core.errors import ConfigError
+from medvid_core.model_info import OF_CLIPS, ModelInfo
+from medvid_core.models import describe, model_spec
+from medvid_core.specs import OutputSpec
+from medvid_core.tasks import Task, task_of
+from medvid_deploy.export.golden import golden_case
+
+FORMAT = 1
+"""Version of the metadata."""
+
+
+def metadata(model: nn.Module, most_frames: int | None) -> dict[str, Any]:
+    """Return plain data about a model whose graph takes clips of up to so many frames (None: of any length).
+
+    What may name patients, data or folders is left out: the model's own settings, the cases of a calibration, and a
+    fitted pooling.
+    """
+    info, causal = describe(model), _is_causal(model)
+    windowed = causal and most_frames is not None
+    clip = {name: getattr(info, name) for name in OF_CLIPS}
+    clip |= {"channels": info.clip.channels, "mean": info.clip.mean, "std": info.clip.std, "fps": info.fps}
+    clip |= {"overlap": int(windowed), "own_framing": bool(model_spec(info.name).framing)}
+    notes = _notes(info)
+    if windowed:
+        notes.append(
+            "medvid carries this model's state through the whole video. The graph cannot, so the script blends "
+            "windows, as medvid-run predict --overlap 1 does."
+        )
+    elif causal:
+        notes.append("The graph keeps no state: the script passes the whole video at once, and cannot stream.")
+    return {
+        "format": FORMAT,
+        "model": info.name,
+        "version": info.version,
+        "ensemble_of": len(model) if isinstance(model, Ensemble) else 1,
+        "weights": _without_folders(dict(info.weights)),
+        "clip": clip,
+        "most_frames": most_frames,
+        "streams": {name: source.kind for name, source in golden_case(info).streams.items()},
+        "preprocess": _without_folders(dict(info.preprocess)),
+        "pooling": {key: value for key, value in info.pooling.items() if key != "fitted"},
+        "outputs": [_output(output, info, causal and not windowed) for output in info.outputs],
+        "notes": notes,
+    }
+
+
+def _is_causal(model: nn.Module) -> bool:
+    """Whether medvid computes values of frames in one pass through the whole video, rather than in windows."""
+    info = describe(model)
+    of_frames = any(task_of(output).belongs_to == "frame" for output in info.outputs)
+    if not of_frames or info.blend == "centre" or not model_spec(info.name).streaming:
+        return False
+    try:
+        cast(Any, model[0] if isinstance(model, Ensemble) else model).initial_state(1)
+    except ConfigError:  # configured to look ahead
+        return False
+    return True
+
+
+def _output(output: OutputSpec, info: ModelInfo, causal: bool) -> dict[str, Any]:
+    task = task_of(output)
+    fit = next((fit for fit in info.calibration if fit.output == output.name), None)
+    return {
+        "name": output.name,
+        "task": output.task,
+        "classes": output.classes,
+        "labels": task.labels(output),
+        "of": task.belongs_to,
+        "activation": _activation(output),
+        "positions": type(task).to_recording is not Task.to_recording,
+        "one_pass": causal and task.belongs_to == "frame",
+        "calibration": fit and {key: getattr(fit, key) for key in ("slope", "intercept", "prior", "thresholds")},
+    }
+
+
+def _activation(output: OutputSpec) -> str:
+    """Name what the graph does with a raw output, by trying it: ``softmax``, ``sigmoid``, ``none`` or ``other``."""
+    task = task_of(output)
+    raw = torch.randn(task.shape(output, (2, 2, 3, 4, 4)), generator=torch.Generator().manual_seed(0))
+    found, axis = task.activate(raw), 2 if task.belongs_to == "pixel" else -1
+    known = {"none": raw, "sigmoid": raw.sigmoid(), "softmax": raw.softmax(axis)}
+    return next((name for name, value in known.items() if torch.equal(value, found)), "other")
+
+
+def _notes(info: ModelInfo) -> list[str]:
+    """Say what ``medvid-run predict`` does for this model, and the script does not."""
+    spec, notes = model_spec(info.name), []
+    if info.preprocess:
+        notes.append(
+            f"The script does not run the preprocessor {info.preprocess['name']}. Give it prepared videos, not "
+            "recordings; the settings are in the metadata."
+        )
+    if others := [name for name in info.clip.streams if name != "video"]:
+        notes.append(f"The script does not compute {', '.join(others)}. Give an .npz with these and video.")
+    if info.fan_crop != "none":
+        notes.append(
+            f"The script does not crop to the ultrasound sector (clip.fan_crop={info.fan_crop}). Crop the frames first."
+        )
+    if spec.framing:
+        notes.append(
+            f"The script does not crop and resize as this model's encoder does. Bring the frames to {list(info.size)} "
+            "in that way first."
+        )
+    if info.black_out:
+        notes.append("For ultrasound DICOM only: medvid blacks out text outside the sector, and the script does not.")
+    if info.pooling:
+        notes.append(
+            f"The script answers for one video. It does not pool a study (study.pool={info.pooling['pool']}) or choose "
+            "its views" + ("; the calibration may not hold for single videos." if info.calibration else ".")
+        )
+    if spec.prompts:
+        notes.append("The graph takes no prompts.")
+    return notes
+
+
+def _without_folders(value: Any) -> Any:
+    """Return settings with every absolute path, of any system, cut to its last name."""
+    if isinstance(value, dict):
+        return {key: _without_folders(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_without_folders(item) for item in value]
+    if isinstance(value, str) and (PurePosixPath(value).root or PureWindowsPath(value).root or value[:1] == "~"):
+        return PureWindowsPath(value).name
+    return value

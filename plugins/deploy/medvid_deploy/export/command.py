@@ -1,0 +1,54 @@
+"""Write a trained model as ONNX, with a script that runs it with onnxruntime and numpy alone.
+
+Both are compared with PyTorch on a synthetic video. On a mismatch, or if the export fails, nothing is written.
+"""
+
+from __future__ import annotations
+
+import argparse
+from pathlib import Path
+
+from medvid_core.errors import quoted
+from medvid_deploy.export import TOLERANCE
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the options of ``export``."""
+    parser.add_argument(
+        "run_or_file",
+        metavar="RUN|FILE|DIR",
+        type=Path,
+        help="a run directory, a model file, or the folder of a cross-validation (cv)",
+    )
+    parser.add_argument("--format", choices=["onnx"], default="onnx", help="default: onnx")
+    parser.add_argument("--out", metavar="DIR", type=Path, default=Path("export"), help="a new folder; default: export")
+    parser.add_argument(
+        "--tolerance",
+        metavar="X",
+        type=float,
+        default=TOLERANCE,
+        help=f"largest difference from PyTorch that counts as rounding; default: {TOLERANCE:g}",
+    )
+
+
+def run(arguments: argparse.Namespace) -> None:
+    """Carry out ``export``."""
+    from medvid_core.engine.load import load
+    from medvid_core.models import describe
+    from medvid_deploy.export.write import MODEL, SCRIPT, export
+
+    model, out = load(arguments.run_or_file).model, arguments.out
+    print(f"model    {describe(model).name}: converting and checking may take minutes", flush=True)
+    done = export(model, out, arguments.tolerance)
+    most = done.about["most_frames"]
+    limit = f", up to {most} frames" if most and isinstance(done.shape[1], str) else ""
+    files = sorted(out.glob(f"{MODEL}*"))
+    print(f"input    video [{', '.join(map(str, done.shape))}]{limit}")
+    print(f"graph    within {done.graph_difference:.1e} of PyTorch at {', '.join(map(str, done.lengths))} frames")
+    print(f"script   within {done.script_difference:.1e} of medvid-run predict on a synthetic video")
+    for note in (*done.fixed, *done.about["notes"]):
+        print(f"note     {note}")
+    if terms := done.about["weights"].get("terms"):
+        print(f"terms    the file includes the weights {done.about['weights']['name']}: {terms}")
+    print(f"output   {' and '.join(map(str, files))}, {sum(file.stat().st_size for file in files) / 1e6:.1f} MB")
+    print(f"use      python {quoted(out / SCRIPT)} frames.npy")

@@ -1,0 +1,81 @@
+"""A synthetic video for a model, and what medvid answers for it: the standard that an export has to meet."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any, cast
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from medvid_core.data.cases import Array, Case, Source
+from medvid_core.data.loader import ClipPlan, collate, frame_times, load_sample
+from medvid_core.data.readers import read_images, read_numbers, read_stream
+from medvid_core.data.sampling import window
+from medvid_core.engine.inference import Windows, predict_case, segment_case
+from medvid_core.model_info import ModelInfo
+from medvid_core.models import describe, model_spec
+from medvid_core.specs import OutputSpec
+from medvid_core.tasks import masks_of, without_masks
+from medvid_core.testing import samples
+
+
+class _Uncached(ClipPlan):
+    """A plan that leaves the user's cache of features alone."""
+
+    def of(self, network: object) -> ClipPlan:
+        return self
+
+
+def read_coloured(source: Source, frames: Sequence[int]) -> Array:
+    """Draw a moving disc with other noise in each colour, uint8 [T,H,W,3]."""
+    noise = [np.random.default_rng(frame).integers(0, (90, 60, 30), (*source.options.size, 3)) for frame in frames]
+    return (samples.read_video(source, frames)[..., None] + np.array(noise)).astype(np.uint8)
+
+
+def golden_case(info: ModelInfo, frames: int = 0, scene: int = 0) -> Case:
+    """Return a drawn video with the streams that a model reads; one that cannot be drawn is taken to be one number.
+
+    Unless the model frames its videos itself, they need resizing. By default they need several windows, too.
+    """
+    height, width = info.size
+    size = info.size if model_spec(info.name).framing else (height + height // 3, width - width // 8)
+    unused = OutputSpec(name="", task="classification", classes=("a", "b"))
+    case = samples.make_case(scene, frames or info.stride * info.frames + 2, size, unused)
+    drawn = {name: case.streams[name] for name in samples.DRAWN_STREAMS}
+    drawn["video"] = replace(case.streams["video"], reader=f"{__name__}:read_coloured")
+    number = Source(reader="", kind="numbers", options=(0.5 + scene,))
+    streams = {name: drawn.get(name, number) for name in ("video", *info.clip.streams)}
+    return replace(case, streams=streams, targets={}, labelled=())
+
+
+def arrays(case: Case) -> dict[str, Array]:
+    """Return a video's streams and times as the exported script takes them."""
+    frames = list(range(case.frames))
+    found = {"time_s": frame_times(case, np.array(frames)).numpy()}
+    for name, source in case.streams.items():
+        read = {"image": read_images, "numbers": read_numbers}.get(source.kind, read_stream)
+        found[name] = read(source, frames)[:, 0] if source.kind == "mask" else read(source, frames)
+    return found
+
+
+def graph_inputs(info: ModelInfo, clips: int, frames: int) -> dict[str, Tensor]:
+    """Return a batch of different clips with all that a graph may read; of several clips, the last is padded."""
+    plan = ClipPlan(info.clip_config(frames=frames, stride=1, fan_crop="none"), info.clip)
+    cases = [golden_case(info, max(1, frames - (0 < scene == clips - 1)), scene) for scene in range(clips)]
+    batch = collate([load_sample(case, *window(0, case.frames, plan.config), plan, masks=False) for case in cases])
+    return {name: cast(Any, batch)[name] for name in (*cases[0].streams, "frame_real", "time_s")}
+
+
+def answers(model: nn.Module, case: Case, overlap: int) -> dict[str, Array]:
+    """Return what ``medvid-run predict`` computes for frames that need no crop; masks as probabilities [N,K,h,w]."""
+    info = describe(model)
+    plan = _Uncached(info.clip_config(fan_crop="none", overlap=overlap), info.clip)
+    windows = Windows(plan, 1, torch.device("cpu"))
+    masks, others = masks_of(info.outputs), without_masks(info.outputs)
+    found = predict_case(model, others, case, windows) if others else {}
+    if masks is not None:
+        found[masks.name] = torch.cat([block.probabilities for block in segment_case(model, masks, case, windows)])
+    return {output.name: found[output.name].numpy() for output in info.outputs}

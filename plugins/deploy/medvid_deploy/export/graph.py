@@ -1,0 +1,152 @@
+"""Turn a network into an ONNX graph, and compare the two."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import logging
+import re
+import warnings
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Protocol, cast
+
+import torch
+from onnxscript import ir
+from torch import Tensor, nn
+
+from medvid_core.engine.ensemble import Ensemble
+from medvid_core.errors import MedvidError
+from medvid_core.models import describe
+from medvid_core.tasks import task_of
+
+OPSET = 20
+
+RAW = "/raw"
+"""After an output's name: its value before the activation, such as logits."""
+
+
+class ExportError(MedvidError):
+    """A model that cannot be exported, or whose export gives other answers."""
+
+
+class Translating(Protocol):
+    """A part of a network with operators of its own (``torch.library.custom_op``)."""
+
+    def onnx_translations(self) -> Mapping[Callable[..., Any], Callable[..., Any]]:
+        """Return a function that writes each operator in ONNX: ``custom_translation_table`` of `torch.onnx.export`."""
+
+
+class Graph(nn.Module):
+    """What is exported: a model with its activations; for an ensemble, the mean over its models.
+
+    Attributes:
+        names: of the outputs, each followed by its `RAW` value, whose differences no saturated activation hides.
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        super().__init__()
+        self.members = nn.ModuleList(model if isinstance(model, Ensemble) else [model])
+        self.tasks = {output.name: task_of(output) for output in describe(model).outputs}
+        self.names = [name + ending for name in self.tasks for ending in ("", RAW)]
+        self.eval()
+
+    def forward(self, batch: dict[str, Tensor]) -> list[Tensor]:
+        """Return the outputs in the order of `names`."""
+        each, found = [member(dict(batch)) for member in self.members], []
+        for name, task in self.tasks.items():
+            raw = [outputs[name].float() for outputs in each]
+            for values in ([task.activate(value) for value in raw], raw):
+                found.append(torch.stack(values).mean(0) if len(values) > 1 else values[0].clone())
+        return found
+
+
+def convert(graph: Graph, batch: dict[str, Tensor], free: Mapping[str, tuple[int, ...]]) -> torch.onnx.ONNXProgram:
+    """Trace a graph on a batch; ``free`` names the axes of each input that may vary, if the network lets them.
+
+    Raises:
+        ExportError: the reason why it cannot be done.
+    """
+    # only methods: a submodule may have the name
+    parts = [part for part in graph.modules() if callable(getattr(type(part), "onnx_translations", None))]
+    table = {key: value for part in parts for key, value in cast(Translating, part).onnx_translations().items()}
+    try:
+        with quiet(), torch.no_grad():
+            program = torch.onnx.export(
+                graph,
+                kwargs={"batch": batch},
+                input_names=list(batch),
+                output_names=graph.names,
+                dynamic_shapes={"batch": {name: dict.fromkeys(free[name], torch.export.Dim.AUTO) for name in batch}},
+                custom_translation_table=table,
+                opset_version=OPSET,
+                verbose=False,
+            )
+    except Exception as error:
+        raise ExportError(reason(error)) from error
+    assert program is not None
+    _tidy(program)
+    return program
+
+
+def _tidy(program: torch.onnx.ONNXProgram) -> None:
+    """Name the free axes; drop unused inputs, and the exporter's notes, which hold stack traces with paths."""
+    model = program.model
+    axes = zip(model.graph.inputs[0].shape or (), ("batch", "frames"), strict=False)
+    names = {str(axis): name for axis, name in axes if not isinstance(axis, int)}
+    for unused in [value for value in model.graph.inputs[1:] if not value.uses()]:
+        model.graph.inputs.remove(unused)
+    for graph in model.graphs():
+        values = [*graph.inputs, *graph.initializers.values(), *(value for node in graph for value in node.outputs)]
+        for part in (graph, *graph, *values):
+            part.metadata_props.clear()
+            part.doc_string = None
+        for value in values:
+            if value.shape is not None:
+                value.shape = ir.Shape([names.get(str(axis), axis) for axis in value.shape])
+
+
+def longest(program: torch.onnx.ONNXProgram) -> int | None:
+    """Return the most frames for which the traced code holds; None if there is no limit."""
+    exported = program.exported_program
+    assert exported is not None
+    video = next(node for node in exported.graph.nodes if node.name == exported.graph_signature.user_inputs[0])
+    frames = video.meta["val"].shape[1]
+    if isinstance(frames, int):
+        return frames
+    limit = frames.node.shape_env.bound_sympy(frames.node.expr).upper
+    return int(limit) if limit.is_Integer and limit < 2**20 else None  # higher limits are those of kernels
+
+
+def reason(error: BaseException) -> str:
+    """Return the cause of an exporter's error in one sentence."""
+    while error.__cause__ is not None:
+        error = error.__cause__
+    text = str(error).strip()
+    if operator := re.search(r"No ONNX function found for <OpOverload\(op='([\w.]+)'", text):
+        return (
+            f"the operator {operator[1]} has no translation to ONNX. Give the module that calls it a method "
+            "onnx_translations(), see the guide to export"
+        )
+    if node := re.search(r"while running (\w+) node", text):
+        return f"onnxruntime cannot compute a {node[1]} node of the graph"
+    if "for argument 'generator'" in text:
+        return "the network draws random numbers, which a graph cannot repeat"
+    if "DataDependent" in type(error).__name__ or "data-dependent" in text:
+        return "what the network computes depends on the values in its input, which a graph cannot follow"
+    return f"{type(error).__name__}: {text.partition(chr(10))[0][:300].rstrip('.')}"
+
+
+@contextlib.contextmanager
+def quiet() -> Iterator[None]:
+    """Hide the exporter's warnings, logs and printed graphs."""
+    before = logging.root.manager.disable
+    logging.disable(logging.CRITICAL)
+    try:
+        with (
+            warnings.catch_warnings(action="ignore"),
+            contextlib.redirect_stdout(io.StringIO()),
+            contextlib.redirect_stderr(io.StringIO()),
+        ):
+            yield
+    finally:
+        logging.disable(before)

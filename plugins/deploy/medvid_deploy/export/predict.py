@@ -1,0 +1,223 @@
+"""Run the exported model in this folder on a video. Needs numpy and onnxruntime, nothing else.
+
+    python predict.py frames.npy --out answers.npz
+    python predict.py --check
+
+frames.npy holds all frames of a video: uint8, RGB [N,H,W,3] or grey [N,H,W]. If the model reads more, give an .npz with
+``video`` and the other streams by name: images uint8 [N,H,W,3], masks uint8 [N,H,W] (0 to 255), vectors [N,2,H,W] and
+points [N,K,2] (x and y, in pixels), numbers as they are; ``time_s`` [N] may replace --fps.
+
+answers.npz has an entry for each output: masks as classes, uint8 [N,H,W]; points as x and y in pixels [N,K,2];
+probabilities or numbers of the video [K], or of each frame [N,K]. All settings come from the metadata of model.onnx.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import onnxruntime
+
+Array = np.ndarray[Any, Any]
+
+
+def taps(old: int, new: int, antialias: bool) -> Array:
+    """Return the weights [new,old] of bilinear resizing along one axis."""
+    scale = old / new
+    distance = np.abs(np.arange(old) + 0.5 - scale * (np.arange(new)[:, None] + 0.5))
+    weights = np.maximum(0, 1 - distance / (max(scale, 1) if antialias else 1))
+    return np.asarray(weights / weights.sum(1, keepdims=True))
+
+
+def resize(images: Array, size: tuple[int, ...], antialias: bool = True) -> Array:
+    """Resize [...,H,W] to float32; uint8 is rounded as by PyTorch, which uses 16-bit weights, the width first."""
+    rounded = images.dtype == np.uint8
+    for new in size[::-1]:
+        weights = taps(images.shape[-1], new, antialias).T
+        if rounded:
+            unit = 2.0 ** max(bits for bits in range(23) if weights.max() * 2**bits + 0.5 < 2**15)
+            images = np.floor(images @ np.floor(weights * unit + 0.5) / unit + 0.5).clip(0, 255)
+        else:
+            images = images @ weights.astype(np.float32)
+        images = images.swapaxes(-1, -2)
+    return images.astype(np.float32)
+
+
+def difference(found: Array, wanted: Array) -> float:
+    """Return the largest difference; relative to the largest value, if that is above 1. NaN counts as infinite."""
+    if found.shape != wanted.shape or not (np.isfinite(found).all() and np.isfinite(wanted).all()):
+        return np.inf
+    return float(np.abs(found - wanted).max() / max(1, np.abs(wanted).max()))
+
+
+class Model:
+    """An exported model, and the settings in its metadata."""
+
+    def __init__(self, file: Path, options: Any = None) -> None:
+        self.session = onnxruntime.InferenceSession(str(file), options, providers=["CPUExecutionProvider"])
+        self.about = json.loads(self.session.get_modelmeta().custom_metadata_map["medvid"])  # noqa: TID251
+        self.clip = self.about["clip"]
+
+    def windows(self, count: int, overlap: int) -> list[Array]:
+        """Return the frame numbers of each window of a video; they may lie outside of it."""
+        length, stride = self.clip["frames"], self.clip["stride"]
+        steps = stride * np.arange(length)
+        if self.clip["blend"] == "centre":
+            return [frame + steps - steps[(length - 1) // 2] for frame in range(count)]
+        found = []
+        for phase in range(min(stride, count)):
+            last = max(0, len(range(phase, count, stride)) - length)
+            found += [phase + stride * start + steps for start in (*range(0, last, length - overlap), last)]
+        return found
+
+    def stream(self, kind: str, values: Array, source: tuple[int, ...]) -> Array:
+        """Return some frames of a stream as the network takes them; ``source`` is the video's height and width."""
+        size = self.clip["size"]
+        if kind == "points":
+            fractions = (values + 0.5) / source[::-1]
+            return np.where(((fractions >= 0) & (fractions <= 1)).all(-1, keepdims=True), fractions, np.nan)
+        if kind == "vector":
+            return np.asarray(resize(values, size) * np.divide(size, values.shape[2:])[::-1, None, None])
+        if kind == "mask":
+            return resize(values[:, None] / np.float32(255), size)
+        colours = values if values.ndim == 4 else np.stack([values] * 3, -1)
+        return np.stack([resize(frame.transpose(2, 0, 1), size) for frame in colours]) / 255
+
+    def inputs(self, data: Mapping[str, Array], window: Array) -> dict[str, Array]:
+        """Return the graph's inputs for one window, without the batch axis."""
+        frames = window.clip(0, len(data["video"]) - 1)
+        real = frames == window
+        found = {"frame_real": real, **({"time_s": data["time_s"][frames].astype(float)} if "time_s" in data else {})}
+        for name, kind in self.about["streams"].items():
+            x = data[name] if kind == "numbers" else self.stream(kind, data[name][frames], data["video"].shape[1:3])
+            if name == "video":
+                if self.clip["channels"] == 1:
+                    x = (x * np.reshape([0.299, 0.587, 0.114], (3, 1, 1))).sum(1, keepdims=True)
+                x = (x - np.reshape(self.clip["mean"], (-1, 1, 1))) / np.reshape(self.clip["std"], (-1, 1, 1))
+            if kind == "vector":  # it leads to the next frame of the window
+                x[np.append(np.diff(frames) != 1, True)] = 0
+            if self.clip["padding"] == "zero" and kind not in ("points", "numbers"):
+                x[~real] = 0
+            found[name] = np.asarray(x, np.float32)
+        return found
+
+    def joined(self, data: Mapping[str, Array], outputs: list[Any], windows: list[Array]) -> dict[str, Array]:
+        """Run windows; return the mean of their answers, for each frame weighted towards the middle of a window."""
+        count, sums, shares = len(data["video"]), dict[str, Array](), np.zeros(len(data["video"]), np.float32)
+        for window in windows if outputs else ():
+            place = np.arange(len(window))
+            centred = self.clip["blend"] == "centre"
+            weights = place == (len(window) - 1) // 2 if centred else np.minimum(place, place[::-1]) + 1
+            weights = (weights * (window >= 0) * (window < count)).astype(np.float32)
+            used, inputs = weights > 0, self.inputs(data, window)
+            feed = {wanted.name: inputs[wanted.name][None] for wanted in self.session.get_inputs()}
+            shares[window[used]] += weights[used]
+            for output, (value,) in zip(outputs, self.session.run([o["name"] for o in outputs], feed), strict=True):
+                name = output["name"]
+                if output["of"] == "clip":
+                    sums[name] = sums.get(name, 0) + value / len(windows)
+                else:
+                    total = sums.setdefault(name, np.zeros((count, *value.shape[1:]), np.float32))
+                    total[window[used]] += (value[used].T * weights[used]).T
+        return sums | {o["name"]: (sums[o["name"]].T / shares).T for o in outputs if o["of"] != "clip"}
+
+    def predict(self, data: Mapping[str, Array], overlap: int | None = None) -> dict[str, Array]:
+        """Return every output for a video; masks as probabilities [N,K,h,w] at the model's size, see `classes`.
+
+        Raises:
+            ValueError: the data or the overlap do not fit the model.
+        """
+        overlap = self.clip["overlap"] if overlap is None else overlap
+        self.require(data, overlap)
+        count, stride, outputs = len(data["video"]), self.clip["stride"], self.about["outputs"]
+        causal = [output for output in outputs if output["one_pass"] and not overlap]
+        end = max(count, stride * self.clip["frames"])
+        found = self.joined(data, causal, [np.arange(phase, end, stride) for phase in range(min(stride, count))])
+        found |= self.joined(data, [o for o in outputs if o not in causal], self.windows(count, overlap))
+        for output in outputs:
+            name = output["name"]
+            if output["positions"]:
+                found[name] = found[name] * data["video"].shape[2:0:-1] - 0.5
+            if fit := output["calibration"]:
+                p = found[name].astype(float).clip(2.0**-150, None if output["activation"] == "softmax" else 1 - 2**-25)
+                if output["activation"] == "softmax":
+                    logits = np.log(p) * fit["slope"] + fit["intercept"]
+                    found[name] = np.exp(logits - np.logaddexp.reduce(logits, -1, keepdims=True))
+                else:
+                    found[name] = np.exp(-np.logaddexp(0, -np.log(p / (1 - p)) * fit["slope"] - fit["intercept"]))
+        return found
+
+    def require(self, data: Mapping[str, Array], overlap: int) -> None:
+        """Raise a ValueError for what the model cannot take."""
+        if missing := [name for name in self.about["streams"] if name not in data]:
+            raise ValueError(f"The data lack {', '.join(missing)}. Give an .npz with {list(self.about['streams'])}.")
+        video = data["video"]
+        if video.dtype != np.uint8 or video.ndim < 3 or video.shape[3:] not in ((), (3,)) or not video.size:
+            raise ValueError(f"Give frames as uint8 [N,H,W,3] or [N,H,W], not {video.dtype} {list(video.shape)}.")
+        for name, kind in self.about["streams"].items():
+            if kind != "numbers" and len(data[name]) != len(video):
+                raise ValueError(f"{name} has {len(data[name])} frames. Give one for each of the video's {len(video)}.")
+            if kind in ("image", "mask") and data[name].dtype != np.uint8:
+                raise ValueError(f"{name} is {data[name].dtype}. Give it as uint8, from 0 to 255.")
+        if self.clip["own_framing"] and list(video.shape[1:3]) != self.clip["size"]:
+            raise ValueError(f"Crop and resize the frames to {self.clip['size']} first, as the model's encoder does.")
+        if "time_s" not in data and any(wanted.name == "time_s" for wanted in self.session.get_inputs()):
+            raise ValueError("The model reads the times of frames. Give the frame rate with --fps.")
+        most = 0 if self.clip["blend"] == "centre" else self.clip["frames"] - 1
+        if not 0 <= overlap <= most:
+            raise ValueError(f"--overlap must be from 0 to {most} for this model.")
+
+    def check(self, golden: Path) -> float:
+        """Return the largest `difference` from the answers that PyTorch gave for a stored video."""
+        with np.load(golden) as stored:
+            found = self.predict({key[3:]: stored[key] for key in stored if key.startswith("in/")})
+            return max(difference(value, stored[f"out/{name}"]) for name, value in found.items())
+
+
+def classes(probabilities: Array, size: tuple[int, ...]) -> Array:
+    """Return the class of every pixel, uint8 [N,H,W], for probabilities [N,K,h,w] and a height and width."""
+    frames = (resize(frame, size, antialias=False) for frame in probabilities)
+    return np.stack([(frame[0] > 0.5 if len(frame) == 1 else frame.argmax(0)).astype(np.uint8) for frame in frames])
+
+
+def main() -> None:
+    """Carry out the command line."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    what = parser.add_mutually_exclusive_group(required=True)
+    what.add_argument("frames", nargs="?", type=Path, help="a .npy or .npz file")
+    what.add_argument("--check", action="store_true", help="compare with the answers of PyTorch in golden.npz")
+    parser.add_argument("--out", type=Path, default=Path("answers.npz"), help="default: answers.npz")
+    parser.add_argument("--overlap", type=int, help="frames that neighbouring windows share")
+    parser.add_argument("--fps", type=float, help="frames per second, for models that read the times of frames")
+    arguments, here = parser.parse_args(), Path(__file__).parent
+    model = Model(here / "model.onnx")
+    if arguments.check:
+        apart, allowed = model.check(here / "golden.npz"), model.about["tolerance"]
+        print(f"{'ok' if apart <= allowed else 'MISMATCH'}: {apart:.1e} from PyTorch; {allowed:.0e} is allowed")
+        sys.exit(int(apart > allowed))
+    for note in model.about["notes"]:
+        print(f"note: {note}", file=sys.stderr)
+    try:
+        loaded = np.load(arguments.frames, mmap_mode="r")
+        data = {"video": loaded} if isinstance(loaded, np.ndarray) else dict(loaded)
+        if arguments.fps and "video" in data:
+            data["time_s"] = np.arange(len(data["video"])) / arguments.fps
+        found = model.predict(data, arguments.overlap)
+    except (OSError, ValueError) as error:
+        parser.exit(2, f"error: {arguments.frames}: {error}\n")
+    for output in model.about["outputs"]:
+        name = output["name"]
+        if output["of"] == "pixel":
+            found[name] = classes(found[name], data["video"].shape[1:3])
+        shown = found[name].round(4).tolist() if output["of"] == "clip" else f"shape {list(found[name].shape)}"
+        print(f"{name} ({', '.join(output['labels'])}): {shown}")
+    np.savez_compressed(arguments.out, **found)  # type: ignore[arg-type]
+
+
+if __name__ == "__main__":
+    main()

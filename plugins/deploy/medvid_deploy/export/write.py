@@ -1,0 +1,194 @@
+"""Write a model's folder: graph, script and golden video. All of it is checked first, or nothing is left."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import tempfile
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import onnxruntime
+import torch
+from torch import Tensor, nn
+
+from medvid_core import plugins
+from medvid_core.data.sampling import window
+from medvid_core.engine.devices import choose_backends
+from medvid_core.engine.prepare_videos import plan_clips
+from medvid_core.errors import ConfigError, DataError, MedvidError
+from medvid_core.model_info import ModelInfo
+from medvid_core.models import describe, model_spec
+from medvid_core.specs import PreprocessorSpec
+from medvid_deploy.export import TOLERANCE, predict
+from medvid_deploy.export.about import metadata
+from medvid_deploy.export.golden import answers, arrays, golden_case, graph_inputs
+from medvid_deploy.export.graph import ExportError, Graph, convert, longest, quiet, reason
+
+MODEL, SCRIPT, GOLDEN = "model.onnx", "predict.py", "golden.npz"
+
+ONE_FILE_BYTES = 1_500_000_000
+"""More weights than this go into ``model.onnx.data``: an ONNX file holds at most 2 GB."""
+
+
+@dataclass(frozen=True)
+class Exported:
+    """What was written.
+
+    Attributes:
+        about: the metadata.
+        shape: of the input ``video``, with names for the axes that may vary.
+        fixed: why an axis that should vary does not, in sentences.
+        lengths: the clip lengths at which the graph was compared with PyTorch.
+        graph_difference: the largest difference there, see `predict.difference`.
+        script_difference: that between the script and medvid, for the golden video.
+    """
+
+    about: Mapping[str, Any]
+    shape: tuple[int | str, ...]
+    fixed: tuple[str, ...]
+    lengths: tuple[int, ...]
+    graph_difference: float
+    script_difference: float
+
+
+def export(model: nn.Module, out: Path, tolerance: float = TOLERANCE) -> Exported:
+    """Write a model, or an ensemble, to a new folder as ONNX. The model is moved to the CPU and set to evaluation.
+
+    Raises:
+        ConfigError: the folder is in use, or the tolerance is not between 0 and 1.
+        ExportError: the model cannot be exported, or the export gives other answers; nothing is written.
+    """
+    if not 0 < tolerance < 1:
+        raise ConfigError(f"--tolerance must be between 0 and 1, not {tolerance}.")
+    if out.exists() and (not out.is_dir() or any(out.iterdir())):
+        raise ConfigError(f"{out} already exists and is not an empty folder. Remove it, or choose another --out.")
+    choose_backends(model.cpu().eval(), torch.device("cpu"), trained=True)
+    out.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(prefix=".export-", dir=out.parent, ignore_cleanup_errors=True) as temporary:
+        try:
+            _require_inputs(model)
+            exported = _most_general(model, Path(temporary), tolerance)
+        except MedvidError as error:
+            why = str(error).rstrip(".")
+            raise ExportError(f"{describe(model).name} cannot be exported: {why}. Nothing was written.") from error
+        shutil.copyfile(predict.__file__, Path(temporary, SCRIPT))
+        out.mkdir(exist_ok=True)
+        for file in sorted(Path(temporary).iterdir(), key=lambda file: file.name == MODEL):  # the model comes last
+            shutil.move(file, out / file.name)
+    return exported
+
+
+def _require_inputs(model: nn.Module) -> None:
+    """Refuse a model that needs more than a graph can be given."""
+    info, registry = describe(model), plugins.registry()
+    for spec in registry.specs(PreprocessorSpec):
+        if spec.run and (made := sorted({*spec.provides} & {*info.clip.streams})):
+            raise ExportError(f"the preprocessor {spec.name} computes {', '.join(made)} for each clip, in Python")
+    if model_spec(info.name).framing:  # it refuses a single video if the model reads whole studies
+        case, clip = golden_case(info), info.clip_config(fan_crop="none")
+        framing = plan_clips(info, clip, registry, [case])[0].framing
+        assert framing is not None
+        framing(case, *window(0, case.frames, clip), clip)
+    batch = graph_inputs(info, 1, info.frames)
+    try:
+        with quiet(), torch.no_grad():
+            Graph(model)(batch)
+    except DataError as error:
+        if model_spec(info.name).prompts:
+            raise ExportError("it segments only what a prompt points at, and a graph takes no prompts") from error
+        raise
+    except KeyError as error:
+        raise ExportError(f"the network reads {error}, but a graph is given only {', '.join(batch)}") from error
+    except (RuntimeError, ValueError, IndexError) as error:
+        given = ", ".join(f"{name} {list(value.shape)}" for name, value in batch.items())
+        raise ExportError(f"the network fails on the synthetic clip ({given}): {reason(error)}") from error
+
+
+def _most_general(model: nn.Module, folder: Path, tolerance: float) -> Exported:
+    """Write the graph with free batch size and clip length; where that fails, fix them, and say why."""
+    info, fixed = describe(model), list[str]()
+    for axes in [(0,)] if model_spec(info.name).clip.fixed_frames else [(0, 1), (0,)]:
+        try:
+            return _write(model, folder, axes, fixed, tolerance)
+        except ExportError as error:
+            fixed.append(f"The {('batch size', 'clip length')[axes[-1]]} is fixed. With a free one, {error}.")
+    return _write(model, folder, (), fixed, tolerance)
+
+
+def _write(model: nn.Module, folder: Path, axes: tuple[int, ...], fixed: list[str], tolerance: float) -> Exported:
+    """Write and check graph and golden video; ``axes`` of the video may vary.
+
+    Raises:
+        ExportError: the reason why that failed.
+    """
+    info, graph = describe(model), Graph(model)
+    # the exporter takes an axis of size 1 for fixed
+    batch = graph_inputs(info, 2 if axes else 1, max(2, info.frames) if 1 in axes else info.frames)
+    numbers = [name for name, source in golden_case(info).streams.items() if source.kind == "numbers"]
+    program = convert(graph, batch, {name: axes[:1] if name in numbers else axes for name in batch})
+    shape = tuple(axis if isinstance(axis, int) else str(axis) for axis in program.model.graph.inputs[0].shape or ())
+    if any(isinstance(shape[axis], int) for axis in axes[:1]) or (1 in axes and shape[1] == 2 != info.frames):
+        raise ExportError("the network's code depends on it, for example through len(x) instead of x.shape[0]")
+    about = metadata(model, longest(program)) | {"tolerance": tolerance}
+    program.model.metadata_props["medvid"] = json.dumps(about)
+    weights = [value.const_value for value in program.model.graph.initializers.values()]
+    for earlier in list(folder.iterdir()):
+        earlier.unlink()
+    program.save(folder / MODEL, external_data=sum(each.nbytes for each in weights if each) > ONE_FILE_BYTES)
+    del program, weights
+
+    case = golden_case(info)
+    stored = {f"in/{name}": value for name, value in arrays(case).items()}
+    stored |= {f"out/{name}": value for name, value in answers(model, case, about["clip"]["overlap"]).items()}
+    np.savez_compressed(folder / GOLDEN, allow_pickle=False, **stored)
+    batches = _trials(info, shape, about["most_frames"])
+    lengths, of_graph, of_script = _compare(graph, folder, batches, tolerance)
+    return Exported(about, shape, tuple(fixed), lengths, of_graph, of_script)
+
+
+def _trials(info: ModelInfo, shape: tuple[int | str, ...], most_frames: int | None) -> list[dict[str, Tensor]]:
+    """Return batches of other sizes than the traced one, as far as the graph takes them."""
+    sizes = [(1, info.frames)]
+    if isinstance(shape[1], str):
+        lengths = (max(2, info.frames // 2), info.frames + 1, 2 * info.frames + 3)
+        sizes += [(1, frames) for frames in lengths if frames <= (most_frames or frames)]
+    if isinstance(shape[0], str):
+        sizes.append((3, info.frames))
+    return [graph_inputs(info, *size) for size in sizes]
+
+
+def _compare(
+    graph: Graph, folder: Path, batches: list[dict[str, Tensor]], tolerance: float
+) -> tuple[tuple[int, ...], float, float]:
+    """Return the clip lengths compared, and the largest differences of graph and script from PyTorch.
+
+    Raises:
+        ExportError: one is too large, or onnxruntime fails.
+    """
+    options = onnxruntime.SessionOptions()
+    options.log_severity_level, options.intra_op_num_threads = 4, torch.get_num_threads()
+    apart: dict[str, float] = {}
+    try:
+        exported = predict.Model(folder / MODEL, options)
+        for batch in batches:
+            with torch.no_grad():
+                wanted = graph(batch)
+            feed = {each.name: batch[each.name].numpy() for each in exported.session.get_inputs()}
+            for name, found, right in zip(graph.names, exported.session.run(graph.names, feed), wanted, strict=True):
+                apart[f"{name} of video {list(batch['video'].shape)}"] = predict.difference(found, right.numpy())
+        of_graph = max(apart.values())
+        apart["the script's answer for the golden video"] = of_script = exported.check(folder / GOLDEN)
+    except Exception as error:  # those of onnxruntime have no common base
+        raise ExportError(f"the comparison with PyTorch fails: {reason(error)}") from error
+    finally:
+        exported = None  # type: ignore[assignment]  # Windows cannot remove files that a session has open
+    worst = max(apart, key=apart.__getitem__)
+    if apart[worst] > tolerance:
+        raise ExportError(
+            f"onnxruntime and PyTorch differ by {apart[worst]:.1e} in {worst}, more than --tolerance {tolerance:g}"
+        )
+    return tuple(sorted({batch["video"].shape[1] for batch in batches})), of_graph, of_script

@@ -1,0 +1,287 @@
+"""The command export: what it writes, what it says, and what it refuses. A stranger's plugin supplies the oddities."""
+
+import json
+import re
+import sys
+from dataclasses import replace
+
+import numpy as np
+import onnx
+import pytest
+import torch
+
+from medvid_core import plugins
+from medvid_core.cli.main import main
+from medvid_core.model_info import Calibration
+from medvid_core.models import create_model, save_model
+from medvid_core.specs import OutputSpec
+from medvid_core.testing.installed import install
+from medvid_deploy.export import predict, write
+from medvid_deploy.export.about import metadata
+from medvid_deploy.export.graph import ExportError
+from medvid_deploy.export.write import export
+
+VIEW = OutputSpec(name="view", task="classification", classes=("a", "b", "c"))  # also the name of a node in a graph
+
+PLUGIN = """
+from dataclasses import dataclass
+
+import torch
+from onnxscript import opset18 as op
+
+from medvid_core.hookspecs import hookimpl
+from medvid_core.specs import ClipSpec, ModelSpec, PreprocessorSpec
+
+MEDVID_PLUGIN_API = (2, 1)
+
+@hookimpl
+def medvid_models():
+    return [ModelSpec(name="odd", tasks=("classification",), build="export_odd:build", config="export_odd:Config",
+                      streams="export_odd:streams", clip=ClipSpec(frames=4, size=(12, 16)))]
+
+@hookimpl
+def medvid_preprocessors():
+    return [PreprocessorSpec(name="edger", requires=("video",), provides=("edges",), run="export_odd:build")]
+
+@dataclass
+class Config:
+    way: str = "translated"
+
+def streams(config):
+    return ("video", config.way) if config.way in ("age", "edges") else ("video",)
+
+@torch.library.custom_op("odd::cube", mutates_args=())
+def cube(x: torch.Tensor) -> torch.Tensor:
+    return x**3
+
+cube.register_fake(torch.empty_like)
+
+class Untranslated(torch.nn.Module):
+    def forward(self, x):
+        return cube(x)
+
+class Translated(Untranslated):
+    def onnx_translations(self):
+        return {torch.ops.odd.cube.default: lambda x: op.Mul(x, op.Mul(x, x))}
+
+class Wrong(Untranslated):
+    def onnx_translations(self):
+        return {torch.ops.odd.cube.default: lambda x: op.Mul(x, x)}
+
+class Net(torch.nn.Module):
+    def __init__(self, way):
+        super().__init__()
+        self.way, self.cube = way, {"untranslated": Untranslated, "wrong": Wrong}.get(way, Translated)()
+        self.wide, self.head = torch.nn.Linear(3, 400), torch.nn.Linear(400, 3)
+
+    def forward(self, batch):
+        x = self.cube(batch["video"]).mean((1, 3, 4))
+        if self.way == "branch" and x.sum() > 0:
+            x = -x
+        if self.way == "random":
+            x = x + torch.rand(3, generator=torch.Generator().manual_seed(0))
+        if self.way == "len":
+            x = x.reshape(len(x), 3)
+        if self.way == "even" and batch["video"].shape[1] % 2:
+            x = -x
+        if self.way == "spacing" and "spacing" in batch:
+            x = x * batch["spacing"][:, :1]
+        if self.way in ("age", "affine"):
+            x = x * batch[self.way]
+        saturated = torch.tensor([100.0, 0, 0]) * (self.way == "wrong")
+        return {"view": self.head(self.wide(x)) + saturated}
+
+def build(config, outputs):
+    return Net(config.way)
+"""
+
+
+@pytest.fixture(scope="module")
+def odd(tmp_path_factory):
+    folder = install(tmp_path_factory.mktemp("site"), "export-odd", {"export_odd.py": PLUGIN}, {"odd": "export_odd"})
+
+    def build(way="translated", **changes):
+        torch.manual_seed(0)
+        model = create_model("odd", outputs=[VIEW], way=way)
+        model.medvid = replace(model.medvid, **changes)
+        return model
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(str(folder))
+        plugins.registry.cache_clear()
+        yield build
+    plugins.registry.cache_clear()
+
+
+@pytest.fixture(scope="module")
+def folder(odd, tmp_path_factory):
+    """The export of a model with an operator of its own, whose description holds what must stay in."""
+    fit = Calibration(
+        output="view", slope=(0.5,) * 3, intercept=(0, 1, 0), prior=(0.2, 0.3, 0.5), cases="SECRET", answers="videos"
+    )
+    model = odd(
+        calibration=(fit,),
+        pooling={"pool": "attention", "views": [], "fitted": "SECRET"},
+        preprocess={"name": "gait", "pose": "/data/SECRET/pose.task", "more": ["C:\\SECRET\\raft.pth"]},
+    )
+    home = tmp_path_factory.mktemp("exported")
+    save_model(model, home / "model.safetensors")
+    main(["export", str(home / "model.safetensors"), "--format", "onnx", "--out", str(home / "new" / "out")])
+    return home / "new" / "out"
+
+
+@pytest.fixture
+def script(folder, monkeypatch, tmp_path, capsys):
+    """Run the script's command line in this process; return its exit code and what it said."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(predict, "__file__", str(folder / "predict.py"))
+
+    def run(*words):
+        monkeypatch.setattr(sys, "argv", ["predict.py", *words])
+        code = 0
+        try:
+            predict.main()
+        except SystemExit as end:
+            code = end.code
+        return code, "".join(capsys.readouterr())
+
+    return run
+
+
+def test_the_file_is_valid_and_describes_the_model(folder):
+    assert [path.name for path in folder.parent.iterdir()] == ["out"]
+    assert sorted(path.name for path in folder.iterdir()) == ["golden.npz", "model.onnx", "predict.py"]
+    proto = onnx.load(folder / "model.onnx")
+    onnx.checker.check_model(proto, full_check=True)
+    (video,) = proto.graph.input
+    assert [d.dim_param or d.dim_value for d in video.type.tensor_type.shape.dim] == ["batch", "frames", 3, 12, 16]
+    assert [output.name for output in proto.graph.output] == ["view", "view/raw"]
+    about = json.loads({entry.key: entry.value for entry in proto.metadata_props}["medvid"])
+    assert (about["clip"]["size"], about["clip"]["mean"]) == ([12, 16], [0.485, 0.456, 0.406])
+    assert about["preprocess"] == {"name": "gait", "pose": "pose.task", "more": ["raft.pth"]}
+    (output,) = about["outputs"]
+    assert (output["classes"], output["activation"]) == (["a", "b", "c"], "softmax")
+    assert output["calibration"]["intercept"] == [0, 1, 0]
+
+
+def test_the_file_holds_no_path_stack_trace_or_case(folder):
+    assert re.findall(rb"SECRET|\.py\b|pkg\.torch|site-packages|pytest", (folder / "model.onnx").read_bytes()) == []
+
+
+def test_the_script_replays_the_golden_video_and_notices_a_change(script, monkeypatch):
+    assert script("--check")[0] == 0
+    right = predict.resize
+    monkeypatch.setattr(predict, "resize", lambda images, size: right(images, size, antialias=False))
+    code, text = script("--check")
+    assert (code, text[:8]) == (1, "MISMATCH")
+
+
+def test_the_script_says_what_it_leaves_out_and_what_it_cannot_take(script):
+    frames = np.zeros((5, 20, 20), np.uint8)
+    for wrong in (frames.astype(float), frames[0], frames[:0], np.zeros((5, 3, 20, 20), np.uint8)):
+        np.save("frames.npy", wrong)
+        code, text = script("frames.npy")
+        assert (code, "Give frames as uint8 [N,H,W,3] or [N,H,W]" in text) == (2, True)
+    np.savez("frames.npz", other=frames)
+    assert "The data lack video" in script("frames.npz")[1]
+    assert script("absent.npy")[0] == 2
+    np.save("frames.npy", frames)
+    assert "--overlap must be from 0 to 3" in script("frames.npy", "--overlap", "4")[1]
+    code, text = script("frames.npy", "--overlap", "3")
+    assert (code, np.load("answers.npz")["view"].shape) == (0, (3,))
+    assert "does not run the preprocessor gait" in text
+    assert "does not pool a study" in text
+
+
+@pytest.mark.parametrize(
+    ("changes", "words"),
+    [({"fan_crop": "auto"}, "does not crop to the ultrasound sector"), ({"black_out": True}, "blacks out text")],
+)
+def test_notes(odd, changes, words):
+    assert metadata(odd(black_out=False), None)["notes"] == []
+    (note,) = metadata(odd(**{"black_out": False, **changes}), None)["notes"]
+    assert words in note
+
+
+def test_a_folder_in_use_is_left_alone(folder, capsys):
+    before = (folder / "model.onnx").read_bytes()
+    with pytest.raises(SystemExit):
+        main(["export", str(folder.parents[1] / "model.safetensors"), "--out", str(folder)])
+    assert "choose another --out" in capsys.readouterr().err
+    assert (folder / "model.onnx").read_bytes() == before
+
+
+def slow(*values):
+    return pytest.param(*values, marks=pytest.mark.slow)
+
+
+@pytest.mark.parametrize(
+    ("way", "words"),
+    [
+        ("affine", "the network reads 'affine', but a graph is given only video"),
+        ("edges", "the preprocessor edger computes edges for each clip"),
+        slow("wrong", "in view/raw of video"),  # the probabilities are saturated, and agree
+        slow("untranslated", "odd.cube has no translation to ONNX. Give the module that calls it a method onnx_tr"),
+        slow("branch", "depends on the values in its input"),
+        slow("random", "draws random numbers"),
+        slow("spacing", "in the script's answer for the golden video"),
+    ],
+)
+def test_a_refusal_is_one_line_and_leaves_nothing(odd, way, words, tmp_path, capfd, caplog):
+    save_model(odd(way), tmp_path / "model.safetensors")
+    with pytest.raises(SystemExit, match="2"):
+        main(["export", str(tmp_path / "model.safetensors"), "--out", str(tmp_path / "out")])
+    (line,) = capfd.readouterr().err.splitlines()
+    assert line.startswith("medvid-run: error: export-odd/odd cannot be exported: ")
+    assert words in line
+    assert [record for record in caplog.records if record.levelname != "DEBUG"] == []
+    assert [path.name for path in tmp_path.iterdir()] == ["model.safetensors"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("way", "shape", "words"), [("len", "1, 4", "batch size is fixed"), ("even", "batch, 4", "clip length is fixed")]
+)
+def test_an_axis_that_cannot_vary_is_fixed_and_named(odd, way, shape, words, tmp_path, capsys):
+    save_model(odd(way, weights={"name": "big", "terms": "research only"}), tmp_path / "model.safetensors")
+    main(["export", str(tmp_path / "model.safetensors"), "--out", str(tmp_path / "out")])
+    text = capsys.readouterr().out
+    assert f"video [{shape}, 3, 12, 16]" in text
+    assert words in text
+    assert "blacks out text" in text
+    assert "the weights big: research only" in text
+
+
+@pytest.mark.slow
+def test_the_tolerance_can_be_chosen(odd, tmp_path, capsys):
+    save_model(odd("wrong"), tmp_path / "model.safetensors")
+    words = ["export", str(tmp_path / "model.safetensors"), "--out", str(tmp_path / "out"), "--tolerance"]
+    with pytest.raises(SystemExit):
+        main([*words, "nan"])
+    assert "between 0 and 1" in capsys.readouterr().err
+    main([*words, "0.1"])
+    assert predict.Model(tmp_path / "out/model.onnx").about["tolerance"] == 0.1
+
+
+@pytest.mark.slow
+def test_large_weights_lie_beside_the_graph_and_covariates_are_inputs(odd, tmp_path, monkeypatch):
+    monkeypatch.setattr(write, "ONE_FILE_BYTES", 1000)
+    assert export(odd("age"), tmp_path / "out").about["streams"] == {"video": "image", "age": "numbers"}
+    moved = (tmp_path / "out").rename(tmp_path / "moved")
+    assert (moved / "model.onnx.data").stat().st_size > 9000
+    assert predict.Model(moved / "model.onnx").check(moved / "golden.npz") < 1e-5
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "task", "settings", "words"),
+    [
+        ("sam2-video", "segmentation", {}, "a graph takes no prompts"),
+        ("cnn", "regression", {"history": True}, "the network reads 'history'"),
+        ("probe", "classification", {"views": ("a4c",)}, "reads a table of studies"),
+    ],
+)
+def test_models_that_need_more_than_a_video_are_refused(name, task, settings, words, tmp_path):
+    model = create_model(name, outputs=[OutputSpec(name="x", task=task, classes=("a",))], preset="tiny", **settings)
+    with pytest.raises(ExportError, match=words):
+        export(model, tmp_path / "out")
