@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import gzip
 import hashlib
 import importlib.util
 import io
@@ -10,6 +11,8 @@ import os
 import re
 import shlex
 import shutil
+import tarfile
+from dataclasses import replace
 from pathlib import Path
 
 import av
@@ -20,10 +23,15 @@ from pydicom import dcmread
 from pydicom.misc import is_dicom
 from safetensors.numpy import load_file
 
+from medvid_core import load_model, open_dataset
 from medvid_core.cli.main import commands, main
 from medvid_core.data.cases import Source
+from medvid_core.data.readers import read_images
 from medvid_core.pseudonyms import key_file
 from medvid_core.tables import read_rows, write_rows
+from medvid_deploy.serve.clips import Clip
+from medvid_deploy.serve.limits import Limits
+from medvid_deploy.serve.trial import Trial
 from medvid_standard.calibration.findings import Finding
 from medvid_standard.datasets import unlabelled
 from medvid_standard.formats import dicom, stored
@@ -49,6 +57,7 @@ PICTURES = {
     f"predict unet ../{NAMED} --out masks": 0,
     f"explain cnn ../{NAMED} --out explained": 0,
     f"preprocess {GAIT} --data ../export": 0,
+    "data pack lists/manifest.csv --out packed": 0,
 }
 """Commands that show the named cine, with their exit codes."""
 
@@ -57,8 +66,14 @@ OTHERS = {
     "train --model cnn --data ../export": 2,
     "data check ../export": 1,
     "report cnn": 0,
+    "data pack ../export --out packed-export": 1,
+    f"train --model cnn --data packed {TINY} evaluate.overlays=0 --out from-shards": 0,
     f"train {CNN} split.val=0.3 split.test=0 evaluate.overlays=0 --out validated": 0,
     "calibrate validated": 0,
+    "push validated/calibrated.safetensors pushed": 0,
+    "push cnn hf://lab/heart --evaluation scored --dry-run": 0,
+    "pull pushed --out pulled": 0,
+    "export validated/calibrated.safetensors --out onnx": 0,
     "cardiobench scored EchoNet-Dynamic/EF --column p/label/a": 0,
     "report cnn --checklist claim": 0,
     "report cnn --checklist tripod": 0,
@@ -69,12 +84,14 @@ OTHERS = {
     "predict unet ../export/Later --format dicom-labelmap --out pacs-later": 2,
     "stream cnn ../export/Later/FAKE_CLARA.dcm --out streamed": 0,
     f"train --model probe --data lists/manifest.csv {TINY} model.tuning=frozen clip.fan_crop=auto --out probe": 0,
+    "features --model probe --data lists/manifest.csv preset=tiny train.max_steps=1 model.tuning=frozen split.val=0": 0,
     "compare cnn probe --no-cost --resamples 100 --out compared": 0,
     f"cv {CNN} --folds 3 --resamples 100 evaluate.overlays=0 --out cv": 0,
     f"pretrain --data ../export {TINY} --out pretrained": 0,
 }
 
 EXEMPT = {
+    "serve": "needs Gradio and a browser; what its page shows is searched, see write_page",
     "plugins": "lists what is installed; takes no data",
     "doctor": "tests the scan kernels on random numbers",
     "import": "converts weights; takes no data",
@@ -139,6 +156,7 @@ class Search:
         for path in sorted(folder.rglob("*")):
             name, content = path.relative_to(folder).as_posix(), path.read_bytes() if path.is_file() else b""
             hits = self.in_text(name.encode())
+            content = gzip.decompress(content) if path.suffix == ".gz" else content
             if path.name in ("manifest.csv", "files.csv", "paths.csv"):  # the user's own: only paths are exempt
                 cells = (cell for row in read_rows(path) for cell in row.values())
                 content = re.sub(r"Copy of FAKE ANNA|FAKE_CLARA\.dcm", "", "\n".join(cells)).encode()
@@ -168,6 +186,10 @@ def pictures(content: bytes):
     elif content.startswith((b"\x1aE\xdf\xa3", b"RIFF")) or content[4:8] == b"ftyp":
         with av.open(io.BytesIO(content)) as video:
             yield from [frame.to_image() for frame in video.decode(video=0)][::8]
+    elif content[257:262] == b"ustar":
+        with tarfile.open(fileobj=io.BytesIO(content)) as tar:
+            for member in (member for member in tar if ".000000." in member.name):
+                yield from pictures(tar.extractfile(member).read())
     elif content[128:132] == b"DICM":
         if (dataset := dcmread(io.BytesIO(content))).get("SamplesPerPixel") == 3:
             yield from map(Image.fromarray, dataset.pixel_array[::8])
@@ -222,9 +244,17 @@ def annotate(root: Path) -> None:
     write_rows(root / "masks.csv", rows)
 
 
+def write_page(root: Path) -> None:
+    """Write what the page of ``serve`` shows of the named cine."""
+    Path("page").mkdir()
+    shown = Trial(load_model("unet"), Path("page"), Limits()).answer(Clip("clip", (root / NAMED).read_bytes()))
+    Path("page/result.html").write_text(shown, "utf-8")
+
+
 @pytest.mark.slow
 def test_no_output_identifies_anyone(run, tmp_path, caplog, recwarn):
     run(PICTURES | OTHERS)
+    write_page(tmp_path)
     clara = tmp_path / "export/Later/FAKE_CLARA.dcm"
     search = Search(tmp_path)
     clara.write_bytes(clara.read_bytes()[:-999])
@@ -244,13 +274,16 @@ def test_control_without_the_protection_leaks_are_found(run, tmp_path, monkeypat
     monkeypatch.setattr(Marks, "black_out", lambda self, images: images)
     monkeypatch.setattr(unlabelled, "pseudonym", lambda domain, text: text)
     run(PICTURES | {"predict cnn ../export/Later --out later": 2})
+    write_page(tmp_path)
     Path("planted.csv").write_text(f"{bare},1901-01-02,20010506,1.2.826.0.1.3680043.8.498.7777.4")
     found = Search(tmp_path).in_folder(Path())
     shown = {(name.split("/")[0], Path(name).suffix) for name, hits in found.items() if "burned in" in hits}
     assert shown >= {
         ("cache", ".frames"),
         ("check", ".html"),
+        ("packed", ".tar"),
         ("scored", ".html"),
+        ("page", ".html"),
         ("unet", ".html"),
         ("masks", ".webm"),
         ("explained", ".webm"),
@@ -258,6 +291,20 @@ def test_control_without_the_protection_leaks_are_found(run, tmp_path, monkeypat
     assert "clara" in found["later/predictions.csv"]
     assert any(Path(name).is_dir() for name in found)
     assert len(found["planted.csv"]) == 4
+
+
+@pytest.mark.slow
+def test_ids_that_name_a_patient_are_packed_only_on_request(run, tmp_path):
+    rows = [{**row, "group_id": "FAKE-0001", "split": ""} for row in read_rows(tmp_path / "masks.csv")]
+    write_rows(tmp_path / "named.csv", rows)
+    run({"data pack ../named.csv --out packed": 2})
+    assert "add --keep-ids" in Path("terminal.log").read_text("utf-8")
+    assert not Path("packed").exists()
+    run({"data pack ../named.csv --out packed --keep-ids": 0})
+    index = open_dataset("packed")
+    assert "repeat the files' PatientID" in index.notes[-1]
+    with pytest.warns(UserWarning, match="burned-in text blacked out"):
+        read_images(replace(index.cases[0].streams["video"], as_recorded=True), [0])
 
 
 @pytest.mark.slow

@@ -7,7 +7,12 @@ from medvid_core.specs import Card, CommandSpec
 
 MEDVID_PLUGIN_API = (2, 1)
 
-COMMANDS: dict[str, tuple[str, str]] = {}
+COMMANDS: dict[str, tuple[str, str]] = {
+    "export": ("export.command", "write a model as ONNX, with a script that runs it without PyTorch"),
+    "push": ("publish.push", "publish a model with its card, to the Hugging Face Hub or a folder"),
+    "pull": ("publish.pull", "fetch and check a published model"),
+    "serve": ("serve.command", "show a page on which to try a model"),
+}
 
 
 @hookimpl

@@ -4,26 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from pathlib import Path
 
 import numpy as np
 
 from medvid_clinic.results.cines import Cine
 from medvid_clinic.results.segmentation import read_mask
-from medvid_core.data.cases import Array
 from medvid_core.engine.results import Predicted
 from medvid_core.palette import foreground
 from medvid_core.tasks import masks_of, task_of, without_masks
-from medvid_standard.metrics.ejection_fraction import summed_discs
-from medvid_standard.metrics.ventricle import DISCS, discs
+from medvid_standard.metrics.beat import find_beat
 from medvid_standard.vocabulary import term
 
 APICAL = ("a4c", "a2c")
 _SYSTOLE_S, _FEWEST_FRAMES = 0.2, 5
-_JUMP = 0.5
-"""No heart changes by this share of its largest volume from one frame to the next."""
-_IN_ONE_PIECE = 0.75
-"""Only the largest piece of a mask is measured: it must hold this share of the area."""
 
 
 @dataclass
@@ -74,7 +67,9 @@ def findings_of(predicted: Predicted, cines: Sequence[Cine], names: list[str]) -
         if len(ventricle) == 1:
             found.unmeasured = _obstacle(cines[0])
             if not found.unmeasured:
-                _measure(found, cines[0], predicted.masks, ventricle[0], pixels[:, ventricle[0]])
+                beat = find_beat((read_mask(path) == ventricle[0] for path in predicted.masks), cines[0].pixel)
+                found.beat, found.unmeasured = beat.discs.tolist(), beat.obstacle
+                found.beat_frames = [frame + 1 for frame in beat.frames]
     return found
 
 
@@ -101,21 +96,3 @@ def _obstacle(cine: Cine) -> str:
     if video.frames < _FEWEST_FRAMES or (video.fps and video.frames / video.fps < _SYSTOLE_S):
         return "too short to hold a systole"
     return ""
-
-
-def _measure(found: Findings, cine: Cine, masks: Sequence[Path], value: int, pixels: Array) -> None:
-    """Add the largest and the smallest ventricle, unless a mask has failed; ``pixels`` is the area of each [T]."""
-    measured = np.array([discs(read_mask(path) == value, cine.pixel) for path in masks])
-    volumes = np.array([summed_discs(each, each) for each in measured])
-    pieces = measured[:, :DISCS].mean(1) * measured[:, DISCS] / np.prod(cine.pixel)  # their areas in pixels
-    if np.isnan(volumes).any():
-        found.unmeasured = "the ventricle was not found in every frame"
-    elif (pieces < _IN_ONE_PIECE * pixels).any():
-        found.unmeasured = "the ventricle falls into pieces"
-    elif np.abs(np.diff(volumes)).max() > _JUMP * volumes.max():
-        found.unmeasured = "the ventricle's size jumps between frames"
-    elif volumes.min() == volumes.max():
-        found.unmeasured = "the mask does not move"
-    else:
-        ends = np.array([volumes.argmax(), volumes.argmin()])
-        found.beat, found.beat_frames = measured[ends].tolist(), (ends + 1).tolist()

@@ -1,0 +1,122 @@
+"""A published model: three files in a folder, and how they are checked. Nothing in them is executed."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import tempfile
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from medvid_core.engine import checkpoint
+from medvid_core.engine.record import read_json
+from medvid_core.errors import CheckpointError, ConfigError, DataError
+from medvid_core.models import MODEL_FILE, sha256
+from medvid_core.plain import restored
+
+CARD, MANIFEST = "README.md", "medvid.json"
+FILES = (MANIFEST, CARD, MODEL_FILE)
+FORMAT = 1
+LONGEST_TEXT = 2**20
+"""Bytes that card and manifest may have."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Manifest:
+    """What ``medvid.json`` holds.
+
+    Attributes:
+        format: the version of this layout.
+        sha256: of the model file.
+        requires: distribution → version, of the plugins that the model needs.
+        intended_use: as the publisher stated it; empty if they did not.
+        restrictions: inherited terms that restrict use, or may.
+        needs: sentences about files that the model needs, but that are not published with it.
+    """
+
+    format: int = FORMAT
+    sha256: str
+    requires: Mapping[str, str] = field(default_factory=dict)
+    intended_use: str = ""
+    restrictions: tuple[str, ...] = ()
+    needs: tuple[str, ...] = ()
+
+
+def read_manifest(folder: Path, source: object) -> Manifest:
+    """Read the manifest in a folder; errors call the folder ``source``.
+
+    Raises:
+        CheckpointError: it is damaged, or of a later version.
+    """
+    try:
+        data = read_json(folder / MANIFEST)
+        if isinstance(data.get("format"), int) and data["format"] > FORMAT:
+            raise CheckpointError(f"{source} has a format that this version does not read. Upgrade medvid-deploy.")
+        manifest = restored(Manifest, data)
+        for name, version in manifest.requires.items():  # they are shown in a command
+            if not re.fullmatch(r"[A-Za-z0-9][\w.-]* \d[\w.!]*", f"{name} {version}", re.ASCII):
+                raise TypeError("it names no valid package")
+    except (TypeError, DataError) as error:
+        raise CheckpointError(f"{MANIFEST} of {source} is damaged. Ask its publisher to push it again.") from error
+    return manifest
+
+
+def require_files(sizes: Mapping[str, int], source: object) -> None:
+    """Refuse a source, given the size in bytes of each of its files, that is no published model.
+
+    Raises:
+        CheckpointError: a file is missing, or a text is far too long.
+    """
+    if missing := [name for name in FILES if name not in sizes]:
+        raise CheckpointError(
+            f"{source} holds no {' and no '.join(missing)}, so medvid-run push did not write it. A run needs no pull: "
+            "use it as it is. For weights published by others, see medvid-run import."
+        )
+    if long := [name for name in (CARD, MANIFEST) if sizes[name] > LONGEST_TEXT]:
+        raise CheckpointError(f"{long[0]} of {source} is far too long. Ask its publisher to push it again.")
+
+
+def copy(source: Path, folder: Path) -> None:
+    """Copy the three files, and no others. CheckpointError: as in `require_files`."""
+    require_files({name: (source / name).stat().st_size for name in FILES if (source / name).is_file()}, source)
+    for name in FILES:
+        shutil.copyfile(source / name, folder / name)
+
+
+def verify(folder: Path, source: object) -> Manifest:
+    """Check the files in a folder against their manifest, and return it; errors call the folder ``source``.
+
+    Raises:
+        CheckpointError: the model file has changed, or is no model file.
+    """
+    manifest = read_manifest(folder, source)
+    if sha256(folder / MODEL_FILE) != manifest.sha256:
+        raise CheckpointError(
+            f"{MODEL_FILE} of {source} is not the file that was pushed: its checksum is wrong. Try again; if it stays "
+            "wrong, ask its publisher to push it again."
+        )
+    header = checkpoint.peek(folder / MODEL_FILE)
+    if header.get("kind") != "model" or not isinstance(header.get("model"), dict):
+        raise CheckpointError(f"{MODEL_FILE} of {source} is no model file of medvid. Do not use it.")
+    return manifest
+
+
+@contextmanager
+def new_folder(path: Path, advice: str) -> Iterator[Path]:
+    """Yield a temporary folder that becomes ``path`` at the end; after an exception, nothing is left.
+
+    Raises:
+        ConfigError: ``path`` exists and is no empty folder; the text ends with ``advice``.
+    """
+    if path.exists() and (not path.is_dir() or any(path.iterdir()) or path.samefile(".")):
+        raise ConfigError(f"{path} exists already. {advice}")
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(prefix=f".{path.name}.", dir=path.parent) as outer:
+        folder = Path(outer, "whole")  # the outer one is for its owner only
+        folder.mkdir()
+        yield folder
+        if path.exists():
+            path.rmdir()
+        folder.rename(path)

@@ -1,0 +1,192 @@
+"""The model card: the hub's metadata and a text. It is given no record, only what was picked from one."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from huggingface_hub import EvalResult, ModelCardData
+
+from medvid_core.errors import printable
+from medvid_core.model_info import ModelInfo
+from medvid_core.models import model_spec
+from medvid_core.plugins import registry
+from medvid_deploy.publish.header import listed
+from medvid_deploy.publish.results import FEWEST, Result
+from medvid_standard.report.text import BASELINES, joined, metric_name, number
+
+UNKNOWN = "unknown"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Statement:
+    """What only the publisher can say; empty where they said nothing.
+
+    Attributes:
+        intended_use: what the model is for.
+        license: of the weights, as the hub names it: ``apache-2.0``, ``cc-by-nc-4.0``.
+        data_license: of the training data.
+        pretrained_license: of the weights that training started from.
+    """
+
+    intended_use: str = ""
+    license: str = ""
+    data_license: str = ""
+    pretrained_license: str = ""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Facts:
+    """All that a card is made of.
+
+    Attributes:
+        info: the model, as it is published.
+        statement: the publisher's words.
+        dataset: the name of the reader of its training data; empty without the run's record.
+        cases: ``train``, ``val``, ``test`` → number of videos; empty without the record.
+        synthetic: whether the training data were generated.
+        results: its scores.
+        requires: distribution → version, of the plugins that it needs.
+        needs: sentences about files that it needs, but that are not published with it.
+    """
+
+    info: ModelInfo
+    statement: Statement
+    dataset: str
+    cases: Mapping[str, int]
+    synthetic: bool
+    results: Sequence[Result]
+    requires: Mapping[str, str]
+    needs: Sequence[str]
+
+    @property
+    def data_terms(self) -> str:
+        """The licence of the training data according to their plugin; empty if it names none."""
+        known = self.dataset in registry().names("dataset")
+        return registry().find("dataset", self.dataset).spec.card.data_license if known else ""
+
+    @property
+    def restrictions(self) -> list[str]:
+        """Inherited terms that restrict use, or may."""
+        weights, known = self.info.weights, listed(self.info)
+        found = [f"the training data: {self.data_terms}"] if self.data_terms else []
+        if weights and (known is None or known.restricted):
+            found.append(f"{weights['name']}: {weights['terms'] or UNKNOWN}")
+        elif not weights and not self.dataset:
+            found.append("its training data and initial weights: unknown")
+        return found
+
+
+def card(facts: Facts) -> str:
+    """Return ``README.md``."""
+    info, about = facts.info, model_spec(facts.info.name).card
+    predicts = joined([f"{output.name} ({output.task.replace('_', ' ')})" for output in info.outputs])
+    parts = [
+        f"# {info.name.partition('/')[2]}: {_plain(predicts)}",
+        _plain(about.summary),
+        "**This is not a medical device.** No authority has approved it for diagnosis or treatment.",
+        "## Intended use",
+        printable(facts.statement.intended_use) or "Not stated by the publisher.",
+        "## Model",
+        _table(("", ""), list(_model(facts))),
+        "## Results",
+        *([part for result in facts.results for part in _result(result)] or ["No result is recorded for this file."]),
+        "## Licences",
+        _table(("of", "terms"), list(_licences(facts))),
+        *(["Inherited terms apply, whatever the licence of these weights says."] if facts.restrictions else []),
+        "## Use it",
+        _usage(facts),
+        *map(_plain, facts.needs),
+    ]
+    return f"---\n{_metadata(facts).to_yaml()}\n---\n\n" + "\n\n".join(filter(None, parts)) + "\n"
+
+
+def _metadata(facts: Facts) -> ModelCardData:
+    """Return what the hub searches and shows; a licence is named only if nothing inherited may contradict it."""
+    name, tasks = facts.info.name.partition("/")[2], sorted({output.task for output in facts.info.outputs})
+    scores = [
+        EvalResult(
+            task_type=f"video-{tasks[0]}",
+            dataset_type=result.dataset,
+            dataset_name=f"{result.dataset}, {result.counted}",
+            dataset_split=result.part,
+            metric_type=metric,
+            metric_value=float(f"{value:.4g}"),
+        )
+        for result in facts.results
+        if result.cases >= FEWEST and not result.caveats  # the hub would show the number without them
+        for metric, value in result.scores["model"].items()
+        if "/" not in metric
+    ]
+    return ModelCardData(
+        library_name="medvid",
+        license="other" if facts.restrictions else facts.statement.license.lower() or UNKNOWN,
+        pipeline_tag="video-classification" if tasks == ["classification"] else None,
+        tags=["medical", "video", name, *tasks],
+        model_name=name,
+        eval_results=scores or None,
+    )
+
+
+def _model(facts: Facts) -> Iterator[tuple[str, str]]:
+    info, about = facts.info, model_spec(facts.info.name).card
+    yield "architecture", f"{info.name} {info.version}"
+    yield from ((name, text) for name, text in (("paper", about.paper), ("original code", about.upstream)) if text)
+    yield from ((f"predicts {output.name}", ", ".join(output.classes)) for output in info.outputs)
+    yield "reads", f"clips of {info.frames} frames, stride {info.stride}, {info.size[1]} × {info.size[0]} pixels"
+    if info.fps:
+        yield "frames per second in training", " to ".join(dict.fromkeys(f"{rate:g}" for rate in info.fps))
+    if info.pooling:
+        yield "answers", f"one per study, pooled by {info.pooling['pool']}"
+    yield from ((f"calibration of {fit.output}", f"on {fit.cases}") for fit in info.calibration)
+    counts = ", ".join(f"{count} {part}" for part, count in facts.cases.items())
+    kind = "synthetic, no patients" if facts.synthetic else "the name of the reader"
+    yield "training data", f"{facts.dataset} ({kind}); videos: {counts}" if facts.dataset else UNKNOWN
+
+
+def _result(result: Result) -> list[str]:
+    title = f"### {_plain(result.dataset)}, {result.part}: {result.counted}"
+    if result.cases < FEWEST:
+        return [title, f"Left out: a result on fewer than {FEWEST} cases says too much about each of them."]
+    rows = [
+        (metric_name(metric), *(number(values.get(metric, math.nan)) for values in result.scores.values()))
+        for metric in result.scores["model"]
+    ]
+    head = [name if name == "model" else f"baseline: {BASELINES.get(name, name)}" for name in result.scores]
+    return [title, " ".join(result.caveats), _table(("metric", *head), rows)]
+
+
+def _licences(facts: Facts) -> Iterator[tuple[str, str]]:
+    weights, about, stated = facts.info.weights, model_spec(facts.info.name).card, facts.statement
+    yield "these weights", stated.license or f"{UNKNOWN}: the publisher stated none"
+    if weights:
+        seen = f", trained on {weights['trained_on']}" if weights["trained_on"] else ""
+        yield f"initial weights: {weights['name']}{seen}", weights["terms"] or UNKNOWN
+    else:
+        yield "initial weights", "none: trained from scratch" if facts.dataset else UNKNOWN
+    if about.weights_license and not listed(facts.info) and (weights or not facts.dataset):
+        yield "weights for this architecture, according to its plugin", about.weights_license
+    said = [facts.data_terms, stated.data_license and f"according to the publisher: {stated.data_license}"]
+    yield "training data", "; ".join(filter(None, said)) or UNKNOWN
+    yield "code", about.code_license or UNKNOWN
+
+
+def _usage(facts: Facts) -> str:
+    plugins = joined(["`medvid-deploy`", *(f"`{name}>={version}`" for name, version in facts.requires.items())])
+    return (
+        f"Install {plugins}. SOURCE is `hf://` followed by the name of this repository, "
+        "or this folder.\n\n```bash\nmedvid-run pull SOURCE --out model\nmedvid-run predict model video.mp4\n"
+        "medvid-run evaluate model --data FOLDER\n```"
+    )
+
+
+def _table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    lines = [list(map(_plain, head)), ["---"] * len(head), *(list(map(_plain, row)) for row in rows)]
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
+
+
+def _plain(text: str) -> str:
+    """Return a text on one line, which Markdown shows as it is."""
+    return re.sub(r"([|<\[`*])", r"\\\1", " ".join(printable(text).split()))

@@ -1,0 +1,106 @@
+"""Make the files that are published from a run or a model file."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from medvid_core.engine import checkpoint
+from medvid_core.engine.load import load
+from medvid_core.engine.record import read_json
+from medvid_core.errors import ConfigError, quoted
+from medvid_core.model_info import ModelInfo
+from medvid_core.models import MODEL_FILE, Base, describe, sha256, weights_hash
+from medvid_core.plugins import registry
+from medvid_core.specs import Settings
+from medvid_deploy.publish import header, results
+from medvid_deploy.publish.bundle import CARD, MANIFEST, Manifest
+from medvid_deploy.publish.card import Facts, Statement, card
+
+
+def pack(run: Path, folder: Path, statement: Statement, evaluations: Sequence[Path], stated: Settings) -> None:
+    """Write model file, card and manifest; the same arguments give the same bytes.
+
+    Args:
+        run: a run directory, or a model file.
+        folder: where to; it exists.
+        statement: what the publisher says.
+        evaluations: folders written by ``evaluate``, whose results the card shows too.
+        stated: settings to publish in place of paths, see `header.public`.
+
+    Raises:
+        CheckpointError: the model cannot be loaded. ConfigError: it is a cross-validation, or holds something that
+            must not leave. DataError: an evaluation is not of this model.
+    """
+    loaded = load(run)
+    if loaded.runs:
+        raise ConfigError(
+            f"{run} is a cross-validation, and push takes one model. Name its final run (cv --final), or one of its "
+            f"folds, such as {quoted(loaded.runs[0])}."
+        )
+    own = describe(loaded.model)
+    tensors, written = checkpoint.read(loaded.file)
+    record = _record(loaded.home, loaded.file, tensors)
+    starts = (record.get("begun_from"), written.get("imported"), written.get("base"))
+    sources = [start.get("source") for start in starts if start]
+    sources += [None for key in stated if key.startswith("model.")]  # such a path leads to weights
+    info = header.public(own, stated, header.origin_of(own, sources, statement.pretrained_license))
+    needs = [f"It needs your own copy of {value} (setting {key})." for key, value in stated.items() if value]
+    base: dict[str, Any] = {}
+    if "base" in written and (known := header.listed(info)):
+        left_out = Base.from_dict(written["base"])
+        base["base"] = {"file": known.file, "sha256": left_out.sha256, "source": left_out.source}
+        base["base"]["entries"] = left_out.entries
+        needs.append(f"It holds only what was trained. Put {known.file} from {known.url or known.page} beside it.")
+    elif "base" in written:  # nobody else could obtain the file
+        tensors = loaded.model.state_dict()
+    checkpoint.write(folder / MODEL_FILE, tensors, {"kind": "model", "model": info.to_dict(), **base})
+    scored = [results.of_evaluation(each, loaded.file, own, weights_hash(loaded.model)) for each in evaluations]
+    data = record.get("dataset", {})
+    facts = Facts(
+        info=info,
+        statement=statement,
+        dataset=data.get("name", ""),
+        cases={part: int(count) for part, count in data.get("cases", {}).items()},
+        synthetic=data.get("root") == "",
+        results=[*results.of_run(record, own), *scored],
+        requires=_requires(info),
+        needs=needs,
+    )
+    _describe(folder, facts)
+
+
+def _describe(folder: Path, facts: Facts) -> None:
+    """Write card and manifest beside the model file."""
+    manifest = Manifest(
+        sha256=sha256(folder / MODEL_FILE),
+        requires=facts.requires,
+        intended_use=facts.statement.intended_use,
+        restrictions=tuple(facts.restrictions),
+        needs=tuple(facts.needs),
+    )
+    (folder / CARD).write_text(card(facts), "utf-8", newline="\n")
+    (folder / MANIFEST).write_text(json.dumps(dataclasses.asdict(manifest), indent=2) + "\n", "utf-8", newline="\n")
+
+
+def _record(run: Path, file: Path, tensors: Mapping[str, Tensor]) -> dict[str, Any]:
+    """Return the record of the run in which a model file lies, if that run ended with these weights; else nothing."""
+    if file != run / MODEL_FILE:
+        final = checkpoint.read(run / MODEL_FILE)[0] if checkpoint.peek(run / MODEL_FILE) else {}
+        if final.keys() != tensors.keys() or not all(torch.equal(final[name], tensors[name]) for name in final):
+            return {}
+    return read_json(run / "run.json")
+
+
+def _requires(info: ModelInfo) -> dict[str, str]:
+    """Return the installed version of each distribution that offers a part of the model."""
+    parts = [("model", info.name), ("preprocessor", info.preprocess.get("name")), ("pooling", info.pooling.get("pool"))]
+    parts += [("task", output.task) for output in info.outputs]
+    offered = [registry().find(kind, name) for kind, name in parts if name]
+    return {each.distribution: each.version.partition("+")[0] for each in offered}

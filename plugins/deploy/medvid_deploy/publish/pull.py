@@ -1,0 +1,61 @@
+"""Fetch a model that medvid-run push has published: from the Hugging Face Hub (hf://OWNER/NAME), or from a folder.
+
+Three files are taken and checked; nothing is executed or installed. The new folder can be used wherever a run can.
+"""
+
+from __future__ import annotations
+
+import argparse
+from pathlib import Path
+
+from medvid_core.errors import CheckpointError, MedvidError, printable, quoted
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the options of ``pull``."""
+    parser.add_argument("source", metavar="SOURCE", help="hf://OWNER/NAME, hf://OWNER/NAME@REVISION, or a folder")
+    parser.add_argument("--out", metavar="DIR", type=Path, help="the new folder (default: runs/NAME)")
+
+
+def run(arguments: argparse.Namespace) -> None:
+    """Carry out ``pull``."""
+    from medvid_core.plugins import normalise, registry
+    from medvid_deploy.publish import bundle, hub
+
+    source = hub.repository(arguments.source)
+    if source is None and not Path(arguments.source).is_dir():
+        raise CheckpointError(f"There is no folder {arguments.source}. For a model on the hub, write hf://OWNER/NAME.")
+    out = arguments.out or Path("runs", Path(source.name if source else arguments.source).resolve().name)
+    with bundle.new_folder(out, "Remove it, or choose another --out.") as folder:
+        if source is None:
+            bundle.copy(Path(arguments.source), folder)
+        commit = f", commit {hub.download(source, folder)}" if source else ""
+        manifest = bundle.verify(folder, arguments.source)
+        installed = set(map(normalise, registry().distributions))
+        missing = [f"{name}>={since}" for name, since in manifest.requires.items() if normalise(name) not in installed]
+        if not missing:
+            _check_description(folder, arguments.source)
+    lines = [
+        f"pulled   {arguments.source}{commit} (checksum verified)",
+        f"for      {manifest.intended_use or 'no stated use'}",
+        *(f"terms    of {each}" for each in manifest.restrictions),
+        *(f"note     {need}" for need in manifest.needs),
+        f"card     {out / bundle.CARD}",
+    ]
+    if missing:
+        lines.append(
+            f"needs    plugins, which are code. If you trust them: pip install {' '.join(map(quoted, missing))}"
+        )
+    print(printable("\n".join([*lines, f"use it   medvid-run predict {quoted(out)} VIDEO"])))
+
+
+def _check_description(folder: Path, source: str) -> None:
+    """Refuse a model whose description the installed plugins cannot read; no network is built."""
+    from medvid_core.engine import checkpoint
+    from medvid_core.model_info import ModelInfo
+    from medvid_core.models import MODEL_FILE, model_spec
+
+    try:
+        model_spec(ModelInfo.from_dict(checkpoint.peek(folder / MODEL_FILE)["model"]).name)
+    except MedvidError as error:
+        raise CheckpointError(f"{source} cannot be used: {error} Upgrade medvid and the model's plugin.") from error

@@ -1,0 +1,93 @@
+"""Publish a model with its card: to the Hugging Face Hub (hf://OWNER/NAME, private by default), or to a folder.
+
+Three files leave: the weights, the card and a manifest. None holds a case, a path, a date or a hash of your data.
+To look at them first, add --dry-run; or push to a folder, edit its README.md, and push that folder.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import tempfile
+from pathlib import Path
+
+from medvid_core.errors import ConfigError, printable
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the options of ``push``."""
+    add = parser.add_argument
+    add("run_or_file", metavar="RUN|FILE", type=Path, help="a run directory, a model file, or a folder that push wrote")
+    add("target", metavar="TARGET", help="hf://OWNER/NAME, or a new folder")
+    add("settings", metavar="key=value", nargs="*", help="model.KEY or preprocess.KEY to publish in place of a path")
+    add("--intended-use", metavar="TEXT", default="", help="what the model is for, in your words")
+    add("--license", metavar="NAME", default="", help="of the weights, as the hub names it: apache-2.0, cc-by-nc-4.0")
+    add("--data-license", metavar="TEXT", default="", help="the terms of the training data")
+    add("--pretrained-license", metavar="TEXT", default="", help="the terms of the weights that training started from")
+    add("--evaluation", metavar="DIR", type=Path, action="append", help="also show this result of evaluate; repeatable")
+    add("--dry-run", action="store_true", help="show all that would leave, and send nothing")
+    add("--public", action="store_true", help="let everybody see the repository")
+    add("--yes", action="store_true", help="confirm that inherited terms allow you to pass the model on")
+
+
+def run(arguments: argparse.Namespace) -> None:
+    """Carry out ``push``."""
+    from medvid_deploy.publish import bundle, hub
+
+    to = hub.repository(arguments.target)
+    if to is None and arguments.public:
+        raise ConfigError(f"--public is for the hub, but {arguments.target} is a folder. Write hf://OWNER/NAME.")
+    if to is None and not arguments.dry_run:
+        with bundle.new_folder(Path(arguments.target), "Remove it, or choose another folder.") as folder:
+            _fill(folder, arguments)
+        print(printable(f"wrote    {', '.join(bundle.FILES)} into the folder {arguments.target}"))
+        return
+    with tempfile.TemporaryDirectory(prefix="medvid-push-") as name:
+        restrictions = _fill(Path(name), arguments)
+        if to is None or arguments.dry_run:
+            print(printable(f"{_contents(Path(name))}\nNothing was sent."))
+            return
+        if restrictions and not arguments.yes:
+            raise ConfigError("The model inherits the terms above. If they allow you to pass it on, add --yes.")
+        hub.upload(Path(name), to, arguments.public)
+    print(printable(f"pushed   {', '.join(bundle.FILES)} to {to} ({'public' if arguments.public else 'private'})"))
+
+
+def _fill(folder: Path, arguments: argparse.Namespace) -> tuple[str, ...]:
+    """Put the files that leave into a folder, say what their receiver must know, and return the inherited terms."""
+    from medvid_core.compose import parse_overrides
+    from medvid_deploy.publish import bundle
+    from medvid_deploy.publish.card import Statement
+    from medvid_deploy.publish.pack import pack
+
+    source, evaluations = arguments.run_or_file, arguments.evaluation or []
+    statement = Statement(**{name: getattr(arguments, name) for name in Statement.__dataclass_fields__})
+    if not (source / bundle.MANIFEST).is_file():
+        pack(source, folder, statement, evaluations, parse_overrides(arguments.settings))
+    elif statement != Statement() or evaluations or arguments.settings:
+        raise ConfigError(f"{source} has its card, and is sent as it is. Edit its {bundle.CARD}, or push the run.")
+    else:
+        bundle.copy(source, folder)
+    manifest = bundle.verify(folder, source)
+    lines = [*(f"terms    of {each}" for each in manifest.restrictions), *(f"note     {n}" for n in manifest.needs)]
+    if not manifest.intended_use:
+        lines.append("note     no intended use is stated: see --intended-use")
+    for line in lines:
+        print(printable(line), flush=True)
+    return manifest.restrictions
+
+
+def _contents(folder: Path) -> str:
+    """Return every text in the files that leave."""
+    from medvid_core.engine import checkpoint
+    from medvid_core.model_info import ModelInfo
+    from medvid_core.models import MODEL_FILE
+    from medvid_deploy.publish.bundle import CARD, MANIFEST
+    from medvid_deploy.publish.header import readable
+
+    header = checkpoint.peek(folder / MODEL_FILE)
+    fields = {**header, **readable(ModelInfo.from_dict(header["model"]))}
+    lines = [f"{key}: {json.dumps(value, ensure_ascii=False)}" for key, value in fields.items() if key != "model"]
+    texts = {name: (folder / name).read_text("utf-8") for name in (CARD, MANIFEST)}
+    texts[MODEL_FILE] = "\n".join(["The weights, and this header:", *lines, ""])
+    return "\n".join(f"=== {name}, {(folder / name).stat().st_size:,} bytes\n{text}" for name, text in texts.items())

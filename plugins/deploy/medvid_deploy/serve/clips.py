@@ -1,0 +1,94 @@
+"""An uploaded clip: it lives in memory, and is checked before any of it is decoded."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import av
+import av.error
+
+from medvid_core.data.cases import Case
+from medvid_core.data.readers import image_size
+from medvid_core.data.readers.containers import stream_of
+from medvid_core.data.readers.formats import clip_suffixes
+from medvid_core.engine.open_videos import loose_videos
+from medvid_core.errors import DataError
+from medvid_deploy.serve.limits import Limits
+from medvid_standard.datasets.media import clip_reader
+
+_CONTAINERS = "mov,avi,matroska,asf,flv,ogg,gif,mpeg,mpegts,mpegvideo"
+"""FFmpeg goes by a file's content, and would also follow a playlist to other files of this machine."""
+
+
+@dataclass(frozen=True)
+class Clip:
+    """What a visitor has dropped.
+
+    Attributes:
+        name: ``clip`` with the file's ending; its own name may be a patient's.
+        content: the file.
+        prompts: what the visitor has pointed at, as the entries of a file of prompts.
+    """
+
+    name: str
+    content: bytes = field(repr=False)
+    prompts: tuple[Mapping[str, Any], ...] = ()
+
+
+def take(upload: Path, limits: Limits) -> Clip:
+    """Read an uploaded file, and remove it.
+
+    Raises:
+        DataError: it is too large, or gone.
+    """
+    try:
+        if upload.stat().st_size > limits.bytes:
+            raise DataError(limits.too_large)
+        ending = next((each for each in clip_suffixes() if upload.name.lower().endswith(each)), "")
+        return Clip(f"clip{ending}", upload.read_bytes())
+    except FileNotFoundError as error:
+        raise DataError("The upload has not arrived. Drop the clip again.") from error
+    finally:
+        upload.unlink(missing_ok=True)
+
+
+def checked(file: Path, limits: Limits) -> Case:
+    """Return the video in a file.
+
+    Raises:
+        DataError: it is no clip, is damaged, or exceeds the limits.
+    """
+    reader = clip_reader(file)
+    if not reader:
+        raise DataError(
+            f"This is no clip that the page reads. Drop a DICOM cine, or one of: {' '.join(clip_suffixes())}"
+        )
+    if reader == "video":
+        _check_video(file, limits)
+    elif reader == "dicom":
+        _check_dicom(file)
+    (case,) = loose_videos(file).cases
+    limits.check(case.frames, *image_size(case.streams["video"]))
+    return case
+
+
+def _check_video(file: Path, limits: Limits) -> None:
+    """Count packets: in some containers, the reader counts frames by decoding them all."""
+    try:
+        with av.open(f"file:{file}", options={"format_whitelist": _CONTAINERS}, metadata_errors="replace") as container:
+            stream = stream_of(container, str(file))
+            packets = itertools.islice((each for each in container.demux(stream) if each.size), 2 * limits.frames + 2)
+            limits.check(sum(1 for _ in packets) // 2, stream.height, stream.width)  # a frame may have two fields
+    except av.error.FFmpegError as error:
+        raise DataError("The file is damaged, or is no video. Export it again from its source.") from error
+
+
+def _check_dicom(file: Path) -> None:
+    """Refuse a file that is compressed as a whole: to read its header, pydicom inflates all of it."""
+    with open(file, "rb") as content:
+        if b"1.2.840.10008.1.2.1.99" in content.read(2**16):
+            raise DataError("The page takes no deflated DICOM file. Export it uncompressed, or as JPEG.")

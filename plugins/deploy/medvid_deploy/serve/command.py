@@ -1,0 +1,115 @@
+"""Show a page on which to try a model: drop a clip, and see overlay, curves and measurements.
+
+Only this machine can open the page, unless --host says otherwise. No clip and no result is kept. Stop with Ctrl-C.
+"""
+
+from __future__ import annotations
+
+import argparse
+import importlib.metadata
+import importlib.util
+import ipaddress
+import os
+import secrets
+import socket
+import sys
+from pathlib import Path
+from urllib.parse import urlsplit
+from urllib.request import url2pathname
+
+from medvid_core.errors import ConfigError, quoted
+from medvid_core.plain import parse_json
+from medvid_core.plugins import registry
+from medvid_deploy.serve.limits import Limits
+
+PASSWORD = "MEDVID_SERVE_PASSWORD"
+ENVIRONMENT, CONSTRAINTS = ".venv-serve", "constraints-serve.txt"
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the options of ``serve``."""
+    add, usual = parser.add_argument, Limits()
+    add("run_or_file", metavar="RUN|FILE|DIR", type=Path, help="a run, a model file, or a cross-validation's folder")
+    add(
+        "--host", metavar="ADDRESS", default="127.0.0.1", help="where to listen (default: 127.0.0.1, this machine only)"
+    )
+    add("--port", metavar="N", type=int, default=7860, help="default: 7860; 0 takes a free one")
+    add("--password", action="store_true", help=f"ask visitors for a new password, or for the one in {PASSWORD}")
+    add(
+        "--max-megabytes",
+        metavar="N",
+        type=int,
+        default=usual.megabytes,
+        help=f"of a file (default: {usual.megabytes})",
+    )
+    add("--max-frames", metavar="N", type=int, default=usual.frames, help=f"of a clip (default: {usual.frames})")
+    add("--max-side", metavar="N", type=int, default=usual.side, help=f"of a frame, in pixels (default: {usual.side})")
+
+
+def run(arguments: argparse.Namespace) -> None:
+    """Carry out ``serve``."""
+    limits = Limits(arguments.max_megabytes, arguments.max_frames, arguments.max_side)
+    if importlib.util.find_spec("gradio") is None:
+        raise ConfigError(
+            f"serve needs Gradio, which has an environment of its own. Type:\n{install_line()}\n"
+            f"Then: {_program('medvid-run')} serve {quoted(arguments.run_or_file)}"
+        )
+    from medvid_deploy.serve.server import serve
+
+    password = os.environ.get(PASSWORD) or (secrets.token_urlsafe(12) if arguments.password else "")
+    with listen(arguments.host, arguments.port) as listener:
+        host, port = listener.getsockname()[:2]
+        address = ipaddress.ip_address(host)
+        shown = socket.gethostname() if address.is_unspecified else f"[{host}]" if address.version == 6 else host
+        lines = [] if address.is_loopback else [warning(bool(password))]
+        if password:
+            lines.append(f"password {f'as in {PASSWORD}' if os.environ.get(PASSWORD) else password}; any user name")
+        lines.append(f"page     http://{shown}:{port}/ (Ctrl-C stops it)")
+        serve(arguments.run_or_file, listener, limits, password, "\n".join(lines))
+
+
+def warning(password: bool) -> str:
+    """Return what someone should know who opens the page to a network."""
+    who = "Other machines can reach" if password else "Anyone on the network can use"
+    advice = "" if password else "Add --password. "
+    return f"warning  {who} this page, and nothing is encrypted. {advice}For patients' clips, use an SSH tunnel instead"
+
+
+def listen(host: str, port: int) -> socket.socket:
+    """Return a listening socket.
+
+    Raises:
+        ConfigError: the port is taken, or the address is not this machine's.
+    """
+    try:
+        return socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
+    except (OSError, OverflowError) as error:
+        raise ConfigError(
+            f"The page cannot listen at {host}, port {port}: {error}. Give --port 0 for a free port, and to --host an "
+            "address of this machine."
+        ) from error
+
+
+def install_line() -> str:
+    """Return the line that makes the page's environment: Gradio, and medvid with the plugins installed here."""
+    words = []
+    for name in dict.fromkeys(["medvid-core", *sorted(registry().distributions)]):
+        installed, extra = importlib.metadata.distribution(name), "[serve]" if name == "medvid-deploy" else ""
+        origin = parse_json(installed.read_text("direct_url.json") or "{}")
+        if "dir_info" not in origin:
+            words.append(f'"{name}{extra}=={installed.version}"')
+            continue
+        folder = Path(url2pathname(urlsplit(origin["url"]).path))
+        folder = folder.relative_to(Path.cwd()) if folder.is_relative_to(Path.cwd()) else folder
+        words.append(f'-e "{folder}{extra}"' if extra else f"-e {quoted(folder)}")
+        if (folder / CONSTRAINTS).is_file():
+            words.insert(0, f"-c {quoted(folder / CONSTRAINTS)}")
+    python = "py" if sys.platform == "win32" else "python3"
+    return (
+        f"{python} -m venv {ENVIRONMENT} && {_program('python')} -m pip install -q uv && "
+        f"{_program('uv')} pip install -q --compile-bytecode --python {ENVIRONMENT} {' '.join(words)}"
+    )
+
+
+def _program(name: str) -> Path:
+    return Path(ENVIRONMENT, "Scripts" if sys.platform == "win32" else "bin", name)

@@ -1,0 +1,148 @@
+"""Stands in front of Gradio, and lets through only what the page itself asks for.
+
+Gradio also has routes that return any uploaded file to anyone, and it fetches addresses that a request names.
+"""
+
+from __future__ import annotations
+
+import base64
+import ipaddress
+import re
+import secrets
+from collections.abc import Awaitable, Callable, Iterator, Mapping, MutableMapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+from medvid_core.plain import parse_json
+from medvid_deploy.serve.limits import Limits
+
+Message = MutableMapping[str, Any]
+Receive = Callable[[], Awaitable[Message]]
+Send = Callable[[Message], Awaitable[None]]
+App = Callable[[Message, Receive, Send], Awaitable[None]]
+
+_UPLOAD, _EVENT = "/gradio_api/upload", "/gradio_api/queue/join"
+_READ = re.compile(
+    r"/|/(config|theme\.css|favicon\.ico|manifest\.json)|/(assets|static|svelte)(/\w[\w.@-]*)+"
+    r"|/gradio_api/(info|upload_progress|queue/data|heartbeat/\w+)"
+)
+_SMALL = 2**16
+"""Bytes of an event, and of what a browser wraps around an upload."""
+_HEADERS = {
+    "content-security-policy": "default-src 'self' data: blob: 'unsafe-inline' 'unsafe-eval'; frame-ancestors 'none'",
+    "referrer-policy": "no-referrer",
+    "x-content-type-options": "nosniff",
+}
+
+
+@dataclass(frozen=True)
+class Guard:
+    """An ASGI application around another.
+
+    Attributes:
+        app: Gradio.
+        uploads: its folder of uploads, resolved; an event may name no other file.
+        limits: of an upload.
+        loopback: whether only this machine is served.
+        password: what visitors must know (HTTP Basic); empty for none.
+    """
+
+    app: App
+    uploads: Path
+    limits: Limits
+    loopback: bool
+    password: str
+
+    async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
+        """Refuse a request, or pass it on."""
+        if scope["type"] == "lifespan":
+            return await self.app(scope, receive, send)
+        headers = {name.decode("latin-1"): value.decode("latin-1") for name, value in scope["headers"]}
+        refusal = self._stranger(headers) or self._unknown(scope["method"], scope["path"], headers)
+        if not refusal and scope["path"] == _EVENT:
+            body, receive = await _read(receive)
+            refusal = self._foreign(body)
+        if refusal:
+            asks = [(b"www-authenticate", b'Basic realm="medvid", charset="UTF-8"')] if refusal[0] == 401 else []
+            kind = (b"content-type", b"text/plain; charset=utf-8")
+            await send({"type": "http.response.start", "status": refusal[0], "headers": [kind, *asks]})
+            return await send({"type": "http.response.body", "body": refusal[1].encode()})
+
+        async def with_headers(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                added = _HEADERS | ({"cache-control": "no-store"} if scope["path"].startswith("/gradio_api") else {})
+                message["headers"] = [*message["headers"], *((k.encode(), v.encode()) for k, v in added.items())]
+            await send(message)
+
+        return await self.app(scope, receive, with_headers)
+
+    def _stranger(self, headers: Mapping[str, str]) -> tuple[int, str] | None:
+        """Refuse other sites that are open in the user's browser, also under a name that resolves to this machine."""
+        host = headers.get("host", "")
+        if self.loopback and not _is_loopback(host):
+            return 403, "Open this page as localhost or 127.0.0.1."
+        if "origin" in headers and headers["origin"].partition("://")[2] != host:
+            return 403, "Other sites cannot use this page."
+        if self.password and not secrets.compare_digest(_password(headers), self.password.encode()):
+            return 401, "This page needs its password."
+        return None
+
+    def _unknown(self, method: str, path: str, headers: Mapping[str, str]) -> tuple[int, str] | None:
+        """Refuse other routes, and bodies that are too long, before a byte of them is stored."""
+        if method == "GET" and _READ.fullmatch(path):
+            return None
+        if method != "POST" or path not in (_UPLOAD, _EVENT):
+            return 404, "There is nothing here."
+        if not headers.get("content-length", "").isdecimal() or "transfer-encoding" in headers:
+            return 411, "The request must state its length."
+        if int(headers["content-length"]) > _SMALL + (self.limits.bytes if path == _UPLOAD else 0):
+            return 413, self.limits.too_large if path == _UPLOAD else "The request is too long."
+        return None
+
+    def _foreign(self, body: bytes) -> tuple[int, str] | None:
+        """Refuse an event that names an address, or any file but an upload."""
+        try:
+            own = all(
+                path.startswith(str(self.uploads)) and Path(path).resolve().parent.parent == self.uploads
+                for path in _paths(parse_json(body))
+            )
+        except (ValueError, OSError, RecursionError):
+            own = False
+        return None if own else (403, "The page reads uploads only.")
+
+
+def _is_loopback(host: str) -> bool:
+    try:
+        name = urlsplit(f"//{host}").hostname or ""
+        return name == "localhost" or ipaddress.ip_address(name).is_loopback
+    except ValueError:
+        return False
+
+
+def _password(headers: Mapping[str, str]) -> bytes:
+    try:
+        return base64.b64decode(headers.get("authorization", "").removeprefix("Basic ")).partition(b":")[2]
+    except ValueError:
+        return b""
+
+
+def _paths(data: Any) -> Iterator[str]:
+    """Yield all that Gradio would take for the name of a file."""
+    if isinstance(data, dict) and "path" in data:
+        yield str(data["path"])
+    for item in data.values() if isinstance(data, dict) else data if isinstance(data, list) else ():
+        yield from _paths(item)
+
+
+async def _read(receive: Receive) -> tuple[bytes, Receive]:
+    """Return the body of a request, and a way to receive it once more."""
+    messages = [await receive()]
+    while messages[-1].get("more_body"):
+        messages.append(await receive())
+
+    async def again() -> Message:
+        return messages.pop(0) if messages else await receive()
+
+    return b"".join(message.get("body", b"") for message in messages), again

@@ -1,0 +1,47 @@
+"""What the page takes."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from medvid_core.errors import ConfigError, DataError
+
+
+@dataclass(frozen=True)
+class Limits:
+    """The largest clip.
+
+    Attributes:
+        megabytes: of its file, in millions of bytes.
+        frames: number of its frames.
+        side: height and width of a frame, in pixels.
+    """
+
+    megabytes: int = 200
+    frames: int = 1000
+    side: int = 2048
+
+    def __post_init__(self) -> None:
+        for name, value in vars(self).items():
+            if value < 1:
+                raise ConfigError(f"--max-{name} {value} allows no clip. Give at least 1.")
+
+    @property
+    def bytes(self) -> int:
+        """The size of the largest file."""
+        return self.megabytes * 10**6
+
+    @property
+    def too_large(self) -> str:
+        """The sentence for a file with more than `megabytes`."""
+        return f"The file has more than {self.megabytes} MB. Shorten the clip, or raise --max-megabytes."
+
+    def check(self, frames: int, height: int, width: int) -> None:
+        """Raise a `DataError` for a clip with too many frames or pixels."""
+        if max(height, width) > self.side:
+            raise DataError(
+                f"The clip has {width} × {height} pixels; the page takes {self.side} a side. Scale it down, or raise "
+                "--max-side."
+            )
+        if frames > self.frames:
+            raise DataError(f"The clip has more than {self.frames} frames. Shorten it, or raise --max-frames.")

@@ -1,0 +1,156 @@
+"""Numbers and curves of one prediction, as HTML. Units are given only where the file states its scale."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from PIL import Image
+
+from medvid_core.data.cases import Array, Case
+from medvid_core.engine.results import Predicted
+from medvid_core.engine.scoring import frame_columns
+from medvid_core.metrics.base import Floats, ScoredCase
+from medvid_core.palette import foreground, palette, to_hex
+from medvid_core.specs import OutputSpec
+from medvid_core.tasks import masks_of, task_of, without_masks
+from medvid_standard.metrics.beat import find_beat
+from medvid_standard.metrics.ejection_fraction import ejected, summed_discs
+from medvid_standard.report.plots import INK, Axes, plot
+from medvid_standard.report.text import UNDEFINED, esc, number, shortened, table, tag
+from medvid_standard.vocabulary import term
+
+MOST = 8
+"""Curves in a picture, and bars of an output."""
+
+Curves = Mapping[str, tuple[Floats, str]]
+"""Name → the value in each frame [T], and a colour."""
+
+
+def blocks(predicted: Predicted) -> Iterator[str]:
+    """Yield a card for each thing to read: answers first, then what is measured in masks."""
+    for output in without_masks(predicted.outputs):
+        assert predicted.scored is not None
+        parts = _answer(output, predicted.scored) + _course(output, predicted.scored, predicted.case)
+        yield _card(output.name.replace("_", " "), parts or _quiet("Shown in the video."))
+    if masks := masks_of(predicted.outputs):
+        classes = foreground(masks.classes)
+        ventricle = [value for value, name in classes.items() if term(name) == term("lv")]
+        if len(ventricle) == 1:
+            yield _card("Left ventricle", _ventricle(predicted, ventricle[0]))
+        yield _card("Area", _areas(predicted, masks))
+
+
+def _answer(output: OutputSpec, scored: ScoredCase) -> str:
+    """Return the task's own words, or else its columns; and bars, if it gives probabilities of classes."""
+    task, values = task_of(output), scored.predicted[output.name]
+    words = task.words(output, scored) or [
+        f"{name}: {number(value) if isinstance(value, float) else value}"
+        for name, value in task.columns(output, scored).items()
+        if task.belongs_to == "clip" and not name.startswith("true/")
+    ]
+    said = "".join(tag("p", esc(line.removeprefix(f"{output.name}: ")), class_="answer") for line in words)
+    of_classes = (task.exclusive or task.several) and not task.numeric and task.labels(output) == output.classes
+    if task.belongs_to != "clip" or not of_classes:
+        return said
+    bars = [
+        tag("span", esc(output.classes[k]))
+        + tag("meter", "", value=f"{values[k]:.3f}")
+        + tag("span", number(100 * values[k], 0) + " %")
+        for k in np.argsort(-values)[:MOST]
+    ]
+    caveat = _quiet("The model's own estimates: unless it was calibrated, it may be surer than it should be.")
+    return (said if task.exclusive else "") + tag("div", "".join(bars), class_="bars") + caveat
+
+
+def _course(output: OutputSpec, scored: ScoredCase, case: Case) -> str:
+    """Return the task's own track, or else the numbers in its columns of frames; empty if frames have no values."""
+    track = task_of(output).track(output, scored)
+    if track is not None and track.bands is not None:
+        return _over_time({track.title: (track.bands, _colour(0))}, case, "", track.classes)
+    if track is not None and track.curve is not None:
+        return _over_time({track.title: (track.curve, _colour(0))}, case, track.title)
+    rows = frame_columns(scored, [output])
+    names = (
+        [name for name, value in rows[0].items() if isinstance(value, float) and not math.isnan(value)] if rows else []
+    )
+    columns = {name.removeprefix("predicted/"): np.array([row[name] for row in rows]) for name in names}
+    curves = {name: (values, _colour(place)) for place, (name, values) in enumerate(columns.items())}
+    return _over_time(curves, case, output.name) if curves else ""
+
+
+def _areas(predicted: Predicted, masks: OutputSpec) -> str:
+    """Return the area of each class over time, and its extremes in the frames that show the class."""
+    case, classes = predicted.case, foreground(masks.classes)
+    pixels = np.array([np.bincount(read_mask(path).ravel(), minlength=256) for path in predicted.masks])
+    scale, unit, digits = (case.spacing[0] * case.spacing[1] / 100, "cm²", 1) if case.spacing else (1.0, "pixels", 0)
+    curves = {name: (pixels[:, value] * scale, _colour(value - 1)) for value, name in classes.items()}
+    rows = []
+    for name, (areas, colour) in curves.items():
+        shown = areas[areas > 0]
+        ends = [f"{end(shown):,.{digits}f}" if len(shown) else UNDEFINED for end in (np.min, np.max)]
+        chip = tag("i", "", class_="chip", style=f"background: {colour}")
+        cells = "".join(tag("td", cell) for cell in (*ends, f"{len(shown)} of {case.frames}"))
+        rows.append(tag("tr", tag("th", chip + esc(name), scope="row") + cells))
+    head = [tag("th", text) for text in ("", f"smallest, {unit}", f"largest, {unit}", "frames")]
+    found = {name: curve for name, curve in curves.items() if curve[0].any()}
+    return (_over_time(found, case, f"area, {unit}", legend=False) if found else "") + table(head, rows)
+
+
+def _ventricle(predicted: Predicted, value: int) -> str:
+    """Return the ejection fraction, and the volumes if the scale is known."""
+    spacing = predicted.case.spacing
+    beat = find_beat((read_mask(path) == value for path in predicted.masks), spacing or (1.0, 1.0))
+    if beat.obstacle:
+        return _quiet(f"No ejection fraction: {beat.obstacle}.")
+    volumes = [summed_discs(each, each) for each in beat.discs]
+    tiles = [tag("div", tag("b", f"{ejected(*volumes):.0f} %") + "ejection fraction")]
+    for name, frame, volume in zip(("end diastole", "end systole"), beat.frames, volumes, strict=True):
+        size, where = (f"{volume:.0f} ml", f"{name}, frame {frame + 1}") if spacing else (f"frame {frame + 1}", name)
+        tiles.append(tag("button", tag("b", size) + where, data_seek=frame, title="Show this frame"))
+    unscaled = "" if spacing else " Pixels are taken as square."
+    caveat = "Method of discs in one plane, from the largest and smallest cavity. Valid only in an apical view."
+    return tag("div", "".join(tiles), class_="tiles") + _quiet(caveat + unscaled)
+
+
+def _over_time(curves: Curves, case: Case, label: str, levels: Sequence[str] = (), legend: bool = True) -> str:
+    """Return curves, with a cursor that ``page.js`` moves; with ``levels``, their values are indices of these names."""
+    in_seconds = bool(case.fps and not case.times_s)
+    times = np.arange(case.frames) / (case.fps or 1) if in_seconds else np.arange(1, case.frames + 1)
+
+    def drawn(axes: Axes) -> None:
+        style: dict[str, Any] = {"drawstyle": "steps-mid"} if levels else {"marker": "o" if case.frames == 1 else ""}
+        lines = [axes.plot(times, values, color=colour, **style)[0] for values, colour in list(curves.values())[:MOST]]
+        axes.axvspan(times[0], times[-1], gid="span", alpha=0)
+        axes.axvline(times[0], gid="cursor", color=INK, linewidth=1)
+        axes.set(xlabel="time, s" if in_seconds else "frame", ylabel=shortened(label, 30))
+        if levels:
+            axes.set_yticks(range(len(levels)), [shortened(name) for name in levels])
+        if legend and len(lines) > 1:
+            names = [shortened(name, 24) for name in list(curves)[:MOST]]
+            axes.legend(lines, names, loc="upper left", bbox_to_anchor=(1, 1))
+
+    alt = f"{label or next(iter(curves))} over time"
+    more = _quiet(f"The first {MOST} of {len(curves)} curves are drawn.") if len(curves) > MOST else ""
+    return tag("div", plot(drawn, alt, width=6.4, height=max(2.3, 0.25 * len(levels))), class_="curve") + more
+
+
+def read_mask(path: Path) -> Array:
+    """Return the class of each pixel, uint8 [H,W]."""
+    with Image.open(path) as image:
+        return np.asarray(image)
+
+
+def _colour(place: int) -> str:
+    return to_hex(palette(place + 2)[place + 1])
+
+
+def _quiet(text: str) -> str:
+    return tag("p", esc(text), class_="quiet")
+
+
+def _card(title: str, content: str) -> str:
+    return tag("section", tag("h2", esc(title)) + content)

@@ -1,0 +1,94 @@
+"""Run the page until it is stopped, and leave nothing behind."""
+
+from __future__ import annotations
+
+import ipaddress
+import logging
+import os
+import secrets
+import signal
+import socket
+from pathlib import Path
+from typing import Any
+
+from medvid_core.engine.load import load
+from medvid_core.errors import printable
+from medvid_core.pseudonyms import KEY_FILE
+from medvid_deploy.publish.bundle import MANIFEST, read_manifest
+from medvid_deploy.serve import page
+from medvid_deploy.serve.guard import Guard
+from medvid_deploy.serve.limits import Limits
+from medvid_deploy.serve.trial import Trial
+from medvid_deploy.serve.workspace import UPLOADS, workspace
+
+
+def serve(run: Path, listener: socket.socket, limits: Limits, password: str, announcement: str) -> None:
+    """Serve the page of a model until Ctrl-C, SIGTERM or the end of the terminal. It changes the process's environment.
+
+    Args:
+        run: a run directory, a model file, or the folder of a cross-validation.
+        listener: where requests arrive.
+        limits: the largest clip.
+        password: what visitors must know; empty for none.
+        announcement: printed once the page is built.
+
+    Raises:
+        CheckpointError: the model cannot be loaded.
+    """
+    loaded = load(run)
+    intended_use = read_manifest(loaded.home, run).intended_use if (loaded.home / MANIFEST).is_file() else ""
+    _on_stop(signal.default_int_handler)
+    with workspace() as folder:
+        for name in [name for name in os.environ if name.startswith("GRADIO_")]:  # these could open what is closed here
+            del os.environ[name]
+        os.environ["GRADIO_TEMP_DIR"], os.environ["GRADIO_ANALYTICS_ENABLED"] = str(folder / UPLOADS), "False"
+        os.environ[KEY_FILE] = str(folder / "key")  # the page's pseudonyms need not last
+        (folder / "key").write_text(secrets.token_hex(32), "ascii")
+        trial = Trial(loaded.model, folder, limits)
+        loopback = ipaddress.ip_address(listener.getsockname()[0]).is_loopback
+        app = Guard(_application(trial, intended_use), folder / UPLOADS, limits, loopback, password)
+        try:
+            _listen(app, listener, announcement)
+        finally:
+            trial.stop()
+
+
+def _on_stop(handler: Any) -> None:
+    for name in ("SIGINT", "SIGTERM", "SIGHUP", "SIGBREAK"):
+        number = getattr(signal, name, None)
+        if number and not (name == "SIGHUP" and signal.getsignal(number) == signal.SIG_IGN):  # nohup
+            signal.signal(number, handler)
+
+
+def _application(trial: Trial, intended_use: str) -> Any:
+    """Return Gradio as an ASGI application. Its own ``launch``, which can open tunnels, is never called."""
+    import gradio as gr
+    from fastapi import FastAPI
+
+    fonts = {"font": ["system-ui", "sans-serif"], "font_mono": ["ui-monospace", "monospace"]}  # its own are Google's
+    return gr.mount_gradio_app(
+        FastAPI(openapi_url=None),
+        page.build(trial, intended_use),
+        "/",
+        theme=gr.themes.Base(primary_hue="sky", neutral_hue="slate", **fonts),
+        css=page.asset("page.css"),
+        max_file_size=trial.limits.bytes,
+        footer_links=[],
+        run_history=False,  # it would keep results in the browser
+        enable_monitoring=False,
+        ssr_mode=False,
+        mcp_server=False,
+        show_error=False,
+    )
+
+
+def _listen(app: Guard, listener: socket.socket, announcement: str) -> None:
+    import uvicorn
+
+    config = uvicorn.Config(app, log_level="warning", ws="none", timeout_graceful_shutdown=1, proxy_headers=False)
+    server = uvicorn.Server(config)
+    # open pages never hang up by themselves, and cutting them off is no error
+    logging.getLogger("uvicorn.error").addFilter(lambda record: not server.should_exit)
+    _on_stop(server.handle_exit)
+    print(printable(announcement), flush=True)
+    server.run([listener])

@@ -1,0 +1,124 @@
+"""Run a model on one clip with ``predict``. Files exist only while that lasts."""
+
+from __future__ import annotations
+
+import io
+import os
+import tempfile
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, redirect_stderr
+from dataclasses import replace
+from pathlib import Path
+
+from torch import nn
+from torch.nn.modules.module import register_module_forward_pre_hook
+
+from medvid_core.engine.predict import predict
+from medvid_core.engine.record import write_json
+from medvid_core.engine.results import Predicted
+from medvid_core.errors import DataError, MedvidError, StoppedError
+from medvid_core.hookspecs import hookimpl
+from medvid_core.models import describe, model_spec
+from medvid_core.plugins import registry
+from medvid_core.tasks import masks_of
+from medvid_deploy.serve import view
+from medvid_deploy.serve.clips import Clip, checked
+from medvid_deploy.serve.limits import Limits
+
+
+class Trial:
+    """A model that answers one clip at a time.
+
+    Args:
+        model: made by medvid.
+        folder: for its temporary files.
+        limits: the largest clip.
+
+    Attributes:
+        prompted: the masks that visitors can point at; None if the model takes no prompts.
+    """
+
+    def __init__(self, model: nn.Module, folder: Path, limits: Limits) -> None:
+        self.model, self.folder, self.limits, self.info = model, folder, limits, describe(model)
+        self.prompted = masks_of(self.info.outputs) if model_spec(self.info.name).prompts else None
+        self._busy, self._stopped = threading.Lock(), False
+
+    def answer(self, clip: Clip) -> str:
+        """Return the result as HTML, with its video inside.
+
+        Raises:
+            DataError: the clip cannot be used; the text names no folder.
+        """
+        with self._busy, self._scratch() as folder:
+            file = folder / clip.name
+            file.write_bytes(clip.content)
+            case = checked(file, self.limits)
+            try:
+                predicted, notes = self._predict(file, clip)
+            except StoppedError:
+                raise
+            except MedvidError as error:
+                if self.prompted is None:
+                    raise
+                # some models find nothing until they are prompted; a damaged clip fails again here
+                bare = Predicted(folder=folder, case=case, outputs=(), masks=(), scored=None, video=False)
+                return view.result(
+                    bare, [f"No result yet: {_without(folder, str(error))}"], clip.prompts, self.prompted
+                )
+            return view.result(predicted, [_without(folder, note) for note in notes], clip.prompts, self.prompted)
+
+    def stop(self) -> None:
+        """End the prediction that is running at its next layer, wait until its files are gone, and refuse others."""
+        self._stopped = True
+        with register_module_forward_pre_hook(lambda *_: self._require_running()), self._busy:
+            pass
+
+    def _require_running(self) -> None:
+        if self._stopped:
+            raise StoppedError("The page was stopped.")
+
+    @contextmanager
+    def _scratch(self) -> Iterator[Path]:
+        self._require_running()
+        with tempfile.TemporaryDirectory(dir=self.folder) as folder:
+            try:
+                yield Path(folder)
+            except MedvidError as error:
+                raise DataError(_without(Path(folder), str(error))) from error
+
+    def _predict(self, file: Path, clip: Clip) -> tuple[Predicted, list[str]]:
+        """Return the prediction, and the notes that the command would have printed."""
+        prompts, watcher, said = file.with_name("prompts.json"), _Watcher(), io.StringIO()
+        write_json(prompts, {"prompts": clip.prompts})
+        registry().manager.register(watcher, "medvid-serve")
+        try:
+            with redirect_stderr(said):
+                (folder,) = predict(
+                    self.model,
+                    file,
+                    file.with_name("out"),
+                    video=False,
+                    prompts=prompts if clip.prompts else None,
+                    cache=file.with_name("cache"),
+                )
+        finally:
+            registry().manager.unregister(watcher)
+        found = watcher.predicted  # its folder has been renamed since
+        masks = [folder / mask.relative_to(found.folder) for mask in found.masks]
+        notes = [line.removeprefix("note").strip() for line in said.getvalue().splitlines() if line.startswith("note ")]
+        return replace(found, folder=folder, masks=masks), notes
+
+
+class _Watcher:
+    """Receives the prediction as objects, like any report."""
+
+    predicted: Predicted
+
+    @hookimpl
+    def medvid_predicted(self, predicted: Predicted) -> None:
+        self.predicted = predicted
+
+
+def _without(folder: Path, text: str) -> str:
+    return text.replace(f"{folder}{os.sep}", "")

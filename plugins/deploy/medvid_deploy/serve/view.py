@@ -1,0 +1,113 @@
+"""A prediction as HTML: the video with its overlay, measurements and curves. ``page.js`` makes it move."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from medvid_core.data.cases import Case
+from medvid_core.data.readers import image_size, read_images
+from medvid_core.engine.results import Predicted
+from medvid_core.errors import counted
+from medvid_core.palette import foreground, palette, to_hex
+from medvid_core.specs import OutputSpec
+from medvid_core.tasks import masks_of, without_masks
+from medvid_deploy.serve import measurements
+from medvid_standard.report.captions import marked
+from medvid_standard.report.draw import draw, fitted_size, resize_image, resize_mask
+from medvid_standard.report.embed import data_uri
+from medvid_standard.report.text import esc, tag
+from medvid_standard.report.video import VideoWriter, read_together
+
+SHORTEST, LONGEST = 512, 960
+"""Sides of the video that is shown, in pixels."""
+
+
+def result(
+    predicted: Predicted, notes: Sequence[str], prompts: Sequence[Mapping[str, Any]], prompted: OutputSpec | None
+) -> str:
+    """Return everything that the page shows of a clip.
+
+    Args:
+        predicted: its folder must still exist.
+        notes: what the visitor should know.
+        prompts: what they have pointed at, as in a file of prompts.
+        prompted: the masks that they can point at; None if the model takes no prompts.
+
+    Raises:
+        DataError: a frame cannot be read.
+    """
+    said = tag("ul", "".join(tag("li", esc(note[:1].upper() + note[1:])) for note in notes), class_="notes")
+    findings = tag("div", "".join(measurements.blocks(predicted)) + (said if notes else ""), class_="findings")
+    return tag("div", _viewer(predicted, prompts, prompted) + findings, class_="result")
+
+
+def problem(text: str) -> str:
+    """Return the sentence that stands in place of a result."""
+    return tag("p", esc(text), class_="problem", role="alert")
+
+
+def _viewer(predicted: Predicted, prompts: Sequence[Mapping[str, Any]], prompted: OutputSpec | None) -> str:
+    """Return the video with its controls; it rests at the frame of the last prompt, and plays if there is none."""
+    case = predicted.case
+    height, width = image_size(case.streams["video"])
+    source, fps = _video(predicted, fitted_size(height, width, SHORTEST, LONGEST))
+    video = tag("video", "", src=source, muted="", loop="", playsinline="", **({} if prompts else {"autoplay": ""}))
+    marks = "".join(_marks(prompts, prompted, max(height, width) / 70)) if prompted else ""
+    over = tag("svg", marks + tag("rect", "", class_="drag"), viewBox=f"-0.5 -0.5 {width} {height}")
+    controls = tag("button", "Play", class_="play") + tag("output", "")
+    controls += f'<input type="range" aria-label="Frame" min="0" max="{case.frames - 1}" value="0">'
+    if predicted.masks:
+        controls += tag("label", '<input type="checkbox" class="overlay" checked> Overlay')
+    shape = f"aspect-ratio: {width} / {height}; max-width: {62 * width / height:.1f}vh"
+    return tag(
+        "div",
+        tag("div", video + over, class_="screen pointable" if prompted else "screen", style=shape)
+        + tag("div", controls, class_="controls")
+        + tag("p", esc(_about(case, height, width)), class_="quiet"),
+        class_="viewer",
+        data_fps=fps,
+        data_frames=case.frames,
+        data_start=prompts[-1]["frame"] if prompts else 0,
+    )
+
+
+def _video(predicted: Predicted, size: tuple[int, int]) -> tuple[str, float]:
+    """Return the frames with all that has a place in them, as the address of a video; and its frames per second.
+
+    With masks, the video is twice as high as ``size``: its lower half, which the page can show instead, lacks them.
+    """
+    case, masks, others = predicted.case, masks_of(predicted.outputs), without_masks(predicted.outputs)
+    with VideoWriter(predicted.folder / "page.webm", case.fps) as writer:
+        for numbers in read_together(range(case.frames)):
+            for number, image in zip(numbers, read_images(case.streams["video"], numbers), strict=True):
+                if predicted.scored:
+                    picture = np.asarray(marked(image, number, predicted.scored, others, size))
+                else:
+                    picture = resize_image(image, size)
+                if masks:
+                    mask = resize_mask(measurements.read_mask(predicted.masks[number]), size)
+                    picture = np.concatenate([draw(picture, mask, None, palette(len(masks.classes))), picture])
+                writer.append(picture)
+    return data_uri(writer.path.read_bytes(), "video/webm"), writer.fps
+
+
+def _marks(prompts: Sequence[Mapping[str, Any]], output: OutputSpec, radius: float) -> Iterator[str]:
+    """Yield a disc for each point inside, a cross for each outside, and each box; in pixels of the source."""
+    colours = {name: to_hex(palette(len(output.classes))[value]) for value, name in foreground(output.classes).items()}
+    for prompt in prompts:
+        common = {"data_frame": prompt["frame"], "style": f"color: {colours[prompt['class']]}"}
+        if "box" in prompt:
+            left, top, right, bottom = prompt["box"]
+            yield tag("rect", "", x=left, y=top, width=right - left, height=bottom - top, **common)
+        for (x, y), inside in zip(prompt.get("points", ()), prompt.get("labels", ()), strict=True):
+            cross = f"M{x - radius} {y - radius}l{2 * radius} {2 * radius}m0 {-2 * radius}l{-2 * radius} {2 * radius}"
+            yield tag("circle", "", cx=x, cy=y, r=radius, **common) if inside else tag("path", "", d=cross, **common)
+
+
+def _about(case: Case, height: int, width: int) -> str:
+    rate = f"at {case.fps:.3g} per second" if case.fps else "at an unknown rate"
+    scale = f"{case.spacing[1]:.2f} × {case.spacing[0]:.2f} mm each" if case.spacing else "no scale in the file"
+    return f"{counted(case.frames, 'frame')} {rate} · {width} × {height} pixels, {scale}"

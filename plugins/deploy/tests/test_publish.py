@@ -1,0 +1,376 @@
+"""What push lets leave, and what pull takes."""
+
+import base64
+import dataclasses
+import getpass
+import json
+import os
+import platform
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+import safetensors.torch
+import torch
+from huggingface_hub import ModelCard
+from PIL import Image
+
+import medvid_core
+from medvid_core.cli.main import main
+from medvid_core.engine import checkpoint
+from medvid_core.errors import ConfigError
+from medvid_core.model_info import ModelInfo, terms_of
+from medvid_core.models import Base, model_spec, planned, sha256
+from medvid_core.tables import read_rows, write_rows
+from medvid_deploy.publish import header
+from medvid_standard.calibration.findings import Finding
+
+ROOT = Path(__file__).parents[3]
+FILES = ["README.md", "medvid.json", "model.safetensors"]
+MASK = medvid_core.OutputSpec(name="mask", task="segmentation", classes=("lv",))
+TINY = "preset=tiny train.max_steps=2 evaluate.overlays=0 clip.frames=1 clip.size=[32,32]"
+
+
+def run(line: str) -> None:
+    main(shlex.split(line))
+
+
+@pytest.fixture
+def refused(capsys):
+    def refused(line: str) -> str:
+        with pytest.raises(SystemExit, match="2"):
+            run(line)
+        return capsys.readouterr().err.rpartition("medvid-run: error: ")[2]
+
+    return refused
+
+
+@pytest.fixture(scope="module")
+def trained(tmp_path_factory) -> Path:
+    """A calibrated classifier and its data, in which everything is named after a Mrs Zyxwell."""
+    home, rng, rows = tmp_path_factory.mktemp("Zyxwell"), np.random.default_rng(0), []
+    for number, split in enumerate(["train"] * 4 + ["val"] * 6 + ["test"] * 6):
+        name = f"Zyxwell-{number}"
+        Image.fromarray(rng.integers(0, 100 + number % 2 * 99, (32, 32), np.uint8)).save(home / f"{name}.png")
+        rows.append({"file": f"{name}.png", "group_id": f"MRN77{number}", "label": "ab"[number % 2], "split": split})
+    write_rows(home / "data.csv", rows)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(home)
+        patch.setattr(Finding, "enough", True)
+        run(f"--model cnn --data data.csv {TINY} --out run")
+        run("calibrate run --name calibrated")
+    return home
+
+
+@pytest.fixture(autouse=True)
+def here(trained, tmp_path, monkeypatch):
+    shutil.copytree(trained, tmp_path, dirs_exist_ok=True)
+    monkeypatch.chdir(tmp_path)
+
+
+def card(folder: str = "shared") -> str:
+    return Path(folder, "README.md").read_text("utf-8")
+
+
+def licence(folder: str = "shared") -> str:
+    return ModelCard(card(folder)).data.license
+
+
+def rewrite(file: str, more: dict | None = None, **changes) -> None:
+    """Change the description in a model file."""
+    tensors, written = checkpoint.read(Path(file))
+    checkpoint.write(Path(file), tensors, {**written, **(more or {}), "model": {**written["model"], **changes}})
+
+
+def amend(file: str, **changes) -> None:
+    Path(file).write_text(json.dumps(json.loads(Path(file).read_text()) | changes))
+
+
+def test_a_pulled_model_predicts_evaluates_and_trains_on(capsys):
+    run("push run/calibrated.safetensors shared --intended-use 'Teaching.'")
+    Path("shared/setup.py").write_text("raise SystemExit")
+    run("pull shared")
+    assert "for      Teaching." in capsys.readouterr().out
+    assert sorted(os.listdir("runs/shared")) == FILES
+    for model, out in (("run/calibrated.safetensors", "before"), ("runs/shared", "after")):
+        run(f"predict {model} data.csv --no-video --out {out}")
+    before, after = (
+        [row["p/label/a"] for row in read_rows(Path(out, "predictions.csv"))] for out in ("before", "after")
+    )
+    assert before == after
+    assert len(set(after)) > 1
+    run("evaluate runs/shared --data data.csv --out scored")
+    run(f"--model cnn --data data.csv {TINY} --weights runs/shared/model.safetensors --out further")
+    run("push further again --license mit")
+    assert "| initial weights: weights that no plugin lists | unknown |" in card("again")
+    assert licence("again") == "other"
+
+
+def test_the_card_holds_the_recorded_numbers_and_invents_nothing(capsys):
+    run("push run shared")
+    record, text = json.loads(Path("run/run.json").read_text()), card()
+    values = [each["accuracy"] for each in (record["results"], *record["baselines"].values())]
+    assert f"| Accuracy | {' | '.join(f'{value:.3f}' for value in values)} |" in text
+    assert "### manifest, test: 6 videos" in text
+    assert "videos: 4 train, 6 val, 6 test" in text
+    indexed = {each.metric_type: each.metric_value for each in ModelCard(text).data.eval_results}
+    assert indexed == pytest.approx({name: record["results"][name] for name in indexed}, rel=1e-3)
+    for words in (
+        "Not stated by the publisher",
+        "training data | unknown",
+        "code | Apache-2.0",
+        "not a medical device",
+    ):
+        assert words in text
+    assert "`medvid-cnn-mamba>=0.1.0`" in text
+    assert licence() == "unknown"
+    assert "no intended use is stated" in capsys.readouterr().out
+    run("push run stated --license MIT --data-license 'internal use' --intended-use 'Teaching only.'")
+    assert licence("stated") == "mit"
+    assert "Teaching only." in card("stated")
+    assert "according to the publisher: internal use" in card("stated")
+
+
+def test_numbers_belong_to_these_weights_and_to_enough_cases(refused):
+    run("evaluate run --data data.csv --split all --out scored")
+    run("push run shared --evaluation scored")
+    assert "### manifest, all: 16 videos\n\nThe model was trained or validated on some" in card()
+    assert "another calibration" in refused("push run/calibrated.safetensors other --evaluation scored")
+    assert "no finished evaluation" in refused("push run other --evaluation run")
+    run("push run/calibrated.safetensors calibrated")
+    assert "Measured before the probabilities were calibrated" in card("calibrated")
+    tensors, written = checkpoint.read(Path("run/model.safetensors"))
+    checkpoint.write(Path("run/stray.safetensors"), {name: x * 2 for name, x in tensors.items()}, written)
+    assert "of other weights" in refused("push run/stray.safetensors other --evaluation scored")
+    run("push run/stray.safetensors stray")
+    assert "No result is recorded" in card("stray")
+    assert "initial weights | unknown" in card("stray")
+    amend("run/run.json", studies={"studies": 4})
+    run("push run few")
+    assert "4 studies\n\nLeft out" in card("few")
+    assert "ccuracy" not in card("few")
+
+
+def leaks(files, secrets: set[str]) -> set[str]:
+    """Return the secrets in some files, and anything that looks like a hash or a date."""
+    found = set()
+    for file in files:
+        content = file.read_bytes()
+        if file.suffix == ".safetensors":
+            content = content[8 : 8 + int.from_bytes(content[:8], "little")]
+        text = content.decode().replace(sha256(file.with_name("model.safetensors")), "")
+        found |= {secret for secret in secrets if re.search(rf"(?<![a-z]){re.escape(secret)}(?![a-z])", text)}
+        found |= {*re.findall(r"(?<![\w.])[0-9a-f]{16,}|20\d\d-\d\d-\d\d", text)}
+    return found
+
+
+def test_nothing_that_identifies_anyone_leaves(trained):
+    file = "run/calibrated.safetensors"
+    origin = {"name": "Zyxwell.pth", "terms": "", "trained_on": "", "datasets": ""}
+    more = {"imported": {"file": "Zyxwell.pth", "source": "timm"}, "note": "MRN770"}
+    rewrite(file, more, weights=origin, fps=[29.8734, 51.3377], version="0.1.0+g1.19530417")
+    record = json.loads(Path("run/run.json").read_text())
+    amend("run/run.json", notes=["seen by Dr Quill"], hardware={"host": platform.node()}, user=getpass.getuser())
+    hashes = {record["dataset"]["fingerprint"][:8], record["dataset"]["recordings"], record["key_fingerprint"]}
+    secrets = {"Zyxwell", "MRN77", "Quill", "data.csv", "29.8734", "19530417", record["started"][:10], *hashes}
+    secrets |= {
+        name for name in (platform.node(), getpass.getuser()) if name not in ("test", "user", "medvid", "model")
+    }
+    run(f"evaluate {file} --data data.csv --out scored")
+    run(f"push {file} shared --evaluation scored")
+    assert sorted(os.listdir("shared")) == FILES
+    assert leaks(Path("shared").iterdir(), secrets) == set()
+    assert "6 validation cases (6 patients)" in card()
+    assert leaks([Path(file), *Path("run").glob("*.json")], secrets) >= secrets  # the control
+    assert leaks([Path(file)], secrets) >= {record["dataset"]["fingerprint"][:8], "Zyxwell", "29.8734", "MRN77"}
+
+
+def test_a_dry_run_shows_what_a_push_writes(capsys):
+    before = sorted(Path().rglob("*"))
+    run("push run/calibrated.safetensors shared --dry-run")
+    shown = capsys.readouterr().out
+    assert sorted(Path().rglob("*")) == before
+    run("push run/calibrated.safetensors shared")
+    assert card() in shown
+    assert sha256(Path("shared/model.safetensors")) in shown
+    for key, value in checkpoint.peek(Path("shared/model.safetensors"))["model"].items():
+        assert f"\n{key}: {json.dumps(value)}\n" in shown
+
+
+def described(name: str = "unet", **changes) -> ModelInfo:
+    return replace(planned(name, [MASK], "tiny", {}), **changes)
+
+
+@pytest.mark.parametrize("path", ["C:\\Zyxwell", "~Zyxwell", "models/Zyxwell", "run"])
+def test_a_path_in_a_setting_is_refused_until_it_is_replaced(path):
+    gait = {"name": "medvid-two-stream/gait", "person": path}
+    for info, key in [
+        (described("sam3-video", config={"weights": path}), "model.weights"),
+        (described(preprocess=gait), "preprocess.person"),
+    ]:
+        with pytest.raises(ConfigError, match=f"add {key}=NAME"):
+            header.public(info, {}, {})
+        assert repr(path) not in repr(header.public(info, {key: "theirs"}, {}))
+    with pytest.raises(ConfigError, match=r"Did you mean 'preprocess\.person'"):
+        header.public(info, {"preprocess.persn": "theirs"}, {})
+
+
+def test_the_advice_for_a_path_works(refused):
+    rewrite("run/model.safetensors", preprocess={"name": "medvid-two-stream/gait", "person": "Zyxwell/people.pth"})
+    advice = re.search(r"add (\S+)NAME", refused("push run shared"))[1]
+    assert not list(Path().glob("*shared*"))
+    run(f"push run shared {advice}people.pth")
+    assert "your own copy of people.pth" in card()
+    assert '"medvid-two-stream"' in Path("shared/medvid.json").read_text()
+    assert leaks(Path("shared").iterdir(), {"Zyxwell"}) == set()
+
+
+@pytest.mark.parametrize("name", ["0123456789abcdef", "seen 2024-03-01", "1.3.2024", "1.2.840.113619.2.55"])
+def test_names_that_look_like_identifiers_are_refused(name):
+    def fitted(view):
+        return {"pool": "views", "fitted": base64.b64encode(safetensors.torch.save({view: torch.ones(1)})).decode()}
+
+    for changes in ({"outputs": (replace(MASK, classes=(name,)),)}, {"pooling": fitted(name)}):
+        with pytest.raises(ConfigError, match="Rename that class, column or view"):
+            header.public(described(**changes), {}, {})
+    assert header.public(described(pooling=fitted("a4c")), {}, {}).pooling == fitted("a4c")
+
+
+def test_a_new_field_of_the_core_does_not_leave_unseen():
+    later = dataclasses.make_dataclass("Later", [("site", str, "St Zyxwell's")], bases=(ModelInfo,), frozen=True)
+    with pytest.raises(ConfigError, match="'site'"):
+        header.public(later(**vars(described())), {}, {})
+
+
+@pytest.fixture
+def listed(monkeypatch):
+    """Let the plugin of the run's model list restricted weights, and let the run have started from them."""
+    weights = medvid_core.Weights(
+        name="heart", source="timm", file="heart.pth", page="example.org", terms="research only", restricted=True
+    )
+    spec = model_spec("cnn")
+    monkeypatch.setattr(header, "model_spec", lambda name: replace(spec, card=replace(spec.card, weights=(weights,))))
+    rewrite("run/model.safetensors", weights=terms_of(weights))
+    amend("run/run.json", begun_from={"file": "Zyxwell.pth", "source": "timm"})
+
+
+def test_inherited_terms_carry_over(listed, refused, capsys):
+    run("push run shared --license mit --pretrained-license 'free for all'")
+    assert "| initial weights: heart | research only; according to the publisher: free for all |" in card()
+    assert licence() == "other"
+    assert "research only" in medvid_core.load_model("shared").medvid.weights["terms"]
+    assert "add --yes" in refused("push shared hf://lab/heart")
+    run("pull shared")
+    assert "terms    of heart: research only" in capsys.readouterr().out
+    record = json.loads(Path("run/run.json").read_text())
+    amend("run/run.json", begun_from={"source": None}, dataset=record["dataset"] | {"name": "camus"})
+    run("push run later")
+    assert "unknown. They build on heart: research only" in card("later")
+    assert "| training data | CC BY-NC-SA 4.0 |" in card("later")
+
+
+def test_frozen_weights_stay_out_only_if_the_receiver_can_get_them(listed, monkeypatch):
+    model = medvid_core.load_model("run")
+    whole = {name: tensor.clone() for name, tensor in model.state_dict().items()}
+    torch.save(whole, "run/Zyxwell.pth")
+    monkeypatch.setattr("medvid_core.models.import_weights", lambda to, file, _: to.load_state_dict(torch.load(file)))
+    base = Base("Zyxwell.pth", sha256(Path("run/Zyxwell.pth")), "timm", tuple(whole)[:3])
+    medvid_core.save_model(model, "run/model.safetensors", base=base)
+    run("push run shared")
+    assert len(checkpoint.read(Path("shared/model.safetensors"))[0]) == len(whole) - 3
+    assert "Put heart.pth from example.org beside it" in card()
+    shutil.copy("run/Zyxwell.pth", "shared/heart.pth")
+    rewrite("run/model.safetensors", weights={})
+    run("push run own")
+    for folder in ("shared", "own"):
+        torch.testing.assert_close(medvid_core.load_model(folder).state_dict(), whole, rtol=0, atol=0)
+        assert leaks([Path(folder, name) for name in FILES], {"Zyxwell"}) <= {base.sha256}
+
+
+def with_checksum(content: bytes) -> None:
+    Path("shared/model.safetensors").write_bytes(content)
+    amend("shared/medvid.json", sha256=sha256(Path("shared/model.safetensors")))
+
+
+DAMAGES = {
+    "checksum is wrong": lambda: rewrite("shared/model.safetensors", stride=2),
+    "no model file of medvid": lambda: with_checksum(b"cos\nmkdir\n(S'executed'\ntR."),
+    "cannot be used": lambda: (
+        rewrite("shared/model.safetensors", frames="many"),
+        with_checksum(Path("shared/model.safetensors").read_bytes()),
+    ),
+    "holds no README.md": lambda: Path("shared/README.md").unlink(),
+    "far too long": lambda: Path("shared/README.md").write_bytes(bytes(2**21)),
+    "is damaged": lambda: amend("shared/medvid.json", requires={"x; rm -rf ~": "1"}),
+    "Upgrade medvid-deploy": lambda: amend("shared/medvid.json", format=2),
+}
+
+
+@pytest.mark.parametrize("sentence", DAMAGES)
+def test_pull_refuses_damage_and_leaves_nothing(refused, sentence):
+    run("push run shared")
+    DAMAGES[sentence]()
+    assert sentence in refused("pull shared --out new/model")
+    assert os.listdir("new") == []
+    assert not Path("executed").exists()
+
+
+def test_pull_names_a_missing_plugin(capsys):
+    run("push run shared")
+    amend("shared/medvid.json", requires={"medvid-standard": "0.1.0", "medvid-acme": "2.1"})
+    run("pull shared")
+    assert 'pip install "medvid-acme>=2.1"\n' in capsys.readouterr().out
+
+
+def test_mistakes_get_a_sentence(refused):
+    assert "exists already" in refused("push run run")
+    assert "Write hf://OWNER/NAME" in refused("push run https://example.org/a/b")
+    assert "--public is for the hub" in refused("push run lab/heart --public")
+    assert "write hf://OWNER/NAME" in refused("pull lab/heart")
+    assert "A run needs no pull" in refused("pull run")
+    run("push run shared")
+    assert "sent as it is" in refused("push shared again --license mit")
+    assert "choose another --out" in refused("pull shared --out run")
+    Path("cv").mkdir()
+    shutil.copytree("run", "cv/fold")
+    Path("cv/cv.json").write_text('{"runs": ["fold"]}')
+    run(f"push {re.search(r'such as (.+)[.]', refused('push cv folds'))[1].replace(os.sep, '/')} folds")
+
+
+@pytest.mark.slow
+def test_a_model_pulled_into_an_empty_environment_gives_equal_masks():
+    uv, scripts = shutil.which("uv", path=Path(sys.executable).parent), Path(sys.executable).parent.name
+    if uv is None:
+        pytest.skip("uv is not installed beside this Python; install medvid-core[dev]")
+    clean = {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "VIRTUAL_ENV")}
+
+    def call(*words, cwd="."):
+        ended = subprocess.run(list(map(str, words)), cwd=cwd, env=clean, capture_output=True, text=True)
+        assert ended.returncode == 0, ended.stderr
+        return ended.stdout
+
+    for project in (ROOT, *(ROOT / "plugins" / name for name in ("scan", "standard", "vivim", "deploy"))):
+        call(sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", Path("wheels").resolve(), cwd=project)
+    run("--model vivim preset=tiny dataset.cases=7 dataset.frames=6 train.max_steps=8 evaluate.overlays=0 --out vivim")
+    run("push vivim shared")
+    call(uv, "venv", "--python", sys.executable, "empty")
+    install = (uv, "pip", "install", "--python", "empty", "--find-links", "wheels", "-c", ROOT / "constraints.txt")
+    command = Path("empty", scripts, "medvid-run").resolve()
+    call(*install, "medvid-deploy")
+    missing = re.search(r"pip install (.+)", call(command, "pull", "shared", "--out", "pulled"))[1]
+    assert missing == '"medvid-vivim>=0.1.0"'
+    call(*install, *shlex.split(missing))
+    data = ("echo-phantom", "dataset.cases=2", "dataset.seed=9", "--no-video", "--out")
+    call(sys.executable, "-m", "medvid_core", "predict", "vivim", *data, "here")
+    call(command, "predict", "pulled", *data, "there")
+    here, there = (
+        np.stack([Image.open(mask) for mask in sorted(Path(out).glob("*/masks/*.png"))]) for out in ("here", "there")
+    )
+    assert len(np.unique(here)) > 1
+    assert np.array_equal(here, there)

@@ -1,0 +1,400 @@
+"""The parts of the page that need no Gradio: answers, limits, the guard, and what stays on disk."""
+
+import asyncio
+import base64
+import gzip
+import html
+import io
+import json
+import os
+import re
+import shutil
+import sys
+import tempfile
+import threading
+import time
+from dataclasses import replace
+from pathlib import Path
+
+import av
+import nibabel
+import numpy as np
+import pytest
+import torch
+from PIL import Image, ImageDraw
+from pydicom import uid
+
+import medvid_core
+from medvid_core import Task
+from medvid_core.cli.main import main
+from medvid_core.errors import ConfigError, DataError
+from medvid_core.palette import palette
+from medvid_core.plugins import registry
+from medvid_core.testing.parity import load_module
+from medvid_deploy.serve import command, server, workspace
+from medvid_deploy.serve.clips import Clip, take
+from medvid_deploy.serve.guard import Guard
+from medvid_deploy.serve.limits import Limits
+from medvid_deploy.serve.page import heading, with_prompt
+from medvid_deploy.serve.trial import Trial
+
+ROOT = Path(__file__).parents[3]
+write_dicom = load_module(ROOT / "tests/data/test_dicom.py").write
+Y, X = np.mgrid[:128, :128]
+SECTOR = (np.hypot(Y - 20, X - 64) < 100) & (abs(np.arctan2(X - 64, Y - 20)) < 0.6)
+WIDTHS = (16, 14, 12, 14)
+"""Half the width of a bright ellipse in each frame, in pixels; half its height is 28."""
+
+
+def ellipse(width: int) -> np.ndarray:
+    return np.hypot((X - 64) / width, (Y - 80) / 28) < 1
+
+
+def cine() -> np.ndarray:
+    """Speckle in a sector, a beating ellipse, and a name in the corner."""
+    video = np.random.default_rng(0).integers(20, 90, (len(WIDTHS), 128, 128), np.uint8) * SECTOR
+    for frame, width in zip(video, WIDTHS, strict=True):
+        frame[ellipse(width)] = 220
+    name = Image.new("1", (128, 128))
+    ImageDraw.Draw(name).text((2, 2), "DOE JO", fill=1, font_size=11)
+    video[:, np.asarray(name)] = 140
+    return video
+
+
+def as_video(kind: str = "matroska", codec: str = "ffv1", frames: np.ndarray | None = None) -> bytes:
+    frames, file = cine() if frames is None else frames, io.BytesIO()
+    with av.open(file, "w", format=kind) as container:
+        stream = container.add_stream(codec, rate=25)
+        stream.height, stream.width = frames.shape[1:]
+        for frame in (*(av.VideoFrame.from_ndarray(each, format="gray") for each in frames), None):
+            container.mux(stream.encode(frame))
+    return file.getvalue()
+
+
+def as_dicom(folder: Path, **tags) -> bytes:
+    file = write_dicom(folder / "cine", cine(), Modality="US", FrameTime=40, **tags)
+    content = file.read_bytes()
+    file.unlink()
+    return content
+
+
+def finder(name: str = "lv") -> torch.nn.Module:
+    """A model that outlines what is bright."""
+    output = medvid_core.OutputSpec(name="mask", task="segmentation", classes=(name,))
+    model = medvid_core.create_model("unet", outputs=[output], preset="tiny")
+    model.medvid = replace(model.medvid, size=(128, 128), clip=replace(model.medvid.clip, mean=(0.7,), std=(1.0,)))
+    model.forward = lambda batch: {"mask": 50 * batch["video"][:, :, :1]}
+    return model
+
+
+def words(page: str) -> str:
+    return " ".join(html.unescape(re.sub(r"<[^>]*>", " ", page)).split())
+
+
+def frames_of(page: str) -> np.ndarray:
+    content = base64.b64decode(re.search(r'base64,([^"]+)', page)[1])
+    with av.open(io.BytesIO(content)) as container:
+        return np.stack([frame.to_ndarray(format="rgb24") for frame in container.decode(video=0)]).astype(int)
+
+
+@pytest.fixture
+def answer(tmp_path):
+    """Answer a clip; whatever happens, no file may stay."""
+
+    def answer(model, clip: Clip, **limits) -> str:
+        try:
+            return Trial(model, tmp_path, Limits(**limits)).answer(clip)
+        finally:
+            assert os.listdir(tmp_path) == []
+
+    return answer
+
+
+def test_a_dicom_cine_gets_overlay_and_measurements_in_units_and_loses_its_name(answer, tmp_path):
+    page = answer(finder(), Clip("clip", as_dicom(tmp_path, PixelSpacing=[1.5, 1.0])))
+    text, first = words(page), frames_of(page)[0]
+    assert f"lv {ellipse(12).sum() * 0.015:.1f} {ellipse(16).sum() * 0.015:.1f} 4 of 4" in text
+    fraction, largest = re.search(r"(\d+) % ejection fraction (\d+) ml end diastole, frame 1 ", text).groups()
+    assert int(fraction) == pytest.approx(100 * (1 - (12 / 16) ** 2), abs=3)
+    assert int(largest) == pytest.approx(4 / 3 * np.pi * 16**2 * 42 / 1000, rel=0.06)
+    assert "end systole, frame 3" in text
+    assert "largest, cm²" in text
+    assert "blacked out" in text
+    assert np.abs(first[320, 256] - (0.68 * 220 + 0.32 * palette(1)[1])).max() < 12
+    assert np.abs(first[512 + 320, 256] - 220).max() < 12  # the lower half has no overlay
+    assert max(first[:60, :180].max(), first[516:570, :180].max()) < 40
+
+
+def test_without_a_scale_there_are_no_units_and_names_are_only_text(answer):
+    page = answer(finder(), Clip("clip.mkv", as_video()))
+    assert f"lv {ellipse(12).sum():,} {ellipse(16).sum():,}" in words(page)
+    assert not re.search(r"cm²|\bml\b|\bmm\b", words(page))
+    assert frames_of(page)[0, :60, :180].max() > 100  # the control: only DICOM is blacked out
+    model = finder("<img src=x>")
+    for page in (answer(model, Clip("clip.mkv", as_video())), heading(model.medvid, "<img src=x>")):
+        assert "<img" not in page
+        assert "ejection" not in page
+
+
+class Strangers(Task):
+    """Says nothing about itself but its columns."""
+
+    numeric = True
+
+    def columns(self, output, case):
+        return {"true/it": np.nan, "predicted/it": float(case.predicted[output.name].sum())}
+
+    def frame_columns(self, output, predicted, true):
+        return {"true/it": float(true), "predicted/it": float(predicted[0])}
+
+
+@pytest.mark.parametrize(
+    ("task", "classes", "raw", "shown"),
+    [
+        ("classification", "ab", [[0.0, 1.0]], "b (0.73) b 73 % a 27 %"),
+        ("multilabel", "ab", [[0.0, 1.0]], "b 73 % a 50 %"),
+        ("ordinal", "abc", [[9.0, -9.0]], "it b"),
+        ("regression", "a", [[57.5]], "it 57.5"),
+        ("anomaly", "a", [[0.0, 1, 2, 3]], "time, s"),
+        ("frame_classification", "ab", [[[0.0, 1.0]] * 4], "time, s a b"),
+        ("points", "a", [[[[0.5, 0.5]]] * 4], "time, s"),
+        ("of-a-clip", "a", [[4.25]], "predicted/it: 4.250"),
+        ("of-a-frame", "a", [[[1.0], [2], [3], [4]]], "time, s"),
+    ],
+)
+def test_every_task_is_shown(answer, monkeypatch, task, classes, raw, shown):
+    for name, belongs_to in (("of-a-clip", "clip"), ("of-a-frame", "frame")):
+        monkeypatch.setitem(registry().tasks, name, type("Own", (Strangers,), {"belongs_to": belongs_to})())
+    model = finder()
+    model._forward_hooks.clear()  # they check for masks
+    output = medvid_core.OutputSpec(name="it", task=task, classes=tuple(classes))
+    model.medvid = replace(model.medvid, outputs=(output,), frames=4)
+    model.forward = lambda batch: {"it": torch.tensor(raw)}
+    monkeypatch.setattr("medvid_deploy.serve.view.SHORTEST", 128)
+    page = answer(model, Clip("clip.mkv", as_video()))
+    assert shown in words(page)
+    assert (np.ptp(frames_of(page)[0, 64, 64]) > 60) == (task == "points")
+
+
+def test_what_cannot_be_used_gets_a_sentence(answer, tmp_path, tmp_path_factory):
+    volume = nibabel.Nifti1Image(np.zeros((8, 8, 9), np.uint8), np.eye(4)).to_bytes()
+    neighbour = tmp_path_factory.mktemp("private") / "other.ts"
+    neighbour.write_bytes(as_video("mpegts", "mpeg2video"))
+    playlist = f"#EXTM3U\n#EXT-X-TARGETDURATION:1\n#EXTINF:1,\n{neighbour}\n#EXT-X-ENDLIST\n"
+    model = finder()
+    for name, content, limits, sentence in [
+        ("clip", b"%PDF-1.7", {}, "no clip that the page reads"),
+        ("clip.mp4", b"", {}, "damaged, or is no video"),
+        ("clip.mp4", playlist.encode(), {}, "damaged, or is no video"),
+        ("clip.mp4", b"ffconcat version 1.0\nfile clip.mp4\n", {}, "damaged, or is no video"),
+        ("clip.mp4", as_video("nut"), {}, "damaged, or is no video"),  # FFmpeg reads it, but the page need not
+        ("clip.dcm", as_dicom(tmp_path)[:-9999], {}, "DICOM"),
+        ("clip.dcm", as_dicom(tmp_path, syntax=uid.DeflatedExplicitVRLittleEndian), {}, "deflated"),
+        ("clip.dcm", as_dicom(tmp_path), {"side": 127}, "128 × 128 pixels"),
+        ("clip.mkv", as_video(), {"side": 127}, "raise --max-side"),
+        ("clip.mkv", as_video(), {"frames": 3}, "raise --max-frames"),
+        ("clip.nii.gz", gzip.compress(volume), {"frames": 8}, "more than 8 frames"),
+        ("clip.nii", volume[:400], {}, "clip.nii"),
+    ]:
+        with pytest.raises(DataError, match=sentence) as refusal:
+            answer(model, Clip(name, content), **limits)
+        assert str(tmp_path) not in str(refusal.value)
+    assert "4 frames" in answer(model, Clip("clip.mkv", as_video()), frames=4, side=128)
+
+
+def test_a_long_video_is_refused_before_it_is_decoded(answer, monkeypatch):
+    monkeypatch.setattr("medvid_deploy.serve.clips.loose_videos", lambda path: pytest.fail("It was read."))
+    with pytest.raises(DataError, match="more than 5 frames"):
+        answer(finder(), Clip("clip.ts", as_video("mpegts", "mpeg2video", np.zeros((40, 16, 16), np.uint8))), frames=5)
+
+
+def test_an_upload_leaves_the_disk_and_loses_its_name(tmp_path):
+    upload = tmp_path / "DOE JOHN.MP4"
+    upload.write_bytes(bytes(10**6))
+    assert take(upload, Limits(megabytes=1)) == Clip("clip.mp4", bytes(10**6))
+    with pytest.raises(DataError, match="Drop the clip again"):
+        take(upload, Limits())
+    upload.write_bytes(bytes(10**6 + 1))
+    with pytest.raises(DataError, match="more than 1 MB"):
+        take(upload, Limits(megabytes=1))
+    assert os.listdir(tmp_path) == []
+
+
+@pytest.mark.slow
+def test_prepared_videos_and_features_are_not_kept(answer, tmp_path_factory, monkeypatch):
+    cache = tmp_path_factory.mktemp("cache")
+    monkeypatch.setenv("XDG_CACHE_HOME", str(cache))
+    label = medvid_core.OutputSpec(name="label", task="classification", classes=("a", "b"))
+    probe = medvid_core.create_model("probe", outputs=[label], preset="tiny", tuning="frozen")
+    walker = medvid_core.create_model("cnn", outputs=[label], preset="tiny")
+    gait = {"name": "medvid-two-stream/gait", "person": "background", "size": 48}
+    walker.medvid = replace(walker.medvid, preprocess=gait)
+    case = medvid_core.open_dataset("gait-phantom", patients=2).cases[0]
+    frames = medvid_core.data.readers.read_images(case.streams["video"], range(case.frames))[..., 1].copy()
+    file = tmp_path_factory.mktemp("clip") / "clip.mkv"
+    file.write_bytes(as_video(frames=frames))
+    for model in (probe, walker):
+        assert "<meter" in answer(model, Clip("clip.mkv", file.read_bytes()))
+        assert not list(cache.glob("medvid/prepared"))
+        medvid_core.predict(model, file, tmp_path_factory.mktemp("out"), video=False)
+        shutil.rmtree(cache / "medvid/prepared")  # the control: predict itself keeps them
+
+
+@pytest.mark.slow
+def test_a_model_that_needs_prompts_shows_the_clip_to_point_at(answer):
+    output = medvid_core.OutputSpec(name="mask", task="segmentation", classes=("lv",))
+    model, clip = medvid_core.create_model("sam2-video", outputs=[output], preset="tiny"), Clip("clip.mkv", as_video())
+    page = answer(model, clip)
+    assert "pointable" in page
+    assert "No result yet" in page
+    page = answer(model, replace(clip, prompts=with_prompt((), {"frame": 1, "point": [64, 80]}, "lv", True)))
+    assert "No result yet" not in page
+    assert "largest, pixels" in page
+    with pytest.raises(DataError, match="damaged"):
+        answer(model, replace(clip, content=b"no video"))
+
+
+def test_a_new_box_replaces_the_old_one():
+    prompts = ()
+    for gesture in ({"box": [0, 0, 5, 5]}, {"point": [1, 2]}, {"box": [1, 1, 9, 9]}):
+        prompts = with_prompt(prompts, {"frame": 2, **gesture}, "lv", False)
+    where = {"frame": 2, "class": "lv"}
+    assert prompts == (where | {"points": [[1, 2]], "labels": [0]}, where | {"box": [1, 1, 9, 9]})
+    with pytest.raises(DataError, match="neither a point nor a box"):
+        with_prompt((), {"frame": 0, "mask": "../other.png"}, "lv", True)
+
+
+def test_a_stop_ends_the_running_prediction_and_waits_for_its_files(tmp_path):
+    model, running, failed = finder(), threading.Event(), []
+
+    def for_ever(batch):
+        running.set()
+        while True:
+            torch.nn.Identity()(batch)
+
+    def visitor():
+        with pytest.raises(DataError, match="stopped") as error:
+            trial.answer(Clip("clip.mkv", as_video()))
+        failed.append(error)
+
+    model.forward, trial = for_ever, Trial(model, tmp_path, Limits())
+    thread = threading.Thread(target=visitor, daemon=True)
+    thread.start()
+    assert running.wait(300)
+    assert os.listdir(tmp_path)
+    trial.stop()
+    assert os.listdir(tmp_path) == []
+    thread.join()
+    assert failed
+
+
+def test_abandoned_uploads_and_folders_of_killed_servers_are_removed(tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setattr(workspace, "ABANDONED_S", 0.1)
+    (tmp_path / "medvid-serve-killed/uploads").mkdir(parents=True)
+    with workspace.workspace() as first, workspace.workspace() as second:
+        assert sorted(os.listdir(tmp_path)) == sorted([first.name, second.name])
+        fresh, old = first / "uploads/fresh", first / "uploads/hash/old"
+        with tempfile.TemporaryDirectory() as outside:
+            Path(outside, "hash").mkdir()
+            for file in (Path(outside, "fresh"), Path(outside, "hash/old")):
+                file.touch()
+            os.utime(Path(outside, "fresh"), (time.time() + 3600,) * 2)
+            for moved in (fresh, old.parent):
+                Path(outside, moved.name).rename(moved)
+        assert any(time.sleep(0.02) or not old.parent.exists() for _ in range(5000))
+        assert fresh.exists()
+    assert os.listdir(tmp_path) == []
+
+
+def status(uploads: Path, path: str, body: object = None, password: str = "", loopback: bool = True, **headers) -> int:
+    """Send a request through the guard, to an application that answers 200 if it receives the body."""
+    content, sent = b"" if body is None else json.dumps(body).encode(), []
+    parts = [{"body": content[:5], "more_body": True}, {"body": content[5:]}]
+
+    async def receive():
+        return parts.pop(0)
+
+    async def send(message):
+        sent.append(message)
+
+    async def app(scope, receive, send):
+        assert (await receive())["body"] + (await receive())["body"] == content
+        await send({"type": "http.response.start", "status": 200, "headers": []})
+
+    headers = {"host": "localhost:7860", "content_length": str(len(content)), **headers}
+    pairs = [(name.replace("_", "-").encode(), value.encode()) for name, value in headers.items()]
+    scope = {"type": "http", "method": "GET" if body is None else "POST", "path": path, "headers": pairs}
+    asyncio.run(Guard(app, uploads, Limits(megabytes=1), loopback, password)(scope, receive, send))
+    return sent[0]["status"]
+
+
+def test_the_guard(tmp_path):
+    for path in ("/gradio_api/file=/etc/passwd", "/gradio_api/proxy=x", "/static/../x", "/gradio_api/deep_link"):
+        assert status(tmp_path, path) == 404
+    assert status(tmp_path, "/assets/index-a_1.js") == 200
+    assert status(tmp_path, "/", host="[::1]:1") == 200
+    assert status(tmp_path, "/", host="rebound.example:7860") == 403
+    assert status(tmp_path, "/", host="ward.example", loopback=False) == 200
+    upload, event = "/gradio_api/upload", "/gradio_api/queue/join"
+    assert status(tmp_path, upload, "", origin="http://localhost:7860") == 200
+    assert status(tmp_path, upload, "", origin="http://localhost:8000") == 403
+    assert status(tmp_path, upload, "", content_length="2000000") == 413
+    assert status(tmp_path, upload, "", transfer_encoding="chunked") == 411
+    assert status(tmp_path, event, {"data": [{"path": str(tmp_path / "hash/clip.mp4")}]}) == 200
+    for path in ("https://example.org/a.mp4", __file__, tmp_path / "../x/key", tmp_path / "hash", ["x"]):
+        assert status(tmp_path, event, {"data": [[{"path": str(path)}]]}) == 403
+    for given, code in (("me:sésame", 200), ("me:sesame", 401), ("sésame:", 401)):
+        basic = f"Basic {base64.b64encode(given.encode()).decode()}"
+        assert status(tmp_path, "/config", password="sésame", authorization=basic) == code
+    assert status(tmp_path, "/", password="sésame") == 401
+
+
+def test_the_network_gets_the_page_only_on_request_and_with_a_warning(monkeypatch):
+    def started(*words):
+        found = []
+        monkeypatch.setattr(server, "serve", lambda _, at, __, *rest: found.extend([at.getsockname()[0], *rest]))
+        main(["serve", "run", "--port", "0", *words])
+        return found
+
+    monkeypatch.setitem(sys.modules, "gradio", json)  # any module will do
+    monkeypatch.delenv(command.PASSWORD, raising=False)
+    host, password, said = started()
+    assert (host, password, "warning" in said) == ("127.0.0.1", "", False)
+    assert re.match("warning  Anyone .* Add --password", started("--host", "0.0.0.0")[2])
+    _, password, said = started("--host", "0.0.0.0", "--password")
+    assert len(password) >= 16
+    assert re.match(f"warning .* nothing is encrypted.*\npassword {password};", said)
+    monkeypatch.setenv(command.PASSWORD, "sesame")
+    _, password, said = started()
+    assert password == "sesame"
+    assert password not in said
+
+
+def test_a_taken_port_gets_advice_that_works():
+    with command.listen("127.0.0.1", 0) as taken:
+        with pytest.raises(ConfigError, match="--port 0"):
+            command.listen("127.0.0.1", taken.getsockname()[1])
+        command.listen("127.0.0.1", 0).close()
+    with pytest.raises(ConfigError, match="--max-frames 0"):
+        Limits(frames=0)
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="the guide's line is for Linux and macOS")
+def test_without_gradio_the_command_gives_the_line_of_the_guide(monkeypatch, capsys):
+    """Continuous integration builds the page's environment with that line."""
+    monkeypatch.chdir(ROOT)
+    monkeypatch.setitem(sys.modules, "gradio", None)
+    with pytest.raises(SystemExit, match="2"):
+        main(["serve", "runs/mine"])
+    _, line, then = capsys.readouterr().err.splitlines()
+    assert f"\n{line}\n" in (ROOT / "docs/how-to/serve.md").read_text("utf-8")
+    assert then == "Then: .venv-serve/bin/medvid-run serve runs/mine"
+
+
+def test_both_environments_have_the_same_versions_where_they_can():
+    main, own = (
+        dict(re.findall(r"(?m)^(\S+)==(\S+)", (ROOT / name).read_text("utf-8")))
+        for name in ("constraints.txt", "constraints-serve.txt")
+    )
+    assert {name for name in own if main.get(name, own[name]) != own[name]} == {"tomlkit"}

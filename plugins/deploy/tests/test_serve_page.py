@@ -1,0 +1,284 @@
+"""The page in headless Chromium. These tests run in the page's own environment: see docs/how-to/serve.md."""
+
+import base64
+import http.client
+import importlib.util
+import io
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from contextlib import contextmanager
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from PIL import Image
+
+import medvid_core
+from medvid_core.cli.main import main
+from medvid_core.palette import palette
+from medvid_core.testing.parity import load_module
+
+pytestmark = pytest.mark.slow
+made = load_module(Path(__file__).with_name("test_serve.py"))
+PATIENCE_S = 300
+QUIET = "--disable-gpu --disable-quic --disable-background-networking --disable-component-update --disable-sync"
+ODD = "${7*6} {{value}} <b>"
+"""A name that templates and HTML must leave alone."""
+
+
+@pytest.fixture(scope="module")
+def browser():
+    chromium = shutil.which("chromium") or shutil.which("chromium-browser")
+    missing = [name for name in ("gradio", "playwright") if not importlib.util.find_spec(name)]
+    if missing := missing + ([] if chromium else ["chromium"]):
+        end = pytest.fail if os.environ.get("MEDVID_REQUIRE_BROWSER") else pytest.skip
+        end(f"needs {', '.join(missing)}: run it in .venv-serve, see docs/how-to/serve.md")
+    from playwright.sync_api import expect, sync_playwright
+
+    expect.set_options(timeout=1000 * PATIENCE_S)
+    with sync_playwright() as playwright:
+        yield playwright.chromium.launch(executable_path=chromium, args=QUIET.split())
+
+
+class Server:
+    """The command in a process of its own, whose home, cache and temporary folder are watched."""
+
+    def __init__(self, folder: Path, *words):
+        self.home, self.said = folder / "home", ""
+        self.home.mkdir()
+        places = dict.fromkeys(("TMPDIR", "TEMP", "TMP", "HOME", "XDG_CONFIG_HOME", "XDG_CACHE_HOME"), str(self.home))
+        own = {name: value for name, value in os.environ.items() if name != "MEDVID_KEY_FILE"}
+        risky = {"GRADIO_ALLOWED_PATHS": str(folder), "GRADIO_SHARE": "True", "GRADIO_ANALYTICS_ENABLED": "True"}
+        libraries = dict.fromkeys(("MPLCONFIGDIR", "TORCHINDUCTOR_CACHE_DIR"), str(folder / "libraries"))
+        self.process = subprocess.Popen(
+            [sys.executable, "-m", "medvid_core", "serve", *map(str, words), "--port", "0"],
+            env=own | places | risky | libraries,
+            cwd=self.home,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+        )
+        while not (found := re.search(r"page +http://.*:(\d+)/", self.said)):
+            line = self.process.stdout.readline()
+            assert line, self.said
+            self.said += line
+        self.port = int(found[1])
+        self.url = f"http://127.0.0.1:{self.port}/"
+
+    def files(self) -> list[str]:
+        return sorted(name for _, _, names in os.walk(self.home) for name in names)
+
+    def ask(self, path: str, body: bytes | None = None, **headers) -> tuple[int, bytes]:
+        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=PATIENCE_S)
+        connection.request("GET" if body is None else "POST", path, body, headers)
+        with connection.getresponse() as response:
+            return response.status, response.read()
+
+    def stop(self, number: int) -> None:
+        """Stop it; it must end well, and leave nothing."""
+        self.process.send_signal(number)
+        self.said += self.process.communicate(timeout=PATIENCE_S)[0]
+        assert self.process.returncode == 0, self.said
+        assert "Traceback" not in self.said
+        assert "DOE" not in self.said
+        assert self.files() == []
+        assert not list(self.home.glob("medvid-serve-*"))
+
+
+@contextmanager
+def serving(folder: Path, *words):
+    server = Server(folder, *words)
+    try:
+        yield server
+    finally:
+        server.process.kill()
+        server.process.wait()
+
+
+def visit(browser, server: Server, **options):
+    """Return the page, and the list of all that it asks for in vain or elsewhere."""
+    page, odd = browser.new_page(viewport={"width": 1280, "height": 1100}, **options), []
+    page.set_default_timeout(1000 * PATIENCE_S)
+    page.on("request", lambda asked: asked.url.startswith((server.url, "data:", "blob:")) or odd.append(asked.url))
+    page.on("console", lambda message: "Content Security Policy" in message.text and odd.append(message.text))
+    page.on("pageerror", lambda error: odd.append(error))
+    page.goto(server.url)
+    return page, odd
+
+
+def drop(page, name: str, content: bytes) -> None:
+    page.set_input_files("#drop input", {"name": name, "mimeType": "application/octet-stream", "buffer": content})
+
+
+def look(page, frame: int) -> np.ndarray:
+    """Move the slider to a frame, and return what is on the screen, [128,128,3]."""
+    page.wait_for_function("document.querySelector('.screen video')?.readyState > 1")
+    page.get_by_label("Frame").fill(str(frame))
+    page.get_by_text(f"frame {frame + 1} of 4").wait_for()
+    page.wait_for_function("(v => !v.seeking && v.paused && v.readyState > 1)(document.querySelector('video'))")
+    picture = Image.open(io.BytesIO(page.locator(".screen").screenshot())).convert("RGB")
+    return np.asarray(picture.resize((128, 128), Image.Resampling.BOX)).astype(int)
+
+
+def eventually(holds) -> bool:
+    return any(holds() or time.sleep(0.1) for _ in range(10 * PATIENCE_S))
+
+
+def tinted(picture: np.ndarray) -> np.ndarray:
+    """Where a grey picture has the colour of the first class."""
+    assert palette(1)[1][2] > palette(1)[1][0] + 100
+    return picture[..., 2] - picture[..., 0] > 22
+
+
+def dice(one: np.ndarray, other: np.ndarray) -> float:
+    return 2 * (one & other).sum() / (one.sum() + other.sum())
+
+
+@pytest.fixture(scope="module")
+def pulled(browser, tmp_path_factory) -> Path:
+    """A U-Net that has learnt to outline the ellipse, pushed and pulled."""
+    home = tmp_path_factory.mktemp("pulled")
+    for part, name in (("Train", "a"), ("Test", "b")):
+        for folder, frames in ((part, made.cine() * made.SECTOR), (f"{part}_GT", map(made.ellipse, made.WIDTHS))):
+            (home / "data" / folder / name).mkdir(parents=True)
+            for number, frame in enumerate(frames):
+                picture = Image.fromarray(frame if name == "a" else frame[:, ::-1].copy()).convert("L")
+                picture.save(home / "data" / folder / name / f"{number}.png")
+    short = "preset=tiny train.epochs=80 train.evaluate_every=80 optimizer.lr=0.02 split.val=0 clip.size=[64,64]"
+    main(["--model", "unet", "--data", str(home / "data"), *short.split(), "--out", str(home / "run")])
+    main(["push", str(home / "run"), str(home / "shared"), "--intended-use", f"Teaching {ODD}"])
+    main(["pull", str(home / "shared"), "--out", str(home / "pulled")])
+    return home / "pulled"
+
+
+def test_drop_a_clip_and_look(browser, pulled, tmp_path):
+    from playwright.sync_api import expect
+
+    with serving(tmp_path, pulled, "--max-megabytes", 1) as server:
+        assert re.fullmatch(r"page +http://127\.0\.0\.1:.*\n", server.said)
+        page, odd = visit(browser, server)
+        expect(page.get_by_role("note")).to_contain_text("Not a medical device")
+        expect(page.locator("header")).to_contain_text(f"Intended use: Teaching {ODD}")
+        drop(page, "DOE JOHN", made.as_dicom(tmp_path, PixelSpacing=[1, 1]))
+        wide, narrow = look(page, 0), look(page, 2)
+        assert dice(tinted(wide), made.ellipse(16)) > 0.92 > dice(tinted(wide), made.ellipse(12))
+        assert dice(tinted(narrow), made.ellipse(12)) > 0.92
+        assert wide[3:14, 3:44].max() < 30 < made.cine()[0, 3:14, 3:44].max()  # the burned-in name
+        largest = float(page.locator("tbody td").nth(1).inner_text())
+        assert largest == pytest.approx(made.ellipse(16).sum() / 100, rel=0.1)
+        span, cursor = (page.locator(f"[id$='-{name}']").bounding_box() for name in ("span", "cursor"))
+        assert (cursor["x"] + cursor["width"] / 2 - span["x"]) / span["width"] == pytest.approx(2 / 3, abs=0.02)
+        page.get_by_label("Overlay").uncheck()
+        plain = look(page, 2)
+        assert not tinted(plain).any()
+        assert dice(plain[..., 0] > 150, made.ellipse(12)) > 0.95
+        expect(page.locator("#pointing")).to_be_hidden()
+        assert server.files() == ["key", "lock"]
+        assert "DOE" not in page.content() + json.dumps(page.context.storage_state())
+
+        for name, content, sentence in [
+            ("DOE.mp4", made.as_video()[:99], "damaged"),
+            ("DOE.mp4", bytes(10**6 + 1), "more than 1 MB"),
+            ("DOE.txt", b"a letter", "no clip that the page reads"),
+        ]:
+            drop(page, name, content)
+            expect(page.locator(".problem")).to_contain_text(sentence)
+            expect(page.locator("video")).to_have_count(0)
+        assert server.files() == ["key", "lock"]
+        assert odd == []
+
+        # another visitor's upload, and the machine's files
+        form = b'--x\r\nContent-Disposition: form-data; name="files"; filename="a.mp4"\r\n\r\nsecret\r\n--x--\r\n'
+        _, answer = server.ask("/gradio_api/upload", form, **{"Content-Type": "multipart/form-data; boundary=x"})
+        (upload,) = json.loads(answer)
+        (tmp_path / "private.mp4").write_bytes(made.as_video())
+        assert Path(upload).read_bytes() == b"secret"
+        for path in (upload, tmp_path / "private.mp4", "https://example.org/"):
+            assert server.ask(f"/gradio_api/file={path}")[0] == 404
+        event = {"data": [{"path": str(tmp_path / "private.mp4"), "meta": {"_type": "gradio.FileData"}}], "fn_index": 0}
+        assert server.ask("/gradio_api/queue/join", json.dumps(event).encode())[0] == 403
+        assert server.ask("/", Host="rebound.example")[0] == 403
+        server.stop(signal.SIGINT)
+
+
+def test_point_at_it_behind_a_password(browser, tmp_path):
+    from playwright.sync_api import expect
+
+    model, clip = tmp_path / "model.safetensors", tmp_path / "clip.mkv"
+    output = medvid_core.OutputSpec(name="mask", task="segmentation", classes=(ODD,))
+    torch.manual_seed(3)  # random weights whose masks depend much on prompts
+    medvid_core.save_model(medvid_core.create_model("medivista-sam", outputs=[output], preset="tiny"), model)
+    clip.write_bytes(made.as_video())
+
+    def expected(*prompts) -> np.ndarray:
+        """The mask of the second frame according to predict."""
+        file, out = tmp_path / "prompts.json", tmp_path / f"out{len(prompts)}"
+        file.write_text(json.dumps({"prompts": [{"frame": 1, **prompt} for prompt in prompts]}))
+        (folder,) = medvid_core.predict(model, clip, out, video=False, prompts=file if prompts else None)
+        return np.stack([Image.open(mask) for mask in sorted(folder.glob("masks/*.png"))]) > 0
+
+    def shows(masks: np.ndarray) -> None:
+        assert int(page.locator("tbody td").nth(1).inner_text().replace(",", "")) == pytest.approx(
+            masks.sum((1, 2)).max(), rel=0.01
+        )
+
+    with serving(tmp_path, model, "--password") as server:
+        password = re.search(r"password (\S+);", server.said)[1]
+        assert (
+            server.ask("/")[0]
+            == server.ask("/config", Authorization=f"Basic {base64.b64encode(b'a:b').decode()}")[0]
+            == 401
+        )
+        page, odd = visit(browser, server, http_credentials={"username": "anyone", "password": password})
+        drop(page, "clip.mkv", clip.read_bytes())
+        expect(page.locator("#pointing")).to_be_visible()
+        expect(page.locator("tbody th")).to_have_text(ODD)
+        look(page, 1)
+
+        def at(x: float, y: float) -> tuple[float, float]:
+            screen = page.locator(".screen").bounding_box()
+            return screen["x"] + (x + 0.5) / 128 * screen["width"], screen["y"] + (y + 0.5) / 128 * screen["height"]
+
+        def mark(selector: str, *names: str) -> list[float]:
+            return [float(page.locator(f".screen {selector}[data-frame='1']").get_attribute(name)) for name in names]
+
+        page.mouse.click(*at(40, 90))
+        point = mark("circle", "cx", "cy")
+        assert point == pytest.approx([40, 90], abs=0.5)
+        none, one = expected(), expected({"points": [point]})
+        assert abs(int(one.sum((1, 2)).max()) - int(none.sum((1, 2)).max())) > 0.03 * none.sum((1, 2)).max()
+        shows(one)
+        expect(page.get_by_text("frame 2 of 4")).to_be_visible()
+        assert np.abs(look(page, 1)[90, 40] - palette(1)[1]).max() < 30
+        assert np.abs(look(page, 3)[90, 40] - palette(1)[1]).max() > 60
+
+        look(page, 1)
+        page.mouse.move(*at(100, 110))
+        page.mouse.down()
+        page.mouse.move(*at(30, 50))
+        page.mouse.up()
+        left, top, width, height = mark("rect", "x", "y", "width", "height")
+        assert [left, top, width, height] == pytest.approx([30, 50, 70, 60], abs=0.5)
+        shows(expected({"points": [point]}, {"box": [left, top, left + width, top + height]}))
+        page.get_by_role("button", name="Undo").click()
+        expect(page.locator(".screen [data-frame]")).to_have_count(1)
+        shows(one)
+        page.get_by_label("outside it").check()
+        page.mouse.click(*at(10, 10))
+        expect(page.locator(".screen path")).to_have_count(1)
+        page.get_by_role("button", name="Clear all").click()
+        expect(page.locator(".screen [data-frame]")).to_have_count(0)
+        shows(none)
+        assert server.files() == ["key", "lock"]
+        assert odd == []
+
+        drop(page, "long.mkv", made.as_video(frames=np.tile(made.cine(), (250, 1, 1))))
+        assert eventually(lambda: "00000.png" in server.files())
+        server.stop(signal.SIGTERM)
