@@ -11,7 +11,7 @@ from __future__ import annotations
 import dataclasses
 import hashlib
 import json
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from enum import Enum
 from pathlib import Path
 from typing import Any
@@ -21,14 +21,21 @@ import numpy as np
 from medvid_core.data.cases import Source
 from medvid_core.errors import ConfigError
 
-_ATOMS = (str, int, float, bool, type(None))
+_json = json.JSONEncoder(sort_keys=True).encode
+_ATOMS = frozenset((str, int, float, bool, type(None)))
 _OURS = ("medvid_core", "medvid_standard")
 """Packages between which files may move: they were once one."""
 
 
 def hash_of(value: Any) -> str:
     """Return a hash of plain data (see `plain`): equal data have equal hashes, whatever the order of mappings."""
-    return hashlib.sha256(json.dumps(plain(value), sort_keys=True).encode()).hexdigest()
+    if not isinstance(value, Iterator):
+        return hashlib.sha256(_json(plain(value)).encode()).hexdigest()
+    digest = hashlib.sha256(b"[")  # that of a list of the items, which are never all in memory
+    for number, item in enumerate(value):
+        digest.update(f"{', ' if number else ''}{_json(plain(item))}".encode())
+    digest.update(b"]")
+    return digest.hexdigest()
 
 
 def plain(value: Any) -> Any:
@@ -42,9 +49,9 @@ def plain(value: Any) -> Any:
     if type(value) in _ATOMS or isinstance(value, str | bool | int | float):
         return value
     if isinstance(value, list | tuple | range):  # may hold thousands of paths or times
-        return list(value) if all(type(item) in _ATOMS for item in value) else [plain(item) for item in value]
+        return list(value) if _ATOMS.issuperset(map(type, value)) else [plain(item) for item in value]
     if isinstance(value, Source):  # what values mean counts, not their paths or where they were set
-        value = dataclasses.replace(value, paths=(), configured=False)
+        value = dataclasses.replace(value, paths=(), configured=False, url="")
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return _options(value)
     if isinstance(value, Mapping):

@@ -109,6 +109,7 @@ class Source:
             given in ``options`` need no reader.
         as_recorded: keep the burned-in text that the format would black out. Core sets it for the input of a model with
             ``clip.black_out=false``; a reader that reads other sources passes it on.
+        url: where a reader without ``paths`` finds its data. It counts in no hash: ``options`` must tell the content.
     """
 
     reader: str
@@ -120,6 +121,7 @@ class Source:
     options: Any = None
     kind: Literal["image", "mask", "vector", "points", "numbers"] = "image"
     as_recorded: bool = False
+    url: str = ""
 
 
 Target = float | int | tuple[float, ...]
@@ -151,7 +153,7 @@ class Case:
             at ``visit_time``. All these times are in seconds from the same start as ``times_s``.
         source_frames: if frames were left out, the number of each frame in the original recording; empty: the same.
         study_uid: pseudonym of the DICOM study the video is from; one study has one patient. Empty where unknown.
-        recording: fingerprint of the video's content, see `medvid_core.data.identity`; data sets leave it empty.
+        recording: fingerprint of the video's content, see `medvid_core.data.identity`; only copies bring their own.
         public_name: names a recording that several public data sets hold in different files: the same in all of them.
         clips: if the case stands for a study with one answer, its videos; its own streams are those of the first.
     """

@@ -76,18 +76,11 @@ def remember(contents: Iterable[Content]) -> None:
 def masks_key(case: Case, output: OutputSpec) -> str:
     """Return a hash of all that the masks of a case depend on; files by size and modification time, not content."""
     masks, video = case.streams.get("mask"), case.streams["video"]
+    if masks and masks.url:  # there may be millions, and their options tell their content
+        return hash_of(f"{output.classes} {case.labelled} {masks.options}")
     files = [*(masks.paths if masks else ()), *video.paths[:1]]  # the first frame gives the size
-    return hash_of(
-        [
-            output,
-            case.frames,
-            case.labelled,
-            masks,
-            reader_name(video.reader),
-            files,
-            [changed(path) for path in files],
-        ]
-    )
+    versions = [changed(path) for path in files]
+    return hash_of([output, case.frames, case.labelled, masks, reader_name(video.reader), files, versions])
 
 
 def changed(path: str) -> tuple[int, int]:
@@ -101,7 +94,8 @@ def changed(path: str) -> tuple[int, int]:
 
 def contents_of(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> Iterator[Content]:
     """Yield what each case holds, in order."""
-    yield from read_each(lambda case: content_of(case, outputs), cases)
+    each = map if all(is_known(case, outputs) for case in cases) else read_each
+    return each(lambda case: content_of(case, outputs), cases)
 
 
 def read_each(read: Callable[[Case], T], cases: Sequence[Case]) -> Iterator[T]:

@@ -33,7 +33,7 @@ from medvid_core.data.readers.formats import stem
 from medvid_core.errors import DataError
 
 STREAM = "fan"
-"""The stream of a case that holds a fan mask, one image."""
+"""The stream of a case that holds a fan mask: one image, or the numbers of the `Box` around it."""
 
 LOOKED_AT = 16
 """Number of equispaced frames from which the sector is estimated."""
@@ -76,6 +76,8 @@ def fan_box(case: Case, how: str) -> Box | None:
     if how == "none":
         return None
     video = case.streams["video"]
+    if how != "estimate" and STREAM in case.streams and case.streams[STREAM].kind == "numbers":
+        return Box(*map(int, case.streams[STREAM].options))
     path = "" if how == "estimate" else _required_mask(case, how)
     return _masked_box(path, _changed(path), video) if path else _estimated_box(video, case.frames)
 
@@ -100,7 +102,7 @@ def check_fans(cases: Sequence[Case], how: str) -> None:
 def _required_mask(case: Case, how: str) -> str:
     """Return the file of the fan mask; empty if there is none and none is required."""
     path = fan_mask(case)
-    if how == "mask" and not path:
+    if how == "mask" and not path and STREAM not in case.streams:
         raise DataError(
             f"Case {case.case_id!r} has no fan mask, which clip.fan_crop=mask asks for: "
             f"{_expected(case.streams['video'])}. Add it, or set clip.fan_crop=auto, which estimates the sector where "
@@ -126,7 +128,7 @@ def _fits(path: str, video: Source) -> None:
 def fan_mask(case: Case) -> str:
     """Return the file of the fan mask of a case; empty if there is none."""
     if STREAM in case.streams:
-        return case.streams[STREAM].paths[0]
+        return next(iter(case.streams[STREAM].paths), "")
     places = _places(case.streams["video"])
     return next((str(path) for place in places for path in _images(place) if path.is_file()), "")
 

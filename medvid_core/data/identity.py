@@ -36,7 +36,7 @@ MEMORY = "identities.json"
 def identify(index: Index) -> Index:
     """Return the data set with the fingerprint of every recording, and each patient under one group."""
     with ThreadPoolExecutor() as pool:  # files may be remote
-        found = list(pool.map(fingerprint, index.cases))
+        found = list((map if all(case.recording for case in index.cases) else pool.map)(fingerprint, index.cases))
     count, notes = Counter(found), index.notes
     commonest, most = count.most_common(1)[0] if found else ("", 0)
     nearly_all_alike = 2 * most > len(found) > 2 and len(count) <= 2
@@ -44,10 +44,9 @@ def identify(index: Index) -> Index:
         # as one patient, they would leave too few patients to divide, as in data made up for trials
         count[commonest] = 0
         notes = (*notes, f"{most} of {len(found)} cases hold the same recording: the result says nothing about others")
-    cases = tuple(
-        dataclasses.replace(case, recording="" if not count[key] or (count[key] > 1 and is_blank(case)) else key)
-        for case, key in zip(index.cases, found, strict=True)
-    )
+    pairs = zip(index.cases, found, strict=True)
+    keys = ((case, "" if not count[key] or (count[key] > 1 and is_blank(case)) else key) for case, key in pairs)
+    cases = tuple(case if case.recording == key else dataclasses.replace(case, recording=key) for case, key in keys)
     return _joined(_without_false_studies(dataclasses.replace(index, cases=cases, notes=notes)))
 
 
@@ -59,15 +58,17 @@ def fingerprint(case: Case) -> str:
     if case.clips:
         return hash_of([fingerprint(clip) for clip in case.clips])
     source = case.streams["video"]
+    if source.url and case.recording:  # that of the original
+        return case.recording
     head = hash_of([reader_name(source.reader), source.options, case.frames]).encode()
     if not source.paths:
-        return _digest(head)
+        return hashlib.sha256(head).hexdigest()
     chosen = dict.fromkeys(source.paths[place] for place in (0, len(source.paths) // 2, -1))
     try:
         parts = [_sample(source.reader, path, *_version(path)) for path in chosen if path]
     except (OSError, DataError):
         return ""
-    return _digest(head, *parts)
+    return hashlib.sha256(head + b"".join(parts)).hexdigest()
 
 
 def is_keyed(case: Case) -> bool:
@@ -99,13 +100,6 @@ def _some_frames(case: Case) -> Array | None:
         return read_images(case.streams["video"], sorted({0, case.frames // 2, case.frames - 1}))
     except DataError:
         return None
-
-
-def _digest(*parts: bytes) -> str:
-    digest = hashlib.sha256()
-    for part in parts:
-        digest.update(part)
-    return digest.hexdigest()
 
 
 def _version(path: str) -> tuple[int, int]:
@@ -255,7 +249,7 @@ class Memory:
 
     def to_dict(self) -> dict[str, Any]:
         """Return plain data."""
-        return dataclasses.asdict(self)
+        return {**vars(self), "cases": {name: dict(vars(each)) for name, each in self.cases.items()}}
 
     @classmethod
     def from_dict(cls, data: Mapping[str, Any]) -> Memory:
@@ -325,7 +319,7 @@ class Memory:
             for case in cases
             if self._hidden("study", case.study_uid) in studies
             or (
-                (named or case.streams["video"].paths)  # drawn patients do not exist
+                (named or case.streams["video"].paths or case.streams["video"].url)  # drawn patients do not exist
                 and case.group_id not in names
                 and self._hidden("patient", case.group_id) in patients
             )

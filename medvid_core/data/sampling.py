@@ -261,14 +261,12 @@ class RankBatches:
     def __iter__(self) -> Iterator[list[ClipKey]]:
         steps = steps_per_epoch(self.items, self.batch_size)
         micro = self.batch_size // (self.processes * self.accumulate)
+        columns = range(self.rank * micro * self.accumulate, (self.rank + 1) * micro * self.accumulate)
         for step in range(self.first_step, self.last_step):
             epoch, row = divmod(step, steps)
-            numbers = epoch_order(self.seed, epoch, self.items, self.batch_size)[row]
-            if self.numerosity is not None:
-                numbers = self.numerosity.items(self.seed, epoch)[numbers]
-            keys = [
-                ClipKey(epoch, row * self.batch_size + column, int(number)) for column, number in enumerate(numbers)
-            ]
-            share = keys[self.rank * micro * self.accumulate : (self.rank + 1) * micro * self.accumulate]
+            if row == 0 or step == self.first_step:
+                order = epoch_order(self.seed, epoch, self.items, self.batch_size)
+                order = order if self.numerosity is None else self.numerosity.items(self.seed, epoch)[order]
+            share = [ClipKey(epoch, row * self.batch_size + column, int(order[row, column])) for column in columns]
             for first in range(0, len(share), micro):
                 yield share[first : first + micro]

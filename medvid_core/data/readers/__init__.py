@@ -10,19 +10,18 @@ Formats come from plugins, through the hook ``medvid_readers``; the core itself 
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator, Sequence
 
 import numpy as np
 
 from medvid_core.data.cases import UNLABELLED, Array, Case, Reader, Source
 from medvid_core.data.readers import frames as frame_files
-from medvid_core.data.readers import masks, video
+from medvid_core.data.readers import masks
 from medvid_core.data.readers.formats import format_named, format_spec
 from medvid_core.errors import DataError
 from medvid_core.specs import resolve
 
-__all__ = ["frame_count", "frame_times", "image_size", "read_images", "read_masks", "read_numbers", "read_stream"]
+__all__ = ["frame_count", "image_size", "read_images", "read_masks", "read_numbers", "read_stream"]
 
 _SHAPES = {"vector": (4, 1, "[T,2,H,W]"), "points": (3, 2, "[T,K,2]")}
 """Kind of a stream of pairs (x, y) → number of its axes, the axis of the pairs, and the shape in words."""
@@ -137,27 +136,6 @@ def read_numbers(source: Source, frames: Sequence[int]) -> Array:
         return np.asarray(given, np.float32)
     except (TypeError, ValueError) as error:
         raise DataError(f"{source.reader or 'A stream of numbers'} gave {given!r}, which are no numbers.") from error
-
-
-def frame_times(case: Case) -> list[float]:
-    """Return when each frame of a case was taken, in seconds: from the case or its video file, or else from its rate.
-
-    A rate that differs from the file's was set by the user and overrides the file's time stamps. If nothing is known,
-    frame numbers are returned.
-
-    Raises:
-        DataError: the video cannot be read.
-    """
-    if case.times_s:
-        return list(case.times_s)
-    source = case.streams["video"]
-    if source.reader == "video":
-        path = _only_path(source)
-        stamps, rate = video.frame_times(path), video.probe(path).fps
-        given = case.fps is not None and (rate is None or not math.isclose(case.fps, rate, rel_tol=2e-3))
-        if len(stamps) == case.frames and not given:
-            return list(stamps)
-    return [frame / (case.fps or 1.0) for frame in range(case.frames)]
 
 
 def frame_count(source: Source) -> int:

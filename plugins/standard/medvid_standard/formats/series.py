@@ -26,6 +26,11 @@ _ALIKE = {
 """What the files of a cine have in common, see `medvid_standard.formats.dicom_header.Place`, and what to do if not."""
 
 
+def is_dicom(source: Source) -> bool:
+    """Whether the frames of a source come from DICOM files, directly or by way of shards."""
+    return source.reader in DICOM_READERS or getattr(source.options, "dicom", False)
+
+
 def in_order(paths: Sequence[Path]) -> tuple[Path, ...]:
     """Return the files of a cine by their number in the series (InstanceNumber).
 

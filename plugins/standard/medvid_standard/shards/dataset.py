@@ -1,0 +1,93 @@
+"""The data set of shards. Opening it reads two files, the head and the index, and no shard."""
+
+from __future__ import annotations
+
+import gzip
+import io
+import zlib
+from dataclasses import replace
+from pathlib import Path
+
+from medvid_core.data.cases import Case, Index
+from medvid_core.data.contents import Content, masks_key, remember
+from medvid_core.errors import DataError
+from medvid_core.model_info import outputs_from
+from medvid_core.plain import parse_json
+from medvid_core.specs import DatasetSpec
+from medvid_core.tasks import masks_of
+from medvid_standard.shards.layout import HEAD, INDEX, PREFIX, Head, case_of, digest, read_head
+from medvid_standard.shards.store import read_file
+
+SUGGESTED = ("clip.", "augment.")
+"""The settings that packed data may suggest: files of others must not choose folders or trackers."""
+
+_FOREIGN = (
+    "WebDataset shards written by others have no index and name no patients: unpack them (tar -xf), list their clips "
+    "in a manifest.csv, and pack that with medvid-run data pack."
+)
+
+
+def can_read(root: Path) -> bool:
+    """Whether ``data pack`` has written to this folder, to the end or not."""
+    return (root / HEAD).is_file() or any(root.glob(f"{PREFIX}*.tar"))
+
+
+def hint(root: Path) -> str:
+    """Return what to do with the tar files of others; empty if there are none."""
+    return _FOREIGN if root.suffix == ".tar" or any(root.glob("*.tar")) else ""
+
+
+def origin(root: Path | str) -> DatasetSpec:
+    """Return name, tasks and suggested settings of the data set that was packed. Errors: as in `index`."""
+    head = _head(root)
+    defaults = {key: value for key, value in head.defaults.items() if key.startswith(SUGGESTED)}
+    return DatasetSpec(name=head.dataset, tasks=head.tasks, index="", defaults=defaults)
+
+
+def index(root: Path | str | None, config: object) -> Index:
+    """List the cases with annotation.
+
+    Raises:
+        DataError: nothing is packed there, or head or index are damaged. StoreError: the store fails.
+    """
+    found, bare = _listed(root)
+    cases = tuple(case for case in found.cases if case.case_id not in bare)
+    return replace(found, cases=cases, skipped={**found.skipped, **dict.fromkeys(bare, "it has no annotation")})
+
+
+def unlabelled(root: Path | str | None, config: object) -> Index:
+    """List all videos, annotated or not. Errors: as in `index`."""
+    return _listed(root)[0]
+
+
+def _head(root: Path | str | None) -> Head:
+    if root is None:
+        raise DataError("No shards were given. Name the folder or URL that medvid-run data pack wrote with --data.")
+    if (head := read_head(str(root))) is None:
+        raise DataError(
+            f"There is no {HEAD} at {root}. Check the address; if medvid-run data pack was stopped, repeat it. "
+            f"{_FOREIGN}"
+        )
+    return head
+
+
+def _listed(root: Path | str | None) -> tuple[Index, dict[str, None]]:
+    """Return all cases, and the ids of those without annotation. What their masks hold need not be read again."""
+    head, url = _head(root), str(root)
+    content, damaged = read_file(f"{url}/{INDEX}"), "Repeat medvid-run data pack, which writes it again."
+    if content is None or digest(content) != head.index:
+        raise DataError(f"{url}/{INDEX} is missing, truncated or altered. {damaged}")
+    cases: list[Case] = []
+    bare: dict[str, None] = {}
+    try:
+        outputs = outputs_from(head.outputs)
+        masks = masks_of(outputs)
+        for row in map(parse_json, gzip.GzipFile(fileobj=io.BytesIO(content))):
+            cases.append(case := case_of(row, url))
+            if row.get("unlabelled"):
+                bare[case.case_id] = None
+            elif masks is not None:
+                remember([Content.from_dict({**row["masks"], "classes": (), "key": masks_key(case, masks)})])
+    except (KeyError, TypeError, ValueError, AttributeError, OSError, EOFError, zlib.error) as error:
+        raise DataError(f"{url}/{INDEX} cannot be read ({error!r}). {damaged}") from error
+    return Index(cases=tuple(cases), outputs=outputs, skipped=head.skipped, notes=head.notes), bare

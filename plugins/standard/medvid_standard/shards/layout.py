@@ -1,0 +1,147 @@
+"""What packed data consist of.
+
+| file | holds |
+| --- | --- |
+| ``medvid-shards.json`` | the `Head`; written last |
+| ``medvid-index.jsonl.gz`` | a line for each case: all that is known of it, and where its table lies |
+| ``medvid-000000.tar``, … | for each case ``KEY.json``, a file per frame and stream, and ``KEY.table.json`` |
+| ``medvid-000000.rows.gz``, … | the index of one shard, from which a stopped ``data pack`` goes on |
+
+The table of a case gives offset, length and CRC-32 of each frame, so the index does not grow with the videos' length.
+The head holds the hash of the index, and the index that of each table.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import sys
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
+
+from medvid_core.data.cases import UNLABELLED, Case, Source
+from medvid_core.errors import DataError
+from medvid_core.hashes import plain
+from medvid_core.plain import parse_json, restored
+from medvid_standard.shards.store import read_file
+
+FORMAT = 1
+PREFIX = "medvid-"
+HEAD = f"{PREFIX}shards.json"
+INDEX = f"{PREFIX}index.jsonl.gz"
+
+READER = "medvid_standard.shards.reader:read_packed"
+"""The reader named in the `Source` of a packed stream."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Head:
+    """What is known of packed data as a whole.
+
+    Attributes:
+        format: `FORMAT` when they were written.
+        dataset: name of the data set that read the original.
+        tasks: those of that data set.
+        defaults: the settings that it suggests.
+        outputs: what there is to predict, each `OutputSpec` as a mapping.
+        skipped: id of each case that was left out → why.
+        notes: see `Index`.
+        original: hash of the original's cases and files; ``data pack`` does not overwrite other data.
+        index: `digest` of the index file.
+    """
+
+    format: int = FORMAT
+    dataset: str
+    tasks: tuple[str, ...]
+    defaults: Mapping[str, Any]
+    outputs: tuple[Mapping[str, Any], ...]
+    skipped: Mapping[str, str]
+    notes: tuple[str, ...]
+    original: str
+    index: str
+
+
+class Packed(NamedTuple):
+    """Where a stream of a case lies: the ``options`` of its `Source`.
+
+    Attributes:
+        stream: its name.
+        dicom: whether it was read from DICOM, so that burned-in text is blacked out.
+        shard: number of the shard.
+        size: bytes of the whole shard.
+        offset: first byte of the case's table.
+        length: bytes of the table.
+        digest: `digest` of the table.
+    """
+
+    stream: str
+    dicom: bool
+    shard: int
+    size: int
+    offset: int
+    length: int
+    digest: str
+
+
+def shard_name(number: int, ending: str = "tar") -> str:
+    """Return the file name of a shard."""
+    return f"{PREFIX}{number:06d}.{ending}"
+
+
+def digest(content: bytes) -> str:
+    """Return the first 32 hexadecimal digits of SHA-256."""
+    return hashlib.sha256(content).hexdigest()[:32]
+
+
+def read_head(root: str) -> Head | None:
+    """Return the head of packed data; None if there is none.
+
+    Raises:
+        DataError: it is damaged, or of another format. StoreError: the store fails.
+    """
+    content = read_file(f"{root}/{HEAD}")
+    if not content:
+        return None
+    try:
+        found = parse_json(content)
+        if found["format"] != FORMAT:
+            raise DataError(f"{root} was packed in format {found['format']}, and this is {FORMAT}. Update medvid.")
+        return restored(Head, found)
+    except (ValueError, TypeError, KeyError) as error:
+        raise DataError(f"{root}/{HEAD} is damaged ({error!r}). Remove it, and repeat medvid-run data pack.") from error
+
+
+def described(case: Case) -> dict[str, Any]:
+    """Return all that is known of a case but its streams, as JSON holds it; fields at their default are left out."""
+    found: dict[str, Any] = plain(replace(case, streams={}))
+    del found["streams"]
+    return found
+
+
+def case_of(row: Mapping[str, Any], root: str) -> Case:
+    """Return the case of a line of the index.
+
+    Raises:
+        KeyError, TypeError, ValueError, AttributeError: the line holds something else.
+    """
+    streams = {}
+    for name, kind in row["streams"].items():
+        where = Packed(name, name == "video" and row.get("dicom", False), *row["shard"], *row["table"])
+        if name == "mask":
+            values = tuple(range(row["classes"]))
+            streams[name] = Source(reader=READER, url=root, options=where, values=values, ignore=UNLABELLED)
+        else:
+            streams[name] = Source(reader=READER, url=root, options=where, kind=kind)
+    for name, numbers in row.get("numbers", {}).items():
+        streams[name] = Source(reader="", kind="numbers", options=_frozen(numbers))
+    fields = _frozen(row["case"])
+    if "points" in fields:
+        fields["points"] = {name: {int(k): v for k, v in frames.items()} for name, frames in fields["points"].items()}
+    return Case(streams=streams, **fields)
+
+
+def _frozen(value: Any) -> Any:
+    """Return what JSON holds with tuples instead of lists; a million cases share their keys."""
+    if isinstance(value, list):
+        return tuple(map(_frozen, value))
+    return {sys.intern(key): _frozen(item) for key, item in value.items()} if isinstance(value, dict) else value

@@ -1,0 +1,265 @@
+"""Pack a data set into shards. Each shard is made by one process, and kept if the command is repeated."""
+
+from __future__ import annotations
+
+import dataclasses
+import gzip
+import json
+import tempfile
+import zlib
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from accelerate import Accelerator
+
+from medvid_core.compose import compose_data, located
+from medvid_core.data.cases import Case, Index
+from medvid_core.data.contents import changed
+from medvid_core.data.fan import fan_mask
+from medvid_core.data.identity import fingerprint, identify
+from medvid_core.data.readers.formats import format_notes
+from medvid_core.engine.devices import accelerator, gathered, waiting_group
+from medvid_core.engine.open_data import index_dataset
+from medvid_core.engine.open_videos import is_loose, loose_videos
+from medvid_core.engine.progress import Progress
+from medvid_core.errors import ConfigError, DataError, StoppedError, counted
+from medvid_core.hashes import hash_of
+from medvid_core.plain import parse_json
+from medvid_core.plugins import registry
+from medvid_core.specs import DatasetSpec, resolve
+from medvid_standard.formats.dicom_notes import name_notes
+from medvid_standard.shards.dataset import SUGGESTED
+from medvid_standard.shards.layout import HEAD, INDEX, PREFIX, Head, described, digest, read_head, shard_name
+from medvid_standard.shards.store import patiently, read_file
+from medvid_standard.shards.writer import END, write_case
+
+LEFT_OUT = "it could not be used when the data were packed"
+"""All that shards say about such a case: the reason itself names files."""
+
+_AGAIN = "Check the address, the connection and your credentials. The same command goes on from there."
+
+
+@dataclass(frozen=True)
+class Shard:
+    """The cases of one shard.
+
+    Attributes:
+        number: of the shard.
+        first: number of its first case among all, and so its key.
+        cases: in order.
+        original: hash of the cases and their files.
+    """
+
+    number: int
+    first: int
+    cases: Sequence[Case]
+    original: str
+
+
+def pack(data: str, settings: Sequence[str], out: str, per_shard: int, keep_ids: bool = False) -> dict[str, str]:
+    """Write a data set as shards; under ``torchrun``, the processes share them out.
+
+    Args:
+        data: a data set by name, or a folder or file.
+        settings: ``dataset=NAME`` and ``dataset.KEY=VALUE``.
+        out: a folder or URL: empty, or written by the same command before.
+        per_shard: cases in a shard.
+        keep_ids: pack even if the ids of cases repeat what identifies patients in their DICOM files.
+
+    Returns:
+        The reason for each case that cannot be read, by id. All others are packed.
+
+    Raises:
+        DataError: no case can be read, ids identify patients, or ``out`` holds something else. StoreError: it fails.
+        ConfigError: as in `compose_data`; or the processes see different data.
+    """
+    front, root = accelerator(), str(located(out))
+    progress = Progress(front.is_main_process)
+    spec, index = _open(data, settings)
+    cases = [replace(case, recording=case.recording or fingerprint(case)) for case in (*index.cases, *index.unlabelled)]
+    if (named := name_notes(cases)) and not keep_ids:
+        raise DataError(f"Nothing was packed: {named[0]}. To pack them as they are, add --keep-ids.")
+    index, shards = replace(index, notes=(*index.notes, *named)), _plan(cases, per_shard)
+    original = hash_of([index.outputs, [shard.original for shard in shards]])
+    _require_free(root, original)
+    if len(_of_all(front, {original: True})) > 1:  # also: nobody writes before all have looked
+        raise ConfigError(
+            "The processes see different data. Give all the same files, with the same times of change, and the same "
+            "pseudonym key (MEDVID_KEY_FILE)."
+        )
+    how = f"{counted(len(shards), 'shard')}, {counted(front.num_processes, 'process')}"
+    progress.say(f"packing  {counted(len(cases), 'case')} of {spec.name} into {how}")
+    for note in dict.fromkeys((*index.notes, *format_notes(cases))):
+        progress.say(f"note     {note}")
+    failed = _of_all(front, _write_share(root, shards[front.process_index :: front.num_processes], index, progress))
+    for name, reason in {**index.skipped, **failed}.items():
+        progress.say(f"left out {name}: {reason}")
+    if len(failed) == len(cases):
+        raise DataError(f"None of the {len(cases)} cases can be read. Repair them, and repeat the command.")
+    if front.is_main_process:
+        head = _head(spec, replace(index, skipped={**index.skipped, **failed}), original)
+        size = _finish(root, shards, head)
+        progress.say(f"wrote    {counted(len(cases) - len(failed), 'case')}, {size / 1e6:.1f} MB, to {root}")
+    _of_all(front, {})  # a process that ends with an error ends all
+    return failed
+
+
+def _of_all(front: Accelerator, own: Mapping[str, Any]) -> dict[str, Any]:
+    return gathered(own, front.num_processes, waiting_group(front.num_processes))
+
+
+def _open(data: str, settings: Sequence[str]) -> tuple[DatasetSpec, Index]:
+    """Return the data set and its cases, without notes that say where they lie."""
+    if is_loose(Path(data), settings):
+        found = identify(loose_videos(Path(data)))
+        return DatasetSpec(name="videos", tasks=(), index=""), replace(found, cases=(), unlabelled=found.cases)
+    spec, root, config = compose_data(registry(), data, settings)
+    index = index_dataset(spec, root, config, unlabelled=True)
+    folder = str(root.parent if isinstance(root, Path) and root.is_file() else root)
+    notes = tuple(note.replace(folder, "DATA") if root else note for note in index.notes)
+    return resolve(spec.origin)(root) if spec.origin else spec, replace(index, notes=notes)
+
+
+def _plan(cases: Sequence[Case], per_shard: int) -> list[Shard]:
+    """Divide the cases into shards, in the order of the data set."""
+
+    def version(case: Case) -> Any:
+        beside = [path for name, source in case.streams.items() if name != "video" for path in source.paths]
+        return [described(case), case.streams, [changed(path) for path in (*beside, fan_mask(case))]]
+
+    parts = {first: cases[first : first + per_shard] for first in range(0, len(cases), per_shard)}
+    return [
+        Shard(number, first, some, hash_of([first, *map(version, some)]))
+        for number, (first, some) in enumerate(parts.items())
+    ]
+
+
+def _names(root: str) -> list[str]:
+    """Return the names of the files at a place, but for hidden ones."""
+
+    def listed(system: Any, path: str) -> list[str]:
+        system.invalidate_cache()
+        try:
+            found = [name.rstrip("/") for name in system.ls(path, detail=False)]
+        except FileNotFoundError:
+            return []
+        return [name.rpartition("/")[2] for name in found if name != path or not system.isdir(path)]
+
+    return [name for name in patiently(root, listed, _AGAIN) if not name.startswith(".")]
+
+
+def _require_free(root: str, original: str) -> None:
+    """Refuse a place that holds other files, or finished shards of other data."""
+    if others := [name for name in _names(root) if not name.startswith(PREFIX)]:
+        raise DataError(f"{root} holds something else, such as {others[0]}. Choose another --out.")
+    if (head := read_head(root)) is not None and head.original != original:
+        raise DataError(
+            f"{root} holds other data, or these as they were before a change, or in shards of another size. Choose "
+            f"another --out; or remove {HEAD} there, and the shards that differ are replaced."
+        )
+
+
+def _write_share(root: str, shards: Sequence[Shard], index: Index, progress: Progress) -> dict[str, str]:
+    """Write those of some shards that are not complete; return the reason for each case that cannot be read."""
+    left, failed = [shard for shard in shards if not _is_complete(root, shard)], dict[str, str]()
+    if len(left) < len(shards):
+        progress.say(f"kept     {len(shards) - len(left)} of {counted(len(shards), 'shard')}, packed earlier")
+    try:
+        with progress:
+            for shard in progress.track(left, "shards"):
+                failed |= _write_shard(root, shard, index)
+    except KeyboardInterrupt as error:
+        raise StoppedError("Stopped. Finished shards are kept: the same command goes on from there.") from error
+    return failed
+
+
+def _rows(root: str, shard: Shard) -> list[dict[str, Any]] | None:
+    """Return the lines of the index that were written with a shard; None if they are torn or of other data."""
+    try:
+        found = parse_json(gzip.decompress(read_file(f"{root}/{shard_name(shard.number, 'rows.gz')}") or b""))
+        return list(found["rows"]) if found["original"] == shard.original else None
+    except (OSError, EOFError, zlib.error, ValueError, KeyError, TypeError):
+        return None
+
+
+def _is_complete(root: str, shard: Shard) -> bool:
+    """Whether a shard is there with all its cases: those that could not be read are tried again."""
+    rows = _rows(root, shard)
+    if rows is None or len(rows) < len(shard.cases):
+        return False
+    url = f"{root}/{shard_name(shard.number)}"
+    size = patiently(url, lambda system, path: system.exists(path) and system.size(path), _AGAIN)
+    return bool(size == rows[0]["shard"][1])
+
+
+def _write_shard(root: str, shard: Shard, index: Index) -> dict[str, str]:
+    """Make a shard in the temporary folder, then copy it and its rows; return why cases were left out."""
+    rows, failed, bare = [], {}, {case.case_id for case in index.unlabelled}
+    listing = f"{root}/{shard_name(shard.number, 'rows.gz')}"
+    with tempfile.TemporaryFile() as tar:  # a kill leaves nothing of it
+        for key, case in enumerate(shard.cases, shard.first):
+            try:
+                if case.case_id in bare:
+                    rows.append({**write_case(tar, f"{key:09d}", case, ()), "unlabelled": True})
+                else:
+                    rows.append(write_case(tar, f"{key:09d}", case, index.outputs))
+            except DataError as error:
+                failed[case.case_id] = str(error)
+        tar.write(END)
+        rows = [{**row, "shard": [shard.number, tar.tell()]} for row in rows]
+
+        def copy(system: Any, path: str) -> None:
+            tar.seek(0)
+            with system.open(path, "wb") as file:
+                while block := tar.read(2**24):
+                    file.write(block)
+
+        _put(listing, b"")  # those of an earlier shard must not outlive it
+        patiently(f"{root}/{shard_name(shard.number)}", copy, _AGAIN)
+    _put(listing, gzip.compress(json.dumps({"original": shard.original, "rows": rows}).encode(), mtime=0))
+    return failed
+
+
+def _put(url: str, content: bytes) -> None:
+    def put(system: Any, path: str) -> None:
+        if not system.async_impl:  # object stores have no folders, and would make a bucket
+            system.makedirs(path.rpartition("/")[0], exist_ok=True)
+        system.pipe_file(path, content)
+
+    patiently(url, put, _AGAIN)
+
+
+def _head(spec: DatasetSpec, index: Index, original: str) -> Head:
+    """Return the head, still without the hash of the index."""
+    return Head(
+        dataset=spec.name,
+        tasks=spec.tasks,
+        defaults={key: value for key, value in spec.defaults.items() if key.startswith(SUGGESTED)},
+        outputs=tuple(map(dataclasses.asdict, index.outputs)),
+        skipped=dict.fromkeys(index.skipped, LEFT_OUT),
+        notes=index.notes,
+        original=original,
+        index="",
+    )
+
+
+def _finish(root: str, shards: Sequence[Shard], head: Head) -> int:
+    """Join the rows of all shards to the index, and write the head; return the bytes of the shards."""
+    parts, size = [], 0
+    for shard in shards:
+        if (rows := _rows(root, shard)) is None:
+            raise DataError(
+                f"{shard_name(shard.number)} has not arrived at {root}. Give all processes one folder or URL that they "
+                "share, and repeat the command."
+            )
+        parts.append(gzip.compress("".join(f"{json.dumps(row)}\n" for row in rows).encode(), mtime=0))
+        size += rows[0]["shard"][1] if rows else len(END)
+    ours = {HEAD, INDEX, *(shard_name(shard.number, ending) for shard in shards for ending in ("tar", "rows.gz"))}
+    for name in _names(root):
+        if name not in ours and name.removeprefix(PREFIX)[:6].isdecimal():  # of an earlier attempt with more shards
+            patiently(f"{root}/{name}", lambda system, path: system.rm_file(path), _AGAIN)
+    _put(f"{root}/{INDEX}", content := b"".join(parts))
+    _put(f"{root}/{HEAD}", json.dumps(dataclasses.asdict(replace(head, index=digest(content))), indent=2).encode())
+    return size

@@ -1,0 +1,124 @@
+"""Read frames out of shards: one request for the table of a case, and one for each run of frames."""
+
+from __future__ import annotations
+
+import bisect
+import functools
+import io
+import warnings
+import zlib
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+from PIL import Image
+
+from medvid_core.data.cases import UNLABELLED, Array, Source
+from medvid_core.errors import DataError
+from medvid_core.plain import parse_json
+from medvid_standard.shards.layout import Packed, digest, shard_name
+from medvid_standard.shards.store import Range, patiently, read_ranges
+
+GAP = 2**16
+"""Frames that lie fewer bytes apart are fetched together: a request costs more than these bytes."""
+
+_REPACK = "remove the shard and repeat medvid-run data pack, which writes it again"
+_ADVICE = (
+    f"No case is counted as damaged. If the store is up, {_REPACK}. Then repeat the command, or resume the run: "
+    "medvid-run train --resume RUN"
+)
+
+
+def read_packed(source: Source, frames: Sequence[int]) -> Array:
+    """Read the wanted frames of a packed stream, in any order and with repeats.
+
+    Returns:
+        Pictures and masks as uint8 [T,H,W] or [T,H,W,3]; other streams as their reader gave them.
+
+    Raises:
+        DataError: there is no such frame, or its bytes have been altered.
+        StoreError: the store fails, or the shard is missing, truncated or replaced.
+    """
+    where: Packed = source.options
+    if source.as_recorded and where.dicom:
+        warnings.warn(
+            "Frames are wanted as recorded (clip.black_out=false, or to estimate the sector), but shards hold them "
+            "with burned-in text blacked out. Results may differ from those on the DICOM files.",
+            stacklevel=1,
+        )
+    table = table_of(source)
+    entries = table["streams"][where.stream]
+    if outside := [frame for frame in frames if not 0 <= frame < len(entries)]:
+        raise DataError(f"Frame {outside[0]} was requested from a packed video of {len(entries)} frames.")
+    stored = sorted({frame for frame in frames if entries[frame]})
+    files = _checked(
+        source.url,
+        where,
+        [(entries[frame][0], entries[frame][0] + entries[frame][1]) for frame in stored],
+        lambda files: all(zlib.crc32(file) == entries[frame][2] for frame, file in zip(stored, files, strict=True)),
+    )
+    found = {frame: _decoded(file, source.kind) for frame, file in zip(stored, files, strict=True)}
+    arrays = [found[frame] if frame in found else np.full(table["size"], UNLABELLED, np.uint8) for frame in frames]
+    if source.kind == "image" and any(array.ndim == 3 for array in arrays):  # grey frames are stored as such
+        arrays = [array if array.ndim == 3 else np.repeat(array[..., None], 3, -1) for array in arrays]
+    return np.stack(arrays) if arrays else np.empty((0, *table["size"]), np.uint8)
+
+
+def table_of(source: Source) -> dict[str, Any]:
+    """Return the table of a packed stream's case. Errors: as in `read_packed`.
+
+    Returns:
+        ``size``: height and width; ``streams``: name → offset, length and CRC-32 of each frame, None for a frame
+        without a mask; ``times_s``: see `medvid_standard.formats.times.frame_times`.
+    """
+    return _table(source.url, source.options._replace(stream="", dicom=False))
+
+
+@functools.lru_cache(maxsize=256)
+def _table(root: str, where: Packed) -> dict[str, Any]:
+    place = where.offset, where.offset + where.length
+    (content,) = _checked(root, where, [place], lambda files: digest(files[0]) == where.digest)
+    table: dict[str, Any] = parse_json(content)
+    return table
+
+
+def _checked(root: str, where: Packed, files: Sequence[Range], intact: Callable[[list[bytes]], bool]) -> list[bytes]:
+    """Fetch files of a shard. They are damaged only if they are wrong twice, and the shard is otherwise in order."""
+    url = f"{root}/{shard_name(where.shard)}"
+
+    def require_size(system: Any, path: str) -> None:
+        system.invalidate_cache()
+        if (size := system.size(path)) != where.size:
+            raise OSError(f"it has {size} bytes, but the index says {where.size}")
+
+    if intact(found := _fetched(url, files)):
+        return found
+    patiently(url, require_size, _ADVICE)
+    if intact(found := _fetched(url, files)):
+        return found
+    raise DataError(f"{url} has been altered between bytes {files[0][0]} and {files[-1][1]}. To mend it, {_REPACK}.")
+
+
+def _fetched(url: str, files: Sequence[Range]) -> list[bytes]:
+    """Fetch files, given in rising order, with one request for all that lie close together."""
+    runs: list[Range] = []
+    for start, end in files:
+        if runs and start - runs[-1][1] < GAP:
+            start = runs.pop()[0]
+        runs.append((start, end))
+    parts, starts = read_ranges(url, runs, _ADVICE) if runs else [], [start for start, _ in runs]
+    found = []
+    for start, end in files:
+        run = bisect.bisect_right(starts, start) - 1
+        found.append(parts[run][start - starts[run] : end - starts[run]])
+    return found
+
+
+def _decoded(file: bytes, kind: str) -> Array:
+    try:
+        if kind in ("image", "mask"):
+            return np.asarray(Image.open(io.BytesIO(file), formats=["PNG"]))
+        array: Array = np.load(io.BytesIO(file), allow_pickle=False)
+    except (OSError, ValueError, EOFError, Image.DecompressionBombError) as error:
+        raise DataError(f"A packed frame cannot be decoded ({error}). Pack the data again.") from error
+    return array

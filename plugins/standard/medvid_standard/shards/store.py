@@ -1,0 +1,113 @@
+"""Files in a folder or an object store, through fsspec. A store that fails is never taken for damaged data."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, TypeVar
+
+import fsspec
+
+from medvid_core.errors import ConfigError, MedvidError, printable
+
+T = TypeVar("T")
+
+PATIENCE = "MEDVID_STORE_PATIENCE_S"
+"""The environment variable that says for how many seconds a failed request is repeated; 60 if it is not set."""
+
+Range = tuple[int, int]
+"""The first byte, and the one after the last."""
+
+
+class StoreError(MedvidError, RuntimeError):
+    """A store that does not deliver, or a shard that is not whole.
+
+    It is no `DataError`, which would cost a case for good. As a `RuntimeError`, it makes training save before it ends.
+    """
+
+
+def opened(url: str) -> tuple[Any, str]:
+    """Return the file system of a path or URL, and the path within it.
+
+    Raises:
+        ConfigError: fsspec does not know the protocol, or its package is not installed.
+    """
+    if "://" not in url:  # fsspec would take :: in a folder's name for a chain of protocols
+        return fsspec.filesystem("file"), Path(url).as_posix()
+    try:
+        system, path = fsspec.core.url_to_fs(url)
+    except (ImportError, ValueError) as error:
+        raise ConfigError(f"{url} cannot be opened: {str(error).rstrip('.')}.") from error
+    return system, path
+
+
+def patiently(url: str, action: Callable[[Any, str], T], advice: str) -> T:
+    """Return ``action(file system, path)``; if it fails, repeat it after growing pauses, for `PATIENCE` seconds.
+
+    Raises:
+        StoreError: it still fails; the text ends with ``advice``. ConfigError: as in `opened`.
+    """
+    patience_s, pause_s, began = _patience_s(), 0.25, time.monotonic()
+    while True:
+        system = None
+        try:
+            system, path = opened(url)
+            return action(system, path)
+        except MedvidError:
+            raise
+        except Exception as error:  # every store's client has errors of its own
+            why = "it is missing" if _is_missing(error) else f"{type(error).__name__}: {error}".rstrip(".")
+            left_s = patience_s - (time.monotonic() - began)
+            if left_s <= 0:
+                raise StoreError(f"{url} failed for {patience_s:g} s ({why}). {advice}") from None
+            if pause_s == 1:  # a hiccup is not worth a line
+                print(printable(f"waiting  up to {left_s:.0f} s for {url} ({why})"), file=sys.stderr)
+        if system is not None:
+            system.clear_instance_cache()  # its connection may be dead
+        time.sleep(min(pause_s, left_s))
+        pause_s = min(2 * pause_s, 8)
+
+
+def _patience_s() -> float:
+    text = os.environ.get(PATIENCE) or "60"
+    if not text.replace(".", "", 1).isdecimal():
+        raise ConfigError(f"{PATIENCE}={text} cannot be used. Give seconds, such as 600.")
+    return float(text)
+
+
+def _is_missing(error: Exception) -> bool:
+    return isinstance(error, FileNotFoundError | NotADirectoryError)
+
+
+def read_file(url: str) -> bytes | None:
+    """Return a whole file; None if the store says that there is none. Errors: as in `patiently`."""
+
+    def read(system: Any, path: str) -> bytes | None:
+        try:
+            return bytes(system.cat_file(path))
+        except OSError as error:
+            if _is_missing(error):
+                return None
+            raise
+
+    return patiently(url, read, "Check the address, the connection and your credentials, and repeat the command.")
+
+
+def read_ranges(url: str, ranges: Sequence[Range], advice: str) -> list[bytes]:
+    """Return parts of a file; object stores are asked for all at once. Errors: as in `patiently`."""
+
+    def read(system: Any, path: str) -> list[bytes]:
+        starts, ends = (list(each) for each in zip(*ranges, strict=True))
+        parts: list[Any] = system.cat_ranges([path] * len(ranges), starts, ends, on_error="return")
+        for part, (start, end) in zip(parts, ranges, strict=True):
+            if isinstance(part, Exception):
+                raise part
+            if len(part) != end - start:
+                what = "it is truncated" if len(part) < end - start else "the server ignores ranges"
+                raise OSError(f"{len(part)} bytes came instead of {end - start}: {what}")
+        return parts
+
+    return patiently(url, read, advice)

@@ -1,0 +1,375 @@
+"""Shards hold what the original held; damage costs a case, and an outage costs none."""
+
+import gzip
+import json
+import shutil
+import tarfile
+from dataclasses import replace
+from pathlib import Path
+
+import fsspec
+import numpy as np
+import pytest
+import webdataset
+from fsspec.implementations.local import LocalFileSystem
+from PIL import Image
+
+from medvid_core import open_dataset
+from medvid_core.compose import compose
+from medvid_core.config import ClipConfig
+from medvid_core.data import sampling
+from medvid_core.data.cases import Case, Index, Source
+from medvid_core.data.fan import check_fans, fan_box
+from medvid_core.data.loader import read_case_masks
+from medvid_core.data.readers import image_size, read_images, read_numbers, read_stream
+from medvid_core.engine.open_data import open_data
+from medvid_core.errors import ConfigError, DataError
+from medvid_core.hashes import hash_of, plain
+from medvid_core.plugins import registry
+from medvid_standard import baselines
+from medvid_standard.formats.times import frame_times
+from medvid_standard.shards import dataset, layout, reader, store, writer
+from medvid_standard.shards import pack as packing
+from medvid_standard.shards.pack import pack
+
+ECHO = {"cases": 5, "frames": 6, "size": [48, 48]}
+
+
+@pytest.fixture(autouse=True)
+def impatient(monkeypatch):
+    monkeypatch.setenv(store.PATIENCE, "0")
+    reader._table.cache_clear()
+
+
+def words(settings):
+    return [f"dataset.{key}={value}" for key, value in settings.items()]
+
+
+@pytest.fixture(scope="module")
+def echo(tmp_path_factory):
+    out = tmp_path_factory.mktemp("echo")
+    pack("echo-phantom", words(ECHO), str(out), 2)
+    return out
+
+
+@pytest.fixture
+def packed(echo, tmp_path):
+    return Path(shutil.copytree(echo, tmp_path / "packed"))
+
+
+@pytest.fixture
+def table(tmp_path):
+    """A manifest with every kind of annotation, colour in one frame, sparse masks, a fan mask and a bare video."""
+    root, rng = tmp_path / "SECRET", np.random.default_rng(0)
+    lines = ["file,mask,label,frame_labels,points,group_id,study_id,split,fps,spacing_mm,view,age,ef,site"]
+    for number, split in enumerate(("train", "train", "val", "test")):
+        for folder in (f"c{number}", f"m{number}"):
+            (root / folder).mkdir(parents=True)
+        for frame in range(4):
+            image = rng.integers(0, 256, (20, 24, 3) if frame == 2 else (20, 24), np.uint8)
+            Image.fromarray(image).save(root / f"c{number}" / f"{frame}.png")
+            if frame % 2:
+                mask = np.pad(np.full((8, 12), 255, np.uint8), ((frame, 12 - frame), (6, 6)))
+                Image.fromarray(mask).save(root / f"m{number}" / f"{frame}.png")
+        (root / f"p{number}.csv").write_text(f"frame,point,x,y\n1,apex,3.5,{number + 2}\n3,base,7,8\n")
+        lines.append(
+            f"c{number},m{number},{'ab'[number % 2]},0-1:in;3:out,p{number}.csv,g{number},s{number},{split},12.5,"
+            f"0.3 0.4,A4C,{60 + number if number else ''},55.{number},north"
+        )
+    Image.fromarray(np.pad(np.full((10, 12), 255, np.uint8), ((2, 8), (3, 9)))).save(root / "c0" / "fan.png")
+    (root / "manifest.csv").write_text("\n".join(lines))
+    return root
+
+
+TABLE = {"mask_sparse": True, "covariates": ["age"], "targets": ["ef"]}
+
+
+def assert_same(copy: Index, original: Index):
+    assert copy.outputs == original.outputs
+    for ours, theirs in zip(copy.cases, original.cases, strict=True):
+        assert repr(replace(ours, streams={})) == repr(replace(theirs, streams={}))  # NaN equals nothing
+        assert frame_times(ours) == frame_times(theirs)
+        frames, size = [*range(theirs.frames - 1, -1, -1), 0], image_size(theirs.streams["video"])
+        for name, source in theirs.streams.items():
+            if name == "mask":
+                found, wanted = (read_case_masks(case, frames, size)[0] for case in (ours, theirs))
+            else:
+                read = read_numbers if source.kind == "numbers" else read_stream
+                found, wanted = read(ours.streams[name], frames), read(source, frames)
+            np.testing.assert_array_equal(found, wanted, strict=True)
+
+
+def test_all_that_a_manifest_holds_is_kept_but_its_paths(table, tmp_path):
+    assert pack(str(table), words(TABLE), str(tmp_path / "out"), 3) == {}
+    copy, original = open_dataset(tmp_path / "out"), open_dataset(table, **TABLE)
+    assert len(original.outputs) == 5
+    assert_same(copy, original)
+    assert fan_box(copy.cases[0], "mask") == fan_box(original.cases[0], "mask") == (2, 3, 10, 12)
+    check_fans(copy.cases[:1], "mask")
+    with pytest.raises(DataError, match="has no fan mask"):
+        check_fans(copy.cases[1:], "mask")
+    assert b"SECRET" not in everything(tmp_path / "out")
+
+
+def everything(folder):
+    return b"".join((gzip.decompress if p.suffix == ".gz" else bytes)(p.read_bytes()) for p in folder.iterdir())
+
+
+@pytest.mark.parametrize(
+    ("name", "settings"),
+    [
+        ("echo-phantom", {**ECHO, "cases": 2}),
+        ("motion-phantom", {"patients": 2, "question": "progression", "size": [32, 32]}),
+    ],
+)
+def test_phantoms_are_kept_in_an_object_store(name, settings, tmp_path):
+    url = f"memory://{tmp_path.name}/echo"
+    pack(name, words(settings), url, 1)
+    assert_same(open_dataset(url), open_dataset(name, **settings))
+    fsspec.filesystem("memory").rm(url, recursive=True)
+
+
+def drawn(source, frames):
+    shape = {"vector": (2, 5, 6), "points": (3, 2), "numbers": (4,)}.get(source.kind, (5, 6))
+    found = np.stack([np.random.default_rng(frame).uniform(0, 255, shape) for frame in frames])
+    return found.astype(np.uint8 if source.kind in ("image", "mask") else np.float32)
+
+
+def test_streams_of_every_kind_are_kept(tmp_path, monkeypatch):
+    monkeypatch.setattr(writer, "drawn", drawn, raising=False)
+    monkeypatch.setattr(writer, "AT_ONCE", 200)  # two frames
+    kinds = {"video": "image", "flow": "vector", "joints": "points", "person": "mask", "ecg": "numbers"}
+    streams = {name: Source(reader=f"{writer.__name__}:drawn", kind=kind) for name, kind in kinds.items()}
+    case = Case(case_id="a", group_id="b", frames=5, streams=streams)
+    with open(tmp_path / layout.shard_name(0), "wb") as tar:
+        row = {**writer.write_case(tar, "0", case, ()), "shard": [0, tar.tell()]}
+    copy = layout.case_of(json.loads(json.dumps(row)), str(tmp_path))
+    assert_same(Index(cases=(copy,), outputs=()), Index(cases=(case,), outputs=()))
+    with pytest.raises(DataError, match="Frame 5 was requested"):
+        read_images(copy.streams["video"], [5])
+
+
+def test_webdataset_reads_them(echo):
+    files = [f"file:{path.as_posix()}" for path in sorted(echo.glob("*.tar"))]
+    samples = list(webdataset.WebDataset(files, shardshuffle=False).decode("pil"))
+    for sample, case in zip(samples, open_dataset("echo-phantom", **ECHO).cases, strict=True):
+        assert sample["json"]["case"]["targets"] == case.targets
+        frames = np.stack([sample[f"video.{frame:06d}.png"] for frame in range(6)])
+        np.testing.assert_array_equal(frames, read_images(case.streams["video"], range(6)))
+        mask = np.asarray(sample["mask.000003.png"])[..., 0]
+        np.testing.assert_array_equal(mask, read_case_masks(case, [3], (48, 48))[0][0])
+
+
+@pytest.fixture
+def requests(monkeypatch):
+    """Name, first byte and end of all that is read."""
+    asked, read = [], LocalFileSystem.cat_file
+
+    def noted(self, path, start=None, end=None, **more):
+        asked.append((Path(path).name, start, end))
+        return read(self, path, start, end, **more)
+
+    monkeypatch.setattr(LocalFileSystem, "cat_file", noted)
+    return asked
+
+
+def test_start_reads_no_shard_and_a_clip_only_its_frames(packed, requests, monkeypatch):
+    monkeypatch.setattr("medvid_core.data.contents._SEEN", {})
+    data = open_data(compose(registry(), "unet", str(packed)))
+    assert {name for name, _, _ in requests} == {layout.HEAD, layout.INDEX}
+    original = open_data(compose(registry(), "unet", "echo-phantom", words(ECHO)))
+    assert [[c.case_id for c in part] for part in data.splits.values()] == [
+        [c.case_id for c in part] for part in original.splits.values()
+    ]
+    with tarfile.open(packed / layout.shard_name(0)) as tar:
+        spans = {each.name: (each.offset_data, each.offset_data + each.size) for each in tar}
+    first, second, fourth = (spans[f"000000001.video.00000{frame}.png"] for frame in (1, 2, 4))
+    requests.clear()
+    read_images(data.index.cases[1].streams["video"], [2, 1, 4, 4])
+    assert [tuple(span) for _, *span in requests] == [spans["000000001.table.json"], (first[0], fourth[1])]
+    monkeypatch.setattr(reader, "GAP", 1024)  # as if frames were large
+    requests.clear()
+    read_images(data.index.cases[1].streams["video"], [2, 1, 4, 4])
+    assert [tuple(span) for _, *span in requests] == [(first[0], second[1]), fourth]
+
+
+def test_the_original_data_set_still_suggests_its_settings_and_no_others(vtus, tmp_path):
+    root, out = vtus(), tmp_path / "out"
+    pack(str(root), [], str(out), 10)
+    head = json.loads((out / layout.HEAD).read_text())
+    (out / layout.HEAD).write_text(json.dumps({**head, "defaults": {**head["defaults"], "cache": "elsewhere"}}))
+    ours, theirs = (compose(registry(), "unet", str(each)) for each in (out, root))
+    assert replace(ours.config, dataset=theirs.config.dataset, data_root=str(root)) == theirs.config
+    assert (ours.config.clip.sampling, ours.original) == ("dense", "vtus")
+
+
+def test_videos_without_annotation_are_packed_too(table, tmp_path):
+    (table / "manifest.csv").write_text("file,mask\nc0,m0\nc1,\n")
+    pack(str(table), ["dataset.mask_sparse=true"], str(tmp_path / "some"), 10)
+    assert open_dataset(tmp_path / "some").skipped == {"c1": "it has no annotation"}
+    assert [case.case_id for case in dataset.unlabelled(tmp_path / "some", None).cases] == ["c0", "c1"]
+    pack(str(table / "c2"), [], str(tmp_path / "loose"), 10)
+    assert [case.frames for case in dataset.unlabelled(tmp_path / "loose", None).cases] == [4]
+
+
+def test_a_damaged_case_costs_one_case_until_it_is_repaired(table, tmp_path, medvid, capsys):
+    file, out = table / "c1" / "1.png", tmp_path / "out"
+    whole, command = file.read_bytes(), ("data", "pack", table, *words(TABLE), "--out", out, "--cases-per-shard", 3)
+    file.write_bytes(whole[:100])
+    with pytest.raises(SystemExit, match="1"):
+        medvid(*command)
+    assert "left out c1: " in capsys.readouterr().err
+    original = open_dataset(table, **TABLE)
+    assert open_dataset(out).skipped == {"c1": packing.LEFT_OUT}
+    assert_same(open_dataset(out), replace(original, cases=(original.cases[0], *original.cases[2:])))
+    assert b"SECRET" not in everything(out)
+    with tarfile.open(out / layout.shard_name(0)) as tar:
+        assert {name[:9] for name in tar.getnames()} == {"000000000", "000000002"}
+    file.write_bytes(whole)
+    medvid(*command)
+    assert "kept     1 of 2 shards" in capsys.readouterr().err
+    assert_same(open_dataset(out), original)
+
+
+def files(folder):
+    return {path.name: path.read_bytes() for path in folder.iterdir()}
+
+
+def test_a_stopped_pack_goes_on(echo, packed, monkeypatch):
+    (packed / layout.HEAD).unlink()
+    (packed / layout.shard_name(1)).write_bytes(b"torn")
+    (packed / layout.shard_name(7)).write_bytes(b"of an attempt with smaller shards")
+    (packed / layout.shard_name(2, "rows.gz")).write_bytes(b"\x1f\x8b")
+    with pytest.raises(DataError, match="data pack was stopped, repeat it"):
+        open_dataset(packed)
+    written, write = [], packing._write_shard
+    monkeypatch.setattr(packing, "_write_shard", lambda *given: written.append(given[1].number) or write(*given))
+    pack("echo-phantom", words(ECHO), str(packed), 2)
+    assert written == [1, 2]
+    assert files(packed) == files(echo)
+
+
+def test_nothing_else_is_overwritten(packed, tmp_path):
+    other = words({**ECHO, "seed": 5, "cases": 1})
+    with pytest.raises(DataError, match=f"holds other data.*remove {layout.HEAD}"):
+        pack("echo-phantom", other, str(packed), 2)
+    (packed / layout.HEAD).unlink()
+    pack("echo-phantom", other, str(packed), 2)
+    assert len(open_dataset(packed).cases) == len(list(packed.glob("*.tar"))) == 1
+    with pytest.raises(DataError, match="holds something else, such as packed"):
+        pack("echo-phantom", other, str(tmp_path), 2)
+
+
+@pytest.mark.parametrize("what", ["000000000.video.000002.png", "000000000.table.json"])
+def test_an_altered_byte_costs_its_case(echo, packed, what):
+    shard = packed / layout.shard_name(0)
+    with tarfile.open(shard) as tar:
+        place = tar.getmember(what).offset_data + 60
+    content = bytearray(shard.read_bytes())
+    content[place] ^= 1
+    shard.write_bytes(content)
+    first, second, *_ = open_dataset(packed).cases
+    with pytest.raises(DataError, match=r"medvid-000000.tar has been altered.*remove the shard and repeat"):
+        read_images(first.streams["video"], range(6))
+    read_images(second.streams["video"], range(6))
+    shard.unlink()
+    pack("echo-phantom", words(ECHO), str(packed), 2)
+    assert files(packed) == files(echo)
+
+
+@pytest.mark.parametrize(
+    ("change", "said"),
+    [
+        (lambda shard: shard.write_bytes(shard.read_bytes()[:3000]), "truncated"),
+        (lambda shard: shard.write_bytes(bytes(512) + shard.read_bytes()), "but the index says"),
+        (Path.unlink, "missing"),
+    ],
+)
+def test_a_shard_that_is_not_whole_is_no_damaged_case(packed, change, said):
+    change(packed / layout.shard_name(0))
+    with pytest.raises(store.StoreError, match=f"{said}.*No case is counted as damaged") as error:
+        read_images(open_dataset(packed).cases[0].streams["video"], [0])
+    assert not isinstance(error.value, DataError)
+
+
+@pytest.mark.parametrize("name", [layout.INDEX, layout.HEAD])
+def test_a_truncated_index_is_noticed_and_can_be_written_again(echo, packed, name):
+    (packed / name).write_bytes((packed / name).read_bytes()[:-20])
+    with pytest.raises(DataError, match=f"{name} is .*epeat medvid-run data pack"):
+        open_dataset(packed)
+    (packed / name).unlink()
+    pack("echo-phantom", words(ECHO), str(packed), 2)
+    assert files(packed) == files(echo)
+
+
+def test_a_passing_fault_is_waited_for(packed, monkeypatch):
+    source = open_dataset(packed).cases[0].streams["video"]
+    wanted, read = read_images(source, [1]), LocalFileSystem.cat_file
+    faults = [ConnectionResetError(), RuntimeError("503 Slow Down"), "garbled"]
+
+    def flaky(self, path, start=None, end=None, **more):
+        fault = faults.pop(0) if faults else None
+        if isinstance(fault, Exception):
+            raise fault
+        return bytes(end - start) if fault else read(self, path, start, end)
+
+    monkeypatch.setattr(LocalFileSystem, "cat_file", flaky)
+    monkeypatch.setattr(store.time, "sleep", lambda seconds: None)
+    monkeypatch.setenv(store.PATIENCE, "600")
+    np.testing.assert_array_equal(read_images(source, [1]), wanted)
+    assert not faults
+
+
+@pytest.mark.parametrize(
+    "url", ["s3://key:SEC/RET@bucket/echo", "https://SECRET@host/echo", "https://host/echo?X-Amz-Signature=SECRET"]
+)
+def test_credentials_in_urls_are_refused_and_not_repeated(url, refused, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for command in (
+        ("--model", "unet", "--data", url),
+        ("--model", "unet", f"dataset.root={url}"),
+        ("data", "check", url),
+        ("data", "pack", "echo-phantom", "--out", url),
+    ):
+        said = refused(*command)
+        assert "Set credentials in the environment" in said
+        assert "SEC" not in said
+    assert not list(tmp_path.iterdir())
+
+
+def test_other_urls_and_other_tar_files_get_a_sentence(tmp_path):
+    with pytest.raises(ConfigError, match=r"nope://bucket.* cannot be opened"):
+        compose(registry(), "unet", "nope://bucket")
+    with pytest.raises(ConfigError, match="dataset=manifest reads no URL"):
+        compose(registry(), "unet", "memory://echo", ["dataset=manifest"])
+    (tmp_path / "theirs").mkdir()
+    with webdataset.TarWriter(str(tmp_path / "theirs" / "train-000.tar")) as tar:
+        tar.write({"__key__": "a", "png": np.zeros((8, 8, 3), np.uint8), "cls": 1})
+    with pytest.raises(ConfigError, match=r"written by others.*tar -xf"):
+        compose(registry(), "unet", str(tmp_path / "theirs"))
+    with tarfile.open(tmp_path / "theirs" / "train-000.tar") as tar:
+        (tmp_path / "a.png").write_bytes(tar.extractfile("a.png").read())
+    (tmp_path / "manifest.csv").write_text("file,label\na.png,x\n")
+    assert pack(str(tmp_path / "manifest.csv"), ["dataset.labels=[x,y]"], str(tmp_path / "ours"), 10) == {}
+
+
+def test_the_constant_mask_reads_a_limited_number_of_cases(packed, requests, monkeypatch):
+    monkeypatch.setattr(baselines, "MOST_READ", 3)
+    index = open_dataset(packed)
+    requests.clear()
+    baselines.constant(index.cases, (), index.outputs[:1], ClipConfig(size=(16, 16)))
+    tables = [(layout.shard_name(w.shard), w.offset) for w in (case.streams["mask"].options for case in index.cases)]
+    assert [table in {asked[:2] for asked in requests} for table in tables] == [True, False, True, False, True]
+
+
+def test_an_epoch_is_shuffled_once_and_not_at_every_step(monkeypatch):
+    epochs, order = [], sampling.epoch_order
+    monkeypatch.setattr(sampling, "epoch_order", lambda *given: epochs.append(given[1]) or order(*given))
+    found = [[key.item for key in keys] for keys in sampling.RankBatches(3, 40, 4, 1, 1, 2, 7, 25)]
+    assert epochs == [0, 1, 2]
+    assert found == np.concatenate([order(3, epoch, 40, 4) for epoch in epochs])[7:25, 2:].tolist()
+
+
+@pytest.mark.parametrize("items", [[], [1], [{"b": (1, 2.5), "a": None}, "é", np.arange(3)]])
+def test_items_hashed_one_by_one_have_the_hash_of_their_list(items):
+    assert hash_of(iter(items)) == hash_of(items) == hash_of(plain(items))
