@@ -54,9 +54,14 @@ nav:
       - Compare models: how-to/compare.md
       - Fill in a reporting checklist: how-to/checklists.md
       - Follow runs in a tracker: how-to/track.md
-      - Several processes and GPUs: how-to/several-processes.md
+      - Several processes, GPUs and hosts: how-to/several-processes.md
+      - Larger models, faster steps: how-to/larger-models.md
+      - Large data: how-to/large-data.md
       - Use a published encoder: how-to/encoders.md
       - Weights from elsewhere: how-to/import-weights.md
+      - Export to ONNX: how-to/export.md
+      - Publish a model: how-to/publish.md
+      - Try a model in the browser: how-to/serve.md
       - From Python: how-to/python.md
       - Benchmarks: how-to/benchmarks.md
       - Write your own plugin: write-a-plugin.md

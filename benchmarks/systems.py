@@ -22,12 +22,12 @@ from measuring import interleaved, machine, say, seconds, table
 from torch import Tensor
 
 from medvid_core import plugins
-from medvid_core.cli.allocator import reuse_freed_memory
 from medvid_core.compose import compose
 from medvid_core.data.cases import Batch
 from medvid_core.data.loader import TrainingClips, to_device, training_loader
 from medvid_core.engine.devices import accelerator, choose_backends
 from medvid_core.engine.session import Session, Start, build_optimizer, open_session
+from medvid_standard.scaling.allocator import reuse_freed_memory
 
 SYSTEMS = {
     "vivim": "dataset.cases=8",
@@ -58,7 +58,7 @@ class Variant:
         choose_backends(self.network, self.device, "bf16" if precision == "bf16" else "no")
         self.optimizer = build_optimizer(session.composed.config.optimizer, self.network)
         if compiled:
-            self.network.compile()
+            self.network.compile(dynamic=False)
 
     def _outputs(self, training: bool) -> dict[str, Tensor]:
         with torch.autocast(self.device.type, torch.bfloat16, enabled=self.precision == "bf16"):

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from medvid_core import plugins
-from medvid_core.compose import build_section, detect_dataset
+from medvid_core.compose import build_section, detect_dataset, located
 from medvid_core.data.cases import Index
 from medvid_core.engine.open_data import index_dataset
 from medvid_core.losses.base import Loss, build_loss
@@ -41,8 +41,8 @@ def open_dataset(name_or_path: str | Path, **config: Any) -> Index:
             `medvid_core.engine.open_data.index_dataset`.
     """
     registry = plugins.registry()
-    path = Path(name_or_path)
-    root = path if path.exists() else None
+    path = located(name_or_path)
+    root = path if isinstance(path, str) or path.exists() else None
     spec = detect_dataset(registry, path) if root else registry.find("dataset", str(name_or_path)).spec
     assert isinstance(spec, DatasetSpec)
     return index_dataset(spec, root, build_section(spec.config, "dataset", config))

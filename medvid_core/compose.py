@@ -67,6 +67,7 @@ class Composed:
     dataset: DatasetSpec
     loss: LossSpec
     weights: Weights | None = None
+    original: str = ""  # the data set's name; for a copy, that of its original
 
     def explain(self) -> str:
         """Return every value with its origin, one per line (``--print-config``)."""
@@ -311,13 +312,22 @@ def preset_settings(spec: ModelSpec, name: str) -> Settings:
     return spec.presets.get(name, {})
 
 
-def detect_dataset(registry: Registry, root: Path) -> DatasetSpec:
-    """Return the one data set that can read the folder or file ``root``, judging by file names.
+def located(place: str | Path) -> Any:
+    """Return a path as a `Path`, and a URL as text. ConfigError: the URL holds credentials, which runs would record."""
+    if "://" in str(place) and re.search(r"://[^/]*:.*@|(?i:https?)://[^/]*@|\?", str(place)):
+        raise ConfigError("A URL must hold no password, token or query (?). Set credentials in the environment.")
+    return str(place).rstrip("/") if "://" in str(place) else Path(place)
+
+
+def detect_dataset(registry: Registry, root: Path | str) -> DatasetSpec:
+    """Return the one data set that can read the folder, file or URL ``root``, judging by file names.
 
     Raises:
         ConfigError: the path does not exist, no data set can read it, or several can.
     """
-    if not root.exists():
+    if isinstance(root, str) and (remote := datasets_for(registry, root)):
+        return remote[0]
+    if isinstance(root, str) or not root.exists():
         names = [spec.name for spec in registry.specs(DatasetSpec)]
         raise ConfigError(
             f"--data {root}: there is no such folder or file, and no data set of that name."
@@ -342,8 +352,10 @@ def detect_dataset(registry: Registry, root: Path) -> DatasetSpec:
     raise ConfigError(f"--data {root} can be read as {several}. Say which: dataset={able[0].name}.")
 
 
-def datasets_for(registry: Registry, root: Path) -> list[DatasetSpec]:
-    """Return the data sets that can read a folder or file, judging by file names; none if it does not exist."""
+def datasets_for(registry: Registry, root: Path | str) -> list[DatasetSpec]:
+    """Return the data sets that can read a folder, file or URL, judging by file names; none if it does not exist."""
+    if isinstance(root, str):
+        return [spec for spec in registry.specs(DatasetSpec) if spec.urls and spec.can_read]
     return _able(registry, root, []) if root.exists() else []
 
 
@@ -370,11 +382,12 @@ def _choose_dataset(registry: Registry, data: str | None, user: _Layers, embedde
             root = data
             if user.origin("dataset.name") != "command line":
                 name = None  # a stored configuration names the data it was made with, not the data asked for now
-    if name is None and root:
-        return detect_dataset(registry, Path(root)), str(Path(root).resolve())
-    spec = registry.find("dataset", str(name or embedded)).spec
+    place, found = located(root), name is None and root
+    spec = detect_dataset(registry, place) if found else registry.find("dataset", str(name or embedded)).spec
     assert isinstance(spec, DatasetSpec)
-    return spec, str(Path(root).resolve()) if root else ""
+    if isinstance(place, str) and not spec.urls:
+        raise ConfigError(f"dataset={spec.name} reads no URL. Leave it out, or copy the data to a folder.")
+    return spec, place if isinstance(place, str) else root and str(place.resolve())
 
 
 def chosen_model(
@@ -444,7 +457,8 @@ def compose(
     preset = str(user.get("preset") or (FULL_PRESET if data or root or user.get("dataset.name") else DEFAULT_PRESET))
     offered = normalise(own) in registry.names("dataset")
     on_its_own = offered and registry.find("dataset", own).spec is dataset_spec
-    layers = _suggested(model_spec, dataset_spec, preset, on_its_own)
+    original = resolve(dataset_spec.origin)(located(root)) if dataset_spec.origin and root else dataset_spec
+    layers = _suggested(model_spec, original, preset, on_its_own)
     of_weights = weights.settings if weights else {}
     facts = {"dataset.name": dataset_spec.name, "weights": weights is not None}
     follow = implied(model_spec, {**layers.plain(), **of_weights, **user.plain(), **facts})
@@ -453,7 +467,7 @@ def compose(
         layers.add(of_weights, f"weights {weights.name}")
     if config_file is not None and (follow or of_weights):
         _check_file(config_file, model_spec, user, {**follow, **of_weights}, weights is not None)
-    tasks = [task_named(name) for name in model_spec.tasks if name in dataset_spec.tasks] or [Task()]
+    tasks = [task_named(name) for name in model_spec.tasks if name in original.tasks] or [Task()]
     usual = next((task.loss for task in tasks if task.belongs_to == "pixel"), tasks[0].loss)
     loss_spec = _choose_loss(registry, layers, user, usual)
     preprocess_config, preprocess_name = _choose_preprocessor(registry, layers, user)
@@ -466,12 +480,13 @@ def compose(
     )
     layers.add({"loss.name": registry.name_of("loss", loss_spec)}, layers.origin("loss.name"))
     layers.add({"preprocess.name": preprocess_name}, layers.origin("preprocess.name"))
-    return dataclasses.replace(_finish(layers, model_spec, dataset_spec, loss_spec, preprocess_config), weights=weights)
+    composed = _finish(layers, model_spec, dataset_spec, loss_spec, preprocess_config)
+    return dataclasses.replace(composed, weights=weights, original=original.name)
 
 
 def compose_data(
     registry: Registry, data: str | None, overrides: Sequence[str] = ()
-) -> tuple[DatasetSpec, Path | None, Any]:
+) -> tuple[DatasetSpec, Path | str | None, Any]:
     """Return a data set, its root and its own configuration, for no model in particular.
 
     Args:
@@ -485,7 +500,7 @@ def compose_data(
     user = _of_user(overrides, None)
     spec, root = _choose_dataset(registry, data, user, DEFAULT_DATASET)
     own = {key: value for key, (value, _) in user.section("dataset").items() if key not in ("name", "root")}
-    return spec, Path(root) if root else None, build_section(spec.config, "dataset", own)
+    return spec, located(root) if root else None, build_section(spec.config, "dataset", own)
 
 
 def _of_user(overrides: Sequence[str], config_file: Path | None) -> _Layers:

@@ -345,9 +345,12 @@ class TrainConfig:
     Attributes:
         epochs: passes over the training cases.
         max_steps: stop after this many optimiser steps; None for all epochs; 0 scores the weights as they are.
-        batch_size: clips per optimiser step, over all processes.
+        batch_size: clips per optimiser step, over all processes; ``auto``: as many as fit into memory.
         accumulate: number of parts each process splits its share of the batch into, to fit its memory.
         precision: ``no`` (float32), ``bf16`` or ``fp16``.
+        compile: whether training runs the network through ``torch.compile``.
+        checkpointing: gradient checkpointing: saves memory by recomputing activations in the backward pass.
+        shard: whether weights, gradients and the optimiser's state are divided among the processes (FSDP2).
         ema: decay of the moving average of the weights that is evaluated and kept; 0 for none.
         evaluate_every: epochs between evaluations on the validation cases.
         patience: evaluations without improvement after which training stops; 0 for never.
@@ -361,9 +364,12 @@ class TrainConfig:
 
     epochs: int = 100
     max_steps: int | None = None
-    batch_size: int = 8
+    batch_size: int | str = 8
     accumulate: int = 1
     precision: str = "no"
+    compile: bool = False
+    checkpointing: bool = False
+    shard: bool = False
     ema: float = 0.0
     evaluate_every: int = 1
     patience: int = 0
@@ -374,7 +380,9 @@ class TrainConfig:
     trackers: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
-        for name in ("epochs", "batch_size", "accumulate", "evaluate_every"):
+        counted = isinstance(self.batch_size, int) and self.batch_size >= 1
+        check_setting(counted or self.batch_size == "auto", "train.batch_size", self.batch_size, "at least 1, or auto")
+        for name in ("epochs", "accumulate", "evaluate_every"):
             check_setting(getattr(self, name) >= 1, f"train.{name}", getattr(self, name), "at least 1")
         check_setting(self.max_steps is None or self.max_steps >= 0, "train.max_steps", self.max_steps, "0 or more")
         require_choice("train.save", self.save, ("all", "trained"))

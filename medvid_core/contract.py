@@ -112,8 +112,8 @@ class Outputs:
     """
 
     def __init__(self, name: str, outputs: Sequence[OutputSpec]) -> None:
-        self.name, self.outputs = name, tuple(outputs)
-        axes = ", ".join(f"{output.name!r}: tensor {task_of(output).axes}" for output in outputs)
+        self.name, self.outputs = name, [(output, task_of(output)) for output in outputs]  # no look-up while compiled
+        axes = ", ".join(f"{output.name!r}: tensor {task.axes}" for output, task in self.outputs)
         self.wanted = f"{{{axes}}}"
 
     def __call__(self, network: nn.Module, arguments: tuple[Batch, ...], returned: Any) -> dict[str, Tensor]:
@@ -128,8 +128,7 @@ class Outputs:
         """Return outputs that a network gave for a batch; see `__call__`."""
         whose, video = f"The network of {self.name}", tuple(batch["video"].shape)
         found = dict(mapping_of(returned, whose, self.wanted))
-        for output in self.outputs:
-            task = task_of(output)
+        for output, task in self.outputs:
             if output.name not in found:
                 raise PluginError(
                     f"{whose} returned no output {output.name!r}, but {', '.join(map(repr, found)) or 'none at all'}. "

@@ -30,12 +30,17 @@ from medvid_core.specs import (
 )
 
 if TYPE_CHECKING:
+    from argparse import Namespace
+    from contextlib import AbstractContextManager
+
     from medvid_core.compose import Composed
     from medvid_core.config import ClipConfig
     from medvid_core.data.cases import Case, Index
     from medvid_core.engine.matching import Matching
     from medvid_core.engine.record import Run
     from medvid_core.engine.results import Predicted, Scored
+    from medvid_core.engine.session import Session
+    from medvid_core.engine.strategy import Strategy
 
 PROJECT = "medvid"
 hookspec = pluggy.HookspecMarker(PROJECT)
@@ -121,6 +126,16 @@ def medvid_match(outputs: Sequence[OutputSpec], index: Index, composed: Composed
     ``index`` holds the cases to score. Every process calls it, and the first answer counts. Raise a `ConfigError` if
     the two cannot be compared.
     """
+
+
+@hookspec(firstresult=True)
+def medvid_strategy(session: Session) -> Strategy | None:
+    """Say how the processes train the session's network; None for the usual way. The first answer counts."""
+
+
+@hookspec
+def medvid_around_command(arguments: Namespace) -> AbstractContextManager[object] | None:
+    """Return a context in which every process runs a command; it may raise a `MedvidError`."""
 
 
 @hookspec

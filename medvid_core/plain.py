@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import typing
 from collections.abc import Mapping
 from typing import Any, TypeVar
 
 T = TypeVar("T")
+_types: Any = functools.cache(typing.get_type_hints)
 
 
 def parse_json(text: str | bytes) -> Any:
@@ -32,9 +34,8 @@ def restored(kind: type[T], data: Mapping[str, Any]) -> T:
         raise TypeError(f"{data!r} holds no fields")
     values = {name: tuple(value) if isinstance(value, list) else value for name, value in data.items()}
     made = kind(**values)
-    types = typing.get_type_hints(kind)
     for name, value in values.items():
-        if not _is(value, types[name]):
+        if not _is(value, _types(kind)[name]):
             raise TypeError(f"{name}={value!r} is of the wrong type")
     return made
 

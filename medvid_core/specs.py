@@ -14,7 +14,7 @@ from typing import Any
 
 from medvid_core.errors import ConfigError, PluginError, did_you_mean
 
-PLUGIN_API = (2, 1)
+PLUGIN_API = (2, 2)
 """The version (major, minor) of this core's plugin API; CHANGELOG.md says what changed in each."""
 
 Settings = Mapping[str, Any]
@@ -209,7 +209,7 @@ class ModelSpec:
         upstream_config: ``(mapping of upstream constructor arguments) -> config``.
         trainable: named selections of parameters to train, as prefixes or glob patterns of their names; the rest is
             frozen.
-        shard_units: class names of the modules that FSDP should shard as a whole. Core does not shard yet.
+        shard_units: class names of the repeated blocks, the units of ``train.shard`` and ``train.checkpointing``.
         unused_parameters: glob patterns of parameters that receive no gradient.
         streaming: whether the module has ``initial_state(batch)`` and ``step(frames, state) -> outputs, state``.
         prompts: the module that lets users point at things in a video (points, boxes, masks), see
@@ -253,6 +253,8 @@ class DatasetSpec:
             of its ``cases`` and ``skipped`` will do, too. If several data sets offer this, the first is used.
         config: torch-free dataclass, every field with a default.
         defaults: settings this data set suggests, by dotted key.
+        urls: whether ``root`` may also be a URL, as text. A URL is read by the first such data set with ``can_read``.
+        origin: ``(root) -> DatasetSpec``, for copies of other data: the name, tasks and defaults of the original.
     """
 
     name: str
@@ -265,6 +267,8 @@ class DatasetSpec:
     unlabelled: str = ""
     loose: str = ""
     defaults: Settings = field(default_factory=dict)
+    urls: bool = False
+    origin: str = ""
     card: Card = Card()
 
 

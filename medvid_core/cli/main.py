@@ -7,11 +7,11 @@ import io
 import os
 import sys
 from collections.abc import Sequence
+from contextlib import ExitStack
 from typing import Any
 
 import medvid_core
 from medvid_core import plugins
-from medvid_core.cli.allocator import reuse_freed_memory
 from medvid_core.errors import MedvidError, StoppedError, did_you_mean, printable, trouble
 from medvid_core.specs import CommandSpec, load_module
 
@@ -133,8 +133,10 @@ def main(argv: Sequence[str] | None = None) -> None:
         arguments = parse(words or ["--help"])
         if arguments.strict_plugins:
             plugins.require_healthy(plugins.registry())
-        reuse_freed_memory()
-        arguments.run(arguments)
+        with ExitStack() as stack:
+            for context in plugins.registry().manager.hook.medvid_around_command(arguments=arguments):
+                stack.enter_context(context)
+            arguments.run(arguments)
         sys.stdout.flush()
     except MedvidError as error:
         what = "" if isinstance(error, StoppedError) else "error: "
@@ -143,15 +145,6 @@ def main(argv: Sequence[str] | None = None) -> None:
     except BrokenPipeError:  # what reads our output, such as head, has read enough
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # else Python reports it again at exit
         sys.exit(141)  # as a shell counts a process ended by SIGPIPE
-    except RuntimeError as error:
-        if type(error).__name__ != "OutOfMemoryError":  # PyTorch's; importing it would take seconds
-            raise
-        print(
-            "medvid-run: error: The GPU's memory is full. In training, use a smaller train.batch_size, with more "
-            "train.accumulate for the same result, or a smaller clip.size; in evaluation, evaluate.batch_size=1.",
-            file=sys.stderr,
-        )
-        sys.exit(2)
     except OSError as error:
         if not trouble(error):
             raise

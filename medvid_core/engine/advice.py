@@ -33,7 +33,7 @@ def on_training(session: Session, start: Start) -> list[str]:
         MedvidError: the loss cannot learn from these cases.
     """
     data, anew = session.data, start.past is None and start.weights is None
-    notes = _frozen_at_random(session.model) if anew else []
+    notes = _frozen_at_random(session.network) if anew else []
     if data.fallen and start.past is None:
         notes.append(
             f"{len(data.fallen)} case(s) of the given parts cannot be used and are skipped; the parts are otherwise "
@@ -45,7 +45,7 @@ def on_training(session: Session, start: Start) -> list[str]:
         what = "are used for training anyway" if learns else "are not used for training"
         notes.append(f"{len(bare)} training case(s) without annotation {what}: {few(bare)}")
     if isinstance(session.loss, ChecksTraining):
-        notes += session.loss.check_training(session.model, data.splits["train"])
+        notes += session.loss.check_training(session.network, data.splits["train"])
     if anew:
         notes += _too_short(session.batches, session.composed.config.train.max_steps)
     notes += format_notes(data.index.cases, session.info.black_out)
@@ -108,8 +108,8 @@ def on_data(session: Session) -> list[str]:
             "no --data was given: this is the built-in phantom with preset=small. "
             "Full size: preset=full; your own data: --data FOLDER"
         )
-    large = sum(parameter.numel() for parameter in session.model.parameters()) > LARGE
-    if features := session.clips.of(session.model).features:
+    large = sum(parameter.numel() for parameter in session.network.parameters()) > LARGE
+    if features := session.clips.of(session.network).features:
         cached = session.training_clips.features is not None
         notes.append(f"{features}{'' if cached else '; not those of training clips, unless augment.preset=none'}")
         if large and cached and session.accelerator.device.type == "cpu":
@@ -130,7 +130,7 @@ def on_data(session: Session) -> list[str]:
             "the best weights are chosen on a single patient: validation results are a matter of chance. Validate "
             f"on more (split.val){other}"
         )
-    notes += [*session.data.notes, *on_weights(session.info, composed.dataset.name)]
+    notes += [*session.data.notes, *on_weights(session.info, composed.original)]
     notes += choice_notes(composed.config.study, session.data.index.cases, session.info.outputs)
     if straddles(splits):
         notes.append(STRADDLING)

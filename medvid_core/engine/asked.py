@@ -113,7 +113,7 @@ def ask(loaded: Loaded, data: str | None, split: str | None, settings: Sequence[
             *other_views(info.pooling, studies),
             *calibration_notes(describe(loaded.model)),
             *on_rates(info, chosen.cases),
-            *on_weights(info, composed.dataset.name),
+            *on_weights(info, composed.original),
         ],
     )
 

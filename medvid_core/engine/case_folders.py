@@ -17,7 +17,7 @@ from medvid_core.data.cases import Case
 from medvid_core.data.identity import fingerprint
 from medvid_core.engine.devices import gathered, waiting_group
 from medvid_core.engine.folder import alone, from_main, make_folder
-from medvid_core.engine.open_data import require_one_key
+from medvid_core.engine.open_data import require_same_data
 from medvid_core.engine.open_videos import Opened
 from medvid_core.engine.progress import Progress
 from medvid_core.engine.record import read_json, write_json
@@ -67,7 +67,7 @@ class CaseFolders:
             DataError: there are other results under the same name: nothing is overwritten, and this is said at once
                 rather than hours later.
         """
-        require_one_key(front, [video for case, _ in self.opened.cases for video in case.videos])
+        require_same_data(front, [video for case, _ in self.opened.cases for video in case.videos])
         there = from_main(front, self._there)
         return replace(self.opened, cases=[(case, name) for case, name in self.opened.cases if name not in there])
 

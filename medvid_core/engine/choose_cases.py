@@ -87,7 +87,8 @@ class _Known:
         parts, trained = self.parts, self.trained
         same = {name for memory in self.memories for name in memory.same_patients(cases, trained, self.at_home)}
         seen = [case.case_id for case in cases if parts.get(case.case_id) in ("train", "val")]
-        return seen, [case.case_id for case in cases if case.case_id in same and case.case_id not in seen]
+        same.difference_update(seen)
+        return seen, [case.case_id for case in cases if case.case_id in same]
 
 
 def select_cases(
@@ -115,9 +116,10 @@ def select_cases(
         part, found = _of_the_run(known, cases, split, notes)
     else:
         part, found = _of_others(composed, index, split, settings)
-    if shared := known.republished(found):
+    if shared := dict.fromkeys(known.republished(found)):
         found = [case for case in found if case.case_id not in shared]
-        notes.append(f"{len(shared)} case(s) left out, which the model learnt from in another data set: {few(shared)}")
+        named = few([*shared])
+        notes.append(f"{len(shared)} case(s) left out, which the model learnt from in another data set: {named}")
     if not found and part == "test" and "train" in known.parts.values():
         elsewhere = f" Results on unseen cases are in {loaded.home / 'cv.md'}." if loaded.runs else ""
         raise DataError(

@@ -17,7 +17,7 @@ from medvid_core.engine.folder import LOCK, reserved
 from medvid_core.engine.kept_rows import FOLDER as UNFINISHED
 from medvid_core.engine.kept_rows import KeptRows, forget
 from medvid_core.engine.load import Loaded, described, load
-from medvid_core.engine.open_data import require_one_key
+from medvid_core.engine.open_data import require_same_data
 from medvid_core.engine.pooling import count_studies
 from medvid_core.engine.prepare_videos import PreparedCases, plan_clips
 from medvid_core.engine.progress import Progress
@@ -88,7 +88,7 @@ def evaluate(
     loaded.model.to(front.device).eval()
     scan = choose_backends(loaded.model, front.device, trained=True)
     asked = ask(loaded, data, split, settings, by)
-    require_one_key(front, asked.index.cases)
+    require_same_data(front, asked.index.cases)
     name = _default_name(asked.composed, asked.part) + (f"-{loaded.file.stem}" if asked.info.calibration else "")
     with reserved(front, out or loaded.home / name, check=_require_free) as folder:
         try:
@@ -111,7 +111,7 @@ def score_validation(loaded: Loaded, data: str | None, settings: Sequence[str]) 
     front = accelerator()
     choose_backends(loaded.model.to(front.device).eval(), front.device, trained=True)
     asked = ask(loaded, data, "val", settings, ())
-    require_one_key(front, asked.index.cases)
+    require_same_data(front, asked.index.cases)
     if any(asked.parts.get(case.case_id) != "val" for case in asked.cases):
         raise DataError(f"These are not the validation cases of {loaded.home}. Use the data that it was trained with.")
     if asked.composed.config.evaluate.map or asked.outputs != asked.info.outputs:

@@ -12,7 +12,7 @@ import numpy as np
 from accelerate import Accelerator
 from torch import distributed
 
-from medvid_core.compose import Composed
+from medvid_core.compose import Composed, located
 from medvid_core.contract import call, require
 from medvid_core.data.cases import Case, Index
 from medvid_core.data.contents import (
@@ -28,6 +28,7 @@ from medvid_core.data.splits import Splits, divide, few_reasons, fixes_parts, re
 from medvid_core.engine.devices import gathered, waiting_group
 from medvid_core.engine.progress import Progress
 from medvid_core.errors import ConfigError, DataError, counted, few, together
+from medvid_core.hashes import hash_of
 from medvid_core.model_info import usable_outputs
 from medvid_core.pseudonyms import KEY_FILE, key_fingerprint
 from medvid_core.specs import DatasetSpec, OutputSpec, resolve
@@ -57,15 +58,15 @@ def index_data(composed: Composed) -> Index:
     """Index the data set of a configuration, as `index_dataset` does."""
     root = composed.config.data_root
     settings = composed.config.dataset.config
-    return index_dataset(composed.dataset, Path(root) if root else None, settings, composed.loss.unlabelled)
+    return index_dataset(composed.dataset, located(root) if root else None, settings, composed.loss.unlabelled)
 
 
-def index_dataset(spec: DatasetSpec, root: Path | None, settings: Any, unlabelled: bool = False) -> Index:
+def index_dataset(spec: DatasetSpec, root: Path | str | None, settings: Any, unlabelled: bool = False) -> Index:
     """Index a data set, and join the clips of one recording into one group.
 
     Args:
         spec: the data set.
-        root: folder or file; None if it is generated.
+        root: folder, file or URL; None if it is generated.
         settings: its own configuration.
         unlabelled: whether to also list the videos without annotation, if the data set can.
 
@@ -102,16 +103,16 @@ def index_dataset(spec: DatasetSpec, root: Path | None, settings: Any, unlabelle
     return replace(joined, cases=joined.cases[: len(seen)], unlabelled=joined.cases[len(seen) :])
 
 
-def require_one_key(front: Accelerator, cases: Sequence[Case]) -> None:
-    """Refuse processes whose keys differ, as on machines without a common home: each patient would count twice.
-
-    Raises:
-        ConfigError: they do, and patients are named by pseudonyms.
-    """
-    if front.num_processes > 1 and any(map(is_keyed, cases)):
-        keys = gathered({key_fingerprint(): True}, front.num_processes, waiting_group(front.num_processes))
-        if len(keys) > 1:
+def require_same_data(front: Accelerator, cases: Sequence[Case]) -> None:
+    """Refuse, with a `ConfigError`, processes whose cases or pseudonym keys differ: they would mix up their shares."""
+    if front.num_processes > 1:
+        key = key_fingerprint() if any(map(is_keyed, cases)) else ""
+        data = hash_of([(case.case_id, case.frames, case.recording, case.targets) for case in cases])
+        found = gathered({data + key: key}, front.num_processes, waiting_group(front.num_processes))
+        if len(set(found.values())) > 1:
             raise ConfigError(f"The processes have different pseudonym keys. Set {KEY_FILE} to a file that all share.")
+        if len(found) > 1:
+            raise ConfigError("The processes find different data under the same path. Give every host the same copy.")
 
 
 def _check_points(index: Index) -> None:

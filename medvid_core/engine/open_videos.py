@@ -9,7 +9,7 @@ from pathlib import Path
 import torch
 from accelerate import Accelerator
 
-from medvid_core.compose import Composed, compose, datasets_for, parse_overrides
+from medvid_core.compose import Composed, compose, datasets_for, located, parse_overrides
 from medvid_core.data.cases import Case, Index
 from medvid_core.data.readers.formats import format_notes
 from medvid_core.engine.inference import Windows
@@ -46,7 +46,7 @@ class Opened:
 
 def open_videos(
     info: ModelInfo,
-    path: Path,
+    path: Path | str,
     overlap: int,
     batch_size: int,
     device: torch.device,
@@ -106,12 +106,12 @@ def check_words(settings: Sequence[str]) -> None:
             )
 
 
-def find_videos(info: ModelInfo, path: Path, settings: Sequence[str] = (), config_file: Path | None = None) -> Index:
+def find_videos(info: ModelInfo, place: Path | str, settings: Sequence[str], config_file: Path | None) -> Index:
     """Find the videos at a path: those of the data set that knows its layout, without annotation, or else all.
 
     Args:
         info: the model they are for.
-        path: a folder or file.
+        place: a folder, file or URL.
         settings: ``dataset=NAME`` if several data sets know the layout, and ``dataset.KEY=VALUE``.
         config_file: ``config.yaml`` of the model's run, whose settings apply if it was trained on the same data set.
 
@@ -119,13 +119,14 @@ def find_videos(info: ModelInfo, path: Path, settings: Sequence[str] = (), confi
         DataError: nothing is there, or nothing readable. ConfigError: several data sets know the layout, or a setting
             does not fit.
     """
-    generated = not path.exists() and normalise(path.as_posix()) in registry().names("dataset")
+    path = located(place)
+    generated = not Path(path).exists() and normalise(Path(path).as_posix()) in registry().names("dataset")
     if not generated and not settings and not datasets_for(registry(), path):
-        return loose_videos(path)
-    composed = compose_for(info, path.as_posix() if generated else str(path), settings, config_file)
+        return loose_videos(Path(path))
+    composed = compose_for(info, Path(path).as_posix() if generated else str(path), settings, config_file)
     if composed.dataset.unlabelled:
         config = composed.config
-        root = Path(config.data_root) if config.data_root else None
+        root = located(config.data_root) if config.data_root else None
         index: Index = resolve(composed.dataset.unlabelled)(root, config.dataset.config)
     else:
         index = index_data(composed)

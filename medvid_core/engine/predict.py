@@ -104,7 +104,7 @@ def predict(
     model = cast(torch.nn.Module, model_or_run) if loaded is None else loaded.model
     info = describe(model)
     config_file = None if loaded is None else config_beside(loaded.file)
-    opened = open_videos(info, Path(path), overlap, WINDOWS, front.device, of_data, config_file)
+    opened = open_videos(info, path, overlap, WINDOWS, front.device, of_data, config_file)
     model = copy.copy(model.to(front.device).eval())  # the caller's model keeps its own pooling
     progress = Progress(front.is_main_process)
     opened = _by_study(opened, model, settings, progress)

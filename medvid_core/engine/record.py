@@ -162,6 +162,7 @@ def environment(registry: Registry, device: torch.device, processes: int) -> dic
             "cpus": os.cpu_count(),
             "threads": torch.get_num_threads(),
             "processes": processes,
+            "hosts": int(os.environ.get("GROUP_WORLD_SIZE", "1")),
             "system": f"{platform.system()} {platform.release()}",
         },
     }
@@ -213,7 +214,7 @@ def fingerprint(index: Index) -> str:
     data remain the same. Of files beside the videos, the sizes count.
     """
     first = {case.group_id: case.case_id for case in reversed(index.cases) if is_keyed(case)}  # whatever the key
-    return hash_of([_known(case, first.get(case.group_id, case.group_id)) for case in index.cases])
+    return hash_of(_known(case, first.get(case.group_id, case.group_id)) for case in index.cases)
 
 
 def _known(case: Case, patient: str) -> dict[str, Any]:

@@ -14,7 +14,6 @@ from typing import Any
 
 import torch
 from accelerate import Accelerator
-from accelerate.utils import DistributedDataParallelKwargs
 from torch import nn
 
 from medvid_core.compose import Composed
@@ -27,7 +26,7 @@ from medvid_core.data.sampling import ClipItem, RankBatches, limited, steps_per_
 from medvid_core.engine import checkpoint
 from medvid_core.engine.advice import on_data, on_training
 from medvid_core.engine.devices import accelerator, choose_backends
-from medvid_core.engine.open_data import Data, index_data, open_data, require_one_key
+from medvid_core.engine.open_data import Data, index_data, open_data, require_same_data
 from medvid_core.engine.pooling import USUAL, as_studies, choose_pooling, pooling_spec
 from medvid_core.engine.prepare_videos import plan_clips, prepare_index
 from medvid_core.engine.progress import Progress
@@ -46,6 +45,7 @@ from medvid_core.engine.record import (
 )
 from medvid_core.engine.resume import Past
 from medvid_core.engine.scoring import Scorer, build_metrics, metric_names, pointing_of
+from medvid_core.engine.strategy import Strategy
 from medvid_core.errors import CheckpointError, ConfigError, did_you_mean, few
 from medvid_core.losses.base import Loss, build_loss
 from medvid_core.model_info import ModelInfo, model_info
@@ -76,7 +76,7 @@ class State:
 
 @dataclass
 class Session:
-    """Everything the loop works with."""
+    """Everything the loop works with; ``model`` is the ``network`` as the ``strategy`` wrapped it for training."""
 
     composed: Composed
     registry: Registry
@@ -84,8 +84,7 @@ class Session:
     run: Run
     data: Data
     items: Sequence[ClipItem]
-    batches: RankBatches
-    model: nn.Module
+    network: nn.Module
     info: ModelInfo
     clips: ClipPlan
     average: nn.Module | None
@@ -96,14 +95,13 @@ class Session:
     progress: Progress
     backend: dict[str, str] | None
     base: Base | None
+    begun: ImportReport | None
     prepared: Mapping[str, Any]
+    notes: list[str]
     state: State = field(default_factory=State)
-
-    @property
-    def network(self) -> nn.Module:
-        """The network itself, without the wrapper that synchronises processes."""
-        module: nn.Module = self.accelerator.unwrap_model(self.model)
-        return module
+    strategy: Strategy = field(init=False)
+    batches: RankBatches = field(init=False)
+    model: nn.Module = field(init=False)
 
     @property
     def evaluated(self) -> nn.Module:
@@ -241,6 +239,31 @@ class Start:
 
 def open_session(start: Start) -> Session:
     """Build everything the loop needs, and write the first record."""
+    session = build_session(start)
+    front = session.accelerator
+    session.strategy = start.registry.manager.hook.medvid_strategy(session=session) or Strategy(session)
+    recorded = None if start.past is None else read_json(start.directory / "run.json").get("batch_size")
+    size = recorded or session.strategy.batch_size()
+    session.batches = plan_batches(session, size, front.process_index, front.num_processes)
+    session.notes += on_training(session, start)
+    # everything that can be refused has been refused by now: a retry with the same --out finds no half-made run
+    if start.past is not None:
+        _load_state(session)
+    _write_start(session, new=start.past is None)
+    if session.begun is not None:
+        session.progress.say(session.begun.text())
+    if session.base is not None:
+        session.run.update(base=dataclasses.asdict(session.base))
+    for line in session.notes:
+        session.note(line)
+    session.model = session.strategy.prepare()
+    if session.state.scaler and front.scaler is not None:
+        front.scaler.load_state_dict(session.state.scaler)
+    return session
+
+
+def build_session(start: Start) -> Session:
+    """Open the data and build the network; nothing is written to the run's directory."""
     config, registry = start.composed.config, start.registry
     if config.evaluate.map:
         raise ConfigError("evaluate.map has no effect on training. Give it to medvid-run evaluate afterwards.")
@@ -248,51 +271,27 @@ def open_session(start: Start) -> Session:
     trackers = chosen_trackers(config, registry)
     progress = Progress(enabled=front.is_main_process)
     data, built, prepared = _open(start, front, progress)
-    changes: list[str] = []
-    if start.past is not None:
-        data, changes = start.past.restored(data)
-    items, batches = _plan(start, front, data, built.info)
-    session = Session(
+    data, changes = (data, []) if start.past is None else start.past.restored(data)
+    return Session(
+        **vars(dataclasses.replace(built, scorer=dataclasses.replace(built.scorer, watch=progress.frames))),
         composed=start.composed,
         registry=registry,
         accelerator=front,
         run=Run(start.directory, main=front.is_main_process),
         data=data,
-        items=items,
-        batches=batches,
-        model=built.model,
-        info=built.info,
-        clips=built.clips,
-        average=built.average,
-        optimizer=built.optimizer,
-        loss=built.loss,
-        scorer=dataclasses.replace(built.scorer, watch=progress.frames),
+        items=_items(start, data, built.info),
         observers=Observers(registry, trackers, enabled=front.is_main_process),
         progress=progress,
         prepared=prepared,
-        backend=built.backend,
-        base=built.base,
+        notes=changes,
     )
-    notes = [*changes, *on_training(session, start)]
-    # everything that can be refused has been refused by now: a retry with the same --out finds no half-made run
-    if start.past is not None:
-        _load_state(session)
-    _write_start(session, new=start.past is None)
-    if built.begun is not None:
-        progress.say(built.begun.text())
-    if built.base is not None:
-        session.run.update(base=dataclasses.asdict(built.base))
-    for line in notes:
-        session.note(line)
-    _hand_to_accelerate(session)
-    return session
 
 
 def _open(start: Start, front: Accelerator, progress: Progress) -> tuple[Data, _Built, Mapping[str, Any]]:
     """Open the data, build the network, and prepare the videos if it asks for that."""
     composed, parts = start.composed, start.past.parts if start.past is not None else None
     index = index_data(composed)
-    require_one_key(front, index.cases)
+    require_same_data(front, index.cases)
     data = open_data(composed, index if start.past is None else start.past.renamed(index), recorded=parts)
     check_fans([case for cases in data.splits.values() for case in cases], composed.config.clip.fan_crop)
     info = _info(start, data)
@@ -313,39 +312,24 @@ def _open(start: Start, front: Accelerator, progress: Progress) -> tuple[Data, _
     return data, built, found.record
 
 
-def _plan(start: Start, front: Accelerator, data: Data, info: ModelInfo) -> tuple[Sequence[ClipItem], RankBatches]:
-    """Return the clips of an epoch, and the batches of all epochs that this process trains on."""
+def _items(start: Start, data: Data, info: ModelInfo) -> Sequence[ClipItem]:
+    """Return the clips of an epoch."""
     config, cases = start.composed.config, data.splits["train"]
     items = training_items(cases, config.clip, info.outputs, data.absent, start.composed.loss.unlabelled)
     items = [i for i in items if config.study.takes(cases[i.case].view) or cases[i.case].case_id in data.absent]
     if start.past is not None:
         start.past.check_items(items, cases)
-    numerosity = limited(items, cases, config.clip) if config.clip.max_numerosity else None
+    return items
+
+
+def plan_batches(session: Session, batch_size: int, rank: int, processes: int) -> RankBatches:
+    """Return the batches of all epochs that one of the processes trains on."""
+    config, items = session.composed.config, session.items
+    numerosity = limited(items, session.data.splits["train"], config.clip) if config.clip.max_numerosity else None
     clips = len(items if numerosity is None else numerosity)
-    total = config.train.epochs * steps_per_epoch(clips, config.train.batch_size)
-    return items, RankBatches(
-        seed=config.seed,
-        items=clips,
-        batch_size=config.train.batch_size,
-        accumulate=config.train.accumulate,
-        rank=front.process_index,
-        processes=front.num_processes,
-        first_step=0,
-        last_step=total if config.train.max_steps is None else min(total, config.train.max_steps),
-        numerosity=numerosity,
-    )
-
-
-def _hand_to_accelerate(session: Session) -> None:
-    """Let Accelerate wrap network and optimiser for the processes and precision at hand."""
-    front, network = session.accelerator, session.model
-    unused = _has_unused(network, session.composed.model)
-    front.ddp_handler = DistributedDataParallelKwargs(find_unused_parameters=unused)
-    session.model, session.optimizer = front.prepare(network, session.optimizer)
-    # prepare() makes the network itself run in mixed precision; only training should, so that scores are float32
-    front.unwrap_model(session.model, keep_fp32_wrapper=False)
-    if session.state.scaler and front.scaler is not None:
-        front.scaler.load_state_dict(session.state.scaler)
+    total = config.train.epochs * steps_per_epoch(clips, batch_size)
+    last = total if config.train.max_steps is None else min(total, config.train.max_steps)
+    return RankBatches(config.seed, clips, batch_size, config.train.accumulate, rank, processes, 0, last, numerosity)
 
 
 def _info(start: Start, data: Data) -> ModelInfo:
@@ -367,7 +351,7 @@ def _info(start: Start, data: Data) -> ModelInfo:
 class _Built:
     """Everything built from a model and its settings, whatever the videos contain."""
 
-    model: nn.Module
+    network: nn.Module
     info: ModelInfo
     clips: ClipPlan
     begun: ImportReport | None
@@ -396,7 +380,7 @@ def _build(start: Start, front: Accelerator, info: ModelInfo, clips: ClipPlan) -
     check_tasks(composed.loss, info.outputs)
     learnt = dataclasses.replace(clips, spec=dataclasses.replace(info.clip, streams=clips.spec.streams))
     return _Built(
-        model=model,
+        network=model,
         info=info,
         clips=learnt,
         begun=begun,
@@ -414,12 +398,6 @@ def _build(start: Start, front: Accelerator, info: ModelInfo, clips: ClipPlan) -
             pointing_of(composed.model, config.evaluate),
         ),
     )
-
-
-def _has_unused(model: nn.Module, spec: ModelSpec) -> bool:
-    """Whether any parameter of this network is declared to receive no gradient; searching for these costs time."""
-    names = [name for name, _ in model.named_parameters()]
-    return any(fnmatch.filter(names, pattern) for pattern in spec.unused_parameters)
 
 
 def _start_from(model: nn.Module, weights: Path, source: str | None) -> ImportReport | None:
@@ -506,7 +484,7 @@ def _load_state(session: Session) -> None:
     if not path.exists():
         run.forget_after(0)
         return  # killed before its first checkpoint: it restarts, with the same result
-    values = checkpoint.load_training(path, session.model, session.optimizer, session.average)
+    values = checkpoint.load_training(path, session.network, session.optimizer, session.average)
     try:
         session.state = restored(State, values)
     except TypeError as error:
@@ -528,7 +506,7 @@ def _write_start(session: Session, new: bool) -> None:
             write_json(run.directory / "splits.json", parts)
         if new or not (run.directory / MEMORY).is_file():
             _remember(session)
-    parameters = list(session.model.parameters())
+    parameters = list(session.network.parameters())
     run.update(
         format=FORMAT,
         status="running",
@@ -536,6 +514,7 @@ def _write_start(session: Session, new: bool) -> None:
         preset=config.preset,
         seed=config.seed,
         precision=config.train.precision,
+        batch_size=session.batches.batch_size,
         started=run.record.get("started", now()),
         model={
             "name": session.info.name,

@@ -94,10 +94,11 @@ class StopRequest:
             raise KeyboardInterrupt from error
 
     def _note(self, number: int, frame: FrameType | None) -> None:
-        if self.asked or self._at_once:  # asked twice: the user does not want to wait for the step to end
+        # Ctrl-C twice: the user does not want to wait. SIGTERM does come twice, from a scheduler and from torchrun
+        if self._at_once or (self.asked and number == signal.SIGINT):
             raise KeyboardInterrupt
+        os.write(sys.stderr.fileno(), b"" if self.asked else _STOPPING)  # print is not safe here
         self.asked = True
-        os.write(sys.stderr.fileno(), _STOPPING)  # print is not safe here
 
 
 def learning_rate(step: int, total: int, per_epoch: int, optimizer: OptimizerConfig, schedule: ScheduleConfig) -> float:
@@ -182,8 +183,6 @@ def _mishap(error: Exception, directory: Path) -> str:
             "A process that loads clips was killed, most likely because memory ran out. Close other programs, or add "
             "train.workers=0."
         )
-    if "closed by peer" in str(error) or "reset by peer" in str(error):
-        return "Another process of this run has ended; its own message says why."
     return ""
 
 
@@ -238,15 +237,10 @@ def _loop(session: Session, stop: StopRequest) -> None:
     batches = replace(session.batches, first_step=state.step)
     per_epoch, total = steps_per_epoch(batches.items, batches.batch_size), batches.last_step
     if not total:
-        _keep_best(session)
+        _keep_best(session, session.strategy.whole(session.evaluated))
         return
-    clips = TrainingClips(
-        session.data.splits["train"],
-        session.items,
-        session.training_clips,
-        config.augment,
-        config.seed,
-    )
+    cases = session.data.splits["train"]
+    clips = TrainingClips(cases, session.items, session.training_clips, config.augment, config.seed)
     workers = config.train.workers if config.train.workers is not None else default_workers(front.device)
     workers = 0 if clips.clips.features else workers  # missing features are computed by the network itself
     micro_batches = started(training_loader(clips, batches, workers, pin=front.device.type == "cuda"))
@@ -259,8 +253,13 @@ def _loop(session: Session, stop: StopRequest) -> None:
             with stop.at_once(workers > 0 and front.num_processes == 1):  # several processes stop after the same step
                 loaded = _take(micro_batches, config.train.accumulate, front.device)
         except (KeyboardInterrupt, RuntimeError):  # asked to stop, or a loading process was killed
-            _save(session)
-            raise
+            if front.num_processes == 1 or not stop.asked:
+                if not config.train.shard:  # a process cannot save a sharded network alone
+                    _save(session)
+                raise
+            # the signal ended the loading processes too, but the other processes expect this step
+            here = training_loader(clips, replace(batches, first_step=state.step), workers=0, pin=False)
+            loaded = _take(iter(here), config.train.accumulate, front.device)
         values, asked = _step(session, loaded, lr, stop.asked)
         state.step += 1
         state.seconds = before + clock.seconds()
@@ -275,6 +274,7 @@ def _loop(session: Session, stop: StopRequest) -> None:
             _save(session)
             saved_at = state.seconds
         if asked:
+            front.wait_for_everyone()  # when one process ends, torchrun ends the one that is saving
             raise KeyboardInterrupt
     if state.step < total:
         session.progress.say(f"Early stop: {config.train.patience} evaluations without improvement.")
@@ -321,7 +321,7 @@ def _step(session: Session, micro_batches: list[Batch], lr: float, stop: bool) -
             parts = _parts(session, batch, counts) if batch is not None else _nothing(session, loaded, counts)
             means = {name: part / counts[name].clamp(min=1) for name, part in parts.items()}
             # processes average their gradients, while the counts already span them all
-            front.backward(torch.stack(list(means.values())).sum() * front.num_processes)
+            session.strategy.backward(torch.stack(list(means.values())).sum() * front.num_processes)
         for name, value in means.items():
             sums[name] = sums.get(name, torch.zeros_like(value)) + value.detach()
     values = _reduce_parts(front, sums)
@@ -485,18 +485,18 @@ def _alarms(session: Session, model: nn.Module, what: str) -> Alarms:
 def _evaluate(session: Session) -> None:
     """Score the validation cases and keep the weights if they are the best."""
     state, cases = session.state, session.studies("val")
-    _agree_on_buffers(session.evaluated, session.accelerator)
+    network = session.strategy.whole(session.evaluated)
     if not cases:
-        _keep_best(session)
+        _keep_best(session, network)
         return
     try:
-        rows, summary = _score(session, session.evaluated, cases, "validation")
+        rows, summary = _score(session, network, cases, "validation")
     except DataError as error:  # this costs the choice of a checkpoint, not the run
         chosen = not math.isnan(state.best)
         kept = "those of earlier steps stay the best" if chosen else "the last weights are kept"
         session.note(f"validation is not possible, so {kept}: {error}")
         if not chosen:
-            _keep_best(session)
+            _keep_best(session, network)
         return
     session.run.log(kind="evaluation", split="val", step=state.step, **summary)
     session.observers.notify(
@@ -513,7 +513,7 @@ def _evaluate(session: Session) -> None:
     better = value > state.best if session.higher_is_better(name) else value < state.best
     if better or math.isnan(state.best):
         state.best, state.best_step, state.without_improvement = value, state.step, 0
-        _keep_best(session)
+        _keep_best(session, network)
     else:
         state.without_improvement += 1
     session.progress.say(
@@ -521,16 +521,9 @@ def _evaluate(session: Session) -> None:
     )
 
 
-def _agree_on_buffers(network: nn.Module, front: Accelerator) -> None:
-    """Give every process the main process's buffers, which are saved: batch statistics differ between processes."""
-    if front.num_processes > 1:
-        for buffer in network.buffers():
-            torch.distributed.broadcast(buffer, src=0)
-
-
-def _keep_best(session: Session) -> None:
+def _keep_best(session: Session, network: nn.Module) -> None:
     if session.run.main:
-        save_model(session.evaluated, session.run.checkpoints / "best.safetensors", base=session.base)
+        save_model(network, session.run.checkpoints / "best.safetensors", base=session.base)
 
 
 def _save(session: Session) -> None:
@@ -538,10 +531,9 @@ def _save(session: Session) -> None:
     front, state = session.accelerator, session.state
     if front.scaler is not None:
         state.scaler = front.scaler.state_dict()
-    if session.run.main:
-        path = session.run.checkpoints / "last.safetensors"
-        checkpoint.save_training(path, session.network, session.optimizer, session.average, {**vars(state)})
-        session.observers.notify("medvid_checkpoint_saved", run=session.run, path=path)
+    path = session.run.checkpoints / "last.safetensors"
+    session.strategy.save(path)
+    session.observers.notify("medvid_checkpoint_saved", run=session.run, path=path)
 
 
 def _finish(session: Session) -> None:
@@ -551,7 +543,7 @@ def _finish(session: Session) -> None:
     best = session.run.checkpoints / "best.safetensors"
     front.wait_for_everyone()
     tensors, _ = checkpoint.read(best)
-    network = session.network
+    network = session.network = session.strategy.whole(session.network)
     network.load_state_dict(tensors, strict=session.base is None)
     if run.main:
         # first of all: whatever fails below, the model is there

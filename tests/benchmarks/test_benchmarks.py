@@ -28,6 +28,12 @@ def test_scan(benchmark_named, capsys):
     assert "WRONG" not in text
 
 
+def test_scaling(benchmark_named, capsys):
+    words = ["--preset", "tiny", "--models", "unet", "--ways", "checkpointing", "--rounds", "1"]
+    assert benchmark_named("scaling").main(words) == 0
+    assert "| unet | checkpointing |" in capsys.readouterr().out
+
+
 def test_scan_tells_a_wrong_row(benchmark_named, monkeypatch, capsys):
     scan = benchmark_named("scan")
     right = scan.step_by_step
@@ -211,3 +217,15 @@ def test_poolings_are_compared_with_the_mean(benchmark_named, tmp_path, capsys):
     pooling.main(["--quick", "--seeds", "1", "--out", str(tmp_path)])
     rows = [line for line in capsys.readouterr().out.splitlines() if line.startswith("| ")]
     assert [row.split(" | ")[0] for row in rows[2:]] == [f"| {name}" for name in pooling.POOLS]
+
+
+@pytest.mark.slow
+def test_export_gives_a_row_or_the_refusal(benchmark_named, capsys):
+    threads = torch.get_num_threads()
+    benchmark_named("export").main(["--models", "unet", "cnn", "sam2-video"])
+    torch.set_num_threads(threads)
+    text = capsys.readouterr().out
+    unet, cnn, sam = [line.split(" | ") for line in text.splitlines() if line.startswith("| ")][2:]
+    assert max(float(cell) for row in (unet, cnn) for cell in row[3:5]) < 5e-6
+    assert sam[1] == "refused"
+    assert "sam2-video cannot be exported" in text

@@ -122,7 +122,7 @@ def test_a_validation_that_fails_once_leaves_the_best_weights(medvid, vtus, tmp_
     monkeypatch.setattr(train, "_score", scored)
     kept = []
     keep = train._keep_best
-    monkeypatch.setattr(train, "_keep_best", lambda session: kept.append(session.state.step) or keep(session))
+    monkeypatch.setattr(train, "_keep_best", lambda *given: kept.append(given[0].state.step) or keep(*given))
     root = vtus([("Train", name) for name in "abcdef"])
     medvid(*WORDS, "train.evaluate_every=1", "--data", root, "--out", tmp_path / "run")
     assert len(results) > 2

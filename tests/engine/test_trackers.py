@@ -381,7 +381,7 @@ def test_nothing_of_patients_or_places_is_written(medvid, vtus, monkeypatch, tmp
     out = tmp_path / "run"
     monkeypatch.setattr(sys, "argv", ["medvid-run", "--data", str(data)])
     keep_best = train._keep_best
-    monkeypatch.setattr(train, "_keep_best", lambda session: (print("COE-CHRIS is blurred"), keep_best(session)))
+    monkeypatch.setattr(train, "_keep_best", lambda *given: (print("COE-CHRIS is blurred"), keep_best(*given)))
     medvid(
         "--model", "unet", "--data", data, *WORDS[2:3], *WORDS[6:], f"train.trackers=[{','.join(names)}]", "--out", out
     )

@@ -79,6 +79,9 @@ _ECHONET: Settings = {
 }
 """How EchoNet-Dynamic was trained (Ouyang et al., Nature 2020, and their code), from weights trained on Kinetics."""
 
+_BLOCKS = ("MambaLayer", "BasicBlock", "Bottleneck", "InvertedResidual", "EdgeResidual", "ConvNeXtBlock", "Block")
+"""The repeated blocks: ours, and those of timm's common networks."""
+
 _OWN_DESIGN = (
     "a design of our own: the project it follows (CNN-Mamba for action, anomaly and disease progression) published a "
     "README and a block diagram, no model, no training code, no weights and no result"
@@ -115,7 +118,7 @@ def medvid_models() -> list[ModelSpec]:
             config=f"{config}:CNNMambaConfig",
             presets=_presets(layers=2),
             streaming=True,
-            shard_units=("MambaLayer",),
+            shard_units=_BLOCKS,
             clip=_CLIP,
             recipe=_RECIPE,
             importers=_IMPORTERS,
@@ -138,6 +141,7 @@ def medvid_models() -> list[ModelSpec]:
             config=f"{config}:CNNConfig",
             presets=_presets(),
             streaming=True,
+            shard_units=_BLOCKS,
             clip=_CLIP,
             recipe=_RECIPE,
             importers=_IMPORTERS,
@@ -153,6 +157,7 @@ def medvid_models() -> list[ModelSpec]:
             config=f"{config}:CNNGRUConfig",
             presets=_presets(layers=1),
             streaming=True,
+            shard_units=_BLOCKS,
             clip=_CLIP,
             recipe=_RECIPE,
             importers=_IMPORTERS,
@@ -168,6 +173,7 @@ def medvid_models() -> list[ModelSpec]:
             build=f"{network}:build_cnn_transformer",
             config=f"{config}:CNNTransformerConfig",
             presets=_presets(layers=2, heads=4),
+            shard_units=_BLOCKS,
             clip=_CLIP,
             recipe=_RECIPE,
             importers=_IMPORTERS,
@@ -183,6 +189,7 @@ def medvid_models() -> list[ModelSpec]:
             build=f"{network}:build_cnn_tcn",
             config=f"{config}:CNNTCNConfig",
             presets=_presets(layers=6, stages=2, stage_width=32),
+            shard_units=_BLOCKS,
             clip=_CLIP,
             recipe=_RECIPE,
             importers=_IMPORTERS,
@@ -204,6 +211,7 @@ def medvid_models() -> list[ModelSpec]:
                 **_without_encoder({"width": 4, "blocks": (1, 1, 1, 1)}, {"width": 16, "blocks": (1, 1, 1, 1)}),
                 "echonet": _ECHONET,
             },
+            shard_units=_BLOCKS,
             clip=_CLIP,
             recipe=_RECIPE,
             importers={

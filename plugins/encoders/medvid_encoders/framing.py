@@ -19,7 +19,7 @@ from medvid_core.errors import ConfigError, DataError
 from medvid_encoders.catalogue import Design
 from medvid_encoders.config import ProbeConfig
 from medvid_encoders.studies import SHOWN, Study
-from medvid_standard.formats.series import DICOM_READERS
+from medvid_standard.formats.series import is_dicom
 
 Size = tuple[int, int]
 
@@ -34,7 +34,7 @@ class Framing:
         """Return RGB frames, uint8 [T,H,W,3]; ``real`` as it is; and the part of the source that they show."""
         source = case.streams["video"]
         images = read_images(source, indices.tolist())
-        if self.design.sector and source.reader in DICOM_READERS:
+        if self.design.sector and is_dicom(source):
             images = images * _sector_of(source, case.frames)[..., None]
         fan = fan_box(case, clip.fan_crop) or Box(0, 0, *images.shape[1:3])
         images, box = fit(_cut(images, fan), clip.size, self.design)

@@ -40,6 +40,13 @@ _SMALL: Settings = {"model.encoder": "videomae-mini"}
 _PUBLISHED: Settings = {"model.grid": 0, "model.width": 0, "model.layers": 4, "model.heads": 16, "optimizer.lr": 1e-4}
 """The attentive probe as V-JEPA 2 and EchoJEPA train it."""
 
+_BLOCKS = (
+    *("VJEPA2Layer", "VideoMAELayer"),  # transformers
+    *("Block", "EvaBlock", "ConvNeXtBlock", "MetaFormerBlock"),  # timm
+    *("MultiscaleBlock", "CNBlock", "BasicBlock"),  # torchvision
+)
+"""The repeated blocks of all encoders."""
+
 
 def _card(summary: str, paper: str = "") -> Card:
     return Card(summary=summary, paper=paper, code_license="Apache-2.0")
@@ -73,6 +80,7 @@ def medvid_models() -> list[ModelSpec]:
         recipe={**_RECIPE, "dataset": "motion-phantom", "loss": "by-task"},
         embedded={"dataset.question": "phase"},
         importers={"encoder": "medvid_encoders.importer:import_encoder"},
+        shard_units=_BLOCKS,
         unused_parameters=("encoder.network.head.*", "encoder.network.classifier.*", "encoder.fc_norm.*"),
         card=replace(card, summary="A published encoder with a small head: answers about clips, frames or studies."),
     )
@@ -117,6 +125,7 @@ def medvid_models() -> list[ModelSpec]:
             "evaluate.overlays": 0,
         },
         importers=probe.importers,
+        shard_units=_BLOCKS,
         card=replace(
             card,
             summary="VideoMAE's pretraining, which needs no labels: see medvid-run pretrain.",
@@ -146,6 +155,7 @@ def medvid_datasets() -> list[DatasetSpec]:
             name="unlabelled-videos",
             tasks=_RECONSTRUCTION,
             index="medvid_encoders.pretrain.task:index",
+            urls=True,
             config="medvid_encoders.config:UnlabelledConfig",
             card=_card("All videos of a folder or table, for pretraining; labels are ignored."),
         ),
@@ -177,9 +187,12 @@ def medvid_metrics() -> list[MetricSpec]:
 
 @hookimpl
 def medvid_commands() -> list[CommandSpec]:
-    """``pretrain``."""
-    card = _card("train an encoder on videos without labels")
-    return [CommandSpec(name="pretrain", module="medvid_encoders.pretrain.command", card=card)]
+    """``pretrain`` and ``features``."""
+    card, ahead = _card("train an encoder on videos without labels"), _card("cache a frozen encoder's features")
+    return [
+        CommandSpec(name="pretrain", module="medvid_encoders.pretrain.command", card=card),
+        CommandSpec(name="features", module="medvid_encoders.precompute", card=ahead),
+    ]
 
 
 @hookimpl

@@ -241,3 +241,18 @@ def test_folds_and_processes_share_the_cache_and_explanations_bypass_it(echonet)
     run("predict", "cv", "echonet/Videos/0X0.avi", "--no-video")
     run("explain", "one", "echonet/Videos/0X1.avi", "--method", "integrated-gradients")
     run("compare", "one", "--resamples", "100", "--out", "compared")
+
+
+@pytest.mark.parametrize("sampling", ["random", "all"])
+def test_features_computes_exactly_what_the_training_reads(refused, sampling):
+    words = ("--model", "probe", *TINY, "dataset.patients=5", f"clip.sampling={sampling}")
+    assert "with model.tuning=frozen" in refused("features", *words)
+    words = (*words, "model.tuning=frozen")
+    run("features", *words, "cache=ahead")
+    assert not Path("runs").exists()
+    run(*words, "cache=on-demand", "--out", "run")
+    ahead, on_demand = (
+        {file.relative_to(cache): file.read_bytes() for file in Path(cache).rglob("features.safetensors")}
+        for cache in ("ahead", "on-demand")
+    )
+    assert ahead == on_demand != {}

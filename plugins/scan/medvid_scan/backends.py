@@ -103,6 +103,11 @@ def absence(name: str) -> str | None:
     return None
 
 
+def has_cpu_kernels() -> bool:
+    """Whether backend ``cpu`` can be used. ``torch.compile`` takes this as a constant, but would trace `absence`."""
+    return absence("cpu") is None
+
+
 def misfit(name: str, device: torch.device, dtype: torch.dtype) -> str | None:
     """Why a backend does not take tensors of this device and type, or None if it does."""
     backend = BACKENDS[name]
@@ -183,4 +188,4 @@ def kernels_compiled() -> bool:
 
 # what torch.compiler.assume_constant_result does, without importing the compiler, which takes seconds
 choose_backend._dynamo_marked_constant = True  # type: ignore[attr-defined]
-absence._dynamo_marked_constant = True  # type: ignore[attr-defined]
+has_cpu_kernels._dynamo_marked_constant = True  # type: ignore[attr-defined]

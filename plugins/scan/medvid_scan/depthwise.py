@@ -12,7 +12,7 @@ import torch.nn.functional as F
 from torch import Tensor
 from torch.utils.flop_counter import register_flop_formula
 
-from medvid_scan.backends import absence, exporting_onnx, refuse_tangents
+from medvid_scan.backends import exporting_onnx, has_cpu_kernels, refuse_tangents
 
 
 def depthwise_conv(x: Tensor, weight: Tensor, bias: Tensor) -> Tensor:
@@ -38,7 +38,7 @@ def depthwise_conv(x: Tensor, weight: Tensor, bias: Tensor) -> Tensor:
         )
     if tuple(bias.shape) != (channels,):
         raise ValueError(f"bias must have shape {(channels,)}; got {tuple(bias.shape)}.")
-    if x.device.type == "cpu" and x.dtype == torch.float32 and absence("cpu") is None and not exporting_onnx():
+    if x.device.type == "cpu" and x.dtype == torch.float32 and has_cpu_kernels() and not exporting_onnx():
         refuse_tangents(x, weight, bias)
         return cast(Tensor, _conv(x, weight.float(), bias.float()))
     padding = tuple(size // 2 for size in weight.shape[1:])

@@ -25,6 +25,9 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import Task, task_of, without_masks
 from medvid_standard.mixed_model import Course, fit
 
+MOST_READ = 10_000
+"""Most training cases, spread evenly, whose files are read for a constant prediction: a million would take hours."""
+
 
 class Constant(nn.Module):
     """Predicts the same for every video, regardless of its content.
@@ -62,13 +65,14 @@ def constant(
     if any(task.belongs_to != "pixel" and type(task).constant is Task.constant for task in map(task_of, outputs)):
         return None
     values: dict[str, Tensor] = {}
+    some = training[:: max(1, -(-len(training) // MOST_READ))]
     for output in outputs:
         task = task_of(output)
         if task.belongs_to == "pixel":
-            values[output.name] = constant_mask(training, output, clip)
+            values[output.name] = constant_mask(some, output, clip)
             continue
         located = any(output.name in case.points for case in training)
-        known = known_points(training, output, clip) if located else task.known_values(training, output)
+        known = known_points(some, output, clip) if located else task.known_values(training, output)
         values[output.name] = torch.from_numpy(task.constant(output, known)).float()
     frames = [output.name for output in outputs if task_of(output).belongs_to != "clip"]
     return Constant(values, frames)

@@ -24,14 +24,19 @@ from medvid_core.specs import (
 )
 
 if TYPE_CHECKING:
+    from argparse import Namespace
+    from contextlib import AbstractContextManager
+
     from medvid_core.compose import Composed
     from medvid_core.config import ClipConfig
     from medvid_core.data.cases import Case, Index
     from medvid_core.engine.matching import Matching
     from medvid_core.engine.record import Run
     from medvid_core.engine.results import Predicted, Scored
+    from medvid_core.engine.session import Session
+    from medvid_core.engine.strategy import Strategy
 
-MEDVID_PLUGIN_API = (2, 0)
+MEDVID_PLUGIN_API = (2, 2)
 MEDVID_FORMERLY = ("medvid-core",)
 
 TASKS = (
@@ -77,6 +82,7 @@ def _unet() -> ModelSpec:
         build="medvid_standard.unet.unet:build",
         config="medvid_standard.unet.config:UNetConfig",
         clip=ClipSpec(frames=5, size=(256, 256), multiple=16),
+        shard_units=("ResidualUnit",),
         presets={
             "tiny": {"model.channels": (4, 8), "clip.frames": 3, "clip.size": (32, 32), "train.batch_size": 2},
             "small": {
@@ -258,6 +264,17 @@ def medvid_datasets() -> list[DatasetSpec]:
                 summary="A CSV table: file, mask, label, frame_labels, anomaly, points or numbers, group_id, split …",
                 code_license="Apache-2.0",
             ),
+        ),
+        DatasetSpec(
+            name="shards",
+            tasks=TASKS,
+            can_read="medvid_standard.shards.dataset:can_read",
+            hint="medvid_standard.shards.dataset:hint",
+            index="medvid_standard.shards.dataset:index",
+            unlabelled="medvid_standard.shards.dataset:unlabelled",
+            origin="medvid_standard.shards.dataset:origin",
+            urls=True,
+            card=Card(summary="Tar shards from medvid-run data pack, in a folder or at a URL.", code_license=_LICENSE),
         ),
         DatasetSpec(
             name="class-folders",
@@ -655,12 +672,14 @@ def medvid_commands() -> list[CommandSpec]:
         "report": "rewrite the report of a finished run",
         "stream": "predict frame by frame as frames arrive, from a file, folder or camera",
     }
-    return [
+    found = [
         CommandSpec(
             name=name, module=f"medvid_standard.commands.{name}", card=Card(summary=summary, code_license=_LICENSE)
         )
         for name, summary in offered.items()
     ]
+    packs = Card(summary="pack a data set into tar shards, in a folder or an object store", code_license=_LICENSE)
+    return [*found, CommandSpec(name="data pack", module="medvid_standard.shards.command", card=packs)]
 
 
 @hookimpl
@@ -729,6 +748,22 @@ def medvid_match(outputs: Sequence[OutputSpec], index: Index, composed: Composed
     from medvid_standard.mapping.match import match
 
     return match(outputs, index, composed)
+
+
+@hookimpl(trylast=True)
+def medvid_strategy(session: Session) -> Strategy | None:
+    """Compile, recompute, shard or choose the batch size, if the settings ask for it."""
+    from medvid_standard.scaling.strategies import strategy_for
+
+    return strategy_for(session)
+
+
+@hookimpl
+def medvid_around_command(arguments: Namespace) -> AbstractContextManager[None]:
+    """Look after memory, processes and hosts."""
+    from medvid_standard.scaling.launch import launched
+
+    return launched(arguments)
 
 
 @hookimpl(tryfirst=True)

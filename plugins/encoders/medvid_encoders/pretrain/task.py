@@ -78,7 +78,7 @@ class ReconstructionError(CaseMetric):
         return {self.column(output): float(case.predicted[output.name][0]) for output in self.outputs}
 
 
-def index(root: Path | None, config: UnlabelledConfig) -> Index:
+def index(root: Path | str | None, config: UnlabelledConfig) -> Index:
     """List all videos in a folder or table; without one, those of the echo phantom.
 
     Patients whom the data set reserves for validation or test are left out, so that later results stay honest.
@@ -86,9 +86,9 @@ def index(root: Path | None, config: UnlabelledConfig) -> Index:
     Raises:
         DataError: there are no videos. ConfigError: several data sets know the layout.
     """
-    if root is not None and studies.can_read(root):
+    if isinstance(root, Path) and studies.can_read(root):
         root = root / studies.TABLE  # as a manifest: every video by itself
-    if root is not None and not config.read and not datasets_for(registry(), root):
+    if isinstance(root, Path) and not config.read and not datasets_for(registry(), root):
         return replace(listed(root, nested=True), outputs=(OUTPUT,))
     spec, root, settings = compose_data(registry(), None if root is None else str(root), config.read)
     found: Index = resolve(spec.unlabelled or spec.index)(root, settings)

@@ -62,7 +62,7 @@ class Findings:
     """
 
     name: str
-    root: Path | None
+    root: Path | str | None
     outputs: Sequence[OutputSpec]
     seen: Sequence[Seen]
     problems: Sequence[str]

@@ -178,6 +178,8 @@ def training(of: Records) -> Facts:
     """Loss, optimiser and augmentation."""
     keys = ("epochs", "max_steps", "batch_size", "precision", "ema", "patience", "trainable")
     yield _settings(of, *(f"train.{key}" for key in keys)), CONFIG
+    if of.run.settings.get("train.batch_size") == "auto":
+        yield f"The batch size that was chosen: {of.run.record['batch_size']}", RUN
     for section in ("loss.", "optimizer.", "schedule."):
         yield _settings(of, section), CONFIG
     usual = {f"augment.{key}": with_lists(value) for key, value in dataclasses.asdict(AugmentConfig()).items()}

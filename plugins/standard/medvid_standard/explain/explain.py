@@ -139,7 +139,7 @@ def explain(
     asked = Asked(model)
     how = METHODS[method](asked, info)
     config_file = None if isinstance(model_or_run, nn.Module) else config_beside(model_file(model_or_run))
-    opened = open_videos(info, Path(path), overlap, 1, front.device, settings, config_file)
+    opened = open_videos(info, path, overlap, 1, front.device, settings, config_file)
     model.to(front.device)
     made = made_by(model, overlap=overlap, data=list(settings), output=output, wanted=wanted, method=method)
     results = CaseFolders(Path(out), "explanation", made, opened)

@@ -8,7 +8,7 @@ from pathlib import Path
 from medvid_core.compose import DEFAULT_DATASET, compose
 from medvid_core.data.cases import Index
 from medvid_core.engine.devices import accelerator
-from medvid_core.engine.open_data import index_data, require_one_key
+from medvid_core.engine.open_data import index_data, require_same_data
 from medvid_core.engine.open_videos import is_loose, loose_videos
 from medvid_core.engine.prepare_videos import PreparedCases, plan_preparation, prepare_index
 from medvid_core.engine.progress import Progress
@@ -48,7 +48,7 @@ def prepare_dataset(model: str, data: str | None, settings: Sequence[str], cache
     progress = Progress(front.is_main_process)
     composed.config.cache = cache or composed.config.cache
     index = loose_videos(loose) if loose else index_data(composed)
-    require_one_key(front, index.cases)
+    require_same_data(front, index.cases)
     if loose:
         found = preparation.prepare(index.cases, composed.config.cache, front, progress)
         index = Index(cases=(), outputs=(), skipped={**index.skipped, **found.skipped})

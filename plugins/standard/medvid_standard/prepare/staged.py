@@ -24,6 +24,7 @@ from medvid_core.errors import DataError, MedvidError
 from medvid_standard.prepare.cache import BusyError, Cache, default_root
 from medvid_standard.prepare.helpers import affordable, helped
 from medvid_standard.prepare.stages import Prepared, Stage, all_ready, prepare_case, wanted
+from medvid_standard.scaling.hosts import require_shared
 
 _MANY = 16
 """Number of cases for which it is worth starting other processes, which takes seconds."""
@@ -61,6 +62,7 @@ class Staged:
             Exception: whatever else a stage raises, with a note of the case.
         """
         root = Path(cache) if cache else default_root()
+        require_shared(front, root, "cache=DIR, or --cache DIR")
         Cache(root).sweep()
         group = waiting_group(front.num_processes)
         mine = cases[front.process_index :: front.num_processes]

@@ -10,7 +10,7 @@ from PIL import Image, ImageDraw
 
 from medvid_core.data.box import Box
 from medvid_core.data.cases import Case
-from medvid_core.data.fan import fan_box, fan_mask
+from medvid_core.data.fan import STREAM, fan_box, fan_mask
 from medvid_core.data.readers import image_size, read_images
 from medvid_core.engine.progress import Progress
 from medvid_core.errors import DataError
@@ -53,7 +53,7 @@ def write_crops(folder: Path, cases: Sequence[Case], how: str, progress: Progres
             rows.append({"case_id": case.case_id, "problem": str(error)})
             continue
         assert box is not None  # something is cropped
-        found = "mask" if how != "estimate" and fan_mask(case) else "estimate"
+        found = "mask" if how != "estimate" and (STREAM in case.streams or fan_mask(case)) else "estimate"
         sides = {"source_height": size[0], "source_width": size[1]}
         rows.append({"case_id": case.case_id, "problem": "", "how": found, **box._asdict(), **sides})
         shown += [_cell(frame, box, case.case_id) for frame in frames]

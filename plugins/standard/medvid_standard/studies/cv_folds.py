@@ -24,7 +24,7 @@ from medvid_core.data.identity import MEMORY, Memory
 from medvid_core.data.splits import check_classes_left, fixes_parts
 from medvid_core.engine.devices import accelerator, waiting_group
 from medvid_core.engine.load import folds_file
-from medvid_core.engine.open_data import damaged_masks, index_data, require_one_key
+from medvid_core.engine.open_data import damaged_masks, index_data, require_same_data
 from medvid_core.engine.prepare_videos import plan_preparation, prepare_index
 from medvid_core.engine.progress import Progress
 from medvid_core.engine.record import fingerprint, read_json, write_json
@@ -278,7 +278,7 @@ def _open_prepared(
         DataError: see `index_data` and `prepare`; or a class has no case left. ConfigError: see `plan_preparation`.
     """
     index = index_data(composed)
-    require_one_key(front, index.cases)
+    require_same_data(front, index.cases)
     preparation = plan_preparation(plugins, composed.config.preprocess, input_spec(composed).streams)
     if preparation is None:
         return index, list(index.cases)

@@ -1,0 +1,77 @@
+"""Time and memory of a training step with ``train.compile`` and with ``train.checkpointing``.
+
+Run from the repository: ``python benchmarks/scaling.py > benchmarks/results/scaling.md``. It calls the training loop's
+own step, on the device that training would use. On a CPU, add ``--preset small``.
+"""
+
+from __future__ import annotations
+
+import argparse
+import datetime
+import functools
+import statistics
+import sys
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+
+import torch
+from measuring import MIB, interleaved, machine, seconds, table
+from systems import SYSTEMS, first_batch
+
+from medvid_core import plugins
+from medvid_core.compose import compose
+from medvid_core.engine.devices import accelerator
+from medvid_core.engine.session import Start, open_session
+from medvid_core.engine.train import _step
+from medvid_standard.scaling.allocator import reuse_freed_memory
+from medvid_standard.scaling.batch_size import peak_bytes
+
+MODELS = {"unet": SYSTEMS["vivim"], **SYSTEMS}
+HEAD = ["model", "train.…=true", "step, ms", "speed-up", "first step, s", "memory, MiB"]
+
+NOTES = """
+Medians of {rounds} steps, measured in turns on one batch; speed-ups refer to the model's first row. The *first step*
+includes compiling. *memory*: the peak of the tensors that a step allocates; not measured for compiled steps."""
+
+
+def measure(model: str, preset: str, ways: Sequence[str], rounds: int) -> list[list[str]]:
+    """Return a row for training as usual, and one for each setting in ``ways``."""
+    device, steps, rest = accelerator().device, {}, {}
+    for way in ("", *ways):
+        settings = [f"preset={preset}", MODELS[model], *([f"train.{way}=true"] if way else [])]
+        with tempfile.TemporaryDirectory() as folder:
+            composed = compose(plugins.registry(), model, None, settings)
+            session = open_session(Start(composed=composed, registry=plugins.registry(), directory=Path(folder)))
+        session.model.train()
+        steps[way] = functools.partial(_step, session, [first_batch(session)], 1e-5, False)
+        first = seconds(steps[way], device)
+        rest[way] = [f"{first:.1f}", "–" if way == "compile" else f"{peak_bytes(steps[way], device) / MIB:.0f}"]
+    times = {
+        way: statistics.median(each) for way, each in interleaved(steps, dict.fromkeys(steps, rounds), device).items()
+    }
+    return [
+        [model, way or "–", f"{1000 * times[way]:.0f}", f"{times[''] / times[way]:.2f}", *rest[way]] for way in steps
+    ]
+
+
+def main(words: Sequence[str] | None = None) -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--models", nargs="+", choices=MODELS, default=list(MODELS))
+    parser.add_argument("--ways", nargs="+", choices=("compile", "checkpointing"), default=["compile", "checkpointing"])
+    parser.add_argument("--preset", default="full")
+    parser.add_argument("--rounds", type=int, default=15)
+    arguments = parser.parse_args(words)
+    print(f"# A training step, preset {arguments.preset}\n\n{machine(accelerator().device)} {datetime.date.today()}.\n")
+    rows = []
+    for model in arguments.models:
+        torch.compiler.reset()
+        rows += measure(model, arguments.preset, arguments.ways, arguments.rounds)
+    print(table(HEAD, rows))
+    print(NOTES.format(rounds=arguments.rounds))
+    return 0
+
+
+if __name__ == "__main__":
+    reuse_freed_memory()
+    sys.exit(main())

@@ -1,0 +1,94 @@
+"""Compute a frozen encoder's features ahead of training, on any number of processes and hosts.
+
+Give it the options and settings of the training to come: it fills the cache with exactly the windows that this training
+and its evaluation read. A command that was stopped goes on where it was.
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections import defaultdict
+from dataclasses import replace
+from pathlib import Path
+
+from medvid_core import plugins
+from medvid_core.cli.weights import add_weights, settle_weights
+from medvid_core.compose import compose
+from medvid_core.data.loader import TrainingClips
+from medvid_core.data.sampling import ClipKey
+from medvid_core.engine.case_folders import report_failed
+from medvid_core.engine.devices import gathered, waiting_group
+from medvid_core.engine.session import Session, Start, build_session, plan_batches
+from medvid_core.errors import ConfigError, DataError
+from medvid_encoders.features import CachedFeatures
+from medvid_standard.scaling.hosts import require_shared
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the options of ``features``."""
+    parser.add_argument("--model", metavar="NAME", help="probe or segmenter")
+    parser.add_argument("--data", metavar="NAME|PATH", help="a data set by name, or a folder or file of your own")
+    parser.add_argument("--config", metavar="FILE", type=Path, help="settings from a YAML file")
+    add_weights(parser)
+    parser.add_argument("settings", metavar="key=value", nargs="*", help="the settings of the training")
+
+
+def run(arguments: argparse.Namespace) -> None:
+    """Carry out ``features``."""
+    registry, listed = plugins.registry(), settle_weights(arguments)
+    composed = compose(registry, arguments.model, arguments.data, arguments.settings, arguments.config, listed)
+    start = Start(
+        composed=composed, registry=registry, directory=Path(), weights=arguments.weights, source=arguments.source
+    )
+    fill_cache(build_session(start))
+
+
+def fill_cache(session: Session) -> None:
+    """Compute the features that a training will read, each process those of its share of the cases.
+
+    Raises:
+        ConfigError: the model caches none, or hosts do not share the cache. DataError: some cases cannot be read;
+            raised after all others are done.
+    """
+    front, progress, config = session.accelerator, session.progress, session.composed.config
+    windows = replace(session.scorer.windows, clips=session.scorer.clips.of(session.network.to(front.device).eval()))
+    if not isinstance(features := windows.clips.features, CachedFeatures):
+        raise ConfigError(
+            f"{config.model.name} caches no features with these settings. That takes probe or segmenter, with "
+            "model.tuning=frozen and a model.cache other than none."
+        )
+    require_shared(front, features.cache.root, "cache=DIR")
+    if session.training_clips.features is None:
+        progress.say("note     training clips are left out: they are augmented, unless augment.preset=none")
+    training = session.data.splits["train"]
+    clips = TrainingClips(training, session.items, session.training_clips, config.augment, config.seed)
+    scored = [case for part in dict.fromkeys(("val", session.reported)) for case in session.data.splits[part]]
+    rank, processes, failed = front.process_index, front.num_processes, {}
+    group = waiting_group(processes)
+    with progress:
+        for keys in progress.track(_own_keys(session), "training cases"):
+            failed |= {sample["case_id"]: sample["problem"] for key in keys if (sample := clips[key])["problem"]}
+        for case in progress.track(scored[rank::processes], "scored cases"):
+            try:
+                for _ in windows.batches(case):
+                    pass
+            except DataError as error:
+                failed[case.case_id] = str(error)
+    failed = gathered(failed, processes, group)
+    progress.say(f"kept in  {features.cache.root}")
+    report_failed(failed)
+
+
+def _own_keys(session: Session) -> list[list[ClipKey]]:
+    """Return the clips of all epochs for each training case in this process's share; none if they are not cached."""
+    front, train = session.accelerator, session.composed.config.train
+    if session.training_clips.features is None:
+        return []
+    if train.batch_size == "auto":  # not chosen yet: take all clips of all epochs
+        train.batch_size, train.accumulate, train.max_steps = 1, 1, None
+    found = defaultdict(list)
+    for keys in plan_batches(session, int(train.batch_size), rank=0, processes=1):
+        for key in keys:
+            if (case := session.items[key.item].case) % front.num_processes == front.process_index:
+                found[case].append(key)
+    return list(found.values())

@@ -1,0 +1,1 @@
+"""Train larger models, faster, on more machines: compiling, checkpointing, sharding, and several hosts."""

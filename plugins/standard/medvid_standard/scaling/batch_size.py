@@ -1,0 +1,142 @@
+"""``train.batch_size=auto``: the largest batch that fits into memory."""
+
+from __future__ import annotations
+
+import math
+import os
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import psutil
+import torch
+from accelerate.utils import convert_to_fp32, gather_object
+from torch import Tensor
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from medvid_core.data.cases import Sample
+from medvid_core.data.loader import TrainingClips, collate, to_device
+from medvid_core.data.sampling import ClipKey
+from medvid_core.engine.session import Session, plan_batches
+
+SHARE_OF_GPU, SHARE_OF_HOST = 0.8, 0.5
+"""How much of the memory a step may take. The rest is for fragmentation, loading and other programs."""
+
+FEWEST_STEPS = 8
+"""Steps that an epoch keeps, however much memory there is: few large steps learn little."""
+
+_COPIES = {"sgd": 1, "madgrad": 3}
+"""Size of an optimiser's state, in copies of the weights; Adam keeps two."""
+
+
+def largest_batch(session: Session) -> int:
+    """Return the batch size over all processes, and note how it was chosen.
+
+    Each process doubles its micro-batch while the memory of a trial step suggests that twice as much will fit. The
+    limit is a share of all memory, not of what is free, so that the same machine always gives the same answer.
+    """
+    front, config = session.accelerator, session.composed.config
+    parts = front.num_processes * config.train.accumulate
+    most = plan_batches(session, parts, 0, 1).items // (FEWEST_STEPS * parts)
+    clips = TrainingClips(
+        session.data.splits["train"], session.items, session.training_clips, config.augment, config.seed
+    )
+    session.progress.say("trying batch sizes")
+    sample = clips[ClipKey(0, 0, 0)]
+    session.network.to(front.device).train()
+    room, size = usable_bytes(front.device) - _held_bytes(session), 1
+    while 2 * size <= most and (needed := step_bytes(session, sample, 2 * size)) <= room:
+        size *= 2
+        if 2 * needed > room:  # not tried: on a CPU, the system would kill the process
+            break
+    size = min(gather_object([size]))
+    why = "not fit into memory" if 2 * size <= most else f"leave fewer than {FEWEST_STEPS} steps in an epoch"
+    session.notes.append(f"train.batch_size=auto chose {size * parts}: twice as much would {why}")
+    return size * parts
+
+
+def usable_bytes(device: torch.device) -> float:
+    """Return the memory that one process may use for training."""
+    if device.type == "cuda":
+        return SHARE_OF_GPU * torch.cuda.get_device_properties(device).total_memory
+    limits = [psutil.virtual_memory().total]
+    with suppress(OSError):  # a container or a cluster's job: the limit may be set on any group above this one
+        group = Path("/sys/fs/cgroup" + Path("/proc/self/cgroup").read_text("ascii").rpartition("::")[2].strip())
+        files = [each / "memory.max" for each in (group, *group.parents)]
+        limits += [
+            int(text) for file in files if file.is_file() and (text := file.read_text("ascii").strip()).isdigit()
+        ]
+    return float(SHARE_OF_HOST * min(limits) / int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
+
+
+def _held_bytes(session: Session) -> float:
+    """Return what a process holds between steps: weights, their average, the optimiser's state, DDP's buckets."""
+    config, weights = session.composed.config, list(session.network.parameters())
+    processes = session.accelerator.num_processes
+    copies = _COPIES.get(config.optimizer.name, 2) + (processes > 1 and not config.train.shard)
+    held = sum(weight.nbytes * (1 + bool(config.train.ema) + copies * weight.requires_grad) for weight in weights)
+    return held / processes if config.train.shard else held
+
+
+def step_bytes(session: Session, sample: Sample, size: int) -> float:
+    """Return the peak of what a step on ``size`` copies of a clip allocates; infinite if the GPU runs out."""
+    front, network = session.accelerator, session.network
+
+    def step() -> None:
+        batch = to_device(collate([sample] * size), front.device)
+        with front.autocast():
+            outputs = convert_to_fp32(network(batch))
+        torch.stack(list(session.loss(outputs, batch).values())).sum().backward()  # type: ignore[no-untyped-call]
+
+    try:
+        with unchanged(list(network.buffers())):
+            return peak_bytes(step, front.device)
+    except torch.OutOfMemoryError:
+        return math.inf
+    finally:
+        network.zero_grad()
+
+
+def peak_bytes(step: Callable[[], object], device: torch.device) -> float:
+    """Return the most memory that the tensors made by a call take at one time."""
+    if device.type == "cuda":
+        torch.cuda.reset_peak_memory_stats(device)
+        before = torch.cuda.memory_allocated(device)
+        step()
+        return torch.cuda.max_memory_allocated(device) - before
+    with _Tensors() as tensors:
+        step()
+    return tensors.peak
+
+
+class _Tensors(TorchDispatchMode):
+    """Counts the bytes of the tensors that operations return, as long as they live."""
+
+    def __init__(self) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.sizes: dict[int, int] = {}
+        self.peak = 0
+
+    def __torch_dispatch__(self, operation: Any, types: Any, inputs: Any = (), named: Any = None) -> Any:
+        result = operation(*inputs, **(named or {}))
+        if operation.is_view or operation._schema.is_mutable:  # these return what exists
+            return result
+        for tensor in result if isinstance(result, tuple | list) else [result]:
+            if isinstance(tensor, Tensor) and id(storage := tensor.untyped_storage()) not in self.sizes:
+                self.sizes[id(storage)] = storage.nbytes()
+                weakref.finalize(storage, self.sizes.pop, id(storage))
+        self.peak = max(self.peak, sum(self.sizes.values()))
+        return result
+
+
+@contextmanager
+def unchanged(buffers: Sequence[Tensor]) -> Iterator[None]:
+    """Restore buffers, such as batch statistics, after the block."""
+    before = [buffer.clone() for buffer in buffers]
+    try:
+        yield
+    finally:
+        for buffer, values in zip(buffers, before, strict=True):
+            buffer.copy_(values)

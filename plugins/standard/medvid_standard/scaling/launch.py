@@ -1,0 +1,55 @@
+"""What surrounds every command: the launcher's settings, the other processes, a full GPU. Imports no torch."""
+
+from __future__ import annotations
+
+import os
+import sys
+from argparse import Namespace
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+
+from medvid_core.errors import ConfigError, MedvidError
+from medvid_standard.scaling.allocator import reuse_freed_memory
+
+
+@contextmanager
+def launched(arguments: Namespace) -> Iterator[None]:
+    """Run a command with all processes that the launcher started.
+
+    Raises:
+        MedvidError: the launcher's settings cannot be used, a GPU's memory is full, or as `hosts.together`.
+    """
+    reuse_freed_memory()
+    _check_launcher()
+    several = int(os.environ.get("WORLD_SIZE", "1")) > 1
+    if several:
+        from medvid_standard.scaling.hosts import together
+    try:
+        with together(arguments) if several else nullcontext():
+            yield
+    except RuntimeError as error:
+        if type(error).__name__ != "OutOfMemoryError":  # PyTorch's; importing it would take seconds
+            raise
+        raise MedvidError(
+            "The GPU's memory is full. In training, use a smaller train.batch_size, with more train.accumulate for the "
+            "same result, train.checkpointing=true or a smaller clip.size; in evaluation, evaluate.batch_size=1."
+        ) from error
+
+
+def _check_launcher() -> None:
+    """Refuse what ``accelerate launch`` would do behind a run's back, and say if processes were not joined."""
+    for name in ("FSDP", "DEEPSPEED", "MEGATRON_LM"):
+        if os.environ.get(f"ACCELERATE_USE_{name}", "").lower() == "true":
+            raise ConfigError(
+                f"accelerate launch is set to use {name}, which medvid can neither evaluate nor save. Start it with "
+                "--multi_gpu instead, and shard the network with train.shard=true."
+            )
+    if {"WORLD_SIZE", "PMI_SIZE", "OMPI_COMM_WORLD_SIZE"} & os.environ.keys():
+        return
+    if {"ACCELERATE_DYNAMO_BACKEND", "MASTER_PORT"} <= os.environ.keys():
+        alone = "accelerate launch started only one; give it --multi_gpu instead of --cpu, also without a GPU"
+    elif int(os.environ.get("SLURM_STEP_NUM_TASKS", "1")) > 1:
+        alone = "each task of srun works alone; to share the work, let srun start torchrun"
+    else:
+        return
+    print(f"runs on  1 process: {alone}", file=sys.stderr)

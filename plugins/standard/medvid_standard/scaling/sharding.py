@@ -1,0 +1,136 @@
+"""``train.shard``: each process holds a part of the weights, gradients and optimiser state (FSDP2).
+
+Model files and checkpoints are whole, so a run can resume on any number of processes.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+from accelerate import FullyShardedDataParallelPlugin
+from accelerate.utils import fsdp2_prepare_model
+from torch import Tensor, distributed, nn
+from torch.distributed.fsdp import FSDPModule
+from torch.distributed.tensor import DTensor, distribute_tensor
+from torch.utils._pytree import tree_map_only
+
+from medvid_core.engine.checkpoint import save_training
+from medvid_core.engine.session import Session
+from medvid_core.errors import ConfigError, few
+from medvid_standard.scaling.strategies import Tuned
+
+
+class Sharded(Tuned):
+    """Fully sharded data parallelism (Zhao et al., PyTorch FSDP, VLDB 2023).
+
+    Raises:
+        ConfigError: the network cannot be sharded, or not in this precision.
+    """
+
+    def __init__(self, session: Session) -> None:
+        super().__init__(session)
+        blocks = self.blocks("train.shard")
+        self.classes = sorted({type(block).__name__ for block in blocks})
+        if self.train.precision == "fp16":
+            raise ConfigError("train.shard does not scale gradients, as fp16 needs. Use train.precision=bf16.")
+        if self.front.device.type == "cpu" and torch.accelerator.is_available():  # FSDP would choose it unasked
+            raise ConfigError("train.shard cannot run on the CPU of a machine with a GPU. Leave it out.")
+        if scalars := [name for name, weight in session.network.named_parameters() if not weight.ndim]:
+            raise ConfigError(f"train.shard cannot divide weights without any axis: {few(scalars)}. Leave it out.")
+        if self.unused and not hasattr(FSDPModule, "set_reduce_scatter_unused_params"):
+            raise ConfigError("train.shard needs a newer PyTorch for this model, which leaves some weights unused.")
+        session.notes.append(
+            f"the network is sharded over {self.front.num_processes} processes in {len(blocks)} blocks"
+        )
+
+    def distributed(self) -> nn.Module:
+        """Shard the network, its moving average and the optimiser's state."""
+        session, network = self.session, self.session.network
+        before = dict(network.named_parameters())
+        self.outline = _copy_with(network, {name: weight.to("meta") for name, weight in before.items()})
+        for each in (network, session.average) if session.average is not None else (network,):
+            self._shard(each)
+        if self.unused:  # processes may use different ones, but must exchange the same gradients
+            assert isinstance(network, FSDPModule)
+            network.set_reduce_scatter_unused_params(True)
+        parts: dict[Tensor, Any] = {before[name]: part for name, part in network.named_parameters()}
+        for group in session.optimizer.param_groups:
+            group["params"] = [parts[weight] for weight in group["params"]]
+        state = session.optimizer.state
+        for weight in list(state):
+            state[parts[weight]] = {name: _part_of(value, parts[weight]) for name, value in state.pop(weight).items()}
+        return network
+
+    def _shard(self, network: nn.Module) -> None:
+        """Let Accelerate shard a network. Its ``prepare`` would do so only on GPUs, and use DDP on a CPU unasked."""
+        network.to(memory_format=torch.contiguous_format)
+        for module in (network, *(each for each in network.modules() if type(each).__name__ in self.classes)):
+            module.register_forward_hook(_without_views)
+        self.front.state.fsdp_plugin = FullyShardedDataParallelPlugin(
+            fsdp_version=2, auto_wrap_policy="transformer_based_wrap", transformer_cls_names_to_wrap=self.classes
+        )
+        fsdp2_prepare_model(self.front, network)
+        assert all(isinstance(weight, DTensor) for weight in network.parameters())
+
+    def backward(self, loss: Tensor) -> None:
+        """Add the gradients; a weight that no process has used gets none, or it would decay."""
+        super().backward(loss)
+        weights = [self.session.network.get_parameter(name) for name in self.unused]
+        parts = {weight: weight.grad.to_local() for weight in weights if isinstance(weight.grad, DTensor)}
+        if parts:
+            counts = torch.stack([part.count_nonzero() for part in parts.values()])
+            distributed.all_reduce(counts)
+            for weight, count in zip(parts, counts.tolist(), strict=True):
+                weight.grad = weight.grad if count else None
+
+    def whole(self, network: nn.Module) -> nn.Module:
+        """Return a whole copy: processes score different numbers of cases, so they cannot exchange weights."""
+        return super().whole(self._assembled(network, self.front.device))
+
+    def save(self, path: Path) -> None:
+        """Gather everything, tensor by tensor, in the main process's CPU memory, and write it."""
+        session = self.session
+        place = torch.device("cpu" if session.run.main else "meta")
+        network = self._assembled(session.network, place)
+        average = None if session.average is None else self._assembled(session.average, place)
+        optimizer = copy.copy(session.optimizer)
+        optimizer.state = copy.copy(optimizer.state)
+        for weight in (weight for weight in session.network.parameters() if weight in optimizer.state):
+            slots = sorted(optimizer.state[weight].items())
+            optimizer.state[weight] = {name: _gathered(value, place) for name, value in slots}
+        if session.run.main:
+            save_training(path, network, optimizer, average, vars(session.state))
+
+    def _assembled(self, sharded: nn.Module, device: torch.device) -> nn.Module:
+        tensors = [*sharded.named_parameters(), *sharded.named_buffers()]
+        return _copy_with(self.outline, {name: _gathered(tensor, device) for name, tensor in tensors})
+
+
+def _without_views(module: nn.Module, inputs: Any, outputs: Any) -> Any:
+    """Copy outputs that are views: changed in place, they would lose FSDP's hook and give wrong gradients."""
+    return tree_map_only(Tensor, lambda each: each if each._base is None else each.clone(), outputs)
+
+
+def _gathered(value: Any, device: torch.device) -> Any:
+    """Return the whole of a sharded tensor on a device; anything else as it is."""
+    return value.detach().full_tensor().to(device) if isinstance(value, DTensor) else value
+
+
+def _part_of(value: Tensor, weight: DTensor) -> Tensor:
+    """Return this process's part of a value of the optimiser's state; counters stay whole."""
+    if not value.ndim:
+        return value.to(weight.device)
+    part = distribute_tensor(value.contiguous(), weight.device_mesh, weight.placements, src_data_rank=None)
+    return part.clone()  # a view would keep the whole alive
+
+
+def _copy_with(network: nn.Module, tensors: Mapping[str, Tensor]) -> nn.Module:
+    """Return a copy of a network in which the named parameters and buffers are replaced; tied ones stay tied."""
+    replaced: dict[int, Any] = {id(old): tensors[name] for name, old in network.named_buffers() if name in tensors}
+    for name, old in network.named_parameters():
+        replaced[id(old)] = nn.Parameter(tensors[name].detach(), old.requires_grad)
+    return copy.deepcopy(network, replaced)

@@ -1,0 +1,134 @@
+"""``train.shard`` with two real processes: each holds its part, and the result is that of whole copies."""
+
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+pytestmark = pytest.mark.slow
+
+COMMON = "preset=tiny train.max_steps=4 train.batch_size=4 evaluate.overlays=0 optimizer.clip_norm=0.1"
+ECHO = "dataset.cases=9 dataset.frames=6 dataset.size=[48,48]"
+MODELS = {
+    "vivim": f"{ECHO} train.ema=0.9",
+    "medivista-sam": f"{ECHO} model.prompt_rate=0.4",
+    "segmenter": f"{ECHO} model.tuning=lora train.accumulate=2",
+    "probe": "dataset.patients=9 model.tuning=full train.checkpointing=true",
+    "cnn-mamba": "dataset.patients=9",
+}
+
+DRIVER = """
+import json, os, sys
+from torch.distributed.tensor import DTensor
+from medvid_core.cli.main import main
+from medvid_core.engine import train
+
+def held(tensors):
+    tensors = [each for each in tensors if each.ndim]
+    parts = [each.to_local() if isinstance(each, DTensor) else each for each in tensors]
+    return {
+        "whole": sum(each.nbytes for each in tensors),
+        "own": sum(each.untyped_storage().nbytes() for each in parts),
+        "dtensors": all(isinstance(each, DTensor) for each in tensors),
+        "devices": sorted({each.device.type for each in parts}),
+    }
+
+def step(session, batches, lr, stop, real=train._step):
+    values, stop = real(session, batches, lr, stop)
+    found = {"weights": held(session.network.parameters())}
+    found["optimizer"] = held(value for slots in session.optimizer.state.values() for value in slots.values())
+    (session.run.directory / f"held-{os.environ['RANK']}.json").write_text(json.dumps(found))
+    return values, stop or (session.run.directory.name == "stopped" and session.state.step == 1)
+
+train._step = step
+for line in sys.argv[1:]:
+    try:
+        main(line.split())
+    except SystemExit:
+        assert "--out stopped" in line
+"""
+
+
+def by_two(folder, *lines, gpus=False):
+    """Run commands one after the other, in the same two processes."""
+    (folder / "driver.py").write_text(DRIVER)
+    launch = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc_per_node", "2", "driver.py")
+    hidden = {} if gpus else {"CUDA_VISIBLE_DEVICES": ""}
+    environment = {**os.environ, "OMP_NUM_THREADS": "1", "XDG_CACHE_HOME": str(folder), **hidden}
+    done = subprocess.run(
+        [*launch, *lines], cwd=folder, env=environment, capture_output=True, text=True, timeout=1100, check=False
+    )
+    assert done.returncode == 0, done.stderr
+
+
+def training(model, more):
+    return f"--model {model} {COMMON} {MODELS[model]} {more}"
+
+
+@pytest.fixture(scope="module")
+def runs(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("sharded")
+    lines = [training(model, f"train.shard={on} --out {model}-{on}") for model in MODELS for on in ("true", "false")]
+    by_two(folder, *lines, training("vivim", "train.shard=true --out stopped"), "train --resume stopped")
+    return folder
+
+
+def held(run):
+    return [json.loads((run / f"held-{rank}.json").read_text()) for rank in range(2)]
+
+
+def logged(run, key):
+    lines = map(json.loads, (run / "metrics.jsonl").read_text().splitlines())
+    return [line[key] for line in lines if key in line]
+
+
+@pytest.mark.parametrize("model", MODELS)
+@pytest.mark.parametrize("what", ["weights", "optimizer"])
+def test_each_process_holds_only_its_part(runs, model, what):
+    for process in held(runs / f"{model}-true"):
+        assert process[what]["dtensors"]
+        assert process[what]["own"] < 0.56 * process[what]["whole"]
+    for process in held(runs / f"{model}-false"):
+        assert not process[what]["dtensors"]
+        assert process[what]["own"] >= process[what]["whole"]
+
+
+@pytest.mark.parametrize("model", MODELS)
+def test_sharding_changes_no_result(runs, model):
+    sharded, copies = runs / f"{model}-true", runs / f"{model}-false"
+    for key in ("loss", "grad_norm"):
+        assert logged(sharded, key) == pytest.approx(logged(copies, key), rel=1e-3)
+    records = [json.loads((run / "run.json").read_text()) for run in (sharded, copies)]
+    assert records[0]["best"] == pytest.approx(records[1]["best"], abs=1e-3)
+    for file in ("model.safetensors", "checkpoints/last.safetensors"):
+        ours, theirs = (load_file(run / file) for run in (sharded, copies))
+        assert {name: each.shape for name, each in ours.items()} == {name: each.shape for name, each in theirs.items()}
+
+
+def test_weights_that_no_process_uses_do_not_decay(runs):
+    """With four prompts in ten clips, the processes use different weights; nobody draws a mask as a prompt."""
+    sharded, copies = (load_file(runs / f"medivista-sam-{on}" / "model.safetensors") for on in ("true", "false"))
+    unused = [name for name in sharded if name.startswith("prompt_encoder.mask_downscaling")]
+    assert unused
+    for name in unused:
+        assert torch.equal(sharded[name], copies[name])
+
+
+def test_a_sharded_run_resumes_to_the_bit(runs):
+    assert json.loads((runs / "stopped" / "run.json").read_text())["status"] == "done"
+    for file in ("model.safetensors", "checkpoints/last.safetensors"):
+        resumed, straight = (load_file(runs / run / file) for run in ("stopped", "vivim-true"))
+        torch.testing.assert_close(resumed, straight, rtol=0, atol=0)
+
+
+@pytest.mark.skipif(torch.cuda.device_count() < 2, reason="needs two GPUs")
+def test_on_gpus_the_weights_are_dtensors(tmp_path):
+    by_two(tmp_path, training("probe", "train.shard=true train.precision=bf16 --out run"), gpus=True)
+    for process in held(tmp_path / "run"):
+        assert process["weights"]["dtensors"]
+        assert process["weights"]["devices"] == ["cuda"]
+        assert process["weights"]["own"] < 0.56 * process["weights"]["whole"]
