@@ -53,6 +53,8 @@ from medvid_core.tasks import Task, task_named
 
 DEFAULT_DATASET = "echo-phantom"
 
+_CREDENTIALS = re.compile(r"://[^/]*:.*@|https?://[^/]*@|\?", re.IGNORECASE)
+"""In a URL: a password, a token in place of the user, or a query, which may be a signature."""
 
 C = TypeVar("C")
 
@@ -312,11 +314,18 @@ def preset_settings(spec: ModelSpec, name: str) -> Settings:
     return spec.presets.get(name, {})
 
 
-def located(place: str | Path) -> Any:
-    """Return a path as a `Path`, and a URL as text. ConfigError: the URL holds credentials, which runs would record."""
-    if "://" in str(place) and re.search(r"://[^/]*:.*@|(?i:https?)://[^/]*@|\?", str(place)):
+def located(place: str | Path) -> Path | str:
+    """Return a path as a `Path`, and a URL as text.
+
+    Raises:
+        ConfigError: the URL may hold credentials, which a run would record.
+    """
+    text = str(place)
+    if "://" not in text:
+        return Path(place)
+    if _CREDENTIALS.search(text):
         raise ConfigError("A URL must hold no password, token or query (?). Set credentials in the environment.")
-    return str(place).rstrip("/") if "://" in str(place) else Path(place)
+    return text.rstrip("/")
 
 
 def detect_dataset(registry: Registry, root: Path | str) -> DatasetSpec:
@@ -382,12 +391,16 @@ def _choose_dataset(registry: Registry, data: str | None, user: _Layers, embedde
             root = data
             if user.origin("dataset.name") != "command line":
                 name = None  # a stored configuration names the data it was made with, not the data asked for now
-    place, found = located(root), name is None and root
-    spec = detect_dataset(registry, place) if found else registry.find("dataset", str(name or embedded)).spec
+    place = located(root)
+    if root:
+        root = str(place.resolve()) if isinstance(place, Path) else place
+    if name is None and root:
+        return detect_dataset(registry, place), root
+    spec = registry.find("dataset", str(name or embedded)).spec
     assert isinstance(spec, DatasetSpec)
     if isinstance(place, str) and not spec.urls:
         raise ConfigError(f"dataset={spec.name} reads no URL. Leave it out, or copy the data to a folder.")
-    return spec, place if isinstance(place, str) else root and str(place.resolve())
+    return spec, root
 
 
 def chosen_model(

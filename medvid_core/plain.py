@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Any, TypeVar
 
 T = TypeVar("T")
-_types: Any = functools.cache(typing.get_type_hints)
+_types: Any = functools.cache(typing.get_type_hints)  # slow, and needed for each of a run's cases
 
 
 def parse_json(text: str | bytes) -> Any:

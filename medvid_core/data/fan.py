@@ -128,7 +128,7 @@ def _fits(path: str, video: Source) -> None:
 def fan_mask(case: Case) -> str:
     """Return the file of the fan mask of a case; empty if there is none."""
     if STREAM in case.streams:
-        return next(iter(case.streams[STREAM].paths), "")
+        return next(iter(case.streams[STREAM].paths), "")  # a box has no file
     places = _places(case.streams["video"])
     return next((str(path) for place in places for path in _images(place) if path.is_file()), "")
 

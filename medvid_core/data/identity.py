@@ -35,8 +35,9 @@ MEMORY = "identities.json"
 
 def identify(index: Index) -> Index:
     """Return the data set with the fingerprint of every recording, and each patient under one group."""
-    with ThreadPoolExecutor() as pool:  # files may be remote
-        found = list((map if all(case.recording for case in index.cases) else pool.map)(fingerprint, index.cases))
+    with ThreadPoolExecutor() as pool:  # files may be remote; copies bring their fingerprints, and may be millions
+        each = map if all(case.recording for case in index.cases) else pool.map
+        found = list(each(fingerprint, index.cases))
     count, notes = Counter(found), index.notes
     commonest, most = count.most_common(1)[0] if found else ("", 0)
     nearly_all_alike = 2 * most > len(found) > 2 and len(count) <= 2
@@ -44,10 +45,11 @@ def identify(index: Index) -> Index:
         # as one patient, they would leave too few patients to divide, as in data made up for trials
         count[commonest] = 0
         notes = (*notes, f"{most} of {len(found)} cases hold the same recording: the result says nothing about others")
-    pairs = zip(index.cases, found, strict=True)
-    keys = ((case, "" if not count[key] or (count[key] > 1 and is_blank(case)) else key) for case, key in pairs)
-    cases = tuple(case if case.recording == key else dataclasses.replace(case, recording=key) for case, key in keys)
-    return _joined(_without_false_studies(dataclasses.replace(index, cases=cases, notes=notes)))
+    cases = []
+    for case, key in zip(index.cases, found, strict=True):
+        recording = "" if not count[key] or (count[key] > 1 and is_blank(case)) else key
+        cases.append(case if case.recording == recording else dataclasses.replace(case, recording=recording))
+    return _joined(_without_false_studies(dataclasses.replace(index, cases=tuple(cases), notes=notes)))
 
 
 def fingerprint(case: Case) -> str:

@@ -116,10 +116,10 @@ def select_cases(
         part, found = _of_the_run(known, cases, split, notes)
     else:
         part, found = _of_others(composed, index, split, settings)
-    if shared := dict.fromkeys(known.republished(found)):
-        found = [case for case in found if case.case_id not in shared]
-        named = few([*shared])
-        notes.append(f"{len(shared)} case(s) left out, which the model learnt from in another data set: {named}")
+    if shared := known.republished(found):
+        left_out = set(shared)
+        found = [case for case in found if case.case_id not in left_out]
+        notes.append(f"{len(shared)} case(s) left out, which the model learnt from in another data set: {few(shared)}")
     if not found and part == "test" and "train" in known.parts.values():
         elsewhere = f" Results on unseen cases are in {loaded.home / 'cv.md'}." if loaded.runs else ""
         raise DataError(

@@ -119,11 +119,11 @@ def find_videos(info: ModelInfo, place: Path | str, settings: Sequence[str], con
         DataError: nothing is there, or nothing readable. ConfigError: several data sets know the layout, or a setting
             does not fit.
     """
-    path = located(place)
-    generated = not Path(path).exists() and normalise(Path(path).as_posix()) in registry().names("dataset")
-    if not generated and not settings and not datasets_for(registry(), path):
-        return loose_videos(Path(path))
-    composed = compose_for(info, Path(path).as_posix() if generated else str(path), settings, config_file)
+    path = Path(place)
+    generated = not path.exists() and normalise(path.as_posix()) in registry().names("dataset")
+    if not generated and not settings and not datasets_for(registry(), located(place)):
+        return loose_videos(path)
+    composed = compose_for(info, path.as_posix() if generated else str(located(place)), settings, config_file)
     if composed.dataset.unlabelled:
         config = composed.config
         root = located(config.data_root) if config.data_root else None
@@ -132,12 +132,6 @@ def find_videos(info: ModelInfo, place: Path | str, settings: Sequence[str], con
         index = index_data(composed)
     cases = [replace(case.only(()), targets={}, frame_targets={}, points={}) for case in index.cases]
     return replace(index, cases=tuple(cases))
-
-
-def is_loose(path: Path, settings: Sequence[str]) -> bool:
-    """Whether something is there whose layout no data set knows, and no setting ``dataset…`` says how to read it."""
-    named = any(word.startswith("dataset") for word in settings)
-    return not named and path.exists() and not datasets_for(registry(), path)
 
 
 def loose_videos(path: Path) -> Index:

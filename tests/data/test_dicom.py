@@ -22,7 +22,7 @@ from pydicom.encaps import encapsulate
 from pydicom.pixels import convert_color_space
 
 from medvid_core.data.cases import Source
-from medvid_core.data.readers import frame_count, image_size, read_images, read_masks
+from medvid_core.data.readers import image_size, read_images, read_masks
 from medvid_core.errors import DataError
 from medvid_core.pseudonyms import pseudonym
 from medvid_standard.datasets import manifest
@@ -92,7 +92,7 @@ def test_grey_is_taken_as_it_is(tmp_path):
     path = write(tmp_path / "a.dcm", pixels, WindowCenter="10", WindowWidth="2")
     images = read_images(source(path), [3, 0, 3])
     np.testing.assert_array_equal(images, np.repeat(pixels[[3, 0, 3]][..., None], 3, -1))
-    assert (frame_count(source(path)), image_size(source(path))) == (4, (6, 10))
+    assert (dicom.probe(str(path)).frames, image_size(source(path))) == (4, (6, 10))
     assert read_images(source(path), []).shape[0] == 0
 
 
@@ -108,7 +108,7 @@ def test_grey_of_fewer_bits_is_stretched(tmp_path, bits):
 
 def test_one_frame_without_a_number_of_frames(tmp_path):
     path = write(tmp_path / "a.dcm", ramp(1), NumberOfFrames=None)
-    assert frame_count(source(path)) == 1
+    assert dicom.probe(str(path)).frames == 1
     np.testing.assert_array_equal(read_images(source(path), [0])[0, ..., 0], ramp(1)[0])
 
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from nibabel.processing import resample_from_to
 
 from medvid_core.data.cases import Source
-from medvid_core.data.readers import frame_count, image_size, read_images, read_masks
+from medvid_core.data.readers import image_size, read_images, read_masks
 from medvid_core.errors import DataError
 from medvid_standard.datasets import manifest
 from medvid_standard.datasets.manifest import ManifestConfig
@@ -56,7 +56,7 @@ def test_bytes_are_taken_as_they_are(tmp_path, name, deep):
     path = write(tmp_path / name, ramp(), deep=deep)
     images = read_images(source(path), [3, 0, 3])
     np.testing.assert_array_equal(images, np.repeat(ramp()[[3, 0, 3]][..., None], 3, -1))
-    assert (frame_count(source(path)), image_size(source(path))) == (4, (6, 10))
+    assert (nifti.probe(str(path)).frames, image_size(source(path))) == (4, (6, 10))
 
 
 def test_other_types_are_scaled_by_one_map_a_file(tmp_path):

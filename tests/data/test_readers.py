@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from PIL import Image
 
 from medvid_core.data.cases import UNLABELLED, Source
-from medvid_core.data.readers import containers, frame_count, image_size, read_images, read_masks, video
+from medvid_core.data.readers import containers, image_size, read_images, read_masks, video
 from medvid_core.data.readers.info import signature
 from medvid_core.errors import DataError
 
@@ -116,7 +116,7 @@ def test_random_access_gives_exactly_the_frames_asked_for(numbered, wanted):
 
 def test_count_and_size_of_every_kind_of_video(numbered):
     source = Source(reader="video", paths=(str(numbered),))
-    assert frame_count(source) == FRAMES
+    assert video.probe(str(numbered)).frames == FRAMES
     assert image_size(source) == (64, 128)
     assert numbers(video.read(str(numbered), range(FRAMES))) == list(range(FRAMES))
 
@@ -287,14 +287,14 @@ def test_truncated_mp4_without_its_index(tmp_path):
     with pytest.raises(
         DataError, match=r"The video .*a\.mp4 cannot be decoded \(.+\)\. Copy it again .* re-encode what is left"
     ):
-        frame_count(Source(reader="video", paths=(str(path),)))
+        video.probe(str(path))
 
 
 def test_truncated_video_whose_header_promises_more(tmp_path):
     """The video … declares 20 frames but holds 13: it is truncated. Copy it again from its source, …"""
     path = write_video(tmp_path / "a.mp4", "mpeg4", noise(20), container_options={"movflags": "faststart"})
     path.write_bytes(path.read_bytes()[: path.stat().st_size // 2])
-    assert frame_count(Source(reader="video", paths=(str(path),))) == 20
+    assert video.probe(str(path)).frames == 20
     with pytest.raises(DataError, match=r"a\.mp4 declares 20 frames but holds \d+: it is truncated\. Copy it again"):
         video.read(str(path), [0])
 
@@ -349,7 +349,6 @@ def test_image_files_come_back_as_they_were(tmp_path, suffix):
     image = np.random.default_rng(0).integers(0, 256, (12, 20, 3), np.uint8)
     path = save(tmp_path / f"a.{suffix}", image, **({"lossless": True} if suffix == "webp" else {}))
     source = Source(reader="frames", paths=(path, path))
-    assert frame_count(source) == 2
     assert image_size(source) == (12, 20)
     np.testing.assert_array_equal(read_images(source, [1, 0, 1]), np.stack([image] * 3))
 
@@ -546,8 +545,6 @@ def test_reader_by_name():
     assert image_size(source) == (4, 6)
     with pytest.raises(DataError, match=r"here:drawn \(frame 3\) holds the values 3"):
         read_masks(source, [3])
-    with pytest.raises(DataError, match=r"here:drawn does not report its number of frames"):
-        frame_count(source)
     with pytest.raises(
         DataError, match=r"here:wrong gave float32 of shape \(1, 4, 6\) for 2 frames; it must give uint8"
     ):

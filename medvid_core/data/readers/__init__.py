@@ -21,7 +21,7 @@ from medvid_core.data.readers.formats import format_named, format_spec
 from medvid_core.errors import DataError
 from medvid_core.specs import resolve
 
-__all__ = ["frame_count", "image_size", "read_images", "read_masks", "read_numbers", "read_stream"]
+__all__ = ["image_size", "read_images", "read_masks", "read_numbers", "read_stream"]
 
 _SHAPES = {"vector": (4, 1, "[T,2,H,W]"), "points": (3, 2, "[T,K,2]")}
 """Kind of a stream of pairs (x, y) → number of its axes, the axis of the pairs, and the shape in words."""
@@ -136,19 +136,6 @@ def read_numbers(source: Source, frames: Sequence[int]) -> Array:
         return np.asarray(given, np.float32)
     except (TypeError, ValueError) as error:
         raise DataError(f"{source.reader or 'A stream of numbers'} gave {given!r}, which are no numbers.") from error
-
-
-def frame_count(source: Source) -> int:
-    """Return the number of frames.
-
-    Raises:
-        DataError: if a file cannot be read, or the source is generated (its `Case` knows).
-    """
-    if source.reader == "frames":
-        return len(source.paths)
-    if _is_file(source):
-        return format_named(source.reader).probe(_only_path(source)).frames
-    raise DataError(f"The reader {source.reader} does not report its number of frames: use that of the case.")
 
 
 def image_size(source: Source) -> tuple[int, int]:

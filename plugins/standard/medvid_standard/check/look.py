@@ -15,12 +15,13 @@ from medvid_core.data.readers import image_size, read_images
 from medvid_core.data.splits import fixes_parts, remarks, split_cases
 from medvid_core.engine.advice import patient_notes
 from medvid_core.engine.open_data import check_parts, index_dataset
-from medvid_core.engine.open_videos import is_loose, loose_videos
+from medvid_core.engine.open_videos import loose_videos
 from medvid_core.engine.progress import Progress
 from medvid_core.errors import ConfigError, DataError, counted, few
 from medvid_core.plugins import registry
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of
+from medvid_standard.datasets.unlabelled import is_loose
 from medvid_standard.formats.burned_in import Marks
 from medvid_standard.formats.dicom_notes import marks_of, name_notes, text_notes
 

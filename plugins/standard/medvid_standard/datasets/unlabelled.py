@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Set
+from collections.abc import Iterator, Sequence, Set
 from dataclasses import replace
 from pathlib import Path
 
+from medvid_core.compose import datasets_for
 from medvid_core.data.cases import Case, Index
 from medvid_core.data.readers import frames
 from medvid_core.data.readers.formats import clip_suffixes, stem
 from medvid_core.errors import DataError
+from medvid_core.plugins import registry
 from medvid_core.pseudonyms import pseudonym
 from medvid_standard.datasets.folders import list_files, list_folders, require_folder
 from medvid_standard.datasets.media import Media, clip_reader, is_cine, list_clips, locate, require_one_kind
@@ -25,6 +27,12 @@ def index(root: Path | None, config: VideosConfig) -> Index:
         DataError: there are no videos.
     """
     return listed(require_folder(root, LAYOUT), nested=True)
+
+
+def is_loose(path: Path, settings: Sequence[str]) -> bool:
+    """Whether something is there whose layout no data set knows, and no setting ``dataset…`` says how to read it."""
+    named = any(word.startswith("dataset") for word in settings)
+    return not named and path.exists() and not datasets_for(registry(), path)
 
 
 def listed(path: Path, nested: bool = False) -> Index:

@@ -9,7 +9,7 @@ from medvid_core.compose import DEFAULT_DATASET, compose
 from medvid_core.data.cases import Index
 from medvid_core.engine.devices import accelerator
 from medvid_core.engine.open_data import index_data, require_same_data
-from medvid_core.engine.open_videos import is_loose, loose_videos
+from medvid_core.engine.open_videos import loose_videos
 from medvid_core.engine.prepare_videos import PreparedCases, plan_preparation, prepare_index
 from medvid_core.engine.progress import Progress
 from medvid_core.engine.record import prepare_lines
@@ -17,6 +17,7 @@ from medvid_core.errors import ConfigError
 from medvid_core.model_info import input_spec
 from medvid_core.plugins import registry
 from medvid_core.specs import PreprocessorSpec
+from medvid_standard.datasets.unlabelled import is_loose
 
 
 def prepare_dataset(model: str, data: str | None, settings: Sequence[str], cache: str = "") -> PreparedCases:

@@ -22,13 +22,14 @@ from medvid_core.data.identity import fingerprint, identify
 from medvid_core.data.readers.formats import format_notes
 from medvid_core.engine.devices import accelerator, gathered, waiting_group
 from medvid_core.engine.open_data import index_dataset
-from medvid_core.engine.open_videos import is_loose, loose_videos
+from medvid_core.engine.open_videos import loose_videos
 from medvid_core.engine.progress import Progress
 from medvid_core.errors import ConfigError, DataError, StoppedError, counted
 from medvid_core.hashes import hash_of
 from medvid_core.plain import parse_json
 from medvid_core.plugins import registry
 from medvid_core.specs import DatasetSpec, resolve
+from medvid_standard.datasets.unlabelled import is_loose
 from medvid_standard.formats.dicom_notes import name_notes
 from medvid_standard.shards.dataset import SUGGESTED
 from medvid_standard.shards.layout import HEAD, INDEX, PREFIX, Head, described, digest, read_head, shard_name
