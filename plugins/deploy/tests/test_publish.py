@@ -207,7 +207,7 @@ def described(name: str = "unet", **changes) -> ModelInfo:
     return replace(planned(name, [MASK], "tiny", {}), **changes)
 
 
-@pytest.mark.parametrize("path", ["C:\\Zyxwell", "~Zyxwell", "models/Zyxwell", "run"])
+@pytest.mark.parametrize("path", ["C:\\Zyxwell", "~Zyxwell", "models/Zyxwell", "Zyxwell.pth", "run"])
 def test_a_path_in_a_setting_is_refused_until_it_is_replaced(path):
     gait = {"name": "medvid-two-stream/gait", "person": path}
     for info, key in [

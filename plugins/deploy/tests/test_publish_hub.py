@@ -154,7 +154,7 @@ def test_the_hub_gets_what_a_folder_gets_and_gives_it_back(hub):
 def test_nothing_goes_into_a_public_repository_unasked(hub, refused):
     hub.private = False
     assert "is public; nothing was sent. Add --public" in refused(*PUSH)
-    assert not (hub.commits or hub.large)
+    assert hub.commits == hub.large == {}
     main([*PUSH, "--public"])
     assert hub.commits
     hub.private = True

@@ -9,6 +9,7 @@ import json
 import os
 import re
 import shutil
+import subprocess
 import sys
 import tempfile
 import threading
@@ -304,6 +305,20 @@ def test_abandoned_uploads_and_folders_of_killed_servers_are_removed(tmp_path, m
                 Path(outside, moved.name).rename(moved)
         assert any(time.sleep(0.02) or not old.parent.exists() for _ in range(5000))
         assert fresh.exists()
+    assert os.listdir(tmp_path) == []
+
+
+def test_a_killed_server_leaves_no_file(tmp_path):
+    program = (
+        "from medvid_deploy.serve.workspace import workspace\n"
+        "with workspace() as folder: (folder / 'clip').touch(); print(flush=True); input()"
+    )
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen([sys.executable, "-c", program], env=os.environ | {"TMPDIR": str(tmp_path)}, **pipes) as page:
+        page.stdout.readline()
+        assert list(tmp_path.glob("*/clip"))
+        page.kill()
+        page.stdout.read()  # ends with the last process that has inherited it
     assert os.listdir(tmp_path) == []
 
 

@@ -30,6 +30,9 @@ UNCHANGED = ("name", "outputs", "clip", *OF_CLIPS)
 UNNAMED = "weights that no plugin lists"
 """Stands for the name of the user's own file."""
 
+_PATH = re.compile(r"[/\\~]|\.(pth?|pyth|ckpt|bin|safetensors|onnx|task|np[yz]|json|ya?ml|csv|txt|png)$", re.IGNORECASE)
+"""A bare file name counts too: training may have run in another folder than push does."""
+
 _TELLING = {
     "a pseudonym or hash": r"[0-9a-f]{16}",
     "a date": r"(?<!\d)(19|20)\d\d[-./]?(0[1-9]|1[0-2])[-./]?[0-3]\d(?!\d)|\b[0-3]?\d[./][0-3]?\d[./](19|20)\d\d\b",
@@ -118,7 +121,7 @@ def _without_paths(section: str, values: Mapping[str, Any], config: str, stated:
     for key, value in values.items():
         if f"{section}.{key}" in stated or value == defaults.get(key):
             continue
-        if any(re.search(r"[/\\~]", text) or os.path.exists(text) for text in _texts(value)):
+        if any(_PATH.search(text) or os.path.exists(text) for text in _texts(value)):
             raise ConfigError(
                 f"{section}.{key}={value} names a file or folder of this machine, and paths may name patients. Say "
                 f"what it is called on the receiver's machine: add {section}.{key}=NAME. The file itself is not sent."

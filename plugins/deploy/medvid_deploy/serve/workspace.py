@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import shutil
+import subprocess
+import sys
 import tempfile
 import threading
 import time
@@ -16,12 +18,20 @@ PREFIX, UPLOADS = "medvid-serve-", "uploads"
 ABANDONED_S = 60.0
 """An upload that has not grown for this long was broken off, or its page was closed before asking for it."""
 
+_REMOVER = """
+import shutil, signal, sys
+signal.signal(signal.SIGINT, signal.SIG_IGN)
+sys.stdin.read()
+shutil.rmtree(sys.argv[1], ignore_errors=True)
+"""
+"""A program whose input ends when the server does, however it dies."""
+
 
 @contextmanager
 def workspace() -> Iterator[Path]:
     """Yield a temporary folder, for its owner only, with a folder `UPLOADS` that is swept meanwhile.
 
-    Folders that killed servers have left are removed first.
+    If this process is killed, a second one removes the folder. Folders that outlived both are removed first.
     """
     for old in Path(tempfile.gettempdir()).glob(f"{PREFIX}*/{UPLOADS}"):
         with suppress(OSError):  # another user's
@@ -31,6 +41,8 @@ def workspace() -> Iterator[Path]:
                 shutil.rmtree(old.parent)
     with tempfile.TemporaryDirectory(prefix=PREFIX) as name, ExitStack() as stack:
         folder, ended = Path(name).resolve(), threading.Event()
+        remover = [sys.executable, "-I", "-S", "-c", _REMOVER, str(folder)]
+        stack.enter_context(subprocess.Popen(remover, stdin=subprocess.PIPE, start_new_session=True))
         with suppress(NoLocksError):  # then no other server can take the lock either
             stack.enter_context(locked(folder / "lock"))
         (folder / UPLOADS).mkdir()
