@@ -200,7 +200,8 @@ def test_three_processes_on_two_hosts_give_the_tables_of_one(hosts):
         ("prepared", "*.frames"),
         ("features", "*.safetensors"),
     ]:
-        assert files(two / folder, pattern) == (expected := files(one / folder, pattern))
+        expected = files(one / folder, pattern)
+        assert files(two / folder, pattern) == expected
         print(f"{folder}/{pattern}: {len(expected)} file(s) equal byte for byte")
     assert not list(hosts.folder.rglob(".shared-*"))
 

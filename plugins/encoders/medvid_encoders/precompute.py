@@ -63,7 +63,8 @@ def fill_cache(session: Session) -> None:
     training = session.data.splits["train"]
     clips = TrainingClips(training, session.items, session.training_clips, config.augment, config.seed)
     scored = [case for part in dict.fromkeys(("val", session.reported)) for case in session.data.splits[part]]
-    rank, processes, failed = front.process_index, front.num_processes, {}
+    rank, processes = front.process_index, front.num_processes
+    failed: dict[str, str] = {}
     group = waiting_group(processes)
     with progress:
         for keys in progress.track(_own_keys(session), "training cases"):

@@ -51,7 +51,7 @@ def largest_batch(session: Session) -> int:
         size *= 2
         if 2 * needed > room:  # not tried: on a CPU, the system would kill the process
             break
-    size = min(gather_object([size]))
+    size = int(min(gather_object([size])))
     why = "not fit into memory" if 2 * size <= most else f"leave fewer than {FEWEST_STEPS} steps in an epoch"
     session.notes.append(f"train.batch_size=auto chose {size * parts}: twice as much would {why}")
     return size * parts
@@ -105,7 +105,7 @@ def peak_bytes(step: Callable[[], object], device: torch.device) -> float:
         torch.cuda.reset_peak_memory_stats(device)
         before = torch.cuda.memory_allocated(device)
         step()
-        return torch.cuda.max_memory_allocated(device) - before
+        return int(torch.cuda.max_memory_allocated(device) - before)
     with _Tensors() as tensors:
         step()
     return tensors.peak

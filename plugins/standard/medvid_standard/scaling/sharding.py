@@ -117,7 +117,7 @@ def _without_views(module: nn.Module, inputs: Any, outputs: Any) -> Any:
 
 def _gathered(value: Any, device: torch.device) -> Any:
     """Return the whole of a sharded tensor on a device; anything else as it is."""
-    return value.detach().full_tensor().to(device) if isinstance(value, DTensor) else value
+    return value.full_tensor().detach().to(device) if isinstance(value, DTensor) else value
 
 
 def _part_of(value: Tensor, weight: DTensor) -> Tensor:
