@@ -80,6 +80,7 @@ class Net(torch.nn.Module):
             x = -x
         if self.way == "random":
             x = x + torch.rand(3, generator=torch.Generator().manual_seed(0))
+        assert self.way != "asserts", "needs a square"
         if self.way == "len":
             x = x.reshape(len(x), 3)
         if self.way == "even" and batch["video"].shape[1] % 2:
@@ -122,7 +123,10 @@ def folder(odd, tmp_path_factory):
     model = odd(
         calibration=(fit,),
         pooling={"pool": "attention", "views": [], "fitted": "SECRET"},
-        preprocess={"name": "gait", "pose": "/data/SECRET/pose.task", "more": ["C:\\SECRET\\raft.pth"]},
+        preprocess={"name": "gait", "pose": "/data/SECRET/pose.task", "more": ["C:\\SECRET", "SECRET.pth", "raft"]},
+        weights={"name": "runs/SECRET.safetensors"},
+        version="1.0+SECRET",
+        fps=(49.873, 61.204),
     )
     home = tmp_path_factory.mktemp("exported")
     save_model(model, home / "model.safetensors")
@@ -158,7 +162,8 @@ def test_the_file_is_valid_and_describes_the_model(folder):
     assert [output.name for output in proto.graph.output] == ["view", "view/raw"]
     about = json.loads({entry.key: entry.value for entry in proto.metadata_props}["medvid"])
     assert (about["clip"]["size"], about["clip"]["mean"]) == ([12, 16], [0.485, 0.456, 0.406])
-    assert about["preprocess"] == {"name": "gait", "pose": "pose.task", "more": ["raft.pth"]}
+    assert about["preprocess"] == {"name": "gait", "pose": "(a file)", "more": ["(a file)", "(a file)", "raft"]}
+    assert about["clip"]["fps"] == [50, 61]  # an exact rate tells one recording from all others
     (output,) = about["outputs"]
     assert (output["classes"], output["activation"]) == (["a", "b", "c"], "softmax")
     assert output["calibration"]["intercept"] == [0, 1, 0]
@@ -203,6 +208,12 @@ def test_notes(odd, changes, words):
     assert words in note
 
 
+def test_a_class_named_like_an_identifier_is_refused(odd, tmp_path):
+    model = odd(outputs=(replace(VIEW, classes=("a", "b", "1.2.840.113619.2.55")),))
+    with pytest.raises(ExportError, match="looks like a DICOM UID"):
+        export(model, tmp_path / "out")
+
+
 def test_a_folder_in_use_is_left_alone(folder, capsys):
     before = (folder / "model.onnx").read_bytes()
     with pytest.raises(SystemExit):
@@ -219,6 +230,7 @@ def slow(*values):
     ("way", "words"),
     [
         ("affine", "the network reads 'affine', but a graph is given only video"),
+        ("asserts", "AssertionError: needs a square"),
         ("edges", "the preprocessor edger computes edges for each clip"),
         slow("wrong", "in view/raw of video"),  # the probabilities are saturated, and agree
         slow("untranslated", "odd.cube has no translation to ONNX. Give the module that calls it a method onnx_tr"),
@@ -249,7 +261,7 @@ def test_an_axis_that_cannot_vary_is_fixed_and_named(odd, way, shape, words, tmp
     assert f"video [{shape}, 3, 12, 16]" in text
     assert words in text
     assert "blacks out text" in text
-    assert "the weights big: research only" in text
+    assert "research only" in text
 
 
 @pytest.mark.slow

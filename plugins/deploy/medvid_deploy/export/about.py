@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from pathlib import PurePosixPath, PureWindowsPath
+import re
+from dataclasses import replace
 from typing import Any, cast
 
 import torch
@@ -15,18 +16,29 @@ from medvid_core.models import describe, model_spec
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import Task, task_of
 from medvid_deploy.export.golden import golden_case
+from medvid_deploy.publish.header import origin_of, public
 
 FORMAT = 1
 """Version of the metadata."""
 
 
+def shareable(model: nn.Module) -> ModelInfo:
+    """Return a model's description by the rules of ``push``, without its own settings and without any path.
+
+    Raises:
+        ConfigError: the name of an output, class or view looks like an identifier.
+    """
+    info = describe(model)
+    found = public(replace(info, config={}, preprocess={}), {}, origin_of(info, ()))
+    return replace(found, preprocess={k: v if k == "name" else _without_paths(v) for k, v in info.preprocess.items()})
+
+
 def metadata(model: nn.Module, most_frames: int | None) -> dict[str, Any]:
     """Return plain data about a model whose graph takes clips of up to so many frames (None: of any length).
 
-    What may name patients, data or folders is left out: the model's own settings, the cases of a calibration, and a
-    fitted pooling.
+    It holds only what is `shareable`, and neither the cases of a calibration nor a fitted pooling.
     """
-    info, causal = describe(model), _is_causal(model)
+    info, causal = shareable(model), _is_causal(model)
     windowed = causal and most_frames is not None
     clip = {name: getattr(info, name) for name in OF_CLIPS}
     clip |= {"channels": info.clip.channels, "mean": info.clip.mean, "std": info.clip.std, "fps": info.fps}
@@ -44,11 +56,11 @@ def metadata(model: nn.Module, most_frames: int | None) -> dict[str, Any]:
         "model": info.name,
         "version": info.version,
         "ensemble_of": len(model) if isinstance(model, Ensemble) else 1,
-        "weights": _without_folders(dict(info.weights)),
+        "weights": dict(info.weights),
         "clip": clip,
         "most_frames": most_frames,
         "streams": {name: source.kind for name, source in golden_case(info).streams.items()},
-        "preprocess": _without_folders(dict(info.preprocess)),
+        "preprocess": dict(info.preprocess),
         "pooling": {key: value for key, value in info.pooling.items() if key != "fitted"},
         "outputs": [_output(output, info, causal and not windowed) for output in info.outputs],
         "notes": notes,
@@ -124,12 +136,11 @@ def _notes(info: ModelInfo) -> list[str]:
     return notes
 
 
-def _without_folders(value: Any) -> Any:
-    """Return settings with every absolute path, of any system, cut to its last name."""
+def _without_paths(value: Any) -> Any:
+    """Return a setting with a placeholder for every path: even a file's name may be a patient's."""
     if isinstance(value, dict):
-        return {key: _without_folders(item) for key, item in value.items()}
+        return {key: _without_paths(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [_without_folders(item) for item in value]
-    if isinstance(value, str) and (PurePosixPath(value).root or PureWindowsPath(value).root or value[:1] == "~"):
-        return PureWindowsPath(value).name
-    return value
+        return [_without_paths(item) for item in value]
+    is_path = isinstance(value, str) and re.search(r"[/\\~]|\.[A-Za-z]\w*$", value)
+    return "(a file)" if is_path else value

@@ -49,6 +49,6 @@ def run(arguments: argparse.Namespace) -> None:
     for note in (*done.fixed, *done.about["notes"]):
         print(f"note     {note}")
     if terms := done.about["weights"].get("terms"):
-        print(f"terms    the file includes the weights {done.about['weights']['name']}: {terms}")
+        print(f"terms    the file builds on other weights ({done.about['weights']['name']}): {terms}")
     print(f"output   {' and '.join(map(str, files))}, {sum(file.stat().st_size for file in files) / 1e6:.1f} MB")
     print(f"use      python {quoted(out / SCRIPT)} frames.npy")

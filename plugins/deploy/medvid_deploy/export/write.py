@@ -24,7 +24,7 @@ from medvid_core.model_info import ModelInfo
 from medvid_core.models import describe, model_spec
 from medvid_core.specs import PreprocessorSpec
 from medvid_deploy.export import TOLERANCE, predict
-from medvid_deploy.export.about import metadata
+from medvid_deploy.export.about import metadata, shareable
 from medvid_deploy.export.golden import answers, arrays, golden_case, graph_inputs
 from medvid_deploy.export.graph import ExportError, Graph, convert, longest, quiet, reason
 
@@ -70,6 +70,7 @@ def export(model: nn.Module, out: Path, tolerance: float = TOLERANCE) -> Exporte
     out.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=".export-", dir=out.parent, ignore_cleanup_errors=True) as temporary:
         try:
+            shareable(model)  # refuses before the slow part
             _require_inputs(model)
             exported = _most_general(model, Path(temporary), tolerance)
         except MedvidError as error:
@@ -97,13 +98,13 @@ def _require_inputs(model: nn.Module) -> None:
     try:
         with quiet(), torch.no_grad():
             Graph(model)(batch)
-    except DataError as error:
-        if model_spec(info.name).prompts:
+    except MedvidError as error:
+        if isinstance(error, DataError) and model_spec(info.name).prompts:
             raise ExportError("it segments only what a prompt points at, and a graph takes no prompts") from error
         raise
     except KeyError as error:
         raise ExportError(f"the network reads {error}, but a graph is given only {', '.join(batch)}") from error
-    except (RuntimeError, ValueError, IndexError) as error:
+    except Exception as error:  # a stranger's network may raise anything
         given = ", ".join(f"{name} {list(value.shape)}" for name, value in batch.items())
         raise ExportError(f"the network fails on the synthetic clip ({given}): {reason(error)}") from error
 
