@@ -29,6 +29,8 @@ from medvid_core.model_info import ModelInfo, terms_of
 from medvid_core.models import Base, model_spec, planned, sha256
 from medvid_core.tables import read_rows, write_rows
 from medvid_deploy.publish import header
+from medvid_deploy.serve.page import SYNTHETIC, heading
+from medvid_deploy.serve.server import purpose
 from medvid_standard.calibration.findings import Finding
 
 ROOT = Path(__file__).parents[3]
@@ -155,6 +157,15 @@ def test_numbers_belong_to_these_weights_and_to_enough_cases(refused):
     run("push run few")
     assert "4 studies\n\nLeft out" in card("few")
     assert "ccuracy" not in card("few")
+
+
+@pytest.mark.parametrize("root", ["", "data.csv"])
+def test_card_and_page_say_if_the_training_data_were_synthetic(root):
+    amend("run/run.json", dataset=json.loads(Path("run/run.json").read_text())["dataset"] | {"root": root})
+    run("push run shared")
+    assert ("synthetic, no patients" in card()) == (not root)
+    for folder in ("run", "shared"):
+        assert (SYNTHETIC in heading(described(), *purpose(Path(folder)))) == (not root)
 
 
 def leaks(files, secrets: set[str]) -> set[str]:

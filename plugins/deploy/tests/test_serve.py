@@ -114,13 +114,13 @@ def answer(tmp_path):
 def test_a_dicom_cine_gets_overlay_and_measurements_in_units_and_loses_its_name(answer, tmp_path):
     page = answer(finder(), Clip("clip", as_dicom(tmp_path, PixelSpacing=[1.5, 1.0])))
     text, first = words(page), frames_of(page)[0]
-    assert f"lv {ellipse(12).sum() * 0.015:.1f} {ellipse(16).sum() * 0.015:.1f} 4 of 4" in text
+    assert f"lv {ellipse(12).sum() * 0.015:.1f} {ellipse(16).sum() * 0.015:.1f} 4 " in text
     fraction, largest = re.search(r"(\d+) % ejection fraction (\d+) ml end diastole, frame 1 ", text).groups()
     assert int(fraction) == pytest.approx(100 * (1 - (12 / 16) ** 2), abs=3)
     assert int(largest) == pytest.approx(4 / 3 * np.pi * 16**2 * 42 / 1000, rel=0.06)
     assert "end systole, frame 3" in text
     assert "largest, cm²" in text
-    assert "blacked out" in text
+    assert text.endswith("Marks outside the sector are blacked out")
     assert np.abs(first[320, 256] - (0.68 * 220 + 0.32 * palette(1)[1])).max() < 12
     assert np.abs(first[512 + 320, 256] - 220).max() < 12  # the lower half has no overlay
     assert max(first[:60, :180].max(), first[516:570, :180].max()) < 40
@@ -132,7 +132,7 @@ def test_without_a_scale_there_are_no_units_and_names_are_only_text(answer):
     assert not re.search(r"cm²|\bml\b|\bmm\b", words(page))
     assert frames_of(page)[0, :60, :180].max() > 100  # the control: only DICOM is blacked out
     model = finder("<img src=x>")
-    for page in (answer(model, Clip("clip.mkv", as_video())), heading(model.medvid, "<img src=x>")):
+    for page in (answer(model, Clip("clip.mkv", as_video())), heading(model.medvid, "<img src=x>", False)):
         assert "<img" not in page
         assert "ejection" not in page
 
@@ -184,7 +184,7 @@ def test_what_cannot_be_used_gets_a_sentence(answer, tmp_path, tmp_path_factory)
     playlist = f"#EXTM3U\n#EXT-X-TARGETDURATION:1\n#EXTINF:1,\n{neighbour}\n#EXT-X-ENDLIST\n"
     model = finder()
     for name, content, limits, sentence in [
-        ("clip", b"%PDF-1.7", {}, "no clip that the page reads"),
+        ("clip", b"%PDF-1.7", {}, "cannot read this kind of file"),
         ("clip.mp4", b"", {}, "damaged, or is no video"),
         ("clip.mp4", playlist.encode(), {}, "damaged, or is no video"),
         ("clip.mp4", b"ffconcat version 1.0\nfile clip.mp4\n", {}, "damaged, or is no video"),

@@ -186,7 +186,7 @@ def test_drop_a_clip_and_look(browser, pulled, tmp_path):
         for name, content, sentence in [
             ("DOE.mp4", made.as_video()[:99], "damaged"),
             ("DOE.mp4", bytes(10**6 + 1), "more than 1 MB"),
-            ("DOE.txt", b"a letter", "no clip that the page reads"),
+            ("DOE.txt", b"a letter", "cannot read this kind of file"),
         ]:
             drop(page, name, content)
             expect(page.locator(".problem")).to_contain_text(sentence)

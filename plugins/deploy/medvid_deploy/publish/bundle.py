@@ -32,6 +32,7 @@ class Manifest:
         sha256: of the model file.
         requires: distribution → version, of the plugins that the model needs.
         intended_use: as the publisher stated it; empty if they did not.
+        synthetic: whether the model is known to have been trained on generated clips.
         restrictions: inherited terms that restrict use, or may.
         needs: sentences about files that the model needs, but that are not published with it.
     """
@@ -40,6 +41,7 @@ class Manifest:
     sha256: str
     requires: Mapping[str, str] = field(default_factory=dict)
     intended_use: str = ""
+    synthetic: bool = False
     restrictions: tuple[str, ...] = ()
     needs: tuple[str, ...] = ()
 

@@ -169,7 +169,10 @@ def _licences(facts: Facts) -> Iterator[tuple[str, str]]:
     if about.weights_license and not listed(facts.info) and (weights or not facts.dataset):
         yield "weights for this architecture, according to its plugin", about.weights_license
     said = [facts.data_terms, stated.data_license and f"according to the publisher: {stated.data_license}"]
-    yield "training data", "; ".join(filter(None, said)) or UNKNOWN
+    yield (
+        "training data",
+        "; ".join(filter(None, said)) or ("synthetic; no terms stated" if facts.synthetic else UNKNOWN),
+    )
     yield "code", about.code_license or UNKNOWN
 
 

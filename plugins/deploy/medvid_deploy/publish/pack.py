@@ -82,6 +82,7 @@ def _describe(folder: Path, facts: Facts) -> None:
         sha256=sha256(folder / MODEL_FILE),
         requires=facts.requires,
         intended_use=facts.statement.intended_use,
+        synthetic=facts.synthetic,
         restrictions=tuple(facts.restrictions),
         needs=tuple(facts.needs),
     )

@@ -65,7 +65,7 @@ def checked(file: Path, limits: Limits) -> Case:
     reader = clip_reader(file)
     if not reader:
         raise DataError(
-            f"This is no clip that the page reads. Drop a DICOM cine, or one of: {' '.join(clip_suffixes())}"
+            f"The page cannot read this kind of file. Drop a DICOM cine, or one of: {' '.join(clip_suffixes())}"
         )
     if reader == "video":
         _check_video(file, limits)

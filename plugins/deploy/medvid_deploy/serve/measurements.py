@@ -93,9 +93,9 @@ def _areas(predicted: Predicted, masks: OutputSpec) -> str:
         shown = areas[areas > 0]
         ends = [f"{end(shown):,.{digits}f}" if len(shown) else UNDEFINED for end in (np.min, np.max)]
         chip = tag("i", "", class_="chip", style=f"background: {colour}")
-        cells = "".join(tag("td", cell) for cell in (*ends, f"{len(shown)} of {case.frames}"))
+        cells = "".join(tag("td", cell) for cell in (*ends, str(len(shown))))
         rows.append(tag("tr", tag("th", chip + esc(name), scope="row") + cells))
-    head = [tag("th", text) for text in ("", f"smallest, {unit}", f"largest, {unit}", "frames")]
+    head = [tag("th", text) for text in ("", f"smallest, {unit}", f"largest, {unit}", "frames found")]
     found = {name: curve for name, curve in curves.items() if curve[0].any()}
     return (_over_time(found, case, f"area, {unit}", legend=False) if found else "") + table(head, rows)
 
@@ -112,7 +112,7 @@ def _ventricle(predicted: Predicted, value: int) -> str:
         size, where = (f"{volume:.0f} ml", f"{name}, frame {frame + 1}") if spacing else (f"frame {frame + 1}", name)
         tiles.append(tag("button", tag("b", size) + where, data_seek=frame, title="Show this frame"))
     unscaled = "" if spacing else " Pixels are taken as square."
-    caveat = "Method of discs in one plane, from the largest and smallest cavity. Valid only in an apical view."
+    caveat = "Single-plane method of discs. Valid only in an apical view, and if both outlines are right: check them."
     return tag("div", "".join(tiles), class_="tiles") + _quiet(caveat + unscaled)
 
 

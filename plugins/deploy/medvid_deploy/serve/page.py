@@ -22,6 +22,7 @@ VISITORS = 16
 """Open pages whose clips are remembered, to be pointed at."""
 
 NOTICE = "Not a medical device. For research only: do not use it to diagnose or treat anyone."
+SYNTHETIC = "It was trained on synthetic clips: expect it to fail on real ones."
 _HOW = "Click in the picture to point at a structure, or drag a box around it. The model follows it through the clip."
 
 
@@ -30,14 +31,14 @@ def asset(name: str) -> str:
     return (files("medvid_deploy.serve") / name).read_text("utf-8")
 
 
-def build(trial: Trial, intended_use: str) -> Any:
-    """Return the page as ``gradio.Blocks``."""
+def build(trial: Trial, top: str) -> Any:
+    """Return the page as ``gradio.Blocks``; ``top`` is its `heading`."""
     import gradio as gr
 
     limits = trial.limits
     with gr.Blocks(title=f"{_name(trial.info)} · medvid", analytics_enabled=False, fill_width=True) as page:
         clip = gr.State()
-        gr.HTML(heading(trial.info, intended_use), apply_default_css=False, js_on_load=None)
+        gr.HTML(top, apply_default_css=False, js_on_load=None)
         drop = gr.File(show_label=False, height=72, elem_id="drop")
         with gr.Row(visible=False, elem_id="pointing") as tools:
             names = list(foreground(trial.prompted.classes).values()) if trial.prompted else [""]
@@ -51,7 +52,7 @@ def build(trial: Trial, intended_use: str) -> Any:
         takes = (
             f"Video, DICOM or NIfTI, up to {limits.megabytes} MB, {limits.frames} frames, {limits.side} pixels a side."
         )
-        gr.HTML(tag("p", f"{takes} The clip is removed from disk as soon as it is answered.", class_="quiet"))
+        gr.HTML(tag("p", f"{takes} The clip is deleted from disk once the model has run.", class_="quiet"))
 
         def dropped(upload: Mapping[str, Any] | None) -> Iterator[tuple[Any, ...]]:
             try:
@@ -79,7 +80,7 @@ def build(trial: Trial, intended_use: str) -> Any:
     return page.queue(max_size=VISITORS)
 
 
-def heading(info: ModelInfo, intended_use: str) -> str:
+def heading(info: ModelInfo, intended_use: str, synthetic: bool) -> str:
     """Return the top of the page: what the model is, and what it is not."""
     does = [
         f"outlines {shortened(joined(list(foreground(output.classes).values())), 100)}"
@@ -90,7 +91,8 @@ def heading(info: ModelInfo, intended_use: str) -> str:
     about = [f"This model {joined(does)}.", intended_use and f"Intended use: {intended_use}"]
     if info.weights:
         about.append(f"It builds on {info.weights['name']} (terms: {info.weights['terms'] or 'unknown'}).")
-    title = tag("div", tag("h1", esc(_name(info))) + tag("p", esc(" ".join(filter(None, about)))))
+    caution = tag("strong", f" {SYNTHETIC}") if synthetic else ""
+    title = tag("div", tag("h1", esc(_name(info))) + tag("p", esc(" ".join(filter(None, about))) + caution))
     return tag("header", title + tag("p", NOTICE, class_="notice", role="note"), class_="top")
 
 

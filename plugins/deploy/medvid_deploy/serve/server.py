@@ -12,7 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from medvid_core.engine.load import load
+from medvid_core.engine.record import read_json
 from medvid_core.errors import printable
+from medvid_core.models import describe
 from medvid_core.pseudonyms import KEY_FILE
 from medvid_deploy.publish.bundle import MANIFEST, read_manifest
 from medvid_deploy.serve import page
@@ -36,7 +38,7 @@ def serve(run: Path, listener: socket.socket, limits: Limits, password: str, ann
         CheckpointError: the model cannot be loaded.
     """
     loaded = load(run)
-    intended_use = read_manifest(loaded.home, run).intended_use if (loaded.home / MANIFEST).is_file() else ""
+    top = page.heading(describe(loaded.model), *purpose(loaded.runs[0] if loaded.runs else loaded.home))
     _on_stop(signal.default_int_handler)
     with workspace() as folder:
         for name in [name for name in os.environ if name.startswith("GRADIO_")]:  # these could open what is closed here
@@ -46,11 +48,19 @@ def serve(run: Path, listener: socket.socket, limits: Limits, password: str, ann
         (folder / "key").write_text(secrets.token_hex(32), "ascii")
         trial = Trial(loaded.model, folder, limits)
         loopback = ipaddress.ip_address(listener.getsockname()[0]).is_loopback
-        app = Guard(_application(trial, intended_use), folder / UPLOADS, limits, loopback, password)
+        app = Guard(_application(trial, top), folder / UPLOADS, limits, loopback, password)
         try:
             _listen(app, listener, announcement)
         finally:
             trial.stop()
+
+
+def purpose(home: Path) -> tuple[str, bool]:
+    """Return the intended use of the model in a folder, and whether it is known to have learnt from synthetic clips."""
+    if (home / MANIFEST).is_file():
+        manifest = read_manifest(home, home)
+        return manifest.intended_use, manifest.synthetic
+    return "", read_json(home / "run.json").get("dataset", {}).get("root") == ""
 
 
 def _on_stop(handler: Any) -> None:
@@ -60,7 +70,7 @@ def _on_stop(handler: Any) -> None:
             signal.signal(number, handler)
 
 
-def _application(trial: Trial, intended_use: str) -> Any:
+def _application(trial: Trial, top: str) -> Any:
     """Return Gradio as an ASGI application. Its own ``launch``, which can open tunnels, is never called."""
     import gradio as gr
     from fastapi import FastAPI
@@ -68,7 +78,7 @@ def _application(trial: Trial, intended_use: str) -> Any:
     fonts = {"font": ["system-ui", "sans-serif"], "font_mono": ["ui-monospace", "monospace"]}  # its own are Google's
     return gr.mount_gradio_app(
         FastAPI(openapi_url=None),
-        page.build(trial, intended_use),
+        page.build(trial, top),
         "/",
         theme=gr.themes.Base(primary_hue="sky", neutral_hue="slate", **fonts),
         css=page.asset("page.css"),

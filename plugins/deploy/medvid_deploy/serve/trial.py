@@ -107,6 +107,7 @@ class Trial:
         found = watcher.predicted  # its folder has been renamed since
         masks = [folder / mask.relative_to(found.folder) for mask in found.masks]
         notes = [line.removeprefix("note").strip() for line in said.getvalue().splitlines() if line.startswith("note ")]
+        notes = [note.partition(" in 1 of 1 ")[0] for note in notes]  # the rest is statistics over clips
         return replace(found, folder=folder, masks=masks), notes
 
 
