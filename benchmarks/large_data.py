@@ -16,6 +16,7 @@ import tempfile
 import time
 from collections.abc import Sequence
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import psutil
@@ -23,9 +24,11 @@ import torch
 from measuring import MIB, machine, table, verdict
 
 import medvid_core
-from medvid_core.data.readers import read_images, read_masks
-from medvid_core.data.sampling import RankBatches, steps_per_epoch
-from medvid_standard.shards import layout
+from medvid_core.config import AUGMENT_PRESETS, AugmentConfig, ClipConfig
+from medvid_core.data.loader import ClipPlan, TrainingClips
+from medvid_core.data.sampling import ClipItem, ClipKey, RankBatches, steps_per_epoch
+from medvid_core.specs import ClipSpec
+from medvid_standard.shards import layout, reader
 from medvid_standard.shards.pack import pack
 
 RANKS, BATCH = 64, 512
@@ -105,28 +108,31 @@ def order(items: int) -> list[str]:
     ]
 
 
-def clip_costs(folder: Path, sides: Sequence[int]) -> list[list[str]]:
-    """Pack a phantom of 32 frames at some sizes, and read 16 frames with their masks."""
-    rows = []
-    for side in sides:
-        out, words = folder / str(side), ["dataset.cases=1", "dataset.frames=32", f"dataset.size=[{side},{side}]"]
-        pack("echo-phantom", words, str(out), 1)
-        (case,) = medvid_core.open_dataset(out).cases
-        began = time.process_time()
-        for start in range(16):
-            read_images(case.streams["video"], range(start, start + 16))
-            read_masks(case.streams["mask"], range(start, start + 16))
-        taken_ms = (time.process_time() - began) / 16 * 1000
-        stored = (out / layout.shard_name(0)).stat().st_size
-        rows.append([f"{side} × {side}", f"{stored / 32 / 1000:.1f}", f"{taken_ms:.1f}"])
-    return rows
+def clip_costs(folder: Path, side: int) -> list[str]:
+    """Pack a phantom, and load training clips of it; return what a frame takes up, and what a clip costs."""
+    words = ["dataset.cases=1", "dataset.frames=32", f"dataset.size=[{side},{side}]"]
+    pack("echo-phantom", words, str(folder), 1)
+    plan = ClipPlan(ClipConfig(frames=16, size=(224, 224)), ClipSpec())
+    cases, light = medvid_core.open_dataset(folder).cases, AugmentConfig(**AUGMENT_PRESETS["light"])
+    clips = TrainingClips(cases, [ClipItem(0, None)], plan, light, 0)
+    with mock.patch.object(reader, "read_ranges", wraps=reader.read_ranges) as asked:
+        sample = clips[ClipKey(0, 0, 0)]
+    fetched = [end - start for call in asked.call_args_list for start, end in call.args[1]]
+    began = time.process_time()
+    for position in range(32):
+        clips[ClipKey(0, position, 0)]
+    taken_ms = (time.process_time() - began) / 32 * 1000
+    frame_kb = (folder / layout.shard_name(0)).stat().st_size / 32 / 1000
+    tensors_mb = (sample["video"].nbytes + sample["mask"].nbytes) / 1e6
+    figures = (frame_kb, len(fetched), sum(fetched) / 1000, taken_ms, tensors_mb)
+    return [f"{side} × {side}", *(f"{figure:.0f}" for figure in figures)]
 
 
 def main(words: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rows", type=int, nargs="+", default=[1000, 10_000, 100_000])
     parser.add_argument("--models", nargs="+", default=list(MODELS), choices=list(MODELS))
-    parser.add_argument("--sides", type=int, nargs="+", default=[112, 256])
+    parser.add_argument("--sides", type=int, nargs="+", default=[112, 256, 512])
     options = parser.parse_args(words)
     print(f"# Large data\n\n{machine(torch.device('cpu'))} {datetime.date.today()}.\n")
     print(f"## To the first step\n\n`medvid-run --model MODEL --data SHARDS {' '.join(WORDS)}`, stopped and resumed.\n")
@@ -138,14 +144,15 @@ def main(words: Sequence[str] | None = None) -> int:
                 run, name = folder / f"{model}-{count}", f"{count}, {MODELS[model]}"
                 rows.append([name, *first_step(run, "--model", model, "--data", str(data), "--out", str(run), *WORDS)])
                 rows.append([f"{name}, resumed", *first_step(run, "train", "--resume", str(run))])
-        print(table(["rows", "seconds", "CPU seconds", "of the worker", "peak MiB", "of the worker"], rows))
+        print(table(["rows, target", "seconds", "CPU seconds", "of the worker", "peak MiB", "of the worker"], rows))
         files = [data / layout.INDEX, run / "identities.json", run / "splits.json", run / "run.json"]
         print(f"\n## Files for {count} rows\n")
         print(table(["file", "MB"], [[f"`{file.name}`", f"{file.stat().st_size / 1e6:.2f}"] for file in files]))
         lines = order(len(json.loads((run / "splits.json").read_text("utf-8"))["train"]))
         print("\n## Order\n", *lines, sep="\n")
-        print("\n## Reading a clip\n\nThe grey echo phantom with a mask in every frame, from a local folder.\n")
-        print(table(["pixels", "kB a frame", "CPU ms for 16 frames"], clip_costs(folder, options.sides)))
+        print("\n## Loading a clip\n\n16 frames of the echo phantom with masks, at 224 × 224, lightly augmented.\n")
+        head = ["stored pixels", "kB a frame", "requests", "kB fetched", "CPU ms", "MB of tensors"]
+        print(table(head, [clip_costs(folder / str(side), side) for side in options.sides]))
     return int(any("**NO**" in line for line in lines))
 
 

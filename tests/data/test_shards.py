@@ -231,6 +231,13 @@ def test_a_damaged_case_costs_one_case_until_it_is_repaired(table, tmp_path, med
     assert_same(open_dataset(out), original)
 
 
+def test_a_frame_that_was_changed_is_packed_again(table, tmp_path):
+    pack(str(table), words(TABLE), str(tmp_path / "out"), 3)
+    Image.fromarray(np.zeros((20, 24), np.uint8)).save(table / "c1" / "1.png")  # no fingerprint looks at this frame
+    pack(str(table), words(TABLE), str(tmp_path / "out"), 3)
+    assert_same(open_dataset(tmp_path / "out"), open_dataset(table, **TABLE))
+
+
 def files(folder):
     return {path.name: path.read_bytes() for path in folder.iterdir()}
 

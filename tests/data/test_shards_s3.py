@@ -87,8 +87,9 @@ def test_pack_and_train_through_outages_as_from_the_folder(s3, vtus, medvid, ref
 
 
 def test_a_wrong_address_or_a_lost_shard_gets_a_sentence(s3, vtus, medvid, refused):
+    root = vtus(CASES)
     assert f"There is no {layout.HEAD} at {URL}" in refused(*WORDS, "--data", URL)
-    assert "Check the address" in refused("data", "pack", root := vtus(CASES), "--out", "s3://typo/echo")
+    assert "Check the address" in refused("data", "pack", root, "--out", "s3://typo/echo")
     assert s3.system.ls("", refresh=True) == ["clinic"]  # no bucket is made: nobody has said who may read it
     medvid("data", "pack", root, "--out", URL)
     s3.system.rm(f"{URL}/{layout.shard_name(0)}")

@@ -50,13 +50,17 @@ class Shard:
         number: of the shard.
         first: number of its first case among all, and so its key.
         cases: in order.
-        original: hash of the cases and their files.
+        original: hash of the cases, their recordings' fingerprints and their other files.
     """
 
     number: int
     first: int
     cases: Sequence[Case]
     original: str
+
+    def videos(self) -> str:
+        """Return a hash of the sizes and times of change of the video files: a fingerprint samples only a part."""
+        return hash_of([changed(path) for case in self.cases for path in case.streams["video"].paths])
 
 
 def pack(data: str, settings: Sequence[str], out: str, per_shard: int, keep_ids: bool = False) -> dict[str, str]:
@@ -176,29 +180,30 @@ def _write_share(root: str, shards: Sequence[Shard], index: Index, progress: Pro
     return failed
 
 
-def _rows(root: str, shard: Shard) -> list[dict[str, Any]] | None:
-    """Return the lines of the index that were written with a shard; None if they are torn or of other data."""
+def _listing(root: str, shard: Shard) -> dict[str, Any] | None:
+    """Return what was written with a shard, ``rows`` of the index and ``videos``; None if torn or of other data."""
     try:
         found = parse_json(gzip.decompress(read_file(f"{root}/{shard_name(shard.number, 'rows.gz')}") or b""))
-        return list(found["rows"]) if found["original"] == shard.original else None
+        return {"rows": found["rows"], "videos": found["videos"]} if found["original"] == shard.original else None
     except (OSError, EOFError, zlib.error, ValueError, KeyError, TypeError):
         return None
 
 
 def _is_complete(root: str, shard: Shard) -> bool:
-    """Whether a shard is there with all its cases: those that could not be read are tried again."""
-    rows = _rows(root, shard)
-    if rows is None or len(rows) < len(shard.cases):
+    """Whether a shard is there with all its cases as they are now: those that could not be read are tried again."""
+    listing = _listing(root, shard)
+    if listing is None or len(listing["rows"]) < len(shard.cases) or listing["videos"] != shard.videos():
         return False
     url = f"{root}/{shard_name(shard.number)}"
     size = patiently(url, lambda system, path: system.exists(path) and system.size(path), _AGAIN)
-    return bool(size == rows[0]["shard"][1])
+    return bool(size == listing["rows"][0]["shard"][1])
 
 
 def _write_shard(root: str, shard: Shard, index: Index) -> dict[str, str]:
     """Make a shard in the temporary folder, then copy it and its rows; return why cases were left out."""
     rows, failed, bare = [], {}, {case.case_id for case in index.unlabelled}
     listing = f"{root}/{shard_name(shard.number, 'rows.gz')}"
+    made_from = {"original": shard.original, "videos": shard.videos()}
     with tempfile.TemporaryFile() as tar:  # a kill leaves nothing of it
         for key, case in enumerate(shard.cases, shard.first):
             try:
@@ -219,7 +224,7 @@ def _write_shard(root: str, shard: Shard, index: Index) -> dict[str, str]:
 
         _put(listing, b"")  # those of an earlier shard must not outlive it
         patiently(f"{root}/{shard_name(shard.number)}", copy, _AGAIN)
-    _put(listing, gzip.compress(json.dumps({"original": shard.original, "rows": rows}).encode(), mtime=0))
+    _put(listing, gzip.compress(json.dumps({**made_from, "rows": rows}).encode(), mtime=0))
     return failed
 
 
@@ -250,11 +255,12 @@ def _finish(root: str, shards: Sequence[Shard], head: Head) -> int:
     """Join the rows of all shards to the index, and write the head; return the bytes of the shards."""
     parts, size = [], 0
     for shard in shards:
-        if (rows := _rows(root, shard)) is None:
+        if (listing := _listing(root, shard)) is None:
             raise DataError(
                 f"{shard_name(shard.number)} has not arrived at {root}. Give all processes one folder or URL that they "
                 "share, and repeat the command."
             )
+        rows = listing["rows"]
         parts.append(gzip.compress("".join(f"{json.dumps(row)}\n" for row in rows).encode(), mtime=0))
         size += rows[0]["shard"][1] if rows else len(END)
     ours = {HEAD, INDEX, *(shard_name(shard.number, ending) for shard in shards for ending in ("tar", "rows.gz"))}
