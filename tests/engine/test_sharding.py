@@ -109,13 +109,12 @@ def test_sharding_changes_no_result(runs, model):
         assert {name: each.shape for name, each in ours.items()} == {name: each.shape for name, each in theirs.items()}
 
 
-def test_weights_that_no_process_uses_do_not_decay(runs):
-    """With four prompts in ten clips, the processes use different weights; nobody draws a mask as a prompt."""
-    sharded, copies = (load_file(runs / f"medivista-sam-{on}" / "model.safetensors") for on in ("true", "false"))
-    unused = [name for name in sharded if name.startswith("prompt_encoder.mask_downscaling")]
-    assert unused
-    for name in unused:
-        assert torch.equal(sharded[name], copies[name])
+def test_only_the_weights_that_some_process_uses_are_updated(runs):
+    """With prompts in four of ten clips, the processes use different weights, and some steps leave a few unused."""
+    slots = (load_file(runs / f"medivista-sam-{on}" / "checkpoints/last.safetensors") for on in ("true", "false"))
+    ours, theirs = ({name: int(count) for name, count in each.items() if name.endswith("/step")} for each in slots)
+    assert ours == theirs
+    assert len(set(ours.values())) > 1
 
 
 def test_a_sharded_run_resumes_to_the_bit(runs):

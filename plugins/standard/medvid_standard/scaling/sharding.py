@@ -43,6 +43,8 @@ class Sharded(Tuned):
             raise ConfigError(f"train.shard cannot divide weights without any axis: {few(scalars)}. Leave it out.")
         if self.unused and not hasattr(FSDPModule, "set_reduce_scatter_unused_params"):
             raise ConfigError("train.shard needs a newer PyTorch for this model, which leaves some weights unused.")
+        self.watched: set[str] = set()
+        self.used: set[str] = set()
         session.notes.append(
             f"the network is sharded over {self.front.num_processes} processes in {len(blocks)} blocks"
         )
@@ -57,6 +59,8 @@ class Sharded(Tuned):
         if self.unused:  # processes may use different ones, but must exchange the same gradients
             assert isinstance(network, FSDPModule)
             network.set_reduce_scatter_unused_params(True)
+            for unit in (each for each in network.modules() if isinstance(each, FSDPModule)):
+                unit.register_forward_pre_hook(torch.compiler.disable(self._watch_use))
         parts: dict[Tensor, Any] = {before[name]: part for name, part in network.named_parameters()}
         for group in session.optimizer.param_groups:
             group["params"] = [parts[weight] for weight in group["params"]]
@@ -76,16 +80,25 @@ class Sharded(Tuned):
         fsdp2_prepare_model(self.front, network)
         assert all(isinstance(weight, DTensor) for weight in network.parameters())
 
+    def _watch_use(self, *_: object) -> None:
+        """Have the optional weights that FSDP has just gathered report when they receive a gradient."""
+        for name in set(self.unused) - self.watched:
+            weight = self.session.network.get_parameter(name)
+            if weight.requires_grad and not isinstance(weight, DTensor):
+                weight.register_post_accumulate_grad_hook(lambda _, name=name: self.used.add(name))
+                self.watched.add(name)
+
     def backward(self, loss: Tensor) -> None:
-        """Add the gradients; a weight that no process has used gets none, or it would decay."""
+        """Add the gradients. As with DDP, a weight that no process has used in this step gets none, and stays as is."""
+        network = self.session.network
+        self.used -= {name for name in self.unused if network.get_parameter(name).grad is None}
         super().backward(loss)
-        weights = [self.session.network.get_parameter(name) for name in self.unused]
-        parts = {weight: weight.grad.to_local() for weight in weights if isinstance(weight.grad, DTensor)}
-        if parts:
-            counts = torch.stack([part.count_nonzero() for part in parts.values()])
-            distributed.all_reduce(counts)
-            for weight, count in zip(parts, counts.tolist(), strict=True):
-                weight.grad = weight.grad if count else None
+        if self.unused:
+            users = torch.tensor([name in self.used for name in self.unused], device=self.front.device).int()
+            distributed.all_reduce(users)
+            for name, count in zip(self.unused, users.tolist(), strict=True):
+                if not count:
+                    network.get_parameter(name).grad = None
 
     def whole(self, network: nn.Module) -> nn.Module:
         """Return a whole copy: processes score different numbers of cases, so they cannot exchange weights."""
