@@ -20,10 +20,15 @@ from torch import nn
 
 from medvid_core.models import create_model, describe, list_models, load_model, model_spec
 from medvid_core.specs import OutputSpec
-from medvid_deploy.export.graph import ExportError
+from medvid_deploy.export.golden import graph_inputs
+from medvid_deploy.export.graph import ExportError, Graph
+from medvid_deploy.export.predict import difference
 from medvid_deploy.export.write import MODEL, export
 
-HEAD = ["model", "input", "compared at frames", "graph", "script", "MB"]
+HEAD = ["model", "input", "compared at frames", "graph", "script", "two clips", "MB"]
+
+NOISE = {"medivista-sam": 0.1}
+"""Models whose answers hardly depend on the clip with the usual noise of 0.02."""
 
 
 def untrained(name: str, preset: str) -> nn.Module:
@@ -34,8 +39,15 @@ def untrained(name: str, preset: str) -> nn.Module:
     model = create_model(name, outputs=[OutputSpec(name="answer", task=task, classes=classes)], preset=preset)
     with torch.no_grad():
         for weight in model.parameters():
-            weight += 0.02 * torch.randn_like(weight)
+            weight += NOISE.get(name, 0.02) * torch.randn_like(weight)
     return model
+
+
+def between_clips(model: nn.Module) -> float:
+    """Return how far apart the first raw output is for two clips: parity says nothing if it is constant."""
+    with torch.no_grad():
+        first, second = Graph(model)(graph_inputs(describe(model), 2, describe(model).frames))[1].numpy()
+    return difference(first, second)
 
 
 def measure(label: str, model: nn.Module, remarks: list[str]) -> list[str]:
@@ -51,8 +63,8 @@ def measure(label: str, model: nn.Module, remarks: list[str]) -> list[str]:
     remarks += [f"- {label}: {why}" for why in done.fixed]
     most = done.about["most_frames"]
     shape = " × ".join(f"frames ≤ {most}" if axis == "frames" and most else str(axis) for axis in done.shape)
-    apart = [f"{value:.1e}" for value in (done.graph_difference, done.script_difference)]
-    return [label, shape, ", ".join(map(str, done.lengths)), *apart, f"{size / 1e6:.1f}"]
+    apart = [f"{value:.1e}" for value in (done.graph_difference, done.script_difference, between_clips(model))]
+    return [label, shape, ", ".join(map(str, done.lengths)), *apart, f"{size / 1e6:.2f}"]
 
 
 def main(words: Sequence[str] | None = None) -> None:
@@ -70,8 +82,9 @@ def main(words: Sequence[str] | None = None) -> None:
     print(f"{datetime.date.today()}.\n\n{table(HEAD, rows)}\n")
     print(
         "`graph`: largest difference of raw and activated outputs from PyTorch. `script`: of `predict.py` from medvid, "
-        "on a whole video.\nBoth are relative to the largest value, if that is above 1. Unless trained, a model has "
-        f"`preset={options.preset}`, its first task and random weights.\n"
+        "on a whole video.\n`two clips`, for scale: between the raw outputs for two different clips. All are relative "
+        f"to the largest value, if that is above 1.\nUnless trained, a model has `preset={options.preset}`, its first "
+        "task and random weights.\n"
     )
     print("\n".join(remarks))
 

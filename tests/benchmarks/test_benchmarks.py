@@ -227,5 +227,6 @@ def test_export_gives_a_row_or_the_refusal(benchmark_named, capsys):
     text = capsys.readouterr().out
     unet, cnn, sam = [line.split(" | ") for line in text.splitlines() if line.startswith("| ")][2:]
     assert max(float(cell) for row in (unet, cnn) for cell in row[3:5]) < 5e-6
+    assert min(float(row[5]) for row in (unet, cnn)) > 1e-3
     assert sam[1] == "refused"
     assert "sam2-video cannot be exported" in text
