@@ -143,7 +143,8 @@ class Search:
         grey = np.asarray(image.convert("L"))
         self.pictures += 1
         scales = [(scale, scale) for scale in 1.06 ** np.arange(-6, 30)]
-        for across, down in [(image.width / 128, image.height / 96), *scales]:
+        wide = image.width / 128  # the page's video holds two pictures, one above the other
+        for across, down in [(wide, image.height / 96), (wide, wide), *scales]:
             size = round(image.width / across), round(image.height / down)
             if size[0] >= 96 and size[1] >= 72:
                 small = cv2.resize(grey, size, interpolation=cv2.INTER_AREA)

@@ -139,6 +139,7 @@ def test_the_card_holds_the_recorded_numbers_and_invents_nothing(capsys):
     assert "according to the publisher: internal use" in card("stated")
 
 
+@pytest.mark.slow
 def test_numbers_belong_to_these_weights_and_to_enough_cases(refused):
     run("evaluate run --data data.csv --split all --out scored")
     run("push run shared --evaluation scored")

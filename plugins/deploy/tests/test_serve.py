@@ -152,7 +152,7 @@ class Strangers(Task):
 @pytest.mark.parametrize(
     ("task", "classes", "raw", "shown"),
     [
-        ("classification", "ab", [[0.0, 1.0]], "b (0.73) b 73 % a 27 %"),
+        ("classification", "ab", [[0.0, 1.0]], "it b b 73 % a 27 %"),
         ("multilabel", "ab", [[0.0, 1.0]], "b 73 % a 50 %"),
         ("ordinal", "abc", [[9.0, -9.0]], "it b"),
         ("regression", "a", [[57.5]], "it 57.5"),

@@ -31,6 +31,17 @@ PATIENCE_S = 300
 QUIET = "--disable-gpu --disable-quic --disable-background-networking --disable-component-update --disable-sync"
 ODD = "${7*6} {{value}} <b>"
 """A name that templates and HTML must leave alone."""
+WATCHED = """
+import socket, sys
+def watch(event, what):
+    sends = event in ("socket.connect", "socket.sendto") and what[0].family in (socket.AF_INET, socket.AF_INET6)
+    if sends or event in ("socket.getaddrinfo", "socket.gethostbyname"):
+        print("REACHES OUT", event, what, flush=True)
+sys.addaudithook(watch)
+from medvid_core.cli.main import main
+main(sys.argv[1:])
+"""
+"""The command, which reports every connection that it opens and every name that it looks up."""
 
 
 @pytest.fixture(scope="module")
@@ -58,7 +69,7 @@ class Server:
         risky = {"GRADIO_ALLOWED_PATHS": str(folder), "GRADIO_SHARE": "True", "GRADIO_ANALYTICS_ENABLED": "True"}
         libraries = dict.fromkeys(("MPLCONFIGDIR", "TORCHINDUCTOR_CACHE_DIR"), str(folder / "libraries"))
         self.process = subprocess.Popen(
-            [sys.executable, "-m", "medvid_core", "serve", *map(str, words), "--port", "0"],
+            [sys.executable, "-c", WATCHED, "serve", *map(str, words), "--port", "0"],
             env=own | places | risky | libraries,
             cwd=self.home,
             stdout=subprocess.PIPE,
@@ -88,6 +99,7 @@ class Server:
         assert self.process.returncode == 0, self.said
         assert "Traceback" not in self.said
         assert "DOE" not in self.said
+        assert "REACHES OUT" not in self.said
         assert self.files() == []
         assert not list(self.home.glob("medvid-serve-*"))
 

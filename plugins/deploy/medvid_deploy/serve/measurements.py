@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -63,7 +64,8 @@ def _answer(output: OutputSpec, scored: ScoredCase) -> str:
         for k in np.argsort(-values)[:MOST]
     ]
     caveat = _quiet("The model's own estimates: unless it was calibrated, it may be surer than it should be.")
-    return (said if task.exclusive else "") + tag("div", "".join(bars), class_="bars") + caveat
+    chosen = re.sub(r" \([01]\.\d+\)(?=</p>)", "", said) if task.exclusive else ""  # the bars show its probability
+    return chosen + tag("div", "".join(bars), class_="bars") + caveat
 
 
 def _course(output: OutputSpec, scored: ScoredCase, case: Case) -> str:

@@ -12,6 +12,7 @@ from typing import Any
 from medvid_core.errors import DataError, MedvidError
 from medvid_core.model_info import ModelInfo
 from medvid_core.palette import foreground
+from medvid_core.specs import OutputSpec
 from medvid_deploy.serve import view
 from medvid_deploy.serve.clips import Clip, take
 from medvid_deploy.serve.trial import Trial
@@ -23,7 +24,7 @@ VISITORS = 16
 
 NOTICE = "Not a medical device. For research only: do not use it to diagnose or treat anyone."
 SYNTHETIC = "It was trained on synthetic clips: expect it to fail on real ones."
-_HOW = "Click in the picture to point at a structure, or drag a box around it. The model follows it through the clip."
+_HOW = "Choose one. Then click on it in the video, or drag a box around it."
 
 
 def asset(name: str) -> str:
@@ -44,7 +45,11 @@ def build(trial: Trial, top: str) -> Any:
             names = list(foreground(trial.prompted.classes).values()) if trial.prompted else [""]
             structure = gr.Radio(names, value=names[0], label="Structure", info=_HOW, scale=4)
             side = gr.Radio(
-                [INSIDE, OUTSIDE], value=INSIDE, label="A click lies", info="Outside: not part of it.", scale=2
+                [INSIDE, OUTSIDE],
+                value=INSIDE,
+                label="A click lies",
+                info="Click outside to exclude a region.",
+                scale=2,
             )
             with gr.Column(min_width=130):
                 undo, clear = gr.Button("Undo", size="md"), gr.Button("Clear all", size="md")
@@ -82,18 +87,22 @@ def build(trial: Trial, top: str) -> Any:
 
 def heading(info: ModelInfo, intended_use: str, synthetic: bool) -> str:
     """Return the top of the page: what the model is, and what it is not."""
-    does = [
-        f"outlines {shortened(joined(list(foreground(output.classes).values())), 100)}"
-        if output.task == "segmentation"
-        else f"predicts {output.name.replace('_', ' ')}"
-        for output in info.outputs
+    about = [
+        f"This model {joined([_does(output) for output in info.outputs])}.",
+        intended_use and f"Intended use: {intended_use}",
     ]
-    about = [f"This model {joined(does)}.", intended_use and f"Intended use: {intended_use}"]
     if info.weights:
         about.append(f"It builds on {info.weights['name']} (terms: {info.weights['terms'] or 'unknown'}).")
     caution = tag("strong", f" {SYNTHETIC}") if synthetic else ""
     title = tag("div", tag("h1", esc(_name(info))) + tag("p", esc(" ".join(filter(None, about))) + caution))
     return tag("header", title + tag("p", NOTICE, class_="notice", role="note"), class_="top")
+
+
+def _does(output: OutputSpec) -> str:
+    if output.task == "segmentation":
+        return f"outlines {shortened(joined(list(foreground(output.classes).values())), 100)}"
+    name = output.name.replace("_", " ")
+    return f"predicts {name}" + (f" ({shortened(', '.join(output.classes), 100)})" if len(output.classes) > 1 else "")
 
 
 Prompts = tuple[Mapping[str, Any], ...]
