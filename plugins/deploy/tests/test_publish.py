@@ -369,7 +369,7 @@ def test_a_model_pulled_into_an_empty_environment_gives_equal_masks():
 
     for project in (ROOT, *(ROOT / "plugins" / name for name in ("scan", "standard", "vivim", "deploy"))):
         call(sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", Path("wheels").resolve(), cwd=project)
-    run("--model vivim preset=tiny dataset.cases=7 dataset.frames=6 train.max_steps=8 evaluate.overlays=0 --out vivim")
+    run("--model vivim dataset.cases=7 dataset.frames=6 train.max_steps=12 evaluate.overlays=0 --out vivim")
     run("push vivim shared")
     call(uv, "venv", "--python", sys.executable, "empty")
     install = (uv, "pip", "install", "--python", "empty", "--find-links", "wheels", "-c", ROOT / "constraints.txt")
