@@ -47,6 +47,10 @@ class Strategy:
             distributed.broadcast(buffer, src=0)
         return network
 
+    def save_now(self, due: bool) -> bool:
+        """Return whether to save after this step, given whether it is time by this process's own clock."""
+        return due
+
     def save(self, path: Path) -> None:
         """Write the checkpoint from which the run can resume."""
         session = self.session

@@ -270,7 +270,8 @@ def _loop(session: Session, stop: StopRequest) -> None:
         end_of_epoch = state.step % per_epoch == 0 and (epoch + 1) % config.train.evaluate_every == 0
         if end_of_epoch or state.step == total:
             _evaluate(session)
-        if end_of_epoch or state.step == total or asked or state.seconds - saved_at > config.train.save_every_s:
+        due = session.strategy.save_now(state.seconds - saved_at > config.train.save_every_s)
+        if end_of_epoch or state.step == total or asked or due:
             _save(session)
             saved_at = state.seconds
         if asked:
@@ -322,6 +323,8 @@ def _step(session: Session, micro_batches: list[Batch], lr: float, stop: bool) -
             means = {name: part / counts[name].clamp(min=1) for name, part in parts.items()}
             # processes average their gradients, while the counts already span them all
             session.strategy.backward(torch.stack(list(means.values())).sum() * front.num_processes)
+        if batch is None:  # not earlier: the backward pass may repeat parts of the forward one
+            session.model.train()
         for name, value in means.items():
             sums[name] = sums.get(name, torch.zeros_like(value)) + value.detach()
     values = _reduce_parts(front, sums)
@@ -362,9 +365,7 @@ def _nothing(session: Session, batch: Batch, counts: Mapping[str, Tensor]) -> di
     for module in session.model.modules():
         if isinstance(module, nn.modules.batchnorm._BatchNorm):  # its statistics must not change either
             module.eval()
-    parts = {name: 0 * part for name, part in _parts(session, batch, counts).items()}
-    session.model.train()
-    return parts
+    return {name: 0 * part for name, part in _parts(session, batch, counts).items()}
 
 
 def _agree(

@@ -60,6 +60,20 @@ def test_checkpointing_saves_memory_and_changes_no_weight(session, model, settin
     torch.testing.assert_close(after_a_step(saving), after_a_step(plain), rtol=0, atol=0)
 
 
+def test_checkpointing_survives_a_batch_of_damaged_clips(session):
+    saving = session("cnn-mamba", "preset=tiny", "dataset.patients=4", "train.checkpointing=true")
+    clip, before = one_clip(saving), [buffer.clone() for buffer in saving.network.buffers()]
+    saving.state.damaged[clip["case_id"]] = "unreadable"
+    saving.model.train()
+    assert train._step(saving, [collate([clip] * 2)], 1e-2, False)[0]["loss"] == 0
+    torch.testing.assert_close(list(saving.network.buffers()), before, rtol=0, atol=0)
+    assert all(module.training for module in saving.network.modules())
+
+
+def test_folds_cannot_choose_their_own_batch_sizes(refused, tmp_path):
+    assert "Give a number" in refused("cv", "--model", "unet", *MANY, "--out", tmp_path / "cv")
+
+
 def test_a_model_without_blocks_is_refused(session):
     settings = ("preset=tiny", "dataset.patients=4")
     with pytest.raises(ConfigError, match=r"train.checkpointing works block by block.*Leave it out"):

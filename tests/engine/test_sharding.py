@@ -22,7 +22,7 @@ MODELS = {
 }
 
 DRIVER = """
-import json, os, sys
+import itertools, json, os, sys
 from torch.distributed.tensor import DTensor
 from medvid_core.cli.main import main
 from medvid_core.engine import train
@@ -44,6 +44,8 @@ def step(session, batches, lr, stop, real=train._step):
     (session.run.directory / f"held-{os.environ['RANK']}.json").write_text(json.dumps(found))
     return values, stop or (session.run.directory.name == "stopped" and session.state.step == 1)
 
+if os.environ["RANK"] == "1":  # this clock calls for a checkpoint after every step, the other never
+    train.Clock.seconds = lambda clock, hours=itertools.count(): 3600.0 * next(hours)
 train._step = step
 for line in sys.argv[1:]:
     try:

@@ -38,7 +38,7 @@ def largest_batch(session: Session) -> int:
     limit is a share of all memory, not of what is free, so that the same machine always gives the same answer.
     """
     front, config = session.accelerator, session.composed.config
-    parts = front.num_processes * config.train.accumulate
+    parts: int = front.num_processes * config.train.accumulate
     most = plan_batches(session, parts, 0, 1).items // (FEWEST_STEPS * parts)
     clips = TrainingClips(
         session.data.splits["train"], session.items, session.training_clips, config.augment, config.seed
@@ -51,7 +51,7 @@ def largest_batch(session: Session) -> int:
         size *= 2
         if 2 * needed > room:  # not tried: on a CPU, the system would kill the process
             break
-    size = int(min(gather_object([size])))
+    size = min(gather_object([size]))
     why = "not fit into memory" if 2 * size <= most else f"leave fewer than {FEWEST_STEPS} steps in an epoch"
     session.notes.append(f"train.batch_size=auto chose {size * parts}: twice as much would {why}")
     return size * parts
@@ -74,10 +74,8 @@ def usable_bytes(device: torch.device) -> float:
 def _held_bytes(session: Session) -> float:
     """Return what a process holds between steps: weights, their average, the optimiser's state, DDP's buckets."""
     config, weights = session.composed.config, list(session.network.parameters())
-    processes = session.accelerator.num_processes
-    copies = _COPIES.get(config.optimizer.name, 2) + (processes > 1 and not config.train.shard)
-    held = sum(weight.nbytes * (1 + bool(config.train.ema) + copies * weight.requires_grad) for weight in weights)
-    return held / processes if config.train.shard else held
+    copies: int = _COPIES.get(config.optimizer.name, 2) + (session.accelerator.num_processes > 1)
+    return sum(weight.nbytes * (1 + bool(config.train.ema) + copies * weight.requires_grad) for weight in weights)
 
 
 def step_bytes(session: Session, sample: Sample, size: int) -> float:
@@ -106,7 +104,8 @@ def peak_bytes(step: Callable[[], object], device: torch.device) -> float:
         before = torch.cuda.memory_allocated(device)
         step()
         return int(torch.cuda.max_memory_allocated(device) - before)
-    with _Tensors() as tensors:
+    tensors = _Tensors()
+    with tensors:
         step()
     return tensors.peak
 

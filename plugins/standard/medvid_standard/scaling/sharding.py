@@ -42,12 +42,18 @@ class Sharded(Tuned):
         if scalars := [name for name, weight in session.network.named_parameters() if not weight.ndim]:
             raise ConfigError(f"train.shard cannot divide weights without any axis: {few(scalars)}. Leave it out.")
         if self.unused and not hasattr(FSDPModule, "set_reduce_scatter_unused_params"):
-            raise ConfigError("train.shard needs a newer PyTorch for this model, which leaves some weights unused.")
+            raise ConfigError("This model leaves some weights unused. To shard it, install PyTorch 2.15 or later.")
         self.watched: set[str] = set()
         self.used: set[str] = set()
         session.notes.append(
             f"the network is sharded over {self.front.num_processes} processes in {len(blocks)} blocks"
         )
+
+    def batch_size(self) -> int:
+        """Return the configured batch size; trial steps would need the whole network on one device."""
+        if self.train.batch_size == "auto":
+            raise ConfigError("train.batch_size=auto cannot measure a sharded network. Give the batch size.")
+        return super().batch_size()
 
     def distributed(self) -> nn.Module:
         """Shard the network, its moving average and the optimiser's state."""
@@ -60,7 +66,7 @@ class Sharded(Tuned):
             assert isinstance(network, FSDPModule)
             network.set_reduce_scatter_unused_params(True)
             for unit in (each for each in network.modules() if isinstance(each, FSDPModule)):
-                unit.register_forward_pre_hook(torch.compiler.disable(self._watch_use))
+                unit.register_forward_pre_hook(torch.compiler.disable(self._watch_use))  # type: ignore[no-untyped-call]
         parts: dict[Tensor, Any] = {before[name]: part for name, part in network.named_parameters()}
         for group in session.optimizer.param_groups:
             group["params"] = [parts[weight] for weight in group["params"]]
@@ -85,7 +91,7 @@ class Sharded(Tuned):
         for name in set(self.unused) - self.watched:
             weight = self.session.network.get_parameter(name)
             if weight.requires_grad and not isinstance(weight, DTensor):
-                weight.register_post_accumulate_grad_hook(lambda _, name=name: self.used.add(name))
+                weight.register_post_accumulate_grad_hook(lambda _, name=name: self.used.add(name))  # type: ignore[no-untyped-call]
                 self.watched.add(name)
 
     def backward(self, loss: Tensor) -> None:
@@ -103,6 +109,10 @@ class Sharded(Tuned):
     def whole(self, network: nn.Module) -> nn.Module:
         """Return a whole copy: processes score different numbers of cases, so they cannot exchange weights."""
         return super().whole(self._assembled(network, self.front.device))
+
+    def save_now(self, due: bool) -> bool:
+        """Save as soon as any process's clock says so: all of them must take part."""
+        return bool(self.front.reduce(torch.tensor(float(due), device=self.front.device), "sum"))
 
     def save(self, path: Path) -> None:
         """Gather everything, tensor by tensor, in the main process's CPU memory, and write it."""

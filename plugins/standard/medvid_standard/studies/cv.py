@@ -221,6 +221,8 @@ def _plans(job: _Job, same: Sequence[str], points: Sequence[Point], used: Sequen
         folder = job.out / "grid" / point.name if point.name else job.out
         for fold in used:
             composed = job.compose([*same, *point.words, f"split.fold={fold}"])
+            if composed.config.train.batch_size == "auto":
+                raise ConfigError("train.batch_size=auto would train each fold with another size. Give a number.")
             plan = _Plan(folder / f"fold{fold}", composed, point, fold)
             check_settings(plan.directory, composed, _PLACE, job.begun_from)
             check_trained(plan.directory, job.divided, fold)
