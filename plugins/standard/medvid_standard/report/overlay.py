@@ -17,7 +17,6 @@ from medvid_core.data.readers import read_images
 from medvid_core.engine.inference import FrameBlock
 from medvid_core.engine.record import write_json
 from medvid_core.engine.results import Predicted, Scored
-from medvid_core.engine.scoring import best_and_worst
 from medvid_core.errors import MedvidError
 from medvid_core.files import safe_names
 from medvid_core.metrics.base import ScoredCase
@@ -26,6 +25,7 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of
 from medvid_standard.report.captions import lines, write_captioned
 from medvid_standard.report.draw import Bytes, Still, draw, fitted_size, resize_image, resize_mask, strip
+from medvid_standard.report.ranking import best_and_worst
 from medvid_standard.report.studies import leading
 from medvid_standard.report.video import OverlayWriter, read_together
 
@@ -147,7 +147,7 @@ def _entry(case: Case, video: Path, still: Path, shown: range, fps: float) -> di
 def write_overlays(scored: Scored) -> list[dict[str, Any]]:
     """Write video and stills of the best and worst cases, and their index, which is returned, into ``overlays/``.
 
-    Best and worst are by the first metric, or by `medvid_core.engine.scoring.merit` if that has no value for a case.
+    Best and worst are by the first metric, or by `ranking.merit` if that has no value for a case.
     The videos show masks or, without any, ``captions`` of the predictions: see ``shows`` in the index. If an overlay
     cannot be written, only that one is left out: this is reported, and the index lists the case with its ``problem``.
     """

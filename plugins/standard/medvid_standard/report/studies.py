@@ -15,13 +15,14 @@ from medvid_core.data.cases import Case
 from medvid_core.data.readers import read_images
 from medvid_core.engine.record import read_json, write_json
 from medvid_core.engine.results import Scored
-from medvid_core.engine.scoring import best_and_worst, case_columns
+from medvid_core.engine.scoring import case_columns
 from medvid_core.errors import DataError
 from medvid_core.metrics.base import CaseMetric, Floats, ScoredCase
 from medvid_core.specs import OutputSpec
 from medvid_core.tables import write_rows
 from medvid_core.tasks import task_of
 from medvid_standard.report.embed import as_webp, data_uri
+from medvid_standard.report.ranking import best_and_worst
 from medvid_standard.report.rundata import RunData, as_float
 from medvid_standard.report.text import arrow, esc, in_brackets, section, table, tag
 from medvid_standard.studies.statistics import bootstrap, by_group
