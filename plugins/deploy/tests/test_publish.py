@@ -378,7 +378,7 @@ def test_a_model_pulled_into_an_empty_environment_gives_equal_masks():
     missing = re.search(r"pip install (.+)", call(command, "pull", "shared", "--out", "pulled"))[1]
     assert missing == '"medvid-vivim>=0.1.0"'
     call(*install, *shlex.split(missing))
-    data = ("echo-phantom", "dataset.cases=2", "dataset.seed=9", "--no-video", "--out")
+    data = ("echo-phantom", "dataset.cases=2", "dataset.frames=6", "dataset.seed=9", "--no-video", "--out")
     call(sys.executable, "-m", "medvid_core", "predict", "vivim", *data, "here")
     call(command, "predict", "pulled", *data, "there")
     here, there = (
