@@ -38,7 +38,7 @@ def largest_batch(session: Session) -> int:
     limit is a share of all memory, not of what is free, so that the same machine always gives the same answer.
     """
     front, config = session.accelerator, session.composed.config
-    parts: int = front.num_processes * config.train.accumulate
+    parts = front.num_processes * config.train.accumulate
     most = plan_batches(session, parts, 0, 1).items // (FEWEST_STEPS * parts)
     clips = TrainingClips(
         session.data.splits["train"], session.items, session.training_clips, config.augment, config.seed
@@ -51,10 +51,10 @@ def largest_batch(session: Session) -> int:
         size *= 2
         if 2 * needed > room:  # not tried: on a CPU, the system would kill the process
             break
-    size = min(gather_object([size]))
-    why = "not fit into memory" if 2 * size <= most else f"leave fewer than {FEWEST_STEPS} steps in an epoch"
-    session.notes.append(f"train.batch_size=auto chose {size * parts}: twice as much would {why}")
-    return size * parts
+    chosen: int = parts * min(gather_object([size]))
+    why = "not fit into memory" if 2 * chosen <= parts * most else f"leave fewer than {FEWEST_STEPS} steps in an epoch"
+    session.notes.append(f"train.batch_size=auto chose {chosen}: twice as much would {why}")
+    return chosen
 
 
 def usable_bytes(device: torch.device) -> float:
