@@ -1,16 +1,21 @@
 """Shards hold what the original held; damage costs a case, and an outage costs none."""
 
+import functools
 import gzip
+import http.server
 import json
 import shutil
 import tarfile
+import threading
 from dataclasses import replace
 from pathlib import Path
 
+import av
 import fsspec
 import numpy as np
 import pytest
 import webdataset
+from botocore.exceptions import NoCredentialsError
 from fsspec.implementations.local import LocalFileSystem
 from PIL import Image
 
@@ -38,6 +43,7 @@ ECHO = {"cases": 5, "frames": 6, "size": [48, 48]}
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch):
     monkeypatch.setenv(store.PATIENCE, "0")
+    monkeypatch.setattr(store, "_WORKED", set())
     reader._table.cache_clear()
 
 
@@ -197,7 +203,8 @@ def test_the_original_data_set_still_suggests_its_settings_and_no_others(vtus, t
     root, out = vtus(), tmp_path / "out"
     pack(str(root), [], str(out), 10)
     head = json.loads((out / layout.HEAD).read_text())
-    (out / layout.HEAD).write_text(json.dumps({**head, "defaults": {**head["defaults"], "cache": "elsewhere"}}))
+    defaults = {**head["defaults"], "cache": "elsewhere", "clip.black_out": False}
+    (out / layout.HEAD).write_text(json.dumps({**head, "defaults": defaults}))
     ours, theirs = (compose(registry(), "unet", str(each)) for each in (out, root))
     assert replace(ours.config, dataset=theirs.config.dataset, data_root=str(root)) == theirs.config
     assert (ours.config.clip.sampling, ours.original) == ("dense", "vtus")
@@ -205,7 +212,7 @@ def test_the_original_data_set_still_suggests_its_settings_and_no_others(vtus, t
 
 def test_videos_without_annotation_are_packed_too(table, tmp_path):
     (table / "manifest.csv").write_text("file,mask\nc0,m0\nc1,\n")
-    pack(str(table), ["dataset.mask_sparse=true"], str(tmp_path / "some"), 10)
+    assert pack(str(table), ["dataset.mask_sparse=true"], str(tmp_path / "some"), 10) == {}
     assert open_dataset(tmp_path / "some").skipped == {"c1": "it has no annotation"}
     assert [case.case_id for case in dataset.unlabelled(tmp_path / "some", None).cases] == ["c0", "c1"]
     pack(str(table / "c2"), [], str(tmp_path / "loose"), 10)
@@ -220,7 +227,7 @@ def test_a_damaged_case_costs_one_case_until_it_is_repaired(table, tmp_path, med
         medvid(*command)
     assert "left out c1: " in capsys.readouterr().err
     original = open_dataset(table, **TABLE)
-    assert open_dataset(out).skipped == {"c1": packing.LEFT_OUT}
+    assert open_dataset(out).skipped == {"(unnamed 1)": packing.LEFT_OUT}
     assert_same(open_dataset(out), replace(original, cases=(original.cases[0], *original.cases[2:])))
     assert b"SECRET" not in everything(out)
     with tarfile.open(out / layout.shard_name(0)) as tar:
@@ -229,6 +236,69 @@ def test_a_damaged_case_costs_one_case_until_it_is_repaired(table, tmp_path, med
     medvid(*command)
     assert "kept     1 of 2 shards" in capsys.readouterr().err
     assert_same(open_dataset(out), original)
+
+
+@pytest.fixture
+def clips(tmp_path):
+    """Four videos, each with a folder of masks."""
+    root, rng = tmp_path / "clips", np.random.default_rng(0)
+    for name in ("a", "DOE_JOHN", "x", "y"):
+        (root / f"{name}_mask").mkdir(parents=True)
+        with av.open(str(root / f"{name}.mp4"), "w") as container:
+            stream = container.add_stream("mpeg4", rate=25, width=32, height=32)
+            for frame, image in enumerate(rng.integers(0, 256, (3, 32, 32, 3), np.uint8)):
+                container.mux(stream.encode(av.VideoFrame.from_ndarray(image, "rgb24")))
+                Image.fromarray(np.pad(np.full((8, 8), 255, np.uint8), 12)).save(root / f"{name}_mask/{frame}.png")
+            container.mux(stream.encode())
+    return root
+
+
+@pytest.mark.parametrize("name", ["DOE_JOHN.mp4", "DOE_JOHN_mask/0.png", "DOE_JOHN_mask/1.png"])
+@pytest.mark.parametrize("per_shard", [1, 3])
+def test_a_truncated_file_is_named_only_in_the_terminal_and_can_be_repaired(clips, name, per_shard, medvid, capsys):
+    file, out = clips / name, clips.with_name("out")
+    whole, command = file.read_bytes(), ("data", "pack", clips, "--out", out, "--cases-per-shard", per_shard)
+    file.write_bytes(whole[: 20 if name.endswith("0.png") else len(whole) // 2])
+    with pytest.raises(SystemExit, match="1"):
+        medvid(*command)
+    assert "left out DOE_JOHN: " in capsys.readouterr().err
+    assert b"DOE" not in everything(out)
+    assert (len(open_dataset(out).cases), len(open_dataset(out).skipped)) == (3, 1)
+    file.write_bytes(whole)
+    medvid(*command)
+    assert_same(open_dataset(out), open_dataset(clips))
+    assert not open_dataset(out).skipped
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda root: (root / "x.mp4").unlink(),
+        lambda root: shutil.copy(root / "y.mp4", root / "x.mp4"),
+        lambda root: Image.new("L", (32, 32)).save(root / "x_mask/1.png"),
+    ],
+)
+def test_a_pack_that_lacks_a_case_is_not_overwritten_by_other_data(clips, change, tmp_path):
+    (clips / "a.mp4").write_bytes(b"torn")
+    assert list(pack(str(clips), [], str(tmp_path / "out"), 2)) == ["a"]
+    before = files(tmp_path / "out")
+    change(clips)
+    with pytest.raises(DataError, match="holds other data"):
+        pack(str(clips), [], str(tmp_path / "out"), 2)
+    assert files(tmp_path / "out") == before
+
+
+def test_a_forgotten_setting_is_said_once_and_leaves_nothing(clips, medvid, capsys, tmp_path):
+    for file in clips.glob("*/*.png"):
+        Image.fromarray(np.pad(np.tile(np.uint8([1, 2]), (8, 4)), 12)).save(file)
+    command = ("data", "pack", clips, "--out", tmp_path / "out")
+    with pytest.raises(SystemExit, match="2"):
+        medvid(*command)
+    said = capsys.readouterr().err
+    assert (said.count("belong to no class"), "left out 4 cases (" in said) == (1, True)
+    assert not (tmp_path / "out").exists()
+    medvid(*command[:3], "dataset.classes=[background,lv,wall]", *command[3:])
+    assert len(open_dataset(tmp_path / "out").cases) == 4
 
 
 def test_a_frame_that_was_changed_is_packed_again(table, tmp_path):
@@ -292,11 +362,59 @@ def test_an_altered_byte_costs_its_case(echo, packed, what):
         (Path.unlink, "missing"),
     ],
 )
-def test_a_shard_that_is_not_whole_is_no_damaged_case(packed, change, said):
+def test_a_shard_that_is_not_whole_is_no_damaged_case(echo, packed, change, said):
     change(packed / layout.shard_name(0))
     with pytest.raises(store.StoreError, match=f"{said}.*No case is counted as damaged") as error:
         read_images(open_dataset(packed).cases[0].streams["video"], [0])
     assert not isinstance(error.value, DataError)
+    assert "repeat medvid-run data pack" in str(error.value)
+    pack("echo-phantom", words(ECHO), str(packed), 2)
+    assert files(packed) == files(echo)
+
+
+@pytest.mark.parametrize("fault", [PermissionError("The token has expired"), NoCredentialsError()])
+def test_a_refusal_is_waited_for_only_after_a_success(packed, fault, monkeypatch):
+    source, read, faults = open_dataset(packed).cases[0].streams["video"], LocalFileSystem.cat_file, [fault]
+
+    def refusing(*given, **more):
+        if faults:
+            raise faults.pop()
+        return read(*given, **more)
+
+    monkeypatch.setattr(LocalFileSystem, "cat_file", refusing)
+    monkeypatch.setattr(store.time, "sleep", lambda seconds: None)
+    monkeypatch.setenv(store.PATIENCE, "600")
+    with pytest.raises(store.StoreError, match=r"cannot be used.*your credentials") as error:
+        read_images(source, [0])
+    assert "remove" not in str(error.value)
+    wanted = read_images(source, [0])
+    faults.append(fault)
+    np.testing.assert_array_equal(read_images(source, [0]), wanted)
+    assert not faults
+
+
+def test_a_server_without_ranges_or_uploads_fails_at_once(packed, monkeypatch):
+    monkeypatch.setenv(store.PATIENCE, "5")
+    handler = functools.partial(http.server.SimpleHTTPRequestHandler, directory=packed.parent)
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        url = f"http://127.0.0.1:{server.server_port}"
+        try:
+            with pytest.raises(store.StoreError, match=r"cannot be used.*ignores ranges") as error:
+                read_images(open_dataset(f"{url}/packed").cases[0].streams["video"], [0])
+            assert "remove" not in str(error.value)
+            with pytest.raises(store.StoreError, match=r"cannot be used.*501"):
+                pack("echo-phantom", words({**ECHO, "cases": 1}), f"{url}/new", 2)
+        finally:
+            server.shutdown()
+
+
+@pytest.mark.parametrize("name", [layout.shard_name(0), layout.HEAD])
+def test_one_file_of_a_pack_leads_to_its_folder(packed, name):
+    for place in (str(packed), "memory://echo"):
+        with pytest.raises((ConfigError, DataError)) as error:
+            compose(registry(), "unet", f"{place}/{name}")
+        assert str(error.value).endswith(f"give the folder, {place}")
 
 
 @pytest.mark.parametrize("name", [layout.INDEX, layout.HEAD])

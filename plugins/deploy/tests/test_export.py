@@ -4,7 +4,9 @@ import json
 import re
 import sys
 from dataclasses import replace
+from pathlib import Path
 
+import av
 import numpy as np
 import onnx
 import pytest
@@ -196,6 +198,42 @@ def test_the_script_says_what_it_leaves_out_and_what_it_cannot_take(script):
     assert (code, np.load("answers.npz")["view"].shape) == (0, (3,))
     assert "does not run the preprocessor gait" in text
     assert "does not pool a study" in text
+
+
+@pytest.mark.parametrize("channels", [1, 3, 4])
+def test_one_picture_is_not_taken_for_a_narrow_video(script, channels):
+    picture = np.zeros((20, 20, channels), np.uint8)
+    np.save("frames.npy", picture)
+    code, text = script("frames.npy")
+    assert (code, "looks like one picture" in text) == (2, True)
+    np.save("frames.npy", picture[None, ..., [0, 0, 0]])
+    assert script("frames.npy")[0] == 0
+
+
+def test_a_video_file_is_refused_and_the_recipe_of_the_guide_decodes_it(script):
+    with av.open("clip.mp4", "w") as container:
+        stream = container.add_stream("mpeg4", rate=25, width=32, height=16)
+        for red in np.full((3, 16, 32, 3), (250, 0, 0), np.uint8):
+            container.mux(stream.encode(av.VideoFrame.from_ndarray(red, "rgb24")))
+        container.mux(stream.encode())
+    Path("renamed.npy").write_bytes(Path("clip.mp4").read_bytes())
+    for name in ("clip.mp4", "renamed.npy"):
+        code, text = script(name)
+        assert (code, "no .npy or .npz file" in text, "pickle" in text) == (2, True, False)
+    guide = (Path(__file__).parents[3] / "docs/how-to/export.md").read_text("utf-8")
+    exec(re.findall(r"```python\n(import av.*?)```", guide, re.DOTALL)[0], {})
+    assert np.load("frames.npy").mean((0, 1, 2)) == pytest.approx([250, 0, 0], abs=5)
+    assert script("frames.npy")[0] == 0
+
+
+def test_the_place_of_the_answers_is_checked_first_and_named(script, folder, monkeypatch):
+    np.savez("frames.npz", video=np.zeros((5, 20, 20), np.uint8))
+    code, text = script("frames.npz", "--out", "a.npy")
+    assert (code, "wrote a.npy.npz\n" in text, list(np.load("a.npy.npz"))) == (0, True, ["view"])
+    monkeypatch.delattr(predict.Model, "predict")
+    for out in ("no/a.npz", "frames.npz", "frames", str(folder / "golden.npz")):
+        code, text = script("frames.npz", "--out", out)
+        assert (code, "--out" in text) == (2, True)
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,9 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import sys
+import zipfile
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -159,6 +161,8 @@ class Model:
         video = data["video"]
         if video.dtype != np.uint8 or video.ndim < 3 or video.shape[3:] not in ((), (3,)) or not video.size:
             raise ValueError(f"Give frames as uint8 [N,H,W,3] or [N,H,W], not {video.dtype} {list(video.shape)}.")
+        if video.ndim == 3 and video.shape[-1] <= 4:
+            raise ValueError(f"{list(video.shape)} looks like one picture. Give [N,H,W,3], such as picture[None].")
         for name, kind in self.about["streams"].items():
             if kind != "numbers" and len(data[name]) != len(video):
                 raise ValueError(f"{name} has {len(data[name])} frames. Give one for each of the video's {len(video)}.")
@@ -185,6 +189,17 @@ def classes(probabilities: Array, size: tuple[int, ...]) -> Array:
     return np.stack([(frame[0] > 0.5 if len(frame) == 1 else frame.argmax(0)).astype(np.uint8) for frame in frames])
 
 
+def load(file: Path) -> dict[str, Array]:
+    """Return the streams in a .npy or .npz file; raise a ValueError for any other file, whatever its name."""
+    with file.open("rb") as opened:
+        if not opened.read(6).startswith((b"\x93NUMPY", b"PK")):
+            raise ValueError(
+                "This is no .npy or .npz file. Decode the video, and store its RGB frames with numpy.save."
+            )
+    loaded = np.load(file, mmap_mode="r")
+    return {"video": loaded} if isinstance(loaded, np.ndarray) else dict(loaded)
+
+
 def main() -> None:
     """Carry out the command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -200,15 +215,19 @@ def main() -> None:
         apart, allowed = model.check(here / "golden.npz"), model.about["tolerance"]
         print(f"{'ok' if apart <= allowed else 'MISMATCH'}: {apart:.1e} from PyTorch; {allowed:.0e} is allowed")
         sys.exit(int(apart > allowed))
+    out = arguments.out if arguments.out.suffix == ".npz" else Path(f"{arguments.out}.npz")
+    if out.is_dir() or not out.parent.is_dir() or not os.access(out if out.exists() else out.parent, os.W_OK):
+        parser.exit(2, f"error: {out} cannot be written. Give --out a file in a folder that exists and is writable.\n")
+    if out.resolve() in (arguments.frames.resolve(), (here / "golden.npz").resolve()):
+        parser.exit(2, f"error: {out} is an input, and would be overwritten. Choose another --out.\n")
     for note in model.about["notes"]:
         print(f"note: {note}", file=sys.stderr)
     try:
-        loaded = np.load(arguments.frames, mmap_mode="r")
-        data = {"video": loaded} if isinstance(loaded, np.ndarray) else dict(loaded)
+        data = load(arguments.frames)
         if arguments.fps and "video" in data:
             data["time_s"] = np.arange(len(data["video"])) / arguments.fps
         found = model.predict(data, arguments.overlap)
-    except (OSError, ValueError) as error:
+    except (OSError, ValueError, zipfile.BadZipFile) as error:
         parser.exit(2, f"error: {arguments.frames}: {error}\n")
     for output in model.about["outputs"]:
         name = output["name"]
@@ -216,7 +235,8 @@ def main() -> None:
             found[name] = classes(found[name], data["video"].shape[1:3])
         shown = found[name].round(4).tolist() if output["of"] == "clip" else f"shape {list(found[name].shape)}"
         print(f"{name} ({', '.join(output['labels'])}): {shown}")
-    np.savez_compressed(arguments.out, **found)  # type: ignore[arg-type]
+    np.savez_compressed(out, **found)  # type: ignore[arg-type]
+    print(f"wrote {out}")
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """Pack a data set into tar shards, in a folder or an object store; --data then reads them like the original.
 
 Frames are stored without loss. A stopped command goes on if it is repeated. Under torchrun, the processes share the
-work. Exit code 1: some cases cannot be read; they are named, and all others are packed.
+work. Exit code 1: some cases cannot be used; they are named, and all others are packed.
 """
 
 from __future__ import annotations

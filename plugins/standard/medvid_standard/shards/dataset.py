@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import io
+import re
 import zlib
 from dataclasses import replace
 from pathlib import Path
@@ -13,18 +14,21 @@ from medvid_core.data.contents import Content, masks_key, remember
 from medvid_core.errors import DataError
 from medvid_core.model_info import outputs_from
 from medvid_core.plain import parse_json
-from medvid_core.specs import DatasetSpec
+from medvid_core.specs import DatasetSpec, Settings
 from medvid_core.tasks import masks_of
 from medvid_standard.shards.layout import HEAD, INDEX, PREFIX, Head, case_of, digest, read_head
 from medvid_standard.shards.store import read_file
-
-SUGGESTED = ("clip.", "augment.")
-"""The settings that packed data may suggest: files of others must not choose folders or trackers."""
 
 _FOREIGN = (
     "WebDataset shards written by others have no index and name no patients: unpack them (tar -xf), list their clips "
     "in a manifest.csv, and pack that with medvid-run data pack."
 )
+
+
+def suggested(defaults: Settings) -> Settings:
+    """Return the settings that packed data may suggest: others must not choose folders, trackers or visible text."""
+    allowed = ("clip.", "augment.")
+    return {key: value for key, value in defaults.items() if key.startswith(allowed) and key != "clip.black_out"}
 
 
 def can_read(root: Path) -> bool:
@@ -33,15 +37,20 @@ def can_read(root: Path) -> bool:
 
 
 def hint(root: Path) -> str:
-    """Return what to do with the tar files of others; empty if there are none."""
-    return _FOREIGN if root.suffix == ".tar" or any(root.glob("*.tar")) else ""
+    """Return what to do with one file of packed data, or with the tar files of others; empty for anything else."""
+    return _one_file(str(root)) or (_FOREIGN if root.suffix == ".tar" or any(root.glob("*.tar")) else "")
+
+
+def _one_file(place: str) -> str:
+    """Return advice if a path or URL names one of the files that ``data pack`` writes."""
+    found = re.fullmatch(rf"(?:(.*)[/\\])?({PREFIX}\d+\.(?:tar|rows\.gz)|{HEAD}|{INDEX})", place)
+    return f"{found[2]} is only one file of packed data: give the folder, {found[1] or '.'}" if found else ""
 
 
 def origin(root: Path | str) -> DatasetSpec:
     """Return name, tasks and suggested settings of the data set that was packed. Errors: as in `index`."""
     head = _head(root)
-    defaults = {key: value for key, value in head.defaults.items() if key.startswith(SUGGESTED)}
-    return DatasetSpec(name=head.dataset, tasks=head.tasks, index="", defaults=defaults)
+    return DatasetSpec(name=head.dataset, tasks=head.tasks, index="", defaults=suggested(head.defaults))
 
 
 def index(root: Path | str | None, config: object) -> Index:
@@ -63,6 +72,8 @@ def unlabelled(root: Path | str | None, config: object) -> Index:
 def _head(root: Path | str | None) -> Head:
     if root is None:
         raise DataError("No shards were given. Name the folder or URL that medvid-run data pack wrote with --data.")
+    if advice := _one_file(str(root)):
+        raise DataError(advice)
     if (head := read_head(str(root))) is None:
         raise DataError(
             f"There is no {HEAD} at {root}. Check the address; if medvid-run data pack was stopped, repeat it. "

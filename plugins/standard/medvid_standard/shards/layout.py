@@ -44,7 +44,7 @@ class Head:
         tasks: those of that data set.
         defaults: the settings that it suggests.
         outputs: what there is to predict, each `OutputSpec` as a mapping.
-        skipped: id of each case that was left out → why.
+        skipped: a placeholder for each case that was left out → why.
         notes: see `Index`.
         original: hash of the original's cases and files; ``data pack`` does not overwrite other data.
         index: `digest` of the index file.

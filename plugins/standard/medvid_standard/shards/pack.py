@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import dataclasses
 import gzip
+import io
 import json
+import re
 import tempfile
 import zlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 from accelerate import Accelerator
 
@@ -24,20 +26,23 @@ from medvid_core.engine.devices import accelerator, gathered, waiting_group
 from medvid_core.engine.open_data import index_dataset
 from medvid_core.engine.open_videos import loose_videos
 from medvid_core.engine.progress import Progress
-from medvid_core.errors import ConfigError, DataError, StoppedError, counted
+from medvid_core.errors import ConfigError, DataError, StoppedError, counted, few
 from medvid_core.hashes import hash_of
 from medvid_core.plain import parse_json
 from medvid_core.plugins import registry
 from medvid_core.specs import DatasetSpec, resolve
 from medvid_standard.datasets.unlabelled import is_loose
 from medvid_standard.formats.dicom_notes import name_notes
-from medvid_standard.shards.dataset import SUGGESTED
+from medvid_standard.shards.dataset import suggested
 from medvid_standard.shards.layout import HEAD, INDEX, PREFIX, Head, described, digest, read_head, shard_name
 from medvid_standard.shards.store import patiently, read_file
 from medvid_standard.shards.writer import END, write_case
 
 LEFT_OUT = "it could not be used when the data were packed"
-"""All that shards say about such a case: the reason itself names files."""
+"""All that shards say about such a case: its id and the reason may name a patient, and no header tells if they do."""
+
+_NOT_ANNOTATED = re.compile(r"\b(no|not|without) (mask|annotat|label)|\bun(annotated|labell?ed)\b")
+"""How data sets say that a video has no annotation, rather than one that cannot be read."""
 
 _AGAIN = "Check the address, the connection and your credentials. The same command goes on from there."
 
@@ -50,13 +55,18 @@ class Shard:
         number: of the shard.
         first: number of its first case among all, and so its key.
         cases: in order.
-        original: hash of the cases, their recordings' fingerprints and their other files.
+        versions: by case id, a hash of the case, its recording's fingerprint and its other files.
     """
 
     number: int
     first: int
     cases: Sequence[Case]
-    original: str
+    versions: Mapping[str, str]
+
+    @property
+    def original(self) -> str:
+        """A hash of what the shard is made from."""
+        return hash_of([self.first, *self.versions.values()])
 
     def videos(self) -> str:
         """Return a hash of the sizes and times of change of the video files: a fingerprint samples only a part."""
@@ -69,12 +79,12 @@ def pack(data: str, settings: Sequence[str], out: str, per_shard: int, keep_ids:
     Args:
         data: a data set by name, or a folder or file.
         settings: ``dataset=NAME`` and ``dataset.KEY=VALUE``.
-        out: a folder or URL: empty, or written by the same command before.
+        out: a folder or URL: empty, or written by the same command before; cases left out then may be repaired.
         per_shard: cases in a shard.
         keep_ids: pack even if the ids of cases repeat what identifies patients in their DICOM files.
 
     Returns:
-        The reason for each case that cannot be read, by id. All others are packed.
+        The reason for each case that is left out, by id. All others are packed.
 
     Raises:
         DataError: no case can be read, ids identify patients, or ``out`` holds something else. StoreError: it fails.
@@ -86,9 +96,10 @@ def pack(data: str, settings: Sequence[str], out: str, per_shard: int, keep_ids:
     cases = [replace(case, recording=case.recording or fingerprint(case)) for case in (*index.cases, *index.unlabelled)]
     if (named := name_notes(cases)) and not keep_ids:
         raise DataError(f"Nothing was packed: {named[0]}. To pack them as they are, add --keep-ids.")
+    cases = [case for case in cases if case.case_id not in index.skipped]
     index, shards = replace(index, notes=(*index.notes, *named)), _plan(cases, per_shard)
     original = hash_of([index.outputs, [shard.original for shard in shards]])
-    _require_free(root, original)
+    repaired = _require_free(root, original, shards)
     if len(_of_all(front, {original: True})) > 1:  # also: nobody writes before all have looked
         raise ConfigError(
             "The processes see different data. Give all the same files, with the same times of change, and the same "
@@ -98,17 +109,37 @@ def pack(data: str, settings: Sequence[str], out: str, per_shard: int, keep_ids:
     progress.say(f"packing  {counted(len(cases), 'case')} of {spec.name} into {how}")
     for note in dict.fromkeys((*index.notes, *format_notes(cases))):
         progress.say(f"note     {note}")
+    if repaired and front.is_main_process:
+        progress.say(f"replaces the shards at {root}, which lacked cases; all that they hold is packed again or kept")
+        _remove(f"{root}/{HEAD}")  # its index is about to be wrong
     failed = _of_all(front, _write_share(root, shards[front.process_index :: front.num_processes], index, progress))
-    for name, reason in {**index.skipped, **failed}.items():
-        progress.say(f"left out {name}: {reason}")
-    if len(failed) == len(cases):
-        raise DataError(f"None of the {len(cases)} cases can be read. Repair them, and repeat the command.")
+    left_out, nothing = {**index.skipped, **failed}, len(failed) == len(cases)
+    for line in _reasons(left_out, 5 if nothing else len(left_out)):
+        progress.say(f"left out {line}")
+    if nothing:
+        raise DataError("Nothing was packed: no case can be read. Mend files or settings, and repeat the command.")
     if front.is_main_process:
-        head = _head(spec, replace(index, skipped={**index.skipped, **failed}), original)
-        size = _finish(root, shards, head)
+        for shard in shards:
+            if all(case.case_id in failed for case in shard.cases):  # the numbers of shards have no gap
+                _store(root, shard, io.BytesIO(), [], "")
+        size = _finish(root, shards, _head(spec, replace(index, skipped=left_out), original))
         progress.say(f"wrote    {counted(len(cases) - len(failed), 'case')}, {size / 1e6:.1f} MB, to {root}")
     _of_all(front, {})  # a process that ends with an error ends all
-    return failed
+    return left_out
+
+
+def _reasons(reasons: Mapping[str, str], most: int) -> list[str]:
+    """Return a line for each case; many whose reasons differ only in paths share one, which names ``most`` of them."""
+    alike: dict[str, list[str]] = {}
+    for name, reason in reasons.items():
+        alike.setdefault(re.sub(r"\S*[/\\]\S*", "", reason), []).append(name)
+    lines = []
+    for names in alike.values():
+        if len(names) > 3:
+            lines.append(f"{len(names)} cases ({few(names, most)}), all like {names[0]}: {reasons[names[0]]}")
+        else:
+            lines += [f"{name}: {reasons[name]}" for name in names]
+    return lines
 
 
 def _of_all(front: Accelerator, own: Mapping[str, Any]) -> dict[str, Any]:
@@ -116,12 +147,19 @@ def _of_all(front: Accelerator, own: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _open(data: str, settings: Sequence[str]) -> tuple[DatasetSpec, Index]:
-    """Return the data set and its cases, without notes that say where they lie."""
+    """Return the data set and its cases, without notes that say where they lie.
+
+    A video whose annotation cannot be read is among ``skipped``, and may be among ``unlabelled`` too.
+    """
     if is_loose(Path(data), settings):
         found = identify(loose_videos(Path(data)))
         return DatasetSpec(name="videos", tasks=(), index=""), replace(found, cases=(), unlabelled=found.cases)
     spec, root, config = compose_data(registry(), data, settings)
     index = index_dataset(spec, root, config, unlabelled=True)
+    if index.unlabelled:  # the index no longer says why these have no annotation
+        why = resolve(spec.index)(root, config).skipped
+        damaged = {name: reason for name, reason in why.items() if not _NOT_ANNOTATED.search(reason)}
+        index = replace(index, skipped={**index.skipped, **damaged})
     folder = str(root.parent if isinstance(root, Path) and root.is_file() else root)
     notes = tuple(note.replace(folder, "DATA") if root else note for note in index.notes)
     return resolve(spec.origin)(root) if spec.origin else spec, replace(index, notes=notes)
@@ -130,13 +168,13 @@ def _open(data: str, settings: Sequence[str]) -> tuple[DatasetSpec, Index]:
 def _plan(cases: Sequence[Case], per_shard: int) -> list[Shard]:
     """Divide the cases into shards, in the order of the data set."""
 
-    def version(case: Case) -> Any:
+    def version(case: Case) -> str:
         beside = [path for name, source in case.streams.items() if name != "video" for path in source.paths]
-        return [described(case), case.streams, [changed(path) for path in (*beside, fan_mask(case))]]
+        return hash_of([described(case), case.streams, [changed(path) for path in (*beside, fan_mask(case))]])
 
     parts = {first: cases[first : first + per_shard] for first in range(0, len(cases), per_shard)}
     return [
-        Shard(number, first, some, hash_of([first, *map(version, some)]))
+        Shard(number, first, some, {case.case_id: version(case) for case in some})
         for number, (first, some) in enumerate(parts.items())
     ]
 
@@ -155,15 +193,25 @@ def _names(root: str) -> list[str]:
     return [name for name in patiently(root, listed, _AGAIN) if not name.startswith(".")]
 
 
-def _require_free(root: str, original: str) -> None:
-    """Refuse a place that holds other files, or finished shards of other data."""
-    if others := [name for name in _names(root) if not name.startswith(PREFIX)]:
+def _require_free(root: str, original: str, shards: Sequence[Shard]) -> bool:
+    """Refuse a place that holds other files, or finished shards of other data.
+
+    Returns:
+        Whether it holds these data from before a repair: cases were left out, and none that was packed has changed.
+    """
+    names = _names(root)
+    if others := [name for name in names if not name.startswith(PREFIX)]:
         raise DataError(f"{root} holds something else, such as {others[0]}. Choose another --out.")
-    if (head := read_head(root)) is not None and head.original != original:
-        raise DataError(
-            f"{root} holds other data, or these as they were before a change, or in shards of another size. Choose "
-            f"another --out; or remove {HEAD} there, and the shards that differ are replaced."
-        )
+    if (head := read_head(root)) is None or head.original == original:
+        return False
+    versions = {version for shard in shards for version in shard.versions.values()}
+    listings = (_read_listing(f"{root}/{name[:-3]}rows.gz") for name in names if name.endswith(".tar"))
+    if head.skipped and all(listing and versions.issuperset(listing["versions"]) for listing in listings):
+        return True
+    raise DataError(
+        f"{root} holds other data, or these as they were before a change, or in shards of another size. Choose "
+        f"another --out; or remove {HEAD} there, and the shards that differ are replaced."
+    )
 
 
 def _write_share(root: str, shards: Sequence[Shard], index: Index, progress: Progress) -> dict[str, str]:
@@ -180,13 +228,19 @@ def _write_share(root: str, shards: Sequence[Shard], index: Index, progress: Pro
     return failed
 
 
-def _listing(root: str, shard: Shard) -> dict[str, Any] | None:
-    """Return what was written with a shard, ``rows`` of the index and ``videos``; None if torn or of other data."""
+def _read_listing(url: str) -> dict[str, Any] | None:
+    """Return what `_store` wrote with a shard; None if it is missing or torn."""
     try:
-        found = parse_json(gzip.decompress(read_file(f"{root}/{shard_name(shard.number, 'rows.gz')}") or b""))
-        return {"rows": found["rows"], "videos": found["videos"]} if found["original"] == shard.original else None
+        found = parse_json(gzip.decompress(read_file(url) or b""))
+        return {key: found[key] for key in ("original", "videos", "versions", "rows")}
     except (OSError, EOFError, zlib.error, ValueError, KeyError, TypeError):
         return None
+
+
+def _listing(root: str, shard: Shard) -> dict[str, Any] | None:
+    """Return what was written with a shard; None if it is missing, torn or of other data."""
+    found = _read_listing(f"{root}/{shard_name(shard.number, 'rows.gz')}")
+    return found if found and found["original"] == shard.original else None
 
 
 def _is_complete(root: str, shard: Shard) -> bool:
@@ -200,10 +254,9 @@ def _is_complete(root: str, shard: Shard) -> bool:
 
 
 def _write_shard(root: str, shard: Shard, index: Index) -> dict[str, str]:
-    """Make a shard in the temporary folder, then copy it and its rows; return why cases were left out."""
+    """Make a shard in the temporary folder, and store it unless it is empty; return why cases were left out."""
     rows, failed, bare = [], {}, {case.case_id for case in index.unlabelled}
-    listing = f"{root}/{shard_name(shard.number, 'rows.gz')}"
-    made_from = {"original": shard.original, "videos": shard.videos()}
+    videos = shard.videos()  # before they are read
     with tempfile.TemporaryFile() as tar:  # a kill leaves nothing of it
         for key, case in enumerate(shard.cases, shard.first):
             try:
@@ -213,19 +266,35 @@ def _write_shard(root: str, shard: Shard, index: Index) -> dict[str, str]:
                     rows.append(write_case(tar, f"{key:09d}", case, index.outputs))
             except DataError as error:
                 failed[case.case_id] = str(error)
-        tar.write(END)
-        rows = [{**row, "shard": [shard.number, tar.tell()]} for row in rows]
-
-        def copy(system: Any, path: str) -> None:
-            tar.seek(0)
-            with system.open(path, "wb") as file:
-                while block := tar.read(2**24):
-                    file.write(block)
-
-        _put(listing, b"")  # those of an earlier shard must not outlive it
-        patiently(f"{root}/{shard_name(shard.number)}", copy, _AGAIN)
-    _put(listing, gzip.compress(json.dumps({**made_from, "rows": rows}).encode(), mtime=0))
+        if rows:
+            _store(root, shard, tar, rows, videos)
     return failed
+
+
+def _store(root: str, shard: Shard, tar: IO[bytes], rows: Sequence[Mapping[str, Any]], videos: str) -> None:
+    """End a tar file and copy it; then write its listing: its rows of the index, and what they were made from."""
+    tar.write(END)
+    listing = {
+        "original": shard.original,
+        "videos": videos,
+        "versions": [shard.versions[row["case"]["case_id"]] for row in rows],
+        "rows": [{**row, "shard": [shard.number, tar.tell()]} for row in rows],
+    }
+
+    def copy(system: Any, path: str) -> None:
+        tar.seek(0)
+        with system.open(path, "wb") as file:
+            while block := tar.read(2**24):
+                file.write(block)
+
+    url = f"{root}/{shard_name(shard.number, 'rows.gz')}"
+    _put(url, b"")  # that of an earlier shard must not outlive it
+    patiently(f"{root}/{shard_name(shard.number)}", copy, _AGAIN)
+    _put(url, gzip.compress(json.dumps(listing).encode(), mtime=0))
+
+
+def _remove(url: str) -> None:
+    patiently(url, lambda system, path: system.rm_file(path), _AGAIN)
 
 
 def _put(url: str, content: bytes) -> None:
@@ -242,9 +311,9 @@ def _head(spec: DatasetSpec, index: Index, original: str) -> Head:
     return Head(
         dataset=spec.name,
         tasks=spec.tasks,
-        defaults={key: value for key, value in spec.defaults.items() if key.startswith(SUGGESTED)},
+        defaults=suggested(spec.defaults),
         outputs=tuple(map(dataclasses.asdict, index.outputs)),
-        skipped=dict.fromkeys(index.skipped, LEFT_OUT),
+        skipped={f"(unnamed {number})": LEFT_OUT for number in range(1, len(index.skipped) + 1)},
         notes=index.notes,
         original=original,
         index="",
@@ -266,7 +335,7 @@ def _finish(root: str, shards: Sequence[Shard], head: Head) -> int:
     ours = {HEAD, INDEX, *(shard_name(shard.number, ending) for shard in shards for ending in ("tar", "rows.gz"))}
     for name in _names(root):
         if name not in ours and name.removeprefix(PREFIX)[:6].isdecimal():  # of an earlier attempt with more shards
-            patiently(f"{root}/{name}", lambda system, path: system.rm_file(path), _AGAIN)
+            _remove(f"{root}/{name}")
     _put(f"{root}/{INDEX}", content := b"".join(parts))
     _put(f"{root}/{HEAD}", json.dumps(dataclasses.asdict(replace(head, index=digest(content))), indent=2).encode())
     return size

@@ -8,6 +8,7 @@ import io
 import warnings
 import zlib
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -17,15 +18,16 @@ from medvid_core.data.cases import UNLABELLED, Array, Source
 from medvid_core.errors import DataError
 from medvid_core.plain import parse_json
 from medvid_standard.shards.layout import Packed, digest, shard_name
-from medvid_standard.shards.store import Range, patiently, read_ranges
+from medvid_standard.shards.store import Range, StoreError, opened, patiently, read_ranges
 
 GAP = 2**16
 """Frames that lie fewer bytes apart are fetched together: a request costs more than these bytes."""
 
-_REPACK = "remove the shard and repeat medvid-run data pack, which writes it again"
+_REPACK = "repeat medvid-run data pack, which writes it again"
+_GO_ON = "Then repeat the command, or resume the run: medvid-run train --resume RUN"
 _ADVICE = (
-    f"No case is counted as damaged. If the store is up, {_REPACK}. Then repeat the command, or resume the run: "
-    "medvid-run train --resume RUN"
+    "No case is counted as damaged. Check the store, the connection and your credentials; if the shard is missing, "
+    f"{_REPACK}. {_GO_ON}"
 )
 
 
@@ -86,17 +88,37 @@ def _checked(root: str, where: Packed, files: Sequence[Range], intact: Callable[
     """Fetch files of a shard. They are damaged only if they are wrong twice, and the shard is otherwise in order."""
     url = f"{root}/{shard_name(where.shard)}"
 
-    def require_size(system: Any, path: str) -> None:
+    def size_of(system: Any, path: str) -> int | None:
         system.invalidate_cache()
-        if (size := system.size(path)) != where.size:
-            raise OSError(f"it has {size} bytes, but the index says {where.size}")
+        size: int | None = system.size(path)
+        return size
 
+    def require_size(size: int | None) -> None:
+        if size not in (None, where.size):
+            raise StoreError(
+                f"{url} is truncated or replaced: it has {size} bytes, but the index says {where.size}. No case is "
+                f"counted as damaged. To mend it, {_REPACK}. {_GO_ON}"
+            ) from None
+
+    try:
+        found = _fetched(url, files)
+    except StoreError:
+        size = None
+        with suppress(Exception):  # a store that is down does not tell
+            size = size_of(*opened(url))
+        require_size(size)
+        raise
+    if intact(found):
+        return found
+    if (size := patiently(url, size_of, _ADVICE)) is None:
+        raise StoreError(f"{url} gave wrong bytes, and the store does not tell its size. {_ADVICE}")
+    require_size(size)
     if intact(found := _fetched(url, files)):
         return found
-    patiently(url, require_size, _ADVICE)
-    if intact(found := _fetched(url, files)):
-        return found
-    raise DataError(f"{url} has been altered between bytes {files[0][0]} and {files[-1][1]}. To mend it, {_REPACK}.")
+    raise DataError(
+        f"{url} has been altered between bytes {files[0][0]} and {files[-1][1]}. To mend it, remove the shard and "
+        f"{_REPACK}."
+    )
 
 
 def _fetched(url: str, files: Sequence[Range]) -> list[bytes]:

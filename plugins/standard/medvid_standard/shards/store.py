@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import sys
 import time
@@ -20,6 +21,9 @@ PATIENCE = "MEDVID_STORE_PATIENCE_S"
 
 Range = tuple[int, int]
 """The first byte, and the one after the last."""
+
+_WORKED: set[tuple[str, str]] = set()
+"""The places and kinds of request that have succeeded in this process."""
 
 
 class StoreError(MedvidError, RuntimeError):
@@ -47,19 +51,26 @@ def opened(url: str) -> tuple[Any, str]:
 def patiently(url: str, action: Callable[[Any, str], T], advice: str) -> T:
     """Return ``action(file system, path)``; if it fails, repeat it after growing pauses, for `PATIENCE` seconds.
 
+    A refusal is repeated only if such a request has worked at that place before: credentials may be being renewed.
+
     Raises:
         StoreError: it still fails; the text ends with ``advice``. ConfigError: as in `opened`.
     """
     patience_s, pause_s, began = _patience_s(), 0.25, time.monotonic()
+    kind = url.rpartition("/")[0], action.__qualname__
     while True:
         system = None
         try:
             system, path = opened(url)
-            return action(system, path)
+            result = action(system, path)
+            _WORKED.add(kind)
+            return result
         except MedvidError:
             raise
         except Exception as error:  # every store's client has errors of its own
             why = "it is missing" if _is_missing(error) else f"{type(error).__name__}: {error}".rstrip(".")
+            if kind not in _WORKED and _is_refusal(error):
+                raise StoreError(f"{url} cannot be used ({why}). {advice}") from None
             left_s = patience_s - (time.monotonic() - began)
             if left_s <= 0:
                 raise StoreError(f"{url} failed for {patience_s:g} s ({why}). {advice}") from None
@@ -80,6 +91,17 @@ def _patience_s() -> float:
 
 def _is_missing(error: Exception) -> bool:
     return isinstance(error, FileNotFoundError | NotADirectoryError)
+
+
+def _is_refusal(error: Exception) -> bool:
+    """Whether waiting will not help: credentials, rights or the bucket are lacking, or the store cannot do this."""
+    return (
+        isinstance(error, PermissionError | NotImplementedError)
+        or (isinstance(error, OSError) and error.errno in (errno.EPERM, errno.EROFS))
+        or getattr(error, "status", None) in (401, 403, 405, 501)
+        or type(error).__name__.endswith(("CredentialsError", "ProfileNotFound"))
+        or "bucket does not exist" in str(error)
+    )
 
 
 def read_file(url: str) -> bytes | None:
@@ -105,9 +127,10 @@ def read_ranges(url: str, ranges: Sequence[Range], advice: str) -> list[bytes]:
         for part, (start, end) in zip(parts, ranges, strict=True):
             if isinstance(part, Exception):
                 raise part
-            if len(part) != end - start:
-                what = "it is truncated" if len(part) < end - start else "the server ignores ranges"
-                raise OSError(f"{len(part)} bytes came instead of {end - start}: {what}")
+            if len(part) > end - start:
+                raise NotImplementedError("the server ignores ranges; use one that serves them, or a folder")
+            if len(part) < end - start:
+                raise OSError(f"{len(part)} bytes came instead of {end - start}")
         return parts
 
     return patiently(url, read, advice)
