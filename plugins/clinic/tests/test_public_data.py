@@ -193,7 +193,7 @@ def test_each_second_has_its_own_frame_and_label(made, name):
 def test_new_videos_are_read_by_the_second(made, name):
     info, videos = planned("cnn", [PHASE], "tiny", {}), made / "cholec80/videos"
     for path, count in ((made / name, 4), (videos, 4), (videos / "video01.mp4", 1)):
-        assert [case.frames for case in find_videos(info, path, [f"dataset={name}"]).cases] == [SECONDS] * count
+        assert [case.frames for case in find_videos(info, path, [f"dataset={name}"], None).cases] == [SECONDS] * count
 
 
 def test_nothing_is_interpolated(made):

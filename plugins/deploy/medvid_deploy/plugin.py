@@ -5,7 +5,7 @@ from __future__ import annotations
 from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import Card, CommandSpec
 
-MEDVID_PLUGIN_API = (2, 1)
+MEDVID_PLUGIN_API = (2, 2)
 
 COMMANDS: dict[str, tuple[str, str]] = {
     "export": ("export.command", "write a model as ONNX, with a script that runs it without PyTorch"),

@@ -21,7 +21,7 @@ from medvid_core.specs import (
 if TYPE_CHECKING:
     from medvid_core.engine.results import Scored
 
-MEDVID_PLUGIN_API = (2, 1)
+MEDVID_PLUGIN_API = (2, 2)
 
 _CLIP_TASKS = ("classification", "multilabel", "regression", "ordinal")
 _RECONSTRUCTION = ("reconstruction",)
