@@ -80,7 +80,7 @@ def test_pack_and_train_through_outages_as_from_the_folder(s3, vtus, medvid, ref
     assert {name: each.tobytes() for name, each in ours.items()} == {n: each.tobytes() for n, each in theirs.items()}
     assert (tmp_path / "bucket" / "cases.csv").read_text() == (tmp_path / "folder" / "cases.csv").read_text()
 
-    assert all("HTTP_RANGE" in request for request in s3.asked)  # no shard is fetched whole
+    assert all("HTTP_RANGE" in each for each in s3.asked if each["REQUEST_METHOD"] != "HEAD")  # none is fetched whole
     assert all("AKIAHIDDENKEYID" in request["HTTP_AUTHORIZATION"] for request in s3.asked)
     written = [path.read_bytes() for path in (tmp_path / "bucket").rglob("*") if path.is_file()]
     assert not any(b"HIDDEN" in content for content in (*written, *stored.values(), said.encode()))
