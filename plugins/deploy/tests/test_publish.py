@@ -28,7 +28,7 @@ from medvid_core.errors import ConfigError
 from medvid_core.model_info import ModelInfo, terms_of
 from medvid_core.models import Base, model_spec, planned, sha256
 from medvid_core.tables import read_rows, write_rows
-from medvid_deploy.publish import header
+from medvid_deploy.publish import header, results
 from medvid_deploy.serve.page import SYNTHETIC, heading
 from medvid_deploy.serve.server import purpose
 from medvid_standard.calibration.findings import Finding
@@ -120,7 +120,8 @@ def test_the_card_holds_the_recorded_numbers_and_invents_nothing(capsys):
     values = [each["accuracy"] for each in (record["results"], *record["baselines"].values())]
     assert f"| Accuracy | {' | '.join(f'{value:.3f}' for value in values)} |" in text
     assert "### manifest, test: 6 videos" in text
-    assert "videos: 4 train, 6 val, 6 test" in text
+    assert "files in the manifest layout; videos: 4 train, 6 val, 6 test" in text
+    assert "clips of 1 frame," in text
     indexed = {each.metric_type: each.metric_value for each in ModelCard(text).data.eval_results}
     assert indexed == pytest.approx({name: record["results"][name] for name in indexed}, rel=1e-3)
     for words in (
@@ -154,10 +155,58 @@ def test_numbers_belong_to_these_weights_and_to_enough_cases(refused):
     run("push run/stray.safetensors stray")
     assert "No result is recorded" in card("stray")
     assert "initial weights | unknown" in card("stray")
-    amend("run/run.json", studies={"studies": 4})
-    run("push run few")
-    assert "4 studies\n\nLeft out" in card("few")
-    assert "ccuracy" not in card("few")
+
+
+def test_only_scored_cases_count_and_enough_patients():
+    run("evaluate run --data data.csv --out five")
+    rows = list(read_rows(Path("five/cases.csv")))
+    shutil.copytree("five", "one")
+    shutil.copytree("five", "whole")
+    for folder, scored in (("run", 5), ("five", 5), ("one", 1)):
+        write_rows(Path(folder, "cases.csv"), [*rows[:scored], *(row | {"scored_frames": 0} for row in rows[scored:])])
+    write_rows(Path("whole/cases.csv"), [row | {"group_id": "a"} for row in rows])
+    run("push run shared --evaluation five --evaluation one --evaluation whole")
+    assert card().count("test: 5 videos\n\n1 more could not be scored.") == card().count("| Accuracy") == 2
+    assert "test: 1 video\n\nLeft out" in card()
+    assert "test: 6 videos\n\nLeft out" in card()
+    assert ModelCard(card()).data.eval_results is None
+
+
+def test_results_need_the_weights_that_the_run_scored(capsys):
+    tensors, written = checkpoint.read(Path("run/model.safetensors"))
+    checkpoint.write(Path("run/model.safetensors"), {name: x * 0 for name, x in tensors.items()}, written)
+    run("push run swapped")
+    shutil.rmtree("run/checkpoints")
+    run("push run unchecked")
+    assert capsys.readouterr().out.count("see --evaluation") == 2
+    assert "ccuracy" not in card("swapped") + card("unchecked")
+    assert "videos: 4 train" in card("unchecked")
+
+
+def test_results_say_how_they_were_measured():
+    info, record = described(), json.loads(Path("run/run.json").read_text())
+    top = {"pool": "top", "top": 3, "views": ["a4c"]}
+    usual = {"evaluate": {"prompt": "none", "at": "source"}, "overlap": 0, "blend": info.blend, "weights_hash": ""}
+    usual |= {"dataset": {"name": "x", "split": "test", "cases": 6}, "results": {}}
+
+    def evaluated(pooling=top, **changes):
+        summary = usual | {"model": replace(info, pooling=pooling).to_dict()} | changes
+        Path("run/summary.json").write_text(json.dumps(summary))
+        return " ".join(results.of_evaluation(Path("run"), Path(), replace(info, pooling=top), "").caveats)
+
+    def trained(settings):
+        Path("run/config.yaml").write_text(json.dumps(settings))
+        return " ".join(results.of_run(Path("run"), record, info)[0].caveats)
+
+    assert evaluated() == trained({}) == ""
+    for how, words in (({"prompt": "box"}, "got a box"), ({"at": "model"}, "model's resolution")):
+        assert words in evaluated(evaluate=how)
+        assert words in trained({"evaluate": how})
+    assert evaluated(overlap=2) == trained({"clip": {"overlap": 2}}) == "Measured with clip.overlap=2."
+    assert "clip.blend=centre" in evaluated(blend="centre")
+    assert "study.top=1" in evaluated(top | {"top": 1})
+    assert "study.pool=none" in evaluated({})
+    assert "choice of views" in evaluated(top | {"views": []})
 
 
 @pytest.mark.parametrize("root", ["", "data.csv"])
@@ -167,6 +216,9 @@ def test_card_and_page_say_if_the_training_data_were_synthetic(root):
     assert ("synthetic, no patients" in card()) == (not root)
     for folder in ("run", "shared"):
         assert (SYNTHETIC in heading(described(), *purpose(Path(folder)))) == (not root)
+    amend("run/run.json", begun_from={"source": None})
+    run("push run further")
+    assert "no patients" not in card("further")
 
 
 def leaks(files, secrets: set[str]) -> set[str]:
@@ -221,26 +273,44 @@ def described(name: str = "unet", **changes) -> ModelInfo:
 
 @pytest.mark.parametrize("path", ["C:\\Zyxwell", "~Zyxwell", "models/Zyxwell", "Zyxwell.pth", "run"])
 def test_a_path_in_a_setting_is_refused_until_it_is_replaced(path):
-    gait = {"name": "medvid-two-stream/gait", "person": path}
-    for info, key in [
-        (described("sam3-video", config={"weights": path}), "model.weights"),
-        (described(preprocess=gait), "preprocess.person"),
-    ]:
-        with pytest.raises(ConfigError, match=f"add {key}=NAME"):
-            header.public(info, {}, {})
-        assert repr(path) not in repr(header.public(info, {key: "theirs"}, {}))
-    with pytest.raises(ConfigError, match=r"Did you mean 'preprocess\.person'"):
-        header.public(info, {"preprocess.persn": "theirs"}, {})
+    info = described("sam3-video", config={"weights": path})
+    with pytest.raises(ConfigError, match=r"add model\.weights=NAME"):
+        header.public(info, {}, {})
+    assert header.public(info, {"model.weights": "theirs"}, {}).config == {"weights": "theirs"}
+    with pytest.raises(ConfigError, match=r"Did you mean 'model\.weights'"):
+        header.public(info, {"model.weigts": "theirs"}, {})
+    gait = described(preprocess={"name": "medvid-two-stream/gait", "person": path})
+    with pytest.raises(ConfigError, match=r"add preprocess\.person=NAME"):
+        header.public(gait, {}, {})
+    with pytest.raises(ConfigError, match="cannot be used"):
+        header.public(gait, {"preprocess.person": "people.pth"}, {})
 
 
+def test_no_other_setting_can_be_changed(refused):
+    assert "model.pooling=mean is no path" in refused("push run shared model.pooling=max")
+    with pytest.raises(ConfigError, match="is no path"):
+        header.public(described(preprocess={"name": "medvid-two-stream/gait", "size": 48}), {"preprocess.size": 64}, {})
+
+
+@pytest.mark.slow
 def test_the_advice_for_a_path_works(refused):
-    rewrite("run/model.safetensors", preprocess={"name": "medvid-two-stream/gait", "person": "Zyxwell/people.pth"})
-    advice = re.search(r"add (\S+)NAME", refused("push run shared"))[1]
+    medvid_core.create_model("sam2-video", outputs=[MASK], preset="tiny").net.save_pretrained("Zyxwell")
+    model = medvid_core.create_model("sam2-video", outputs=[MASK], preset="tiny", weights="Zyxwell")
+    medvid_core.save_model(model, "tracker.safetensors")
+    advice = re.search(r"add (\S+)NAME", refused("push tracker.safetensors shared"))[1]
     assert not list(Path().glob("*shared*"))
-    run(f"push run shared {advice}people.pth")
-    assert "your own copy of people.pth" in card()
-    assert '"medvid-two-stream"' in Path("shared/medvid.json").read_text()
+    run(f"push tracker.safetensors shared {advice}sam2")
+    assert "your own copy of sam2" in card()
     assert leaks(Path("shared").iterdir(), {"Zyxwell"}) == set()
+    Path("Zyxwell").rename("sam2")
+    run("pull shared")
+    torch.testing.assert_close(medvid_core.load_model("runs/shared").state_dict(), model.state_dict(), rtol=0, atol=0)
+
+
+def test_the_plugin_of_a_preprocessor_is_required():
+    rewrite("run/model.safetensors", preprocess={"name": "medvid-two-stream/gait"})
+    run("push run shared")
+    assert '"medvid-two-stream"' in Path("shared/medvid.json").read_text()
 
 
 @pytest.mark.parametrize("name", ["0123456789abcdef", "seen 2024-03-01", "1.3.2024", "1.2.840.113619.2.55"])
@@ -285,6 +355,17 @@ def test_inherited_terms_carry_over(listed, refused, capsys):
     run("push run later")
     assert "unknown. They build on heart: research only" in card("later")
     assert "| training data | CC BY-NC-SA 4.0 |" in card("later")
+
+
+def test_a_model_without_its_run_has_unknown_terms_even_with_free_weights(listed, monkeypatch, refused):
+    spec = header.model_spec("cnn")
+    free = replace(spec.card, weights=(replace(spec.card.weights[0], restricted=False),))
+    monkeypatch.setattr(header, "model_spec", lambda name: replace(spec, card=free))
+    shutil.copy("run/model.safetensors", "lone.safetensors")
+    run("push run known --license mit")
+    run("push lone.safetensors shared --license mit")
+    assert (licence("known"), licence()) == ("mit", "other")
+    assert "add --yes" in refused("push shared hf://lab/heart")
 
 
 def test_frozen_weights_stay_out_only_if_the_receiver_can_get_them(listed, monkeypatch):

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from huggingface_hub import EvalResult, ModelCardData
 
-from medvid_core.errors import printable
+from medvid_core.errors import counted, printable
 from medvid_core.model_info import ModelInfo
 from medvid_core.models import model_spec
 from medvid_core.plugins import registry
@@ -18,6 +18,7 @@ from medvid_deploy.publish.results import FEWEST, Result
 from medvid_standard.report.text import BASELINES, joined, metric_name, number
 
 UNKNOWN = "unknown"
+NO_RESULT = "No result is recorded for this file."
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -74,8 +75,8 @@ class Facts:
         found = [f"the training data: {self.data_terms}"] if self.data_terms else []
         if weights and (known is None or known.restricted):
             found.append(f"{weights['name']}: {weights['terms'] or UNKNOWN}")
-        elif not weights and not self.dataset:
-            found.append("its training data and initial weights: unknown")
+        if not self.dataset:
+            found.append(f"its training data{'' if weights else ' and initial weights'}: {UNKNOWN}")
         return found
 
 
@@ -92,7 +93,7 @@ def card(facts: Facts) -> str:
         "## Model",
         _table(("", ""), list(_model(facts))),
         "## Results",
-        *([part for result in facts.results for part in _result(result)] or ["No result is recorded for this file."]),
+        *([part for result in facts.results for part in _result(result)] or [NO_RESULT]),
         "## Licences",
         _table(("of", "terms"), list(_licences(facts))),
         *(["Inherited terms apply, whatever the licence of these weights says."] if facts.restrictions else []),
@@ -116,7 +117,7 @@ def _metadata(facts: Facts) -> ModelCardData:
             metric_value=float(f"{value:.4g}"),
         )
         for result in facts.results
-        if result.cases >= FEWEST and not result.caveats  # the hub would show the number without them
+        if result.patients >= FEWEST and not result.caveats  # the hub would show the number without them
         for metric, value in result.scores["model"].items()
         if "/" not in metric
     ]
@@ -135,21 +136,24 @@ def _model(facts: Facts) -> Iterator[tuple[str, str]]:
     yield "architecture", f"{info.name} {info.version}"
     yield from ((name, text) for name, text in (("paper", about.paper), ("original code", about.upstream)) if text)
     yield from ((f"predicts {output.name}", ", ".join(output.classes)) for output in info.outputs)
-    yield "reads", f"clips of {info.frames} frames, stride {info.stride}, {info.size[1]} × {info.size[0]} pixels"
+    frames = counted(info.frames, "frame")
+    yield "reads", f"clips of {frames}, stride {info.stride}, {info.size[1]} × {info.size[0]} pixels"
     if info.fps:
         yield "frames per second in training", " to ".join(dict.fromkeys(f"{rate:g}" for rate in info.fps))
     if info.pooling:
         yield "answers", f"one per study, pooled by {info.pooling['pool']}"
     yield from ((f"calibration of {fit.output}", f"on {fit.cases}") for fit in info.calibration)
     counts = ", ".join(f"{count} {part}" for part, count in facts.cases.items())
-    kind = "synthetic, no patients" if facts.synthetic else "the name of the reader"
-    yield "training data", f"{facts.dataset} ({kind}); videos: {counts}" if facts.dataset else UNKNOWN
+    data = f"files in the {facts.dataset} layout"
+    if facts.synthetic:  # initial weights may have learnt from patients
+        data = f"{facts.dataset} (synthetic{'; but see the initial weights' if info.weights else ', no patients'})"
+    yield "training data", f"{data}; videos: {counts}" if facts.dataset else UNKNOWN
 
 
 def _result(result: Result) -> list[str]:
     title = f"### {_plain(result.dataset)}, {result.part}: {result.counted}"
-    if result.cases < FEWEST:
-        return [title, f"Left out: a result on fewer than {FEWEST} cases says too much about each of them."]
+    if result.patients < FEWEST:
+        return [title, f"Left out: a result on fewer than {FEWEST} patients says too much about each of them."]
     rows = [
         (metric_name(metric), *(number(values.get(metric, math.nan)) for values in result.scores.values()))
         for metric in result.scores["model"]

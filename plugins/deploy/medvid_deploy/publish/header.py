@@ -18,6 +18,7 @@ from typing import Any
 from safetensors import SafetensorError
 from safetensors.torch import load
 
+from medvid_core.compose import build_section
 from medvid_core.errors import ConfigError, did_you_mean
 from medvid_core.model_info import OF_CLIPS, Calibration, ModelInfo
 from medvid_core.models import model_spec
@@ -49,7 +50,7 @@ def public(info: ModelInfo, stated: Settings, origin: Mapping[str, str]) -> Mode
         origin: the weights it started from, see `origin_of`.
 
     Raises:
-        ConfigError: a setting holds a path, or a name looks like an identifier.
+        ConfigError: a setting holds a path, another one is stated, or a name looks like an identifier.
     """
     known = {f"model.{key}" for key in info.config} | {f"preprocess.{key}" for key in info.preprocess}
     if wrong := next((key for key in stated if key not in known), None):
@@ -116,17 +117,22 @@ def _counted_only(fit: Calibration) -> Calibration:
 
 
 def _without_paths(section: str, values: Mapping[str, Any], config: str, stated: Settings) -> dict[str, Any]:
-    """Return settings with the values that the user stated; any other that names a file is refused."""
-    defaults = {item.name: item.default for item in dataclasses.fields(resolve(config))}
+    """Return settings with the names that the user stated for paths; other paths and other changes are refused."""
+    defaults, found = {item.name: item.default for item in dataclasses.fields(resolve(config))}, dict(values)
     for key, value in values.items():
-        if f"{section}.{key}" in stated or value == defaults.get(key):
-            continue
-        if any(_PATH.search(text) or os.path.exists(text) for text in _texts(value)):
+        name = f"{section}.{key}"
+        is_path = value != defaults.get(key) and any(_PATH.search(t) or os.path.exists(t) for t in _texts(value))
+        if is_path and name not in stated:
             raise ConfigError(
-                f"{section}.{key}={value} names a file or folder of this machine, and paths may name patients. Say "
-                f"what it is called on the receiver's machine: add {section}.{key}=NAME. The file itself is not sent."
+                f"{name}={value} names a file or folder of this machine, and paths may name patients. Say what it is "
+                f"called on the receiver's machine: add {name}=NAME. The file itself is not sent."
             )
-    return {key: stated.get(f"{section}.{key}", value) for key, value in values.items()}
+        if name in stated and not is_path:
+            raise ConfigError(f"{name}={value} is no path, and push replaces paths only. Leave out {name}.")
+        found[key] = stated.get(name, value)
+    if found != values:
+        build_section(config, section, found)  # as the receiver will
+    return found
 
 
 def _texts(value: Any) -> Iterator[str]:

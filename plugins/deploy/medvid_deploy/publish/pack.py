@@ -46,7 +46,7 @@ def pack(run: Path, folder: Path, statement: Statement, evaluations: Sequence[Pa
         )
     own = describe(loaded.model)
     tensors, written = checkpoint.read(loaded.file)
-    record = _record(loaded.home, loaded.file, tensors)
+    record = _record(loaded.home, tensors)
     starts = (record.get("begun_from"), written.get("imported"), written.get("base"))
     sources = [start.get("source") for start in starts if start]
     sources += [None for key in stated if key.startswith("model.")]  # such a path leads to weights
@@ -69,7 +69,7 @@ def pack(run: Path, folder: Path, statement: Statement, evaluations: Sequence[Pa
         dataset=data.get("name", ""),
         cases={part: int(count) for part, count in data.get("cases", {}).items()},
         synthetic=data.get("root") == "",
-        results=[*results.of_run(record, own), *scored],
+        results=[*results.of_run(loaded.home, record, own), *scored],
         requires=_requires(info),
         needs=needs,
     )
@@ -90,13 +90,17 @@ def _describe(folder: Path, facts: Facts) -> None:
     (folder / MANIFEST).write_text(json.dumps(dataclasses.asdict(manifest), indent=2) + "\n", "utf-8", newline="\n")
 
 
-def _record(run: Path, file: Path, tensors: Mapping[str, Tensor]) -> dict[str, Any]:
-    """Return the record of the run in which a model file lies, if that run ended with these weights; else nothing."""
-    if file != run / MODEL_FILE:
-        final = checkpoint.read(run / MODEL_FILE)[0] if checkpoint.peek(run / MODEL_FILE) else {}
-        if final.keys() != tensors.keys() or not all(torch.equal(final[name], tensors[name]) for name in final):
-            return {}
-    return read_json(run / "run.json")
+def _record(run: Path, tensors: Mapping[str, Tensor]) -> dict[str, Any]:
+    """Return the record of the run in which a model file lies, if that run ended with these weights; else nothing.
+
+    The run scored its best checkpoint. If that has been removed, nothing ties its results to any weights.
+    """
+    best = run / "checkpoints" / "best.safetensors"
+    file = best if best.is_file() else run / MODEL_FILE
+    final = checkpoint.read(file)[0] if checkpoint.peek(file) else {}
+    if final.keys() != tensors.keys() or not all(torch.equal(final[name], tensors[name]) for name in final):
+        return {}
+    return read_json(run / "run.json") | ({} if file == best else {"results": {}})
 
 
 def _requires(info: ModelInfo) -> dict[str, str]:

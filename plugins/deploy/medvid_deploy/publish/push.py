@@ -57,7 +57,7 @@ def _fill(folder: Path, arguments: argparse.Namespace) -> tuple[str, ...]:
     """Put the files that leave into a folder, say what their receiver must know, and return the inherited terms."""
     from medvid_core.compose import parse_overrides
     from medvid_deploy.publish import bundle
-    from medvid_deploy.publish.card import Statement
+    from medvid_deploy.publish.card import NO_RESULT, Statement
     from medvid_deploy.publish.pack import pack
 
     source, evaluations = arguments.run_or_file, arguments.evaluation or []
@@ -72,6 +72,8 @@ def _fill(folder: Path, arguments: argparse.Namespace) -> tuple[str, ...]:
     lines = [*(f"terms    of {each}" for each in manifest.restrictions), *(f"note     {n}" for n in manifest.needs)]
     if not manifest.intended_use:
         lines.append("note     no intended use is stated: see --intended-use")
+    if NO_RESULT.encode() in (folder / bundle.CARD).read_bytes():
+        lines.append("note     no result is known to belong to these weights: see --evaluation")
     for line in lines:
         print(printable(line), flush=True)
     return manifest.restrictions

@@ -7,12 +7,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from medvid_core.compose import read_config_file
 from medvid_core.engine.record import read_json
 from medvid_core.errors import DataError, counted, quoted
 from medvid_core.model_info import ModelInfo
+from medvid_core.tables import read_rows
+from medvid_core.tasks import masks_of
 
 FEWEST = 5
-"""A result on fewer cases is left out: it says too much about each of them."""
+"""A result on fewer patients is left out: it says too much about each of them."""
 
 _PARTS = {"test": "test", "val": "validation", "train": "training", "all": "all"}
 
@@ -25,6 +28,7 @@ class Result:
         dataset: the name of the data set's reader, such as ``camus`` or ``manifest``.
         part: which of its cases, in a word.
         cases: how many were scored.
+        patients: to how many these belong.
         unit: ``video`` or ``study``.
         scores: ``model``, or the name of a baseline → metric → value.
         caveats: sentences that belong beside the numbers.
@@ -33,6 +37,7 @@ class Result:
     dataset: str
     part: str
     cases: int
+    patients: int
     unit: str
     scores: Mapping[str, Mapping[str, float]]
     caveats: tuple[str, ...]
@@ -43,27 +48,21 @@ class Result:
         return counted(self.cases, self.unit).replace("studys", "studies")
 
 
-def of_run(record: Mapping[str, Any], info: ModelInfo) -> list[Result]:
-    """Return the result at the end of training, with its baselines; none without a record of it."""
-    if not record.get("results"):
+def of_run(run: Path, record: Mapping[str, Any], info: ModelInfo) -> list[Result]:
+    """Return the result at the end of training, with its baselines; none if the run's folder lacks a part of it."""
+    if not record.get("results") or not all((run / name).is_file() for name in ("cases.csv", "config.yaml")):
         return []
-    part, studies = record["split"], record.get("studies") or {}
+    part, settings = record["split"], read_config_file(run / "config.yaml")
+    how = {key.partition(".")[2]: value for key, value in settings.items() if key.startswith("evaluate.")}
     caveats = {
         "These cases also chose the best weights, so the result is optimistic.": part == "val",
         "The model was trained on these cases, so the result says nothing about others.": part == "train",
         "Measured before the probabilities were calibrated.": bool(info.calibration),
         "Some cases of the run could not be read.": bool(record.get("damaged")),
+        **_unusual(how, settings.get("clip.overlap", 0), info),
     }
-    scores = {"model": record["results"], **record.get("baselines", {})}
-    result = Result(
-        dataset=record["dataset"]["name"],
-        part=_PARTS[part],
-        cases=studies.get("studies", record["dataset"]["cases"][part]),
-        unit="study" if studies else "video",
-        scores={name: _numbers(values) for name, values in scores.items()},
-        caveats=tuple(text for text, holds in caveats.items() if holds),
-    )
-    return [result]
+    asked = (record.get("studies") or {}).get("studies", record["dataset"]["cases"][part])
+    return [_result(run, record, part, asked, caveats)]
 
 
 def of_evaluation(folder: Path, file: Path, info: ModelInfo, weights: str) -> Result:
@@ -80,23 +79,57 @@ def of_evaluation(folder: Path, file: Path, info: ModelInfo, weights: str) -> Re
     """
     record = read_json(folder / "summary.json")
     advice = f"Write one with: medvid-run evaluate {quoted(file)} --data FOLDER --out DIR"
-    if "results" not in record:
+    if "results" not in record or not (folder / "cases.csv").is_file():
         raise DataError(f"{folder} holds no finished evaluation. {advice}")
-    if record.get("weights_hash") != weights or ModelInfo.from_dict(record["model"]).calibration != info.calibration:
+    scored = ModelInfo.from_dict(record["model"])
+    if record.get("weights_hash") != weights or scored.calibration != info.calibration:
         raise DataError(f"{folder} holds the evaluation of other weights, or of another calibration. {advice}")
-    data = record["dataset"]
+    data, pooled = record["dataset"], _pooled(scored)
     caveats = {
         "The model was trained or validated on some of these cases.": bool(data.get("learnt_by_the_run")),
-        "The model got prompts that were taken from the annotation.": record["evaluate"].get("prompt", "none")
-        != "none",
         "The model's classes were mapped to those of these data.": bool(record.get("mapping")),
+        f"Measured with {pooled}, which is not the model's own way to answer.": pooled != _pooled(info),
+        "Measured on another choice of views than the model's own.": _views(scored) != _views(info),
+        f"Measured with clip.blend={record['blend']}, not the model's own.": record["blend"] != info.blend,
+        **_unusual(record["evaluate"], record["overlap"], info),
     }
+    return _result(folder, record, data["split"], data["cases"], caveats)
+
+
+def _unusual(how: Mapping[str, Any], overlap: int, info: ModelInfo) -> dict[str, bool]:
+    """Return caveat → whether it holds, for the settings ``evaluate.*`` and ``clip.overlap`` of a result."""
+    prompt, masks = how.get("prompt", "none"), masks_of(info.outputs) is not None
+    return {
+        f"The model got a {prompt} from the annotation as its prompt.": prompt != "none",
+        "Masks were scored at the model's resolution, not the video's.": masks and how.get("at") == "model",
+        f"Measured with clip.overlap={overlap}.": bool(overlap),
+    }
+
+
+def _pooled(info: ModelInfo) -> str:
+    """Return the settings that decide a study's answer."""
+    pooling = {"pool": "none", **info.pooling}
+    top = f", study.top={pooling['top']}" if pooling["pool"] == "top" else ""
+    return f"study.pool={pooling['pool']}{top}"
+
+
+def _views(info: ModelInfo) -> set[str]:
+    return {view.casefold() for view in info.pooling.get("views", ())}
+
+
+def _result(folder: Path, record: Mapping[str, Any], part: str, asked: int, caveats: Mapping[str, bool]) -> Result:
+    """Return a record's scores; of the cases that were ``asked`` for, only those count that were scored."""
+    patients = [row["group_id"] for row in read_rows(folder / "cases.csv") if int(row["scored_frames"])]
+    lost = asked - len(patients)
+    caveats = {f"{lost} more could not be scored.": lost > 0, **caveats}
+    scores = {"model": record["results"], **record.get("baselines", {})}
     return Result(
-        dataset=data["name"],
-        part=_PARTS[data["split"]],
-        cases=data["cases"],
+        dataset=record["dataset"]["name"],
+        part=_PARTS[part],
+        cases=len(patients),
+        patients=len(set(patients)),
         unit="study" if record.get("studies") else "video",
-        scores={"model": _numbers(record["results"])},
+        scores={name: _numbers(values) for name, values in scores.items()},
         caveats=tuple(text for text, holds in caveats.items() if holds),
     )
 
