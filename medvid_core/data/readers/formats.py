@@ -27,6 +27,7 @@ class Format(Protocol):
     for copies of a recording under another name or title. Without it, the whole file counts.
 
     If ``read`` blacks out burned-in text, ``read_as_recorded`` takes the same arguments and does not.
+    If it keeps files open or pixels in memory, ``release()`` lets go of them.
     """
 
     def probe(self, path: str) -> CineInfo:

@@ -215,14 +215,16 @@ decode again from a keyframe, which may be hundreds of frames back."""
 
 def _continued(file: Signature, first: int) -> _Open | None:
     """Return the video that this thread read last, if it is the wanted one and has not passed the wanted frame."""
-    video: _Open | None = getattr(_last, "video", None)
-    _last.video = None
-    if video is None:
-        return None
-    if (video.file, video.process) == (file, os.getpid()) and video.following <= first:
+    video: _Open | None = vars(_last).pop("video", None)
+    if video is None or ((video.file, video.process) == (file, os.getpid()) and video.following <= first):
         return video
     video.container.close()
     return None
+
+
+def release() -> None:
+    """Close the video that this thread read last."""
+    _continued(("", 0, 0), 0)
 
 
 def _by_count(

@@ -20,6 +20,7 @@ from pathlib import Path
 import av
 import nibabel
 import numpy as np
+import psutil
 import pytest
 import torch
 from PIL import Image, ImageDraw
@@ -38,6 +39,7 @@ from medvid_deploy.serve.guard import Guard
 from medvid_deploy.serve.limits import Limits
 from medvid_deploy.serve.page import heading, with_prompt
 from medvid_deploy.serve.trial import Trial
+from medvid_standard.formats import nifti
 
 ROOT = Path(__file__).parents[3]
 write_dicom = load_module(ROOT / "tests/data/test_dicom.py").write
@@ -73,7 +75,7 @@ def as_video(kind: str = "matroska", codec: str = "ffv1", frames: np.ndarray | N
 
 
 def as_dicom(folder: Path, **tags) -> bytes:
-    file = write_dicom(folder / "cine", cine(), Modality="US", FrameTime=40, **tags)
+    file = write_dicom(folder / "cine", cine(), Modality="US", FrameTime=100, **tags)
     content = file.read_bytes()
     file.unlink()
     return content
@@ -109,6 +111,78 @@ def answer(tmp_path):
             assert os.listdir(tmp_path) == []
 
     return answer
+
+
+@pytest.fixture
+def held(tmp_path, monkeypatch):
+    """The files that are open or mapped whenever their folder is about to be removed."""
+    found, cleanup, me = [], tempfile.TemporaryDirectory.cleanup, psutil.Process()
+
+    def looking(folder):
+        if folder.name.startswith(str(tmp_path)):
+            files = (*me.open_files(), *getattr(me, "memory_maps", tuple)())  # macOS lists no maps
+            found.append([file.path for file in files if Path(folder.name).name in file.path])
+        cleanup(folder)
+
+    monkeypatch.setattr(tempfile.TemporaryDirectory, "cleanup", looking)
+    return found
+
+
+def as_nifti(frames: np.ndarray) -> bytes:
+    return nibabel.Nifti1Image(frames.T, np.eye(4)).to_bytes()
+
+
+@pytest.mark.parametrize("name", ["clip.mkv", "clip.nii", "clip.nii.gz", "clip.dcm"])
+def test_no_clip_stays_open(answer, held, tmp_path, monkeypatch, name):
+    monkeypatch.setattr("medvid_deploy.serve.view.SHORTEST", 128)
+    volume = as_nifti(cine())
+    made = {".mkv": as_video(), ".nii": volume, ".gz": gzip.compress(volume), ".dcm": as_dicom(tmp_path)}
+    answer(finder(), Clip(name, made[Path(name).suffix]))
+    assert held == [[]]
+    assert nifti._volume.cache_info().currsize == 0
+
+
+def test_nor_after_an_error_in_its_reader(answer, held, monkeypatch):
+    monkeypatch.setattr("medvid_deploy.serve.view.read_together", lambda frames: [[99]])
+    with pytest.raises(DataError):
+        answer(finder(), Clip("clip.nii", as_nifti(cine())))
+    assert held == [[]]
+
+
+@pytest.mark.parametrize(
+    ("widths", "milliseconds", "given", "warned"),
+    [
+        ((16, 15, 14, 13), 40, False, False),
+        ((16, 15, 14, 13), None, False, False),
+        ((16, 16, 15, 15, 14, 14, 13, 13, 12, 12), 18, True, True),  # as the shortest of CAMUS
+        ((14, 15, 16, 14, 12, 13, 14, 15), None, True, False),
+    ],
+)
+def test_an_ejection_fraction_needs_a_beat(answer, tmp_path_factory, monkeypatch, widths, milliseconds, given, warned):
+    monkeypatch.setattr("medvid_deploy.serve.view.SHORTEST", 128)
+    frames = np.uint8(220) * np.stack([ellipse(width) for width in widths])
+    timing = {"FrameTime": milliseconds} if milliseconds else {}
+    file = write_dicom(tmp_path_factory.mktemp("beat") / "cine", frames, Modality="MR", **timing)
+    text = words(answer(finder(), Clip("clip", file.read_bytes())))
+    assert "a whole beat" in text
+    assert ("% ejection fraction" in text, "only part of a beat" in text) == (given, warned)
+
+
+def test_what_unpacks_to_much_is_refused_before_it_is_read(answer, tmp_path, monkeypatch):
+    monkeypatch.setattr("medvid_deploy.serve.clips.loose_videos", lambda path: pytest.fail("It was read."))
+    large, small = as_nifti(np.zeros((8, 128, 128))), as_nifti(cine())
+    deflated = as_dicom(tmp_path, syntax=uid.DeflatedExplicitVRLittleEndian)
+    padded = deflated[:144] + b"\2\0\2\1OB\0\0" + (70_000).to_bytes(4, "little") + bytes(70_000) + deflated[144:]
+    model = finder()
+    for name, content, sentence in [
+        ("clip.nii.gz", gzip.compress(large[:9999]), "Unpacked, the file has more than 1 MB"),
+        ("clip.nii.gz", gzip.compress(small + bytes(10**6)), "Unpacked, the file has more than 1 MB"),
+        ("clip.nii.gz", gzip.compress(small)[:-99], "truncated"),
+        ("clip.dcm", padded, "deflated"),
+        ("clip.dcm", padded[132:], "deflated"),  # without a preamble
+    ]:
+        with pytest.raises(DataError, match=sentence):
+            answer(model, Clip(name, content), megabytes=1)
 
 
 def test_a_dicom_cine_gets_overlay_and_measurements_in_units_and_loses_its_name(answer, tmp_path):
@@ -222,7 +296,7 @@ def test_an_upload_leaves_the_disk_and_loses_its_name(tmp_path):
 
 
 @pytest.mark.slow
-def test_prepared_videos_and_features_are_not_kept(answer, tmp_path_factory, monkeypatch):
+def test_prepared_videos_and_features_are_not_kept(answer, held, tmp_path_factory, monkeypatch):
     cache = tmp_path_factory.mktemp("cache")
     monkeypatch.setenv("XDG_CACHE_HOME", str(cache))
     label = medvid_core.OutputSpec(name="label", task="classification", classes=("a", "b"))
@@ -239,6 +313,8 @@ def test_prepared_videos_and_features_are_not_kept(answer, tmp_path_factory, mon
         assert not list(cache.glob("medvid/prepared"))
         medvid_core.predict(model, file, tmp_path_factory.mktemp("out"), video=False)
         shutil.rmtree(cache / "medvid/prepared")  # the control: predict itself keeps them
+    assert held
+    assert not any(held)
 
 
 @pytest.mark.slow
@@ -363,6 +439,22 @@ def test_the_guard(tmp_path):
         basic = f"Basic {base64.b64encode(given.encode()).decode()}"
         assert status(tmp_path, "/config", password="sésame", authorization=basic) == code
     assert status(tmp_path, "/", password="sésame") == 401
+
+
+def test_only_a_broken_off_upload_is_no_error(tmp_path):
+    async def app(scope, receive, send):
+        await receive(), await receive()
+        raise RuntimeError
+
+    def upload(more: bool):
+        parts = [{"body": b"a", "more_body": more}, {"type": "http.disconnect"}]
+        headers = [(b"host", b"localhost"), (b"content-length", b"2")]
+        scope = {"type": "http", "method": "POST", "path": "/gradio_api/upload", "headers": headers}
+        asyncio.run(Guard(app, tmp_path, Limits(), True, "")(scope, lambda: asyncio.sleep(0, parts.pop(0)), None))
+
+    upload(more=True)
+    with pytest.raises(RuntimeError):
+        upload(more=False)
 
 
 def test_the_network_gets_the_page_only_on_request_and_with_a_warning(monkeypatch):

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gzip
 import itertools
+import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -14,11 +16,12 @@ import av.error
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import image_size
 from medvid_core.data.readers.containers import stream_of
-from medvid_core.data.readers.formats import clip_suffixes
+from medvid_core.data.readers.formats import clip_suffixes, format_named
 from medvid_core.engine.open_videos import loose_videos
 from medvid_core.errors import DataError
 from medvid_deploy.serve.limits import Limits
 from medvid_standard.datasets.media import clip_reader
+from medvid_standard.formats import dicom, nifti
 
 _CONTAINERS = "mov,avi,matroska,asf,flv,ogg,gif,mpeg,mpegts,mpegvideo"
 """FFmpeg goes by a file's content, and would also follow a playlist to other files of this machine."""
@@ -69,8 +72,8 @@ def checked(file: Path, limits: Limits) -> Case:
         )
     if reader == "video":
         _check_video(file, limits)
-    elif reader == "dicom":
-        _check_dicom(file)
+    else:
+        _check_header(file, reader, limits)
     (case,) = loose_videos(file).cases
     limits.check(case.frames, *image_size(case.streams["video"]))
     return case
@@ -87,8 +90,22 @@ def _check_video(file: Path, limits: Limits) -> None:
         raise DataError("The file is damaged, or is no video. Export it again from its source.") from error
 
 
-def _check_dicom(file: Path) -> None:
-    """Refuse a file that is compressed as a whole: to read its header, pydicom inflates all of it."""
-    with open(file, "rb") as content:
-        if b"1.2.840.10008.1.2.1.99" in content.read(2**16):
-            raise DataError("The page takes no deflated DICOM file. Export it uncompressed, or as JPEG.")
+def _check_header(file: Path, reader: str, limits: Limits) -> None:
+    """Check what a file says of itself; first of all its packing, since a header too may unpack to gigabytes."""
+    path, module = str(file), format_named(reader)
+    if file.suffix == ".gz":
+        limits.check_unpacked(_unpacked(file, limits.bytes))
+    if reader == "dicom" and dicom.is_deflated(path):
+        raise DataError("The page takes no deflated DICOM file. Export it uncompressed, or as JPEG.")
+    if reader == "nifti":  # memory is taken for all that the header announces, whether it follows or not
+        limits.check_unpacked(nifti.unpacked_bytes(path))
+    limits.check(module.probe(path).frames, *module.size(path))
+
+
+def _unpacked(file: Path, most: int) -> int:
+    """Count the bytes in a gzip file, until they are more than ``most``; none is kept."""
+    try:
+        with gzip.open(file) as content:
+            return content.seek(most + 1)
+    except (OSError, EOFError, zlib.error) as error:
+        raise DataError("The file is truncated or damaged. Copy it again from its source.") from error

@@ -76,7 +76,20 @@ class Guard:
                 message["headers"] = [*message["headers"], *((k.encode(), v.encode()) for k, v in added.items())]
             await send(message)
 
-        return await self.app(scope, receive, with_headers)
+        arriving, broken_off = scope["method"] == "POST", False
+
+        async def whole() -> Message:
+            nonlocal arriving, broken_off
+            message = await receive()
+            broken_off = broken_off or (arriving and message.get("type") == "http.disconnect")
+            arriving = bool(message.get("more_body"))
+            return message
+
+        try:
+            await self.app(scope, whole, with_headers)
+        except Exception:
+            if not broken_off:  # a visitor who leaves during an upload is no error
+                raise
 
     def _stranger(self, headers: Mapping[str, str]) -> tuple[int, str] | None:
         """Refuse other sites that are open in the user's browser, also under a name that resolves to this machine."""

@@ -12,7 +12,7 @@ class Limits:
     """The largest clip.
 
     Attributes:
-        megabytes: of its file, in millions of bytes.
+        megabytes: of its file, also when that is unpacked, in millions of bytes.
         frames: number of its frames.
         side: height and width of a frame, in pixels.
     """
@@ -35,6 +35,13 @@ class Limits:
     def too_large(self) -> str:
         """The sentence for a file with more than `megabytes`."""
         return f"The file has more than {self.megabytes} MB. Shorten the clip, or raise --max-megabytes."
+
+    def check_unpacked(self, size: int) -> None:
+        """Raise a `DataError` for a file that unpacks to too many bytes."""
+        if size > self.bytes:
+            raise DataError(
+                f"Unpacked, the file has more than {self.megabytes} MB. Shorten the clip, or raise --max-megabytes."
+            )
 
     def check(self, frames: int, height: int, width: int) -> None:
         """Raise a `DataError` for a clip with too many frames or pixels."""

@@ -27,6 +27,9 @@ from medvid_standard.vocabulary import term
 MOST = 8
 """Curves in a picture, and bars of an output."""
 
+SYSTOLE_S, SYSTOLE_FRAMES = 0.15, 8
+"""A clip of fewer seconds, or at an unknown rate of fewer frames, cannot hold both end diastole and end systole."""
+
 Curves = Mapping[str, tuple[Floats, str]]
 """Name → the value in each frame [T], and a colour."""
 
@@ -104,7 +107,9 @@ def _areas(predicted: Predicted, masks: OutputSpec) -> str:
 
 def _ventricle(predicted: Predicted, value: int) -> str:
     """Return the ejection fraction, and the volumes if the scale is known."""
-    spacing = predicted.case.spacing
+    case, spacing = predicted.case, predicted.case.spacing
+    if _too_short(case):
+        return _quiet("No ejection fraction: it needs a whole beat, and the clip is too short for that.")
     beat = find_beat((read_mask(path) == value for path in predicted.masks), spacing or (1.0, 1.0))
     if beat.obstacle:
         return _quiet(f"No ejection fraction: {beat.obstacle}.")
@@ -114,8 +119,23 @@ def _ventricle(predicted: Predicted, value: int) -> str:
         size, where = (f"{volume:.0f} ml", f"{name}, frame {frame + 1}") if spacing else (f"frame {frame + 1}", name)
         tiles.append(tag("button", tag("b", size) + where, data_seek=frame, title="Show this frame"))
     unscaled = "" if spacing else " Pixels are taken as square."
-    caveat = "Single-plane method of discs. Valid only in an apical view, and if both outlines are right: check them."
-    return tag("div", "".join(tiles), class_="tiles") + _quiet(caveat + unscaled)
+    caveat = (
+        "Single-plane method of discs. Valid only for a whole beat in an apical view, and if both outlines are right: "
+        "check them."
+    )
+    cut = (
+        "The clip may hold only part of a beat: the ventricle is largest or smallest at its very start or end. Unless "
+        "it runs exactly between end diastole and end systole, the value is too low."
+    )
+    at_an_end = min(beat.frames) <= 1 or max(beat.frames) >= case.frames - 2  # noise may move it by a frame
+    warning = tag("p", tag("strong", cut)) if at_an_end else ""
+    return tag("div", "".join(tiles), class_="tiles") + warning + _quiet(caveat + unscaled)
+
+
+def _too_short(case: Case) -> bool:
+    if case.times_s:
+        return case.times_s[-1] - case.times_s[0] < SYSTOLE_S
+    return (case.frames - 1) / case.fps < SYSTOLE_S if case.fps else case.frames < SYSTOLE_FRAMES
 
 
 def _over_time(curves: Curves, case: Case, label: str, levels: Sequence[str] = (), legend: bool = True) -> str:

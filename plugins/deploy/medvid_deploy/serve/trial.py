@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import io
 import os
+import sys
 import tempfile
 import threading
+import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager, redirect_stderr
 from dataclasses import replace
@@ -14,6 +16,7 @@ from pathlib import Path
 from torch import nn
 from torch.nn.modules.module import register_module_forward_pre_hook
 
+from medvid_core.data.readers.formats import formats
 from medvid_core.engine.predict import predict
 from medvid_core.engine.record import write_json
 from medvid_core.engine.results import Predicted
@@ -84,8 +87,13 @@ class Trial:
         with tempfile.TemporaryDirectory(dir=self.folder) as folder:
             try:
                 yield Path(folder)
-            except MedvidError as error:
-                raise DataError(_without(Path(folder), str(error))) from error
+            except Exception as error:
+                _clear_frames(error)
+                if isinstance(error, MedvidError):
+                    raise DataError(_without(Path(folder), str(error))) from error
+                raise
+            finally:
+                _release()
 
     def _predict(self, file: Path, clip: Clip) -> tuple[Predicted, list[str]]:
         """Return the prediction, and the notes that the command would have printed."""
@@ -119,6 +127,20 @@ class _Watcher:
     @hookimpl
     def medvid_predicted(self, predicted: Predicted) -> None:
         self.predicted = predicted
+
+
+def _release() -> None:
+    """Let the readers close their files: an open file outlives its name, and Windows cannot remove it."""
+    for spec in formats().values():
+        if release := getattr(sys.modules.get(spec.module), "release", None):
+            release()
+
+
+def _clear_frames(error: BaseException | None) -> None:
+    """Drop the variables in the tracebacks of an error and of those before it: they may hold a mapped file."""
+    while error is not None:
+        traceback.clear_frames(error.__traceback__)
+        error = error.__context__
 
 
 def _without(folder: Path, text: str) -> str:

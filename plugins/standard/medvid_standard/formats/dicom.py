@@ -93,6 +93,29 @@ def size(path: str) -> tuple[int, int]:
         return int(dataset.Rows), int(dataset.Columns)
 
 
+def is_deflated(path: str) -> bool:
+    """Whether a file is compressed as a whole, so that every other function here inflates all of it.
+
+    Raises:
+        DataError: its first elements are damaged.
+    """
+    from pydicom.filereader import read_dataset, read_preamble
+
+    try:
+        with silent(), open(path, "rb") as file:
+            read_preamble(file, force=True)  # read_file_meta_info refuses files without one
+            meta = read_dataset(file, False, True, stop_when=lambda tag, *_: tag >> 16 != 2)
+            return bool(meta.get("TransferSyntaxUID") == _DEFLATED)
+    except Exception:  # its text quotes values, which may be names
+        raise DataError(f"The DICOM file {_of(path)} is truncated or damaged. {_REMEDY}") from None
+
+
+def release() -> None:
+    """Forget what was kept of all files: where text is burned in, and parts of their headers."""
+    for cached in (_marks, _probe, _place):
+        cached.cache_clear()
+
+
 def place(path: str) -> header.Place:
     """Return where a file belongs in its series.
 

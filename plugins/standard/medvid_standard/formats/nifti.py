@@ -106,6 +106,17 @@ def size(path: str, cine: str = "") -> tuple[int, int]:
     return (width, height) if _turn(path, cine).swapped else (height, width)
 
 
+def unpacked_bytes(path: str) -> int:
+    """Return the size of the uncompressed file according to its header. DataError: see `probe`."""
+    with _guarded(path):
+        return _end(_load(path))
+
+
+def release() -> None:
+    """Forget the values of the last files, which are mapped from disk or held in memory."""
+    _volume.cache_clear()
+
+
 def recording(path: str) -> bytes:
     """Return a hash of the voxels as stored; for a compressed file, the checksum of its whole content."""
     with open(path, "rb") as file:
