@@ -51,7 +51,7 @@ def test_nothing_that_only_posix_has_is_taken_for_granted():
 
 
 ALL = """
-import sys
+import contextlib, sys
 
 def run(*words):
     print("==", *words, flush=True)
@@ -101,6 +101,15 @@ if __name__ == "__main__":
     run("preprocess", "--model", "two-stream", "preset=tiny", *gait)
     run("import", "theirs.pth", "--model", "vivim", "--preset", "tiny", "--classes", "object")
     run("pretrain", "preset=tiny", "train.max_steps=1", "--out", "pretrained")
+    run("features", "--model", "probe", *small, "model.tuning=frozen", "dataset.patients=4", "cache=features")
+    run("data", "pack", "echo-phantom", "dataset.cases=2", "dataset.frames=3", "--out", "packed")
+    run("data", "check", "packed")
+    run("export", "run", "--out", "onnx")
+    run("push", "run", "hub", "--yes")
+    run("pull", "hub", "--out", "pulled")
+    sys.modules["gradio"] = None  # it has an environment of its own, which serve explains
+    with contextlib.suppress(SystemExit):
+        run("serve", "pulled")
     run("doctor")
 """
 
@@ -120,6 +129,7 @@ def test_every_command_runs_without_what_only_posix_has(tmp_path):
         check=False,
     )
     assert done.returncode == 0, done.stdout[-2000:] + done.stderr[-4000:]
+    assert "serve needs Gradio" in done.stderr
     from medvid_core.cli.main import commands
 
     assert [name for name in commands() if not re.search(rf"^== {name}\b", done.stdout, re.MULTILINE)] == []

@@ -1,7 +1,7 @@
 """A plugin that a stranger wrote, in a wheel of its own, installed beside core: one of each kind, trained together."""
 
 import csv
-import importlib.util
+import importlib.machinery
 import json
 import os
 import shutil
@@ -39,7 +39,7 @@ def wheel(tmp_path_factory):
 def site(wheel, tmp_path_factory):
     """Install it into a folder of its own, with pip where there is one."""
     target = tmp_path_factory.mktemp("installed")
-    if importlib.util.find_spec("pip"):
+    if importlib.machinery.PathFinder.find_spec("pip"):  # importlib.util would break setuptools, and torch.compile
         pip = [sys.executable, "-m", "pip", "install", "--no-deps", "--no-index", "--target", str(target), str(wheel)]
         done = call(pip, target)
         assert done.returncode == 0, done.stderr

@@ -10,7 +10,6 @@ from dataclasses import replace
 from pathlib import Path
 
 from medvid_core.data.cases import Case, Index
-from medvid_core.data.contents import Content, masks_key, remember
 from medvid_core.errors import DataError
 from medvid_core.model_info import outputs_from
 from medvid_core.plain import parse_json
@@ -84,6 +83,8 @@ def _head(root: Path | str | None) -> Head:
 
 def _listed(root: Path | str | None) -> tuple[Index, dict[str, None]]:
     """Return all cases, and the ids of those without annotation. What their masks hold need not be read again."""
+    from medvid_core.data.contents import Content, masks_key, remember  # imports torch, which can_read must not
+
     head, url = _head(root), str(root)
     content, damaged = read_file(f"{url}/{INDEX}"), "Repeat medvid-run data pack, which writes it again."
     if content is None or digest(content) != head.index:
