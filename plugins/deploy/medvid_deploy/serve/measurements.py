@@ -66,7 +66,7 @@ def _answer(output: OutputSpec, scored: ScoredCase) -> str:
         + tag("span", number(100 * values[k], 0) + " %")
         for k in np.argsort(-values)[:MOST]
     ]
-    caveat = _quiet("The model's own estimates: unless it was calibrated, it may be surer than it should be.")
+    caveat = _quiet("These are the model's own estimates. Unless it was calibrated, they may be overconfident.")
     chosen = re.sub(r" \([01]\.\d+\)(?=</p>)", "", said) if task.exclusive else ""  # the bars show its probability
     return chosen + tag("div", "".join(bars), class_="bars") + caveat
 
