@@ -5,15 +5,12 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
+from medvid_core.cli.predict import add_run
+
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of ``evaluate``."""
-    parser.add_argument(
-        "run_or_file",
-        metavar="RUN|FILE|DIR",
-        type=Path,
-        help="a run directory, a model file, or the folder of a cross-validation (cv)",
-    )
+    add_run(parser)
     parser.add_argument("--data", metavar="NAME|PATH", help="a data set by name, or a folder or file of your own")
     parser.add_argument(
         "--split",

@@ -9,6 +9,12 @@ import argparse
 from pathlib import Path
 
 
+def add_run(parser: argparse.ArgumentParser) -> None:
+    """Add where the trained model is."""
+    what = "a run directory, a model file, or the folder of a cross-validation (cv)"
+    parser.add_argument("run_or_file", metavar="RUN|FILE|DIR", type=Path, help=what)
+
+
 def add_path(parser: argparse.ArgumentParser) -> None:
     """Add what is read, and the settings that say how."""
     parser.add_argument("path", metavar="PATH", help="a video, a folder of frames, a folder of either, or a data set's")
@@ -22,12 +28,7 @@ def add_path(parser: argparse.ArgumentParser) -> None:
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of ``predict``."""
-    parser.add_argument(
-        "run_or_file",
-        metavar="RUN|FILE|DIR",
-        type=Path,
-        help="a run directory, a model file, or the folder of a cross-validation (cv)",
-    )
+    add_run(parser)
     add_path(parser)
     parser.add_argument("--out", metavar="DIR", type=Path, default=Path("predictions"), help="default: predictions")
     parser.add_argument("--format", metavar="NAME", default="", help="also write this format: see medvid-run plugins")

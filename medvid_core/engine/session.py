@@ -21,7 +21,7 @@ from medvid_core.config import OptimizerConfig, RunConfig
 from medvid_core.data.cases import Case
 from medvid_core.data.fan import check_fans
 from medvid_core.data.identity import MEMORY, Memory
-from medvid_core.data.loader import Augmentation, ClipPlan
+from medvid_core.data.loader import Augmentation, ClipPlan, TrainingClips
 from medvid_core.data.sampling import ClipItem, RankBatches, limited, steps_per_epoch, training_items
 from medvid_core.engine import checkpoint
 from medvid_core.engine.advice import on_data, on_training
@@ -112,6 +112,11 @@ class Session:
     def training_clips(self) -> ClipPlan:
         """How training clips are made: features of augmented ones cannot be cached."""
         return self.clips if Augmentation.of(self.composed.config.augment) else self.clips.of(self.network)
+
+    def training_set(self) -> TrainingClips:
+        """Return the data set from which training loads its clips."""
+        config = self.composed.config
+        return TrainingClips(self.data.splits["train"], self.items, self.training_clips, config.augment, config.seed)
 
     @property
     def reported(self) -> str:

@@ -28,7 +28,7 @@ from medvid_core.compose import Composed
 from medvid_core.config import OptimizerConfig, ScheduleConfig
 from medvid_core.contract import check_logits, check_parts, given, mapping_of
 from medvid_core.data.cases import Batch, Case
-from medvid_core.data.loader import TrainingClips, default_workers, started, to_device, training_loader, without
+from medvid_core.data.loader import default_workers, started, to_device, training_loader, without
 from medvid_core.data.sampling import steps_per_epoch
 from medvid_core.engine import checkpoint
 from medvid_core.engine.devices import accelerator, check_processes, choose_backends
@@ -239,8 +239,7 @@ def _loop(session: Session, stop: StopRequest) -> None:
     if not total:
         _keep_best(session, session.strategy.whole(session.evaluated))
         return
-    cases = session.data.splits["train"]
-    clips = TrainingClips(cases, session.items, session.training_clips, config.augment, config.seed)
+    clips = session.training_set()
     workers = config.train.workers if config.train.workers is not None else default_workers(front.device)
     workers = 0 if clips.clips.features else workers  # missing features are computed by the network itself
     micro_batches = started(training_loader(clips, batches, workers, pin=front.device.type == "cuda"))

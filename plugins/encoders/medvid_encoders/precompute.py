@@ -14,7 +14,6 @@ from pathlib import Path
 from medvid_core import plugins
 from medvid_core.cli.weights import add_weights, settle_weights
 from medvid_core.compose import compose
-from medvid_core.data.loader import TrainingClips
 from medvid_core.data.sampling import ClipKey
 from medvid_core.engine.case_folders import report_failed
 from medvid_core.engine.devices import gathered, waiting_group
@@ -60,8 +59,7 @@ def fill_cache(session: Session) -> None:
     require_shared(front, features.cache.root, "cache=DIR")
     if session.training_clips.features is None:
         progress.say("note     training clips are left out: they are augmented, unless augment.preset=none")
-    training = session.data.splits["train"]
-    clips = TrainingClips(training, session.items, session.training_clips, config.augment, config.seed)
+    clips = session.training_set()
     scored = [case for part in dict.fromkeys(("val", session.reported)) for case in session.data.splits[part]]
     rank, processes = front.process_index, front.num_processes
     failed: dict[str, str] = {}

@@ -8,18 +8,14 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
+from medvid_core.cli.predict import add_run
 from medvid_core.errors import quoted
 from medvid_deploy.export import TOLERANCE
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of ``export``."""
-    parser.add_argument(
-        "run_or_file",
-        metavar="RUN|FILE|DIR",
-        type=Path,
-        help="a run directory, a model file, or the folder of a cross-validation (cv)",
-    )
+    add_run(parser)
     parser.add_argument("--format", choices=["onnx"], default="onnx", help="default: onnx")
     parser.add_argument("--out", metavar="DIR", type=Path, default=Path("export"), help="a new folder; default: export")
     parser.add_argument(

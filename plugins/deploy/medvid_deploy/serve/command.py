@@ -17,6 +17,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 from urllib.request import url2pathname
 
+from medvid_core.cli.predict import add_run
 from medvid_core.errors import ConfigError, quoted
 from medvid_core.plain import parse_json
 from medvid_core.plugins import registry
@@ -29,7 +30,7 @@ ENVIRONMENT, CONSTRAINTS = ".venv-serve", "constraints-serve.txt"
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of ``serve``."""
     add, usual = parser.add_argument, Limits()
-    add("run_or_file", metavar="RUN|FILE|DIR", type=Path, help="a run, a model file, or a cross-validation's folder")
+    add_run(parser)
     add(
         "--host", metavar="ADDRESS", default="127.0.0.1", help="where to listen (default: 127.0.0.1, this machine only)"
     )

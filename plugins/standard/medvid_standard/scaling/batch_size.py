@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from medvid_core.data.cases import Sample
-from medvid_core.data.loader import TrainingClips, collate, to_device
+from medvid_core.data.loader import collate, to_device
 from medvid_core.data.sampling import ClipKey
 from medvid_core.engine.session import Session, plan_batches
 
@@ -40,11 +40,8 @@ def largest_batch(session: Session) -> int:
     front, config = session.accelerator, session.composed.config
     parts = front.num_processes * config.train.accumulate
     most = plan_batches(session, parts, 0, 1).items // (FEWEST_STEPS * parts)
-    clips = TrainingClips(
-        session.data.splits["train"], session.items, session.training_clips, config.augment, config.seed
-    )
     session.progress.say("trying batch sizes")
-    sample = clips[ClipKey(0, 0, 0)]
+    sample = session.training_set()[ClipKey(0, 0, 0)]
     session.network.to(front.device).train()
     room, size = usable_bytes(front.device) - _held_bytes(session), 1
     while 2 * size <= most and (needed := step_bytes(session, sample, 2 * size)) <= room:
