@@ -19,6 +19,7 @@ from medvid_core.specs import (
 
 DEFAULT_PRESET = "small"
 FULL_PRESET = "full"
+AUTO_PRESET = "auto"
 PRESETS = ("tiny", DEFAULT_PRESET, FULL_PRESET)
 """Presets that every model has; those it leaves out set nothing."""
 NO_PREPROCESSOR = "none"
@@ -344,6 +345,7 @@ class TrainConfig:
 
     Attributes:
         epochs: passes over the training cases.
+        minutes: the time budget from which ``preset=auto`` plans; None: 15 on a CPU, 120 on a GPU.
         max_steps: stop after this many optimiser steps; None for all epochs; 0 scores the weights as they are.
         batch_size: clips per optimiser step, over all processes; ``auto``: as many as fit into memory.
         accumulate: number of parts each process splits its share of the batch into, to fit its memory.
@@ -378,8 +380,10 @@ class TrainConfig:
     trainable: str = "all"
     save: str = "all"
     trackers: tuple[str, ...] = ()
+    minutes: float | None = None
 
     def __post_init__(self) -> None:
+        check_setting(self.minutes is None or 0 < self.minutes < math.inf, "train.minutes", self.minutes, "above 0")
         counted = isinstance(self.batch_size, int) and self.batch_size >= 1
         check_setting(counted or self.batch_size == "auto", "train.batch_size", self.batch_size, "at least 1, or auto")
         for name in ("epochs", "accumulate", "evaluate_every"):

@@ -14,7 +14,7 @@ from typing import Any
 
 from medvid_core.errors import ConfigError, PluginError, did_you_mean
 
-PLUGIN_API = (2, 2)
+PLUGIN_API = (2, 3)
 """The version (major, minor) of this core's plugin API; CHANGELOG.md says what changed in each."""
 
 Settings = Mapping[str, Any]
@@ -179,6 +179,39 @@ NO_SETTINGS = f"{__name__}:NoSettings"
 
 
 @dataclass(frozen=True, kw_only=True)
+class Candidate:
+    """A network that ``preset=auto`` may choose, and how it is trained.
+
+    Costs are seconds of one CPU core per million input pixels (frames · height · width). They are declared, not
+    measured at run time, so that the same inputs give the same plan.
+
+    Attributes:
+        summary: what it is, in a few words; the plan prints it.
+        settings: the network and its recipe, by dotted key. The plan leaves these keys alone.
+        weights: the name, in the model's card, of the weights it starts from; empty: random weights.
+        tasks: the tasks it is meant for; empty: all of the model's.
+        sides: sides of the square frames it works at, in pixels, rising.
+        frames: the longest clip worth giving it.
+        cost: of a training step, forward and backward; without ``encoder_cost``.
+        encoder_cost: of a frozen encoder whose features are cached, paid once for each frame; 0 if there is none.
+            Such a network is trained without augmentation, on the same clips in every epoch.
+        least_steps: it is passed over if the time budget pays for fewer optimiser steps.
+        least_patients: it is passed over if there are fewer training patients.
+    """
+
+    summary: str
+    settings: Settings = field(default_factory=dict)
+    weights: str = ""
+    tasks: tuple[str, ...] = ()
+    sides: tuple[int, ...] = (128, 160, 192, 224, 256)
+    frames: int = 8
+    cost: float = 5.0
+    encoder_cost: float = 0.0
+    least_steps: int = 500
+    least_patients: int = 0
+
+
+@dataclass(frozen=True, kw_only=True)
 class ModelSpec:
     """An architecture. A name, its tasks, ``build`` and a card with a summary are enough.
 
@@ -195,6 +228,8 @@ class ModelSpec:
         config: torch-free dataclass, every field with a default.
         presets: named partial settings. ``tiny`` (tests), ``small`` (the default without ``--data``) and ``full`` can
             always be requested; those that are left out set nothing.
+        candidates: the networks that ``preset=auto`` chooses from, best first; the last should need no download and
+            suit any CPU. Without any, ``full`` is the default with ``--data``.
         clip: the input the model is made for.
         streams: ``(config) -> tuple[str, ...]``, for models whose configuration decides which sample streams they read;
             empty: ``clip.streams``.
@@ -221,6 +256,7 @@ class ModelSpec:
     build: str
     config: str = NO_SETTINGS
     presets: Mapping[str, Settings] = field(default_factory=dict)
+    candidates: tuple[Candidate, ...] = ()
     clip: ClipSpec = ClipSpec()
     streams: str = ""
     framing: str = ""

@@ -40,12 +40,12 @@ FAULTS = {
     "without-api": (
         "x = 1",
         "api",
-        "PluginError: MEDVID_PLUGIN_API is None; it must be a pair of integers such as (2, 2).",
+        "PluginError: MEDVID_PLUGIN_API is None; it must be a pair of integers such as (2, 3).",
     ),
     "text-api": (
         "MEDVID_PLUGIN_API = '1.0'",
         "api",
-        "PluginError: MEDVID_PLUGIN_API is '1.0'; it must be a pair of integers such as (2, 2).",
+        "PluginError: MEDVID_PLUGIN_API is '1.0'; it must be a pair of integers such as (2, 3).",
     ),
     "misspelt-hook": (
         "{head}@hookimpl\ndef medvid_modells():\n    return [model('a')]",
