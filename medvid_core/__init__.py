@@ -25,7 +25,7 @@ And where to look for the rest:
   it finds its own cases again
 - ``engine/prepare_videos.py``: how a model's clips are made, and how whole videos are prepared first;
   ``data/streams.py``: what is derived from each clip
-- ``published.py``: what ``--weights`` stands for; ``weights.py``: how other people's files are read
+- ``published.py``: what ``--weights`` stands for; ``download.py``: how it is fetched; ``weights.py``: how it is read
 - ``pseudonyms.py``: the key that keeps patients' ids out of all outputs
 - ``cli/``: the commands
 

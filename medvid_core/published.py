@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-import http.client
 import os
 import re
-import shutil
 import sys
-import zipfile
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields, replace
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 from typing import Any
 
-import torch
 from torch import Tensor
 
+from medvid_core.download import HubFile, by_hand, download
 from medvid_core.engine import checkpoint
 from medvid_core.errors import CheckpointError, ConfigError, did_you_mean
 from medvid_core.files import locked
@@ -44,6 +41,12 @@ class Found:
     listed: Weights | None = None
     named: bool = False
 
+    @property
+    def present(self) -> bool:
+        """Whether the file is on this machine, so that `fetch` needs neither network nor consent."""
+        hub = HubFile.of(self.listed) if self.listed and self.named else None
+        return self.path.is_file() or (hub is not None and hub.cached() is not None)
+
     def fetch(self, agreed: bool = False) -> Path:
         """Return the file. Named weights are downloaded if they are missing, and checked.
 
@@ -56,11 +59,18 @@ class Found:
         if self.listed is None or not self.named:
             return self.path
         if not self.path.is_file():
-            _ask(self.listed, self.path, agreed)
-            self.path.parent.mkdir(parents=True, exist_ok=True)
-            with locked(self.path.with_name(f".{self.path.name}.lock"), wait=True):
-                if not self.path.is_file():  # or another process has just downloaded it
-                    _download(self.listed, self.path)
+            if not self.present:
+                _ask(self.listed, self.path, agreed)
+            try:
+                self.path.parent.mkdir(parents=True, exist_ok=True)
+                with locked(self.path.with_name(f".{self.path.name}.lock"), wait=True):
+                    if not self.path.is_file():  # or another process has just downloaded it
+                        download(self.listed, self.path)
+            except OSError as error:
+                raise CheckpointError(
+                    f"{self.listed.name} cannot be stored in {self.path.parent}: {error.strerror or error}. Set "
+                    "TORCH_HOME to a folder that you can write to."
+                ) from error
         if self.listed.sha256 and sha256(self.path) != self.listed.sha256:
             raise CheckpointError(
                 f"{self.path} is not the published file of {self.listed.name}: its checksum is wrong. Delete it and "
@@ -100,7 +110,9 @@ def find(models: Sequence[ModelSpec], given: Path, source: str | None = None) ->
     state = read_state(given)
     alike = [weights for weights in listed.values() if source in (None, weights.source) and _has_keys(state, weights)]
     name = re.sub(r"-[0-9a-f]{8}$", "", given.stem) + given.suffix  # some published names end in a hash
-    alike = [weights for weights in alike if weights.file == name] or alike
+    digest = sha256(given) if any(weights.sha256 for weights in alike) else None
+    same = [weights for weights in alike if weights.sha256 == digest]
+    alike = [weights for weights in same or alike if weights.file == name] or same or alike
     if len(alike) > 1:
         raise ConfigError(
             f"{given} may hold {' or '.join(weights.name for weights in alike)}: their files have the same keys, but "
@@ -109,7 +121,7 @@ def find(models: Sequence[ModelSpec], given: Path, source: str | None = None) ->
     if not alike:
         return Found(given, source, Weights(name=given.name, source=source or "", file=""))
     match = alike[0]
-    if not (sha256(given) == match.sha256 if match.sha256 else match.file == name):  # keys do not tell who trained it
+    if not (digest == match.sha256 if match.sha256 else match.file == name):  # keys do not tell who trained it
         terms = f"unknown. Those of {match.name} (--source {match.name}) are: {match.terms}"
         match = replace(match, name=f"{given.name}, with the keys of {match.name}", terms=terms, trained_on="")
     return Found(given, match.source, match)
@@ -140,22 +152,16 @@ def _has_keys(state: Mapping[str, Tensor], weights: Weights) -> bool:
     return bool(weights.keys) and all(holds(*pair) for pair in weights.keys.items())
 
 
-def _by_hand(weights: Weights, path: Path) -> str:
-    """Say which file to put where."""
-    inside = f"{weights.file} from " if not weights.url or weights.url.endswith(".zip") else ""
-    return f"Get {inside}{weights.url or weights.page} and save it as {path}, or give your copy with --weights FILE."
-
-
 def _ask(weights: Weights, path: Path, agreed: bool) -> None:
     """Show the terms, and ask before a download that is large or restricted.
 
     Raises:
         CheckpointError: there is nothing to download, or the user has not agreed.
     """
-    if not weights.url:
-        raise CheckpointError(f"medvid cannot download {weights.name} ({weights.terms}). {_by_hand(weights, path)}")
+    if not weights.address:
+        raise CheckpointError(f"medvid cannot download {weights.name} ({weights.terms}). {by_hand(weights, path)}")
     size = f"{weights.megabytes:,} MB" if weights.megabytes else "size unknown"
-    print(f"{weights.name}: {weights.url} ({size})\nterms: {weights.terms}", file=sys.stderr)
+    print(f"{weights.name}: {weights.address} ({size})\nterms: {weights.terms}", file=sys.stderr)
     if agreed or (0 < weights.megabytes <= LARGE_MB and not weights.restricted):
         return
     if sys.stdin and sys.stdin.isatty() and "RANK" not in os.environ:
@@ -163,32 +169,3 @@ def _ask(weights: Weights, path: Path, agreed: bool) -> None:
         if sys.stdin.readline().strip().lower() in ("y", "yes"):
             return
     raise CheckpointError(f"{weights.name} was not downloaded. To accept its terms and download it, add --yes.")
-
-
-def _download(weights: Weights, path: Path) -> None:
-    """Download a file with a progress bar; it gets its name once it is complete and readable.
-
-    Raises:
-        CheckpointError: it cannot be downloaded or stored, or arrives damaged.
-    """
-    folder = path.with_name(f".{path.name}.download")
-    shutil.rmtree(folder, ignore_errors=True)  # left by a killed download
-    try:
-        folder.mkdir()
-        file = folder / path.name
-        if weights.url.endswith(".zip"):
-            torch.hub.download_url_to_file(weights.url, str(folder / "archive.zip"))
-            with zipfile.ZipFile(folder / "archive.zip") as archive:
-                members = {PurePosixPath(name).name: name for name in archive.namelist()}
-                Path(archive.extract(members[path.name], folder)).replace(file)
-        else:
-            torch.hub.download_url_to_file(weights.url, str(file))
-        if weights.sha256 and sha256(file) != weights.sha256:
-            raise CheckpointError("its checksum is wrong")
-        read_state(file)  # a connection may end early without an error
-        file.replace(path)
-    except (OSError, http.client.HTTPException, zipfile.BadZipFile, KeyError, CheckpointError) as error:
-        reason = str(getattr(error, "reason", error)).rstrip(".")
-        raise CheckpointError(f"The download of {weights.name} failed: {reason}. {_by_hand(weights, path)}") from error
-    finally:
-        shutil.rmtree(folder, ignore_errors=True)

@@ -116,7 +116,8 @@ class Weights:
         name: what the user types.
         source: the model's importer that reads them.
         file: their name in the folder of downloads.
-        url: where they can be downloaded; a ``.zip`` that holds ``file`` is unpacked. Empty if users must fetch them.
+        url: where they can be downloaded; a ``.zip`` that holds ``file`` is unpacked. Empty if they have a
+            ``repository``, or if users must fetch them.
         page: where users find them and their terms.
         megabytes: size of the download; 0 if unknown.
         sha256: checksum of the file; empty if unknown.
@@ -127,6 +128,9 @@ class Weights:
         keys: what tells such a file from others: regular expressions that each match a whole key, with the first
             dimensions of its tensor; None for a key that must be absent. Empty: such files are not recognised.
         settings: settings that go with the weights, by dotted key; only the user overrides them.
+        repository: their model repository on the Hugging Face Hub, such as ``timm/resnet18.a1_in1k``.
+        revision: the commit of that repository; empty: its main branch, which may change.
+        repository_file: their path in that repository.
     """
 
     name: str
@@ -142,6 +146,16 @@ class Weights:
     datasets: tuple[str, ...] = ()
     keys: Mapping[str, tuple[int, ...] | None] = field(default_factory=dict)
     settings: Settings = field(default_factory=dict)
+    repository: str = ""
+    revision: str = ""
+    repository_file: str = "model.safetensors"
+
+    @property
+    def address(self) -> str:
+        """The URL of the download; empty if there is only a web page."""
+        if not self.repository:
+            return self.url
+        return f"https://huggingface.co/{self.repository}/resolve/{self.revision or 'main'}/{self.repository_file}"
 
 
 @dataclass(frozen=True, kw_only=True)

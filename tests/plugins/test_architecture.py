@@ -29,10 +29,11 @@ PUBLIC = (
     "medvid_standard.layers.heads",
     "medvid_standard.layers.temporal",
     "medvid_standard.prepare",
+    "medvid_standard.pretrained",
 )
 """What plugins may import: the contract, and the parts to build from."""
 
-LIGHT = ("medvid_core.specs", "medvid_core.hookspecs")
+LIGHT = ("medvid_core.specs", "medvid_core.hookspecs", "medvid_standard.pretrained")
 """All that a plugin.py may import, besides the standard library."""
 
 FORBIDDEN = {

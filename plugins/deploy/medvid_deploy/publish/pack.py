@@ -57,7 +57,7 @@ def pack(run: Path, folder: Path, statement: Statement, evaluations: Sequence[Pa
         left_out = Base.from_dict(written["base"])
         base["base"] = {"file": known.file, "sha256": left_out.sha256, "source": left_out.source}
         base["base"]["entries"] = left_out.entries
-        needs.append(f"It holds only what was trained. Put {known.file} from {known.url or known.page} beside it.")
+        needs.append(f"It holds only what was trained. Put {known.file} from {known.address or known.page} beside it.")
     elif "base" in written:  # nobody else could obtain the file
         tensors = loaded.model.state_dict()
     checkpoint.write(folder / MODEL_FILE, tensors, {"kind": "model", "model": info.to_dict(), **base})
