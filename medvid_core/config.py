@@ -71,6 +71,8 @@ class ClipConfig:
             limit.
         numerosity: how these clips are chosen: ``equispaced``, the same in every epoch, or ``random``, drawn again
             every epoch.
+        windows: the most windows, evenly spread, on which a video is scored for answers about the whole of it; ``all``
+            then trains such answers on the same windows. 0: as many as hold every frame, at every phase of the stride.
     """
 
     frames: int = 5
@@ -87,6 +89,7 @@ class ClipConfig:
     black_out: bool = True
     max_numerosity: int = 0
     numerosity: str = "equispaced"
+    windows: int = 0
 
     def __post_init__(self) -> None:
         check_setting(len(self.mean) == len(self.std), "clip.mean", self.mean, "as many numbers as clip.std")
@@ -106,6 +109,7 @@ class ClipConfig:
         require_choice("clip.padding", self.padding, ("repeat", "zero"))
         require_choice("clip.fan_crop", self.fan_crop, ("none", "mask", "estimate", "auto"))
         check_setting(self.max_numerosity >= 0, "clip.max_numerosity", self.max_numerosity, "0 or more")
+        check_setting(self.windows >= 0, "clip.windows", self.windows, "0 or more")
         require_choice("clip.numerosity", self.numerosity, ("equispaced", "random"))
 
 

@@ -18,7 +18,7 @@ from medvid_core.plugins import Registry
 from medvid_core.specs import ClipSpec, ModelSpec, OutputSpec, Weights, check_tasks, resolve
 from medvid_core.tasks import task_of
 
-OF_CLIPS = ("frames", "size", "stride", "padding", "fan_crop", "blend", "black_out")
+OF_CLIPS = ("frames", "size", "stride", "padding", "fan_crop", "blend", "black_out", "windows")
 """Clip settings that a model is trained with and keeps (`ModelInfo`, `ClipConfig`)."""
 
 
@@ -76,6 +76,7 @@ class ModelInfo:
         preprocess: name and settings of the preprocessor applied to its videos; empty for none.
         weights: ``name``, ``terms``, ``trained_on`` and ``datasets`` of the weights it started from; empty for none.
         calibration: of the outputs that have one.
+        windows: the most windows on which a video gets its answers about the whole clip, see `ClipConfig`.
     """
 
     name: str
@@ -95,6 +96,7 @@ class ModelInfo:
     preprocess: Mapping[str, Any] = field(default_factory=dict)
     weights: Mapping[str, str] = field(default_factory=dict)
     calibration: tuple[Calibration, ...] = ()
+    windows: int = 0
 
     def clip_config(self, like: ClipConfig | None = None, **changes: Any) -> ClipConfig:
         """Return the settings under which the model's clips are made; all others as in ``like``, or by default."""
@@ -122,7 +124,10 @@ class ModelInfo:
 
     def to_dict(self) -> dict[str, Any]:
         """Return plain data for the file header."""
-        return dataclasses.asdict(self)
+        data = dataclasses.asdict(self)
+        if not self.windows:  # stored predictions name their model by a hash of this
+            del data["windows"]
+        return data
 
     @staticmethod
     def from_dict(data: Mapping[str, Any]) -> ModelInfo:

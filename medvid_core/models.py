@@ -126,6 +126,7 @@ def planned(
         fan_crop=settings.get("clip.fan_crop", "none"),
         blend=settings.get("clip.blend", "mean"),
         black_out=settings.get("clip.black_out", True),
+        windows=settings.get("clip.windows", 0),
         weights=terms_of(weights),
     )
 

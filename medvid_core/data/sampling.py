@@ -16,6 +16,7 @@ from medvid_core.config import ClipConfig
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
+from medvid_core.tasks import task_of
 
 IntArray = npt.NDArray[np.int64]
 
@@ -85,6 +86,17 @@ def covering_starts(frames: int, clip: ClipConfig, overlap: int = 0) -> list[int
     return sorted(starts)
 
 
+def spread_starts(frames: int, clip: ClipConfig, overlap: int = 0) -> list[int]:
+    """Return the first frames, rising, of at most ``clip.windows`` windows, evenly spread over a video.
+
+    All lie on the first phase of the stride, and there are no more than it takes to cover that phase. A single window
+    lies in the middle.
+    """
+    last = max(0, len(range(0, frames, clip.stride)) - clip.frames)
+    count = min(clip.windows, len(range(0, last, clip.frames - overlap)) + 1)
+    return [clip.stride * (last * number // (count - 1) if count > 1 else last // 2) for number in range(count)]
+
+
 def centred_starts(frames: int, clip: ClipConfig) -> list[int]:
     """Return the first frames, rising, of one window for each frame of a video, with that frame in the middle.
 
@@ -115,6 +127,7 @@ def training_items(
         DataError: no clip results.
     """
     items: list[ClipItem] = []
+    spread = clip.windows > 0 and all(task_of(output).belongs_to == "clip" for output in outputs)
     for number, case in enumerate(cases):
         items += [ClipItem(number, 0)] * absent.get(case.case_id, 0)
         if not unlabelled and not any(case.knows(output) for output in outputs):
@@ -128,7 +141,7 @@ def training_items(
             centred = enumerate(centred_starts(case.frames, clip))
             starts = [start for frame, start in centred if _supervised(case, frame)]
         else:
-            starts = [*covering_starts(case.frames, clip)]
+            starts = [*(spread_starts if spread else covering_starts)(case.frames, clip)]
         items += [
             ClipItem(number, start)
             for start in starts

@@ -20,7 +20,7 @@ from medvid_core.contract import Outputs, given
 from medvid_core.data.cases import Array, Batch, Case, Sample
 from medvid_core.data.geometry import to_source
 from medvid_core.data.loader import ClipPlan, collate, load_sample, to_device
-from medvid_core.data.sampling import centred_starts, covering_starts, window
+from medvid_core.data.sampling import centred_starts, covering_starts, spread_starts, window
 from medvid_core.engine.calibration import calibrated, uncalibrated
 from medvid_core.engine.ensemble import Ensemble
 from medvid_core.engine.pooling import USUAL, pooling_spec
@@ -49,20 +49,29 @@ class Windows:
         batch_size: windows computed together, whatever the number of processes.
         device: where they are computed.
         watch: told how far a video has been read: a frame, and the number of frames.
+        whole_clip: whether they are for answers about the whole clip, so that ``clip.windows`` limits their number.
     """
 
     clips: ClipPlan
     batch_size: int
     device: torch.device
     watch: Watch = lambda frame, frames: None
+    whole_clip: bool = False
 
     @property
     def clip(self) -> ClipConfig:
         """Length, stride and size of a window."""
         return self.clips.config
 
+    @property
+    def limited(self) -> bool:
+        """Whether there are only a few windows, which need not hold every frame."""
+        return self.whole_clip and self.clip.windows > 0
+
     def starts(self, frames: int) -> list[int]:
         """Return the first frames, rising, of the windows of a video with this many frames."""
+        if self.limited:
+            return spread_starts(frames, self.clip, self.clip.overlap)
         if self.clip.blend == "centre":
             return centred_starts(frames, self.clip)
         return covering_starts(frames, self.clip, self.clip.overlap)
@@ -70,7 +79,7 @@ class Windows:
     @property
     def weights(self) -> Tensor:
         """How much each frame of a window counts, [T]: 0 where it is not used."""
-        if self.clip.blend == "centre":
+        if self.clip.blend == "centre" and not self.limited:
             return (torch.arange(self.clip.frames) == (self.clip.frames - 1) // 2).float()
         return blend_weights(self.clip.frames)
 
@@ -81,7 +90,7 @@ class Windows:
         """
         starts = self.starts(case.frames)
         chunks = [starts[first : first + self.batch_size] for first in range(0, len(starts), self.batch_size)]
-        sliding = Sliding(case, self.clips) if slides(self.clips) else None
+        sliding = Sliding(case, self.clips) if slides(self.clips) and not self.limited else None
         for chunk in chunks:
             self.watch(max(0, chunk[0]), case.frames)
             yield chunk, [self.read(case, start) for start in chunk] if sliding is None else sliding.read(chunk)
@@ -235,11 +244,11 @@ def segment_case(
 def predict_case(model: nn.Module, outputs: Sequence[OutputSpec], case: Case, windows: Windows) -> dict[str, Tensor]:
     """Return the predictions for a case other than masks, on the CPU, in the shapes of `ScoredCase.predicted`.
 
-    Clip values are averaged over the windows (with ``clip.overlap`` one less than ``clip.frames``: over every clip of
-    the video, as EchoNet-Dynamic does). Frame values of a causal model come from one pass through the whole video, as
-    in a stream; for other models, or if ``clip.overlap`` or ``clip.blend`` asks for it, they are blended over the
-    windows. For an `Ensemble`, all values are means over its models. For a study, see `PoolingSpec`. The
-    model's `Calibration` comes last.
+    Clip values are averaged over the windows, at most ``clip.windows`` (with ``clip.overlap`` one less than
+    ``clip.frames``: over every clip of the video, as EchoNet-Dynamic does). Frame values of a causal model come from
+    one pass through the whole video, as in a stream; for other models, or if ``clip.overlap`` or ``clip.blend`` asks
+    for it, they are blended over the windows. For an `Ensemble`, all values are means over its models. For a study, see
+    `PoolingSpec`. The model's `Calibration` comes last.
 
     Raises:
         DataError: a frame cannot be read.
@@ -259,11 +268,13 @@ def predict_case(model: nn.Module, outputs: Sequence[OutputSpec], case: Case, wi
     of_frames = [output for output in outputs if task_of(output).belongs_to == "frame"]
     windowed = windows.clip.overlap > 0 or windows.clip.blend == "centre"
     state = _initial_state(model) if of_frames and not windowed else None
-    if state is None:
+    if state is None and not windows.clip.windows:
         return _windowed(model, outputs, case, windows)
     rest = [output for output in outputs if output not in of_frames]
-    found = _windowed(model, rest, case, windows) if rest else {}
-    return found | _streamed(model, of_frames, case, windows)
+    found = _windowed(model, rest, case, replace(windows, whole_clip=True)) if rest else {}
+    if of_frames:
+        found |= (_windowed if state is None else _streamed)(model, of_frames, case, windows)
+    return found
 
 
 def _initial_state(model: nn.Module) -> Any:

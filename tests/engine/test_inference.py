@@ -13,7 +13,7 @@ from medvid_core import OutputSpec, create_model, load_model, save_model
 from medvid_core.config import ClipConfig
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.loader import ClipPlan, collate
-from medvid_core.data.sampling import centred_starts, window
+from medvid_core.data.sampling import centred_starts, training_items, window
 from medvid_core.engine import sliding
 from medvid_core.engine.inference import Windows, predict_case, segment_case
 from medvid_core.errors import ConfigError
@@ -160,3 +160,26 @@ def test_a_model_file_remembers(medvid, refused, tmp_path):
     assert refused("predict", tmp_path / "m.safetensors", path, "--out", tmp_path / "q", "--overlap", 1) == (
         "clip.overlap=1 cannot be used: it must be 0 with clip.blend=centre, where every frame has a window of its own."
     )
+
+
+@pytest.mark.parametrize(
+    ("length", "most", "starts"), [(40, 1, [16]), (40, 3, [0, 16, 32]), (20, 9, [0, 6, 12]), (8, 3, [0]), (1, 3, [0])]
+)
+def test_a_whole_video_is_scored_and_trained_on_a_few_windows(length, most, starts):
+    """Frames still get their answers from windows that hold them all."""
+    label = OutputSpec(name="label", task="classification", classes=("a", "b"))
+
+    class Both(Placed):
+        def forward(self, batch):
+            found = super().forward(batch)
+            return found | {"label": found["phase"][:, 0]}
+
+    clip = ClipConfig(frames=4, stride=2, size=(8, 8), windows=most, sampling="all")
+    case, how = video(length, targets={"label": 1}), Windows(ClipPlan(clip, SPEC), 2, CPU)
+    found = predict_case(Both(), [label, PHASE], case, how)
+    each = Both()(collate([how.read(case, start) for start in starts]))["label"].softmax(-1)
+    torch.testing.assert_close(found["label"], each.mean(0))
+    unlimited = replace(how, clips=ClipPlan(replace(clip, windows=0), SPEC))
+    assert torch.equal(found["phase"], predict_case(Both(), [PHASE], case, unlimited)["phase"])
+    assert [item.start for item in training_items([case], clip, [label])] == starts
+    assert [item.start for item in training_items([case], clip, [label, PHASE])] == unlimited.starts(length)

@@ -68,6 +68,14 @@ def test_windows_are_those_of_medvid():
         assert sorted(window[0] for window in found) == wanted
 
 
+def test_a_limited_number_of_windows_lie_where_medvid_puts_them():
+    for count, stride, overlap, most in itertools.product((1, 8, 23, 61), (1, 3), (0, 2), (1, 2, 5)):
+        clip = ClipConfig(frames=4, stride=stride, overlap=overlap, windows=most)
+        found = predict.Model.spread(SimpleNamespace(clip=vars(clip)), count, overlap)
+        wanted = Windows(ClipPlan(clip, ClipSpec()), 1, torch.device("cpu"), whole_clip=True).starts(count)
+        assert [window[0] for window in found] == wanted
+
+
 def test_what_is_not_a_number_never_agrees():
     assert predict.difference(np.array([np.nan]), np.array([np.nan])) == np.inf
     assert predict.difference(np.zeros(2), np.zeros((1, 2))) == np.inf

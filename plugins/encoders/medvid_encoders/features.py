@@ -4,33 +4,21 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Mapping
-from dataclasses import replace
-from pathlib import Path
 from typing import Any, Self
 
-import numpy as np
 import torch
 import torch.nn.functional as F
-from safetensors.torch import load, save
 from torch import Tensor, nn
 
 from medvid_core.config import check_setting
-from medvid_core.data.cases import Array, Case, Sample
-from medvid_core.data.fan import fan_box
-from medvid_core.data.loader import ClipPlan, load_sample
+from medvid_core.data.loader import ClipPlan
 from medvid_core.errors import ConfigError
-from medvid_core.hashes import hash_of
-from medvid_core.models import weights_hash
 from medvid_core.specs import ClipSpec
 from medvid_encoders.backbones import Encoder, build_encoder, library
 from medvid_encoders.config import EncoderConfig
-from medvid_standard.prepare.cache import Cache, default_root, files_key
+from medvid_standard.prepare import features as generic
 
-VERSION = 1
-"""Part of every key. Raise it when the same settings give other features, as after a change to `framing`."""
-
-BLOCK = 16
-"""Frames that an image encoder computes and caches together."""
+VERSION, BLOCK = generic.VERSION, generic.BLOCK
 
 
 class OnEncoder(nn.Module):
@@ -66,7 +54,6 @@ class OnEncoder(nn.Module):
         encoder.requires_grad_(config.tuning == "full")
         if config.tuning == "lora":
             _add_adapters(encoder, config.rank)
-        encoder.register_load_state_dict_post_hook(_forget_hash)  # type: ignore[no-untyped-call]
         self.train()
 
     def train(self, mode: bool = True) -> Self:
@@ -99,7 +86,7 @@ class OnEncoder(nn.Module):
         """Take features from the cache if the encoder is frozen; see `ClipPlan.of`."""
         if self.config.tuning != "frozen" or self.config.cache == "none":
             return clips
-        return replace(clips, features=CachedFeatures(self, clips), pixels=self.reads_pixels)
+        return CachedFeatures(self, clips).plan(self.reads_pixels)
 
 
 def _add_adapters(encoder: Encoder, rank: int) -> None:
@@ -112,95 +99,22 @@ def _add_adapters(encoder: Encoder, rank: int) -> None:
     peft.inject_adapter_in_model(peft.LoraConfig(r=rank, lora_alpha=rank, target_modules=names), encoder.network)
 
 
-def _forget_hash(encoder: Encoder, _: object) -> None:
-    encoder.weights_hash = ""
-
-
-class CachedFeatures:
-    """Reads the features of a clip from the cache, and computes those that are missing.
-
-    An entry holds one window of a video encoder, or a block of frames at a fixed place in the video for an image
-    encoder. Each is computed by itself in float32, so it does not depend on the batch that first needed it. The key
-    covers the weights' values, the encoder's settings, the preprocessing, the file's content and the frame numbers.
-    """
+class CachedFeatures(generic.CachedFeatures):
+    """The cached features of a model's frozen encoder."""
 
     def __init__(self, model: OnEncoder, clips: ClipPlan) -> None:
-        self.model, self.clips = model, clips
-        self.cache = Cache((Path(clips.cache).expanduser() if clips.cache else default_root()) / "features")
-        encoder, views = model.encoder, getattr(model.config, "views", ())
-        encoder.weights_hash = encoder.weights_hash or weights_hash(encoder)
-        self.settings = hash_of(
-            {
-                "version": VERSION,
-                "weights": encoder.weights_hash,
-                "encoder": dataclasses.asdict(encoder.design) | {"backbone": model.config.encoder},
-                "features": (model.pooled, model.grid, model.config.cache),
-                "crop": getattr(model.config, "crop", "whole"),
-                # a study in another layout must miss the cache, so that its framing refuses it
-                "study": (getattr(model.config, "layout", None), clips.config.frames, clips.config.stride)
-                if views
-                else (),
-                "clip": (clips.config.size, clips.config.padding, clips.config.fan_crop),
-                **({"black_out": True} if clips.config.black_out else {}),  # older entries stay valid
-                "normalisation": (clips.spec.mean, clips.spec.std),
-            }
-        )
+        self.model = model
+        encoder, config = model.encoder, model.config
+        # a study in another layout must miss the cache, so that its framing refuses it
+        study = (getattr(config, "layout", None), clips.config.frames, clips.config.stride)
+        settings = {
+            "encoder": dataclasses.asdict(encoder.design) | {"backbone": config.encoder},
+            "features": (model.pooled, model.grid, config.cache),
+            "crop": getattr(config, "crop", "whole"),
+            "study": study if getattr(config, "views", ()) else (),
+        }
+        super().__init__(encoder, model.encode, clips, settings, encoder.window, config.cache)
 
-    def __str__(self) -> str:
-        return f"the encoder's features are computed when first needed, then read from {self.cache.root}"
-
-    def __call__(self, case: Case, indices: Array, real: Array) -> Sample:
-        """Return ``features`` [T/step,rows·columns,width] and ``frame_real`` [T] of a clip.
-
-        Raises:
-            DataError: the video cannot be read. CacheError: the cache cannot be written to.
-        """
-        window = self.model.encoder.window
-        if window > 1:
-            return self._joined(case, list(zip(indices.reshape(-1, window), real.reshape(-1, window), strict=True)))
-        stride, shown = self.clips.config.stride, indices[real]
-        frames = np.arange(shown[0] % stride, case.frames, stride)
-        first = shown[0] // stride // BLOCK * BLOCK
-        blocks = [frames[start : start + BLOCK] for start in range(first, shown[-1] // stride + 1, BLOCK)]
-        found = self._joined(case, [(block, np.ones(len(block), bool)) for block in blocks])
-        places = torch.from_numpy(indices.clip(shown[0], shown[-1]) // stride - first)
-        return {"features": found["features"][places], "frame_real": found["frame_real"][places] & torch.tensor(real)}
-
-    def _joined(self, case: Case, parts: list[tuple[Array, Array]]) -> Sample:
-        """Return several entries, each given by its frames and by which of them are real, one after the other."""
-        source = case.streams["video"]
-        by_frame = source.reader == "frames"  # maybe thousands of files: only those of an entry count
-        files = [] if by_frame else files_key(self.cache, source.paths)
-        video = hash_of([self.settings, source, files, fan_box(case, self.clips.config.fan_crop)])
-        entries = []
-        for indices, real in parts:
-            own = files_key(self.cache, [source.paths[frame] for frame in indices]) if by_frame else []
-            entries.append(self._entry(hash_of([video, own, indices.tolist(), real.tolist()]), case, indices, real))
-        features, shown = (torch.cat([entry[name] for entry in entries]) for name in ("features", "frame_real"))
-        return {"features": features.float(), "frame_real": shown}
-
-    def _entry(self, key: str, case: Case, indices: Array, real: Array) -> Sample:
-        entry = self.cache.find(key)
-        if entry is None:
-            sample = load_sample(case, indices, real, self.clips, masks=False)
-            entry = self.cache.get(key, lambda folder: self._compute(sample, folder))
-        found: Sample = load((entry.folder / "features.safetensors").read_bytes())
-        return found
-
-    def _compute(self, sample: Sample, folder: Path) -> dict[str, Any]:
-        """Write the features of a sample into a folder.
-
-        Raises:
-            ConfigError: they do not fit into float16.
-        """
-        model, real = self.model, sample["frame_real"]
-        if real.any():
-            with torch.no_grad():
-                exact = model.encode(sample["video"][None].to(next(model.parameters()).device))[0].cpu()
-        else:  # beyond the video's end, or a view that the study lacks
-            exact = torch.zeros(len(real) // model.step, model.grid[0] * model.grid[1], model.width)
-        features = exact.to(getattr(torch, model.config.cache)).contiguous()
-        if features.isinf().any() and exact.isfinite().all():
-            raise ConfigError("This encoder's features are too large for float16. Set model.cache=float32.")
-        (folder / "features.safetensors").write_bytes(save({"features": features, "frame_real": real.contiguous()}))
-        return {}
+    def _absent(self, video: Tensor) -> Tensor:
+        model = self.model
+        return torch.zeros(len(video) // model.step, model.grid[0] * model.grid[1], model.width)

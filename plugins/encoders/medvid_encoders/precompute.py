@@ -19,7 +19,8 @@ from medvid_core.engine.case_folders import report_failed
 from medvid_core.engine.devices import gathered, waiting_group
 from medvid_core.engine.session import Session, Start, build_session, plan_batches
 from medvid_core.errors import ConfigError, DataError
-from medvid_encoders.features import CachedFeatures
+from medvid_core.tasks import task_of
+from medvid_standard.prepare import CachedFeatures
 from medvid_standard.scaling.hosts import require_shared
 
 
@@ -62,6 +63,8 @@ def fill_cache(session: Session) -> None:
     clips = session.training_set()
     scored = [case for part in dict.fromkeys(("val", session.reported)) for case in session.data.splits[part]]
     rank, processes = front.process_index, front.num_processes
+    whole = {config.clip.windows > 0 and task_of(output).belongs_to == "clip" for output in session.info.outputs}
+    passes = [replace(windows, whole_clip=each) for each in whole]
     failed: dict[str, str] = {}
     group = waiting_group(processes)
     with progress:
@@ -69,8 +72,9 @@ def fill_cache(session: Session) -> None:
             failed |= {sample["case_id"]: sample["problem"] for key in keys if (sample := clips[key])["problem"]}
         for case in progress.track(scored[rank::processes], "scored cases"):
             try:
-                for _ in windows.batches(case):
-                    pass
+                for each in passes:
+                    for _ in each.batches(case):
+                        pass
             except DataError as error:
                 failed[case.case_id] = str(error)
     failed = gathered(failed, processes, group)

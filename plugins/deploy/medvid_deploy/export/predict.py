@@ -77,6 +77,14 @@ class Model:
             found += [phase + stride * start + steps for start in (*range(0, last, length - overlap), last)]
         return found
 
+    def spread(self, count: int, overlap: int) -> list[Array]:
+        """Return the few windows, evenly spread, that give the answers about a whole video if the model limits them."""
+        length, stride = self.clip["frames"], self.clip["stride"]
+        last = max(0, len(range(0, count, stride)) - length)
+        number = min(self.clip["windows"], len(range(0, last, length - overlap)) + 1)
+        starts = [last * i // (number - 1) for i in range(number)] if number > 1 else [last // 2]
+        return [stride * (start + np.arange(length)) for start in starts]
+
     def stream(self, kind: str, values: Array, source: tuple[int, ...]) -> Array:
         """Return some frames of a stream as the network takes them; ``source`` is the video's height and width."""
         size = self.clip["size"]
@@ -140,7 +148,9 @@ class Model:
         causal = [output for output in outputs if output["one_pass"] and not overlap]
         end = max(count, stride * self.clip["frames"])
         found = self.joined(data, causal, [np.arange(phase, end, stride) for phase in range(min(stride, count))])
-        found |= self.joined(data, [o for o in outputs if o not in causal], self.windows(count, overlap))
+        if few := [output for output in outputs if output["of"] == "clip" and self.clip.get("windows")]:
+            found |= self.joined(data, few, self.spread(count, overlap))
+        found |= self.joined(data, [o for o in outputs if o not in causal + few], self.windows(count, overlap))
         for output in outputs:
             name = output["name"]
             if output["positions"]:

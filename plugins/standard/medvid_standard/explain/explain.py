@@ -6,7 +6,7 @@ import copy
 import math
 import os
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -199,6 +199,7 @@ def explain_case(
     Raises:
         DataError: a frame cannot be read.
     """
+    windows = replace(windows, whole_clip=True)
     starts, weights = windows.starts(case.frames), windows.weights
     blends: dict[str, Blend] = {}
     found: list[Attribution] = []
@@ -215,7 +216,7 @@ def explain_case(
         question=asked.question,
         answer=asked.question.answer(predicted),
         predicted=default,
-        maps={name: _all_frames(blend, case) for name, blend in blends.items()},
+        maps={name: _all_frames(blend, case, windows.clip.stride) for name, blend in blends.items()},
         affine=sample["affine"],
         source_size=(height, width),
         windows=len(starts),
@@ -224,11 +225,17 @@ def explain_case(
     )
 
 
-def _all_frames(blend: Blend, case: Case) -> Tensor:
-    """Return the blended maps of all frames, [T,h,w]."""
-    _, maps = blend.pop_before(case.frames)
+def _all_frames(blend: Blend, case: Case, stride: int) -> Tensor:
+    """Return the blended maps of all frames, [T,h,w].
+
+    With ``clip.windows``, a frame that the stride skips keeps the map before it, and frames between windows have none.
+    """
+    frames, maps = blend.pop_before(case.frames)
     assert maps is not None  # a case has at least one frame
-    return maps
+    found = maps.new_zeros(case.frames, *maps.shape[1:])
+    for frame, one in zip(frames, maps, strict=True):
+        found[frame : frame + stride] = one
+    return found
 
 
 def _completeness(found: list[Attribution]) -> dict[str, float]:

@@ -1,0 +1,152 @@
+"""The cache that runs a frozen encoder once for each frame, or once for each window of frames."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from safetensors.torch import load, save
+from torch import Tensor, nn
+
+from medvid_core.data.cases import Array, Case, Sample
+from medvid_core.data.fan import fan_box
+from medvid_core.data.loader import ClipPlan, load_sample
+from medvid_core.errors import ConfigError
+from medvid_core.hashes import hash_of
+from medvid_core.models import weights_hash
+from medvid_standard.prepare.cache import Cache, default_root, files_key
+
+VERSION = 1
+"""Part of every key. Raise it when the same settings give other features, as after a change to resizing."""
+
+BLOCK = 16
+"""Frames that an image encoder computes and caches together."""
+
+SMALL_BLOCK = 4
+"""The same with ``clip.windows``, where most of a video may never be read."""
+
+
+class CachedFeatures:
+    """Reads the features of a clip from the cache, and computes those that are missing.
+
+    A network returns ``CachedFeatures(...).plan()`` from its method ``cached_clips(clips)``. Its batches then hold
+    ``features``, unless clips are augmented or come from a stream: without them, it runs its encoder itself.
+
+    An entry holds one window of a video encoder, or a block of frames at a fixed place in the video for an image
+    encoder. Each is computed by itself in float32, so it does not depend on the batch that first needed it. The key
+    covers the weights' values, the encoder's settings, the preprocessing, the file's content and the frame numbers.
+
+    Args:
+        encoder: the frozen module, in evaluation mode. Its weights may change only through ``load_state_dict``.
+        encode: normalised clips [B,T,C,H,W] -> features [B,T/step,...]; the step of an image encoder is 1.
+        clips: how clips are made.
+        settings: plain data: whatever else decides the features, such as the encoder's name.
+        window: frames that the encoder sees at once; 1 for an image encoder.
+        dtype: how features are stored, ``float32`` or ``float16``. If users can choose, it belongs in ``settings`` too.
+    """
+
+    def __init__(
+        self,
+        encoder: nn.Module,
+        encode: Callable[[Tensor], Tensor],
+        clips: ClipPlan,
+        settings: Mapping[str, Any],
+        window: int = 1,
+        dtype: str = "float32",
+    ) -> None:
+        self.encoder, self.encode, self.clips, self.window, self.dtype = encoder, encode, clips, window, dtype
+        self.cache = Cache((Path(clips.cache).expanduser() if clips.cache else default_root()) / "features")
+        self.settings = hash_of(
+            {
+                "version": VERSION,
+                "weights": _remembered_hash(encoder),
+                "clip": (clips.config.size, clips.config.padding, clips.config.fan_crop),
+                **({"black_out": True} if clips.config.black_out else {}),  # older entries stay valid
+                "normalisation": (clips.spec.mean, clips.spec.std),
+                **settings,
+            }
+        )
+
+    def plan(self, pixels: bool = False) -> ClipPlan:
+        """Return the plan whose clips hold these features; with ``pixels``, also frames, masks and points."""
+        return replace(self.clips, features=self, pixels=pixels)
+
+    def __str__(self) -> str:
+        return f"the encoder's features are computed when first needed, then read from {self.cache.root}"
+
+    def __call__(self, case: Case, indices: Array, real: Array) -> Sample:
+        """Return ``features`` [T/step,...] and ``frame_real`` [T] of a clip.
+
+        Raises:
+            DataError: the video cannot be read. CacheError: the cache cannot be written to.
+        """
+        if (window := self.window) > 1:
+            return self._joined(case, list(zip(indices.reshape(-1, window), real.reshape(-1, window), strict=True)))
+        stride, shown = self.clips.config.stride, indices[real]
+        size = SMALL_BLOCK if self.clips.config.windows else BLOCK
+        frames = np.arange(shown[0] % stride, case.frames, stride)
+        first = shown[0] // stride // size * size
+        blocks = [frames[start : start + size] for start in range(first, shown[-1] // stride + 1, size)]
+        found = self._joined(case, [(block, np.ones(len(block), bool)) for block in blocks])
+        places = torch.from_numpy(indices.clip(shown[0], shown[-1]) // stride - first)
+        return {"features": found["features"][places], "frame_real": found["frame_real"][places] & torch.tensor(real)}
+
+    def _joined(self, case: Case, parts: list[tuple[Array, Array]]) -> Sample:
+        """Return several entries, each given by its frames and by which of them are real, one after the other."""
+        source = case.streams["video"]
+        by_frame = source.reader == "frames"  # maybe thousands of files: only those of an entry count
+        files = [] if by_frame else files_key(self.cache, source.paths)
+        video = hash_of([self.settings, source, files, fan_box(case, self.clips.config.fan_crop)])
+        entries = []
+        for indices, real in parts:
+            own = files_key(self.cache, [source.paths[frame] for frame in indices]) if by_frame else []
+            entries.append(self._entry(hash_of([video, own, indices.tolist(), real.tolist()]), case, indices, real))
+        features, shown = (torch.cat([entry[name] for entry in entries]) for name in ("features", "frame_real"))
+        return {"features": features.float(), "frame_real": shown}
+
+    def _entry(self, key: str, case: Case, indices: Array, real: Array) -> Sample:
+        entry = self.cache.find(key)
+        if entry is None:
+            sample = load_sample(case, indices, real, self.clips, masks=False)
+            entry = self.cache.get(key, lambda folder: self._compute(sample, folder))
+        found: Sample = load((entry.folder / "features.safetensors").read_bytes())
+        return found
+
+    def _compute(self, sample: Sample, folder: Path) -> dict[str, Any]:
+        """Write the features of a sample into a folder.
+
+        Raises:
+            ConfigError: they do not fit into float16.
+        """
+        real = sample["frame_real"]
+        exact = self._encoded(sample["video"]) if real.any() else self._absent(sample["video"])
+        features = exact.to(getattr(torch, self.dtype)).contiguous()
+        if features.isinf().any() and exact.isfinite().all():
+            raise ConfigError("This encoder's features are too large for float16. Set model.cache=float32.")
+        (folder / "features.safetensors").write_bytes(save({"features": features, "frame_real": real.contiguous()}))
+        return {}
+
+    def _encoded(self, video: Tensor) -> Tensor:
+        with torch.no_grad():
+            return self.encode(video[None].to(next(self.encoder.parameters()).device))[0].cpu()
+
+    def _absent(self, video: Tensor) -> Tensor:
+        """Return the features of a window beyond the video's end, or of a view that a study lacks."""
+        return torch.zeros_like(self._encoded(video))
+
+
+def _remembered_hash(encoder: nn.Module) -> str:
+    """Return the hash of an encoder's weights, which it keeps as ``weights_hash`` until others are loaded."""
+    state = vars(encoder)
+    if "weights_hash" not in state:
+        encoder.register_load_state_dict_post_hook(_forget_hash)  # type: ignore[no-untyped-call]
+    state["weights_hash"] = state.get("weights_hash") or weights_hash(encoder)
+    return str(state["weights_hash"])
+
+
+def _forget_hash(encoder: nn.Module, _: object) -> None:
+    vars(encoder)["weights_hash"] = ""
