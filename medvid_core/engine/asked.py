@@ -96,7 +96,7 @@ def ask(loaded: Loaded, data: str | None, split: str | None, settings: Sequence[
         part=chosen.part,
         matching=matching,
         outputs=outputs,
-        metrics=matching.metrics if matching else metric_names(composed.config.metrics, outputs),
+        metrics=matching.metrics if matching else metric_names(composed.config.metrics, outputs, index.cases),
         cases=[case.only(outputs) for case in chosen.cases],
         columns={
             column: dict(zip((s.case_id for s in studies), values_by(column, studies, chosen.parts), strict=True))

@@ -192,25 +192,31 @@ AUTOMATIC = ("auto",)
 """The metrics of a recipe that leaves them to the task."""
 
 
-def metric_names(names: Sequence[str], outputs: Sequence[OutputSpec]) -> tuple[str, ...]:
-    """Return the metrics to compute; for ``auto``, the usual ones for the outputs' tasks."""
+def metric_names(names: Sequence[str], outputs: Sequence[OutputSpec], cases: Sequence[Case] = ()) -> tuple[str, ...]:
+    """Return the metrics to compute; for ``auto``, the usual ones for the tasks, then those that the cases allow."""
     if tuple(names) != AUTOMATIC:
         return tuple(names)
     usual = dict.fromkeys(name for output in outputs for name in task_of(output).metrics)
+    usual |= dict.fromkeys(name for output in outputs for name in task_of(output).further_metrics(output, cases))
     mixed = masks_of(outputs) is not None and len(without_masks(outputs)) > 0
     return tuple(name for name in usual if not mixed or name not in TWO_MEANINGS)
 
 
+def without_further_metrics(scorer: Scorer, names: Sequence[str]) -> Scorer:
+    """Return the scorer without the slow metrics that ``auto`` added for the data: for validation and baselines."""
+    return replace(scorer, metrics=scorer.metrics[: len(metric_names(names, scorer.outputs))])
+
+
 def build_metrics(
-    registry: Registry, names: Sequence[str], outputs: tuple[OutputSpec, ...]
+    registry: Registry, names: Sequence[str], outputs: tuple[OutputSpec, ...], cases: Sequence[Case] = ()
 ) -> tuple[Metric | CaseMetric, ...]:
-    """Build the metrics by name, each for the outputs it is made for.
+    """Build the metrics by name, each for the outputs it is made for; ``cases``: as for `metric_names`.
 
     Raises:
         PluginError: a name that no plugin offers. ConfigError: a metric that fits none of the outputs.
     """
     metrics = []
-    for name in metric_names(names, outputs):
+    for name in metric_names(names, outputs, cases):
         spec = registry.find("metric", name).spec
         assert isinstance(spec, MetricSpec)
         fitting = tuple(output for output in outputs if output.task in spec.tasks)

@@ -139,7 +139,7 @@ class Session:
         """Whether larger values of a metric are better."""
         built = [built.name for built in self.scorer.metrics]
         names = metric_names(self.composed.config.metrics, self.scorer.outputs)
-        spec = self.registry.find("metric", names[built.index(metric)]).spec
+        spec = self.registry.find("metric", dict(zip(built, names, strict=False)).get(metric, metric)).spec
         assert isinstance(spec, MetricSpec)
         return spec.higher_is_better
 
@@ -305,7 +305,7 @@ def _open(start: Start, front: Accelerator, progress: Progress) -> tuple[Data, _
     clips, preparation = plan_clips(
         reading, composed.config.clip, start.registry, data.index.cases, composed.config.cache
     )
-    built = _build(start, front, info, clips)
+    built = _build(start, front, info, clips, data.index.cases)
     if preparation is None:
         return data, built, {}
     # this may take hours: everything that can be refused without it has been refused
@@ -313,7 +313,7 @@ def _open(start: Start, front: Accelerator, progress: Progress) -> tuple[Data, _
     data = open_data(composed, index, found.cases, parts)
     left = _info(start, data)
     if left.outputs != info.outputs:  # numbers are standardised over the training cases; some were left out
-        built = _build(start, front, left, clips)
+        built = _build(start, front, left, clips, data.index.cases)
     return data, built, found.record
 
 
@@ -368,7 +368,7 @@ class _Built:
     scorer: Scorer
 
 
-def _build(start: Start, front: Accelerator, info: ModelInfo, clips: ClipPlan) -> _Built:
+def _build(start: Start, front: Accelerator, info: ModelInfo, clips: ClipPlan, cases: Sequence[Case]) -> _Built:
     """Build the network, and everything that trains and scores it."""
     composed, config = start.composed, start.composed.config
     torch.manual_seed(config.seed)
@@ -396,7 +396,7 @@ def _build(start: Start, front: Accelerator, info: ModelInfo, clips: ClipPlan) -
         loss=build_loss(composed.loss, config.loss.config, info.outputs),
         scorer=Scorer(
             info.outputs,
-            build_metrics(start.registry, config.metrics, info.outputs),
+            build_metrics(start.registry, config.metrics, info.outputs, cases),
             dataclasses.replace(clips, spec=info.clip),
             config.evaluate,
             front.device,

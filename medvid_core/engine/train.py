@@ -47,6 +47,7 @@ from medvid_core.engine.scoring import (
     set_alarms,
     summarise,
     unread_clips,
+    without_further_metrics,
     write_tables,
 )
 from medvid_core.engine.session import Session, Start, open_session
@@ -454,19 +455,23 @@ def _update_average(average: nn.Module, network: nn.Module, decay: float) -> Non
 
 
 def _score(
-    session: Session, model: nn.Module, cases: Sequence[Case], what: str, alarms: Alarms | None = None
+    session: Session,
+    model: nn.Module,
+    cases: Sequence[Case],
+    what: str,
+    alarms: Alarms | None = None,
+    final: bool = False,
 ) -> tuple[list[CaseRow], dict[str, float]]:
-    """Score cases with alarm thresholds that were chosen on other cases."""
-    rows = score_cases(
-        model, cases, session.scorer, session.accelerator, lambda mine: session.progress.track(mine, what)
-    )
+    """Score cases with alarm thresholds that were chosen on other cases; ``final``: with every metric."""
+    scorer = session.scorer if final else without_further_metrics(session.scorer, session.composed.config.metrics)
+    rows = score_cases(model, cases, scorer, session.accelerator, lambda mine: session.progress.track(mine, what))
     unread = (line for case, row in zip(cases, rows, strict=True) for line in unread_clips(case, row.scored))
     for line in (*problems(rows), *unread):
         session.note(line)
     session.run.add_damaged({row["case_id"]: row["problem"] for row in rows if "problem" in row})
     if alarms:
         set_alarms(rows, alarms)
-    return rows, summarise(rows, session.scorer.metrics)
+    return rows, summarise(rows, scorer.metrics)
 
 
 def _alarms(session: Session, model: nn.Module, what: str) -> Alarms:
@@ -550,7 +555,7 @@ def _finish(session: Session) -> None:
         save_model(network, run.directory / MODEL_FILE, base=session.base)
     pooling = _fit_pooling(session)
     alarms = _alarms(session, network, "alarm thresholds")
-    rows, summary = _score(session, network, cases, f"{part} cases", alarms)
+    rows, summary = _score(session, network, cases, f"{part} cases", alarms, final=True)
     if remark := own_alarms(session.scorer.metrics, session.scorer.others, alarms, part):
         session.note(remark)
     baselines = _baselines(session, cases)

@@ -79,6 +79,10 @@ class Task:
     loss = "by-task"
     metrics: tuple[str, ...] = ()
 
+    def further_metrics(self, output: OutputSpec, cases: Sequence[Case]) -> tuple[str, ...]:
+        """Return what ``metrics=auto`` adds for these data in a model's final scoring, not in validation."""
+        return ()
+
     # what is known of a case
 
     def is_known(self, case: Case, output: OutputSpec) -> bool:

@@ -17,6 +17,7 @@ from medvid_core.engine.scoring import (
     read_holding,
     score_cases,
     summarise,
+    without_further_metrics,
     write_tables,
 )
 from medvid_core.errors import ConfigError, DataError
@@ -194,3 +195,44 @@ def test_metrics_of_the_heart_through_a_whole_evaluation():
     assert found["ejection-fraction/biplane/edv/bias"] == 0
     assert found["temporal-consistency/inconsistent"] == 0
     assert not [name for row in rows for name, value in row.items() if isinstance(value, np.ndarray)]
+
+
+@pytest.mark.parametrize(
+    ("classes", "values", "last"),
+    [
+        (("nodule",), {"view": "A4C"}, "mae"),
+        (("lv",), {"view": "A4C", "labelled": (3,)}, "assd"),
+        (("lv",), {}, "assd-es"),
+        (("background", "lv", "la"), {"view": "PLAX"}, "assd-es"),
+        (("background", "lv", "la"), {}, "ejection-fraction"),
+        (("Left ventricle",), {"view": "2CH"}, "ejection-fraction"),
+    ],
+)
+def test_auto_adds_the_cardiac_metrics_that_the_data_allow(classes, values, last):
+    outputs = (OutputSpec(name="mask", task="segmentation", classes=classes),)
+    names = metric_names(("auto",), outputs, [case(**values)])
+    assert (names[0], names[-1]) == ("dice", last)
+    assert metric_names(("dice",), outputs, [case(**values)]) == ("dice",)
+
+
+def test_end_diastole_and_end_systole_are_scored_apart():
+    named = {"ed_frame": "0", "es_frame": "8"}  # the smaller ventricle first, against the rule by size
+    cases = [
+        case("by size", labelled=(0, 4, 8), view="A4C"),
+        case("named", labelled=(0, 4, 8), view="A4C", metadata=named),
+        case("one frame", labelled=(4,), view="A4C"),
+    ]
+
+    class Still(Bright):
+        def forward(self, batch):
+            logits = super().forward(batch)["mask"]
+            logits[..., logits.shape[-2] // 3 :, :] = -20  # right in frame 0, eight rows short in frame 8
+            return {"mask": logits}
+
+    _, scorer = score(cases[:1], build_metrics(registry(), ["auto"], (OUTPUT,), cases))
+    by_size, as_named, single = score_cases(Still(), cases, scorer)
+    assert [by_size[name] for name in ("dice-ed", "dice-es", "hausdorff-ed", "hausdorff-es")] == [0.5, 1, 8, 0]
+    assert [as_named[name] for name in ("dice-ed", "dice-es", "hausdorff-ed", "hausdorff-es")] == [1, 0.5, 0, 8]
+    assert math.isnan(single["dice-ed"])
+    brief = without_further_metrics(scorer, ["auto"])
+    assert tuple(metric.name for metric in brief.metrics) == metric_names(["auto"], (OUTPUT,))

@@ -265,6 +265,7 @@ def test_summary_by_hand():
             "ejection-fraction/upper": 5 / 3 + half,
             "ejection-fraction/rmse": math.sqrt(29 / 3),
             "ejection-fraction/correlation": np.corrcoef(true, predicted)[0, 1],
+            "ejection-fraction/slope": 0.95,
             "ejection-fraction/undefined": 0.0,
         }
     )

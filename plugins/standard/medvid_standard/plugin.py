@@ -512,18 +512,23 @@ _MASK_METRICS = (
     ),
     ("asd", _DENSE_TASKS, "surface:AverageSurfaceDistance", "Mean distance, prediction to annotation, in mm.", False),
     ("assd", _DENSE_TASKS, "surface:AverageSymmetricSurfaceDistance", "Mean distance, both directions, in mm.", False),
+    *(
+        (f"{name}-{end}", _DENSE_TASKS, f"phases:build_{name}_{end}", f"{name} at {phase} alone.", name == "dice")
+        for name in ("dice", "hausdorff", "assd")
+        for end, phase in (("ed", "end diastole"), ("es", "end systole"))
+    ),
     (
         "ejection-fraction",
         _DENSE_TASKS,
         "ejection_fraction:EjectionFraction",
-        "EF from masks by summation of discs, one plane and two: error, bias, limits of agreement, in points.",
+        "EF from masks by summation of discs, one plane and two: error, bias, slope, limits of agreement.",
         False,
     ),
     (
         "ejection-fraction-area-length",
         _DENSE_TASKS,
         "ejection_fraction:AreaLengthEjectionFraction",
-        "EF from masks by area and length: error, bias, limits of agreement, in points.",
+        "EF from masks by area and length: error, bias, slope, limits of agreement.",
         False,
     ),
     (

@@ -183,9 +183,9 @@ class Matched:
             except ConfigError:
                 return False
 
-        names = metric_names(composed.config.metrics, self.outputs)
+        names = metric_names(composed.config.metrics, self.outputs, self.cases)
         unfit = [] if composed.origins.get("metrics") == "command line" else [n for n in names if not fits(n)]
-        kept = [name for name in names if name not in unfit] or metric_names(AUTOMATIC, self.outputs)
+        kept = [name for name in names if name not in unfit] or metric_names(AUTOMATIC, self.outputs, self.cases)
         more = [name for pair in self.pairs for name in pair.metrics() if fits(name)]
         return list(dict.fromkeys([*kept, *more])), unfit
 

@@ -29,7 +29,7 @@ from torch import Tensor
 from medvid_core.data.cases import Case
 from medvid_core.metrics.base import Floats, Metric, Row, ScoredFrames, mean
 from medvid_core.specs import OutputSpec
-from medvid_standard.metrics.regression import bias_and_half_width, varies
+from medvid_standard.metrics.regression import bias_and_half_width, slope, varies
 from medvid_standard.metrics.ventricle import DISCS, discs, left_ventricle
 
 QUANTITIES = ("", "edv", "esv")
@@ -64,8 +64,8 @@ class EjectionFraction(Metric):
     Columns of a case: the error, ``true`` and ``predicted``, also for ``edv`` and ``esv`` (ml); with the prefix
     ``biplane/``, the same for the two views of a study together, in the row of its first case. Over cases: mean
     absolute error, ``bias`` (mean of predicted - true), ``lower`` and ``upper`` limits of agreement (bias ∓ 1.96 SD,
-    n - 1), ``rmse``, ``correlation`` (Pearson's), for each of these; ``undefined``: share of the cases with a true but
-    no predicted EF, because the ventricle is missing in one of the frames.
+    n - 1), ``rmse``, ``correlation`` (Pearson's), ``slope`` of predicted on true, for each of these; ``undefined``:
+    share of the cases with a true but no predicted EF, because the ventricle is missing in one of the frames.
     """
 
     def __init__(self, outputs: tuple[OutputSpec, ...]) -> None:
@@ -83,7 +83,7 @@ class EjectionFraction(Metric):
 
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
         """Return the discs of annotation and prediction [T,2,DISCS+1], the phase [T], and whether in mm [T]."""
-        phases = _phases(frames)
+        phases = phases_of(frames)
         spacing, valid = frames.spacing or (1.0, 1.0), frames.valid
         masks = torch.stack([frames.mask == self.number, (frames.predicted == self.number) & valid], 1).numpy()
         measured = np.full((*masks.shape[:2], DISCS + 1), math.nan)
@@ -102,7 +102,7 @@ class EjectionFraction(Metric):
             return {}
         measured, phases = values[f"{self.name}/discs"], values[f"{self.name}/phase"]
         in_mm = bool(values[f"{self.name}/mm"][0])
-        chosen = _ends_of_beat(phases, np.array([self.volume_ml(each[0], each[0]) for each in measured]))
+        chosen = ends_of_beat(phases, np.array([self.volume_ml(each[0], each[0]) for each in measured]))
         if chosen is None:
             return self._columns("", None, in_mm)
         beat = measured[list(chosen)]
@@ -178,6 +178,7 @@ def agreement(column: str, pairs: Floats) -> dict[str, float]:
         f"{column}/upper": bias + half,
         f"{column}/rmse": math.sqrt(mean((predicted - true) ** 2)),
         f"{column}/correlation": float(np.corrcoef(true, predicted)[0, 1]) if correlated else math.nan,
+        f"{column}/slope": slope(predicted, true),
         f"{column}/undefined": mean(missed.astype(np.float64)),
     }
 
@@ -187,7 +188,7 @@ def _joined(*parts: str) -> str:
     return "/".join(part for part in parts if part)
 
 
-def _phases(frames: ScoredFrames) -> Floats:
+def phases_of(frames: ScoredFrames) -> Floats:
     """Which frames are end diastole and end systole, [T]; 0: neither; all unknown unless both are named and drawn."""
     case = frames.case
     named = [_frame(case, key) for key in ("ed_frame", "es_frame")] if case else []
@@ -197,12 +198,12 @@ def _phases(frames: ScoredFrames) -> Floats:
 
 
 def _frame(case: Case, key: str) -> int | None:
-    """The number of a frame in the metadata; None if there is none."""
-    text = case.metadata.get(key, "")
-    return int(text) if text.isdecimal() else None
+    """The index of the frame that the metadata name by its number in the recording; None if there is none."""
+    text, kept = case.metadata.get(key, ""), case.source_frames or range(case.frames)
+    return kept.index(int(text)) if text.isdecimal() and int(text) in kept else None
 
 
-def _ends_of_beat(phases: Floats, annotated: Floats) -> tuple[int, int] | None:
+def ends_of_beat(phases: Floats, annotated: Floats) -> tuple[int, int] | None:
     """Indices of end diastole and end systole among a case's frames, by phase, else by volume [T]; None if unknown."""
     if not (phases == _UNKNOWN).any():
         ed, es = np.flatnonzero(phases == _ED), np.flatnonzero(phases == _ES)

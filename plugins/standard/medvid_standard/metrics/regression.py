@@ -165,6 +165,14 @@ def bias_and_half_width(predicted: Floats, true: Floats) -> tuple[float, float]:
     return mean(difference), 1.96 * float(difference.std(ddof=1)) if len(difference) > 1 else math.nan
 
 
+def slope(predicted: Floats, true: Floats) -> float:
+    """Return the least-squares slope of predicted on true [N]: 1 if right, 0 if constant; NaN if true is constant."""
+    if not varies(true):
+        return math.nan
+    centred = true - true.mean()
+    return float(centred @ (predicted - predicted.mean()) / (centred @ centred))
+
+
 class AUROCBelow(_PerNumber):
     """How well the predicted number detects cases whose true number lies below a threshold: AUROC of its negative.
 

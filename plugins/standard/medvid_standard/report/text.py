@@ -56,6 +56,7 @@ BASELINES = {
     "mixed-model": "mixed model of earlier values",
 }
 """Names of the trivial baselines."""
+_PHASES = {"ed": "end diastole", "es": "end systole"}
 _QUANTITIES = {"edv": "EDV", "esv": "ESV"}
 _AGREEMENT = {
     "": "error",
@@ -110,7 +111,9 @@ def metric_name(name: str) -> str:
         return f"MAE, true value below {part.removeprefix('below-')}"
     if metric.startswith("segmental-f1") and part.isdigit():
         return f"{_in_words(metric)}, {part} % overlap"
-    shown = _NAMES.get(metric) or _in_words(metric)
+    of, _, phase = metric.rpartition("-")
+    at_phase = of and phase in _PHASES
+    shown = f"{metric_name(of)} at {_PHASES[phase]}" if at_phase else _NAMES.get(metric) or _in_words(metric)
     return f"{shown}, {part.replace('/', ', ')}" if part else shown
 
 

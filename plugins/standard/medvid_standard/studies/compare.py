@@ -16,7 +16,7 @@ import torch
 
 from medvid_core.data.splits import STRADDLING, UNTESTED
 from medvid_core.engine.advice import LEARNT_BEFORE
-from medvid_core.engine.scoring import build_metrics, own_alarms
+from medvid_core.engine.scoring import AUTOMATIC, build_metrics, own_alarms
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.metrics.base import CaseMetric, Metric
 from medvid_core.plugins import registry
@@ -197,7 +197,8 @@ def common_metrics(runs: Sequence[FinishedRun]) -> list[Metric | CaseMetric]:
         DataError: there is none.
     """
     named = runs[0].settings["metrics"]
-    built = build_metrics(registry(), [named] if isinstance(named, str) else named, runs[0].info.outputs)
+    names = (named,) if isinstance(named, str) else tuple(named)
+    built = build_metrics(registry(), _metrics_of(runs[0]) if names == AUTOMATIC else names, runs[0].info.outputs)
     metrics = [metric for metric in built if all(metric.name in _metrics_of(run) for run in runs)]
     if not metrics:
         each = "; ".join(f"{run.directory}: {', '.join(_metrics_of(run))}" for run in runs)

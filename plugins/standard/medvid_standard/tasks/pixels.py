@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks.base import Task
+from medvid_standard.vocabulary import term
 
 if TYPE_CHECKING:
     from torch import Tensor
 
     from medvid_core.data.cases import Case
+
+_DISTANCES = ("hausdorff", "hd95", "assd")
+_AT_PHASES = ("dice-ed", "dice-es", "hausdorff-ed", "hausdorff-es", "assd-ed", "assd-es")
+_APICAL = ("a2c", "a3c", "a4c")
 
 
 class Segmentation(Task):
@@ -24,6 +30,21 @@ class Segmentation(Task):
     of_cases = False
     loss = "dice-ce"
     metrics = ("dice", "jaccard", "precision", "recall", "specificity", "f-measure", "mae")
+
+    def further_metrics(self, output: OutputSpec, cases: Sequence[Case]) -> tuple[str, ...]:
+        """Return the cardiac metrics that the data allow; none unless one class is the left ventricle.
+
+        Distances need no more. End diastole and end systole need a case with two annotated frames. The ejection
+        fraction also needs the long axis in every case: a short-axis slice gives no volume.
+        """
+        structures = [found.name for name in self.classes(output) if (found := term(name, "structure"))]
+        drawn = [case for case in cases if self.is_known(case, output)]
+        if structures.count("lv") != 1 or not drawn:
+            return ()
+        if not any((case.frames if case.labelled is None else len(case.labelled)) > 1 for case in drawn):
+            return _DISTANCES
+        volumes = all(_shows_long_axis(case, "la" in structures) for case in drawn)
+        return (*_DISTANCES, *_AT_PHASES, *(("ejection-fraction",) if volumes else ()))
 
     def is_known(self, case: Case, output: OutputSpec) -> bool:
         """Whether any frame has a mask."""
@@ -40,3 +61,9 @@ class Segmentation(Task):
     def about_positive(self, output: OutputSpec) -> str:
         """Say that each class is positive in turn."""
         return f"{output.name}: positive is each class in turn, against all others."
+
+
+def _shows_long_axis(case: Case, with_atrium: bool) -> bool:
+    """Whether the view is apical; if it is not known, whether the left atrium is annotated beside the ventricle."""
+    view = term(case.view, "view")
+    return view.name in _APICAL if view else with_atrium

@@ -1,0 +1,74 @@
+"""Metrics of masks at end diastole or end systole alone.
+
+The two frames are those that the data name (metadata ``ed_frame`` and ``es_frame``), else the annotated frames with the
+largest and the smallest left ventricle. A case with fewer than two such frames has no value.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from medvid_core.data.cases import Case
+from medvid_core.metrics.base import Floats, Metric, ScoredFrames
+from medvid_core.specs import OutputSpec
+from medvid_standard.metrics.ejection_fraction import ends_of_beat, phases_of
+from medvid_standard.metrics.segmentation import Dice
+from medvid_standard.metrics.surface import AverageSymmetricSurfaceDistance, Hausdorff
+from medvid_standard.metrics.ventricle import left_ventricle
+
+_END_DIASTOLE, _END_SYSTOLE = 0, 1
+_BEAT = "//beat"  # no class is named so
+
+
+class AtPhase(Metric):
+    """Another metric, with all its parts, in one frame of each case.
+
+    Args:
+        of: the metric.
+        end: 0 for end diastole, 1 for end systole.
+        outputs: what is predicted.
+
+    Raises:
+        ConfigError: no class is the left ventricle.
+    """
+
+    def __init__(self, of: type[Metric], end: int, outputs: tuple[OutputSpec, ...]) -> None:
+        super().__init__(outputs)
+        self.of, self.end = of(outputs), end
+        self.number = left_ventricle(next(output for output in outputs if output.task == "segmentation"))
+
+    @property
+    def _measure(self) -> Metric:
+        """The other metric, under the name that this one is given after it is built."""
+        self.of.name = self.name
+        return self.of
+
+    def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
+        """Return the metric of every frame, and as ``beat`` [T,2] its phase and the area of the annotated ventricle."""
+        area = (frames.mask == self.number).flatten(1).sum(1).double()
+        beat = torch.stack([torch.from_numpy(phases_of(frames)), area.masked_fill(area == 0, math.nan)], 1)
+        return {**self._measure.per_frame(frames), self.name + _BEAT: beat}
+
+    def per_case(self, values: Mapping[str, Floats]) -> Mapping[str, float | Floats]:
+        """Return the values of the one frame; NaN if the case has none."""
+        columns = dict(values)
+        beat = columns.pop(self.name + _BEAT, None)
+        ends = None if beat is None else ends_of_beat(beat[:, 0], beat[:, 1])
+        return {name: math.nan if ends is None else float(column[ends[self.end]]) for name, column in columns.items()}
+
+    def across(self, rows: Sequence[dict[str, Any]], cases: Sequence[Case]) -> None:
+        """Complete the rows as the other metric does."""
+        self._measure.across(rows, cases)
+
+
+build_dice_ed, build_dice_es, build_hausdorff_ed, build_hausdorff_es, build_assd_ed, build_assd_es = (
+    partial(AtPhase, of, end)
+    for of in (Dice, Hausdorff, AverageSymmetricSurfaceDistance)
+    for end in (_END_DIASTOLE, _END_SYSTOLE)
+)
