@@ -473,7 +473,7 @@ def compose(
     original = resolve(dataset_spec.origin)(located(root)) if dataset_spec.origin and root else dataset_spec
     layers = _suggested(model_spec, original, preset, on_its_own)
     of_weights = weights.settings if weights else {}
-    facts = {"dataset.name": dataset_spec.name, "weights": weights is not None}
+    facts = {"dataset.name": dataset_spec.name, "weights": weights is not None, "source": weights and weights.source}
     follow = implied(model_spec, {**layers.plain(), **of_weights, **user.plain(), **facts})
     layers.add(follow, f"settings of {model_spec.name}")
     if weights is not None:

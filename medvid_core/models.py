@@ -104,7 +104,8 @@ def planned(
     provided = plugins.registry().find("model", name)
     spec = provided.spec
     assert isinstance(spec, ModelSpec)
-    settings = {**spec.recipe, **preset_settings(spec, preset), "weights": weights is not None}
+    settings = {**spec.recipe, **preset_settings(spec, preset or "full"), "weights": weights is not None}
+    settings |= {"preset": preset, "source": weights and weights.source}
     given = {**(weights.settings if weights else {}), **{f"model.{key}": value for key, value in config.items()}}
     settings |= {**implied(spec, settings | given), **given}
     own = {key.removeprefix("model."): value for key, value in settings.items() if key.startswith("model.")}

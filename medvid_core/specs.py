@@ -250,7 +250,8 @@ class ModelSpec:
         framing: ``(config) -> Framing``, for models that crop and resize frames in their own way; see
             `medvid_core.data.loader.Framing`.
         implies: ``(settings) -> settings``: defaults that follow from other settings, such as the clip size of the
-            chosen encoder. The key ``weights`` says whether the run starts from any. Imports no torch.
+            chosen encoder. The key ``weights`` says whether the run starts from any, ``source`` names their importer,
+            and ``preset`` is empty unless the user named one. Imports no torch.
         recipe: default training settings, by dotted key.
         embedded: settings that apply only to the data set that the recipe names; they override recipe and preset.
         importers: source name to ``(state: dict[str, Tensor], model) -> ImportReport``. One named ``encoder`` must

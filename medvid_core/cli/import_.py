@@ -26,7 +26,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--task", metavar="NAME", help="what it was trained for (default: the model's first task)")
     parser.add_argument("--output", metavar="NAME", help="name of what it predicts (default: mask, or label)")
-    parser.add_argument("--preset", metavar="NAME", default="full", help="the model's preset (default: full)")
+    parser.add_argument("--preset", metavar="NAME", default="", help="the model's preset (default: full)")
     parser.add_argument(
         "--out", metavar="FILE", type=Path, default=Path("model.safetensors"), help="model file to write"
     )

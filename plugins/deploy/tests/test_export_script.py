@@ -147,6 +147,14 @@ def test_masks(both, name, changes, words, capsys):
 
 
 @pytest.mark.slow
+def test_masks_of_sam_intact(both):
+    found, folder = both(taught(built("medivista-sam", [MASK], {"wiring": "sam"})))
+    wanted = np.stack([Image.open(file) for file in sorted(folder.glob("masks/*.png"))])
+    assert np.bincount(wanted.ravel()).max() < 0.99 * wanted.size
+    assert (found["mask"] != wanted).sum() <= 2
+
+
+@pytest.mark.slow
 def test_calibrated_classes_numbers_and_one_causal_pass(both):
     fits = tuple(
         Calibration(output=name, slope=slope, intercept=slope[::-1], prior=slope, cases="", answers="single videos")

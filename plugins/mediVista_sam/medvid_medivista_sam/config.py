@@ -7,9 +7,13 @@ from dataclasses import dataclass, fields
 from types import MappingProxyType
 
 from medvid_core.errors import ConfigError, did_you_mean
+from medvid_core.specs import Settings
 
-WIRINGS = ("released", "paper", "fusion")
+WIRINGS = ("released", "paper", "fusion", "sam")
 UP_PATHS = ("mhca", "sam")
+
+PRESETS = ("tiny", "small", "full")
+"""The named presets, all of which have ``wiring=paper``."""
 
 PATCH = 16
 """Side of a token's patch in pixels; height and width of frames are multiples of it."""
@@ -55,27 +59,32 @@ class MediViSTAConfig:
     """MediViSTA-SAM: SAM's encoder and decoder, extended to look across the frames of a clip.
 
     Attributes:
-        wiring: ``paper`` follows the abstract and figure of the first version; ``released`` follows its published code
-            exactly (only its last encoder block has an effect, and no frame knows which one precedes it); ``fusion`` is
-            the second version, which keeps SAM's whole encoder.
+        wiring: ``sam`` keeps SAM intact, and is what a command takes with SAM's weights unless it names a preset.
+            ``paper`` follows the abstract and figure of the first version; ``released`` follows its published code
+            exactly (only its last encoder block has an effect, and no frame knows which one precedes it); neither keeps
+            what SAM has learned. ``fusion`` is the second version, which keeps SAM's encoder but not its mask head.
         variant: ``vit_b``, ``vit_l`` or ``vit_h`` (SAM's), ``small`` or ``tiny``.
         grid: side of the stored table of positions, in patches of 16 pixels; None: the variant's, 64 for SAM's.
             Frames may have any size. For a checkpoint trained at another size, set its grid here to keep its table.
-        temporal: attention over the frames of the clip; with ``fusion``, temporal-fusion attention.
+        temporal: attention over the frames of the clip; with ``fusion`` and ``sam``, temporal-fusion attention.
         cross_frame: attention to the previous frame (``paper`` only).
         adapter: a bottleneck beside each block's feed-forward layer (``paper`` only).
         mlp_residual: a skip connection around the feed-forward layer; figure and code have none (``paper`` only).
         sam_positions: keep SAM's patch embedding, positions and windows in addition to the convolutional stem
             (``paper`` only). Trained from scratch, networks without them are no worse (benchmarks/results/wirings.md).
         up_path: from tokens back to pixels: ``mhca``, attention that joins the stem's features, or ``sam``, transposed
-            convolutions (a choice for ``paper`` only; ``released`` has the first, ``fusion`` the second).
-        cross_branch: attention of the global blocks to a convolutional branch that sees the frame's wavelet detail
-            (``fusion`` only).
-        low_rank: rank of the factors added to queries and values; 0: none (``fusion`` only).
+            convolutions (a choice for ``paper`` only; ``released`` has the first, the others the second).
+        cross_branch: a convolutional branch on the pixels. With ``fusion`` it sees the frame's wavelet detail, and the
+            global blocks attend to it; with ``sam`` it is light, and adds to SAM's embedding and upscaling.
+        low_rank: rank of the factors added to queries and values; 0: none (``fusion`` and ``sam``).
         prompt_rate: share of training clips for which a prompt is drawn from the target, a point inside or a box
             around one class in one labelled frame, so that the network learns to follow prompts.
         checkpointing: recompute activations in the backward pass rather than keep them: a third more time for a
             fraction of the memory.
+        frozen: leave SAM's image encoder as it is, without additions, and cache its features unless clips are
+            augmented; only the convolutional branch then looks across frames (``sam`` only).
+        jitter: strength, from 0 (none) to 2, of random rotation, zoom and shift of frames and their features inside the
+            network, in training. Unlike ``augment``, it works with cached features (``sam`` only).
     """
 
     wiring: str = "paper"
@@ -91,6 +100,8 @@ class MediViSTAConfig:
     low_rank: int = 32
     prompt_rate: float = 0.0
     checkpointing: bool = False
+    frozen: bool = False
+    jitter: float = 0.0
 
     def __post_init__(self) -> None:
         for name, known in (("wiring", WIRINGS), ("variant", tuple(VARIANTS)), ("up_path", UP_PATHS)):
@@ -105,6 +116,13 @@ class MediViSTAConfig:
             raise ConfigError(f"model.low_rank={self.low_rank} must be 0 (none) or more.")
         if not 0 <= self.prompt_rate <= 1:
             raise ConfigError(f"model.prompt_rate={self.prompt_rate} must be a share from 0 to 1.")
+        if not 0 <= self.jitter <= 2:
+            raise ConfigError(f"model.jitter={self.jitter} must be from 0 (none) to 2.")
+        if self.frozen and self.low_rank not in (0, MediViSTAConfig.low_rank):
+            raise ConfigError(
+                f"model.low_rank={self.low_rank} has no effect with model.frozen=true, which adds nothing to the "
+                "encoder. Leave out one of the two."
+            )
         self._check_switches()
 
     def _check_switches(self) -> None:
@@ -130,14 +148,28 @@ class MediViSTAConfig:
 
 SWITCHES: Mapping[str, tuple[str, ...]] = MappingProxyType(
     {
-        "temporal": ("paper", "fusion"),
+        "temporal": ("paper", "fusion", "sam"),
         "cross_frame": ("paper",),
         "adapter": ("paper",),
         "mlp_residual": ("paper",),
         "sam_positions": ("paper",),
         "up_path": ("paper",),
-        "cross_branch": ("fusion",),
-        "low_rank": ("fusion",),
+        "cross_branch": ("fusion", "sam"),
+        "low_rank": ("fusion", "sam"),
+        "frozen": ("sam",),
+        "jitter": ("sam",),
     }
 )
 """Ablation switches and the wirings that have them."""
+
+SAM_SOURCES = ("meta", "hf", "timm")
+"""The importers of SAM's own weights."""
+
+
+def implies(settings: Settings) -> Settings:
+    """Keep SAM intact in a run that starts from its weights and asks for no wiring, by name, preset or switch."""
+    if settings.get("source") not in SAM_SOURCES or settings.get("preset") in PRESETS or "model.wiring" in settings:
+        return {}
+    if any(f"model.{name}" in settings for name, wirings in SWITCHES.items() if "sam" not in wirings):
+        return {}
+    return {"model.wiring": "sam", "train.trainable": "adapters", "optimizer.lr": 3e-4}

@@ -9,7 +9,7 @@ from __future__ import annotations
 import fnmatch
 import re
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 
 import torch
 import torch.nn.functional as F
@@ -41,12 +41,41 @@ QUALITY: Mapping[str, str] = {
 
 WITHOUT_HOME: Mapping[str, str] = {
     "image_encoder.blocks.*.attn.rel_pos_?": "the blocks have no relative positions",
+    "image_encoder.head.*": "timm's classifier",
     "image_encoder.pos_embed": "the encoder has sinusoidal positions instead",
     "image_encoder.patch_embed.*": "the encoder has a convolutional stem instead",
     "image_encoder.neck.*": "the encoder ends in a convolution of its own",
     "mask_decoder.output_upscaling.*": "the way up to pixels is another",
 }
 """Keys of SAM for which the model may have no place, depending on its wiring."""
+
+ALTERNATIVES: Mapping[str, str] = {
+    "mask_decoder.output_hypernetworks_mlps.[123].*": "gives SAM's three alternatives to its single mask",
+}
+"""All that ``wiring=sam`` leaves out of `OWN_MASKS`."""
+
+ADDED_TO_SAM = (
+    "image_encoder.factors.*",
+    "image_encoder.blocks.*.temporal.*",
+    "image_encoder.blocks.*.cores.*",
+    "pixel_branch.*",
+    "mask_decoder.class_*",
+    "mask_decoder.refine.*",
+)
+"""Entries of ``wiring=sam`` that a SAM file does not contain."""
+
+EFFECTS: Mapping[str, str] = {
+    "paper": (
+        "drops SAM's neck and mask head and, unless model.mlp_residual is set, a skip connection of every block: "
+        "next to nothing of the image gets through SAM's encoder, and prompts must be learned anew"
+    ),
+    "released": (
+        "keeps only the last block of SAM's encoder, which it feeds from a new stem, and drops SAM's mask head: "
+        "SAM's features are lost, and prompts must be learned anew"
+    ),
+    "fusion": "keeps SAM's encoder but drops its mask head: prompts must be learned anew",
+}
+"""What the published wirings do to SAM."""
 
 EARLIER_BLOCKS = "the published code, and so model.wiring=released, keeps the last block's result alone"
 
@@ -73,29 +102,30 @@ class SamReport(ImportReport):
 
     Attributes:
         resized: entries resized to fit the model, with the shapes in the file and in the model.
+        caveat: what the model's wiring does to SAM, if it does not keep it intact.
     """
 
     resized: tuple[tuple[str, Shape, Shape], ...] = ()
+    caveat: str = ""
 
     def text(self) -> str:
         """The whole report, as readable text."""
         head, *lines = super().text().splitlines()
         fitted = [f"  resized, {name}: {theirs} in the file, {ours} here" for name, theirs, ours in self.resized]
-        return "\n".join([head, *fitted, *lines])
+        return "\n".join([head, *fitted, *lines, *([f"Note: {self.caveat}"] if self.caveat else [])])
 
 
 def import_meta(state: Mapping[str, Tensor], model: nn.Module) -> SamReport:
     """Load SAM from Meta's files (``sam_vit_b_01ec64.pth``, and those of vit_l and vit_h).
 
-    The parts that MediViSTA adds stay as initialised, as do the tokens and filters of its classes.
+    The parts that MediViSTA adds stay as initialised. Only ``wiring=sam`` takes SAM's mask head.
 
     Raises:
         CheckpointError: the file is of another variant, or keys are missing, unexpected or of another shape; the model
             is unchanged.
     """
     hint = "Is it a file of SAM as Meta publishes it? model.variant must name its size."
-    dropped = {**OWN_MASKS, **QUALITY}
-    return _load(state, model, "Meta SAM", [_MLP], dropped, WITHOUT_HOME, NOT_IN_SAM, hint)
+    return _load_sam(state, model, "Meta SAM", [_MLP], hint)
 
 
 def import_timm(state: Mapping[str, Tensor], model: nn.Module) -> SamReport:
@@ -107,10 +137,8 @@ def import_timm(state: Mapping[str, Tensor], model: nn.Module) -> SamReport:
         CheckpointError: as `import_meta`.
     """
     hint = "Is it timm's samvit_base_patch16, samvit_large_patch16 or samvit_huge_patch16? model.variant must fit."
-    fresh = (*NOT_IN_SAM, "prompt_encoder.*", "mask_decoder.*")
-    without_home = {**WITHOUT_HOME, "image_encoder.head.*": "timm's classifier"}
     inside = {ENCODER + key: value for key, value in state.items()}
-    return _load(inside, model, "timm SAM", [], {}, without_home, fresh, hint)
+    return _load_sam(inside, model, "timm SAM", [], hint, lacks=("prompt_encoder.*", "mask_decoder.*"))
 
 
 TRANSFORMERS: Sequence[Rename] = (
@@ -137,6 +165,9 @@ TRANSFORMERS: Sequence[Rename] = (
     (r"^mask_decoder\.upscale_conv1\.", "mask_decoder.output_upscaling.0."),
     (r"^mask_decoder\.upscale_layer_norm\.", "mask_decoder.output_upscaling.1."),
     (r"^mask_decoder\.upscale_conv2\.", "mask_decoder.output_upscaling.3."),
+    (r"(hypernetworks_mlps\.\d)\.layers\.0\.", r"\1.layers.1."),
+    (r"(hypernetworks_mlps\.\d)\.proj_in\.", r"\1.layers.0."),
+    (r"(hypernetworks_mlps\.\d)\.proj_out\.", r"\1.layers.2."),
 )
 
 
@@ -148,8 +179,7 @@ def import_hf(state: Mapping[str, Tensor], model: nn.Module) -> SamReport:
     """
     hint = "Is it the model.safetensors of transformers' SamModel? model.variant must name its size."
     ours = {rename_key(key, TRANSFORMERS): value for key, value in state.items()}
-    dropped = {**OWN_MASKS, **QUALITY}
-    return _load(ours, model, "transformers SAM", [], dropped, WITHOUT_HOME, NOT_IN_SAM, hint)
+    return _load_sam(ours, model, "transformers SAM", [], hint)
 
 
 _UP = r"^mask_decoder\.up(\d)\."
@@ -201,7 +231,7 @@ def import_v1(state: Mapping[str, Tensor], model: nn.Module) -> SamReport:
             missing, unexpected or of another shape; the model is unchanged.
     """
     config = _medivista(model).config
-    if config.wiring == "fusion":
+    if config.wiring not in ("released", "paper"):
         raise CheckpointError("Weights of the first version need model.wiring=released or model.wiring=paper.")
     fresh = ["image_encoder.blocks.*.cross_norm.*", "image_encoder.blocks.*.attn.rel_pos_?"]
     if config.up_path == "sam":
@@ -247,6 +277,23 @@ def import_v2(state: Mapping[str, Tensor], model: nn.Module) -> SamReport:
     fresh = ("image_encoder.branch.detail.*", "image_encoder.factors.*", "image_encoder.blocks.*.cores.*")
     hint = "The output must have as many classes as the file (mask_tokens), and model.variant its size."
     return _load(state, model, "MediViSTA, second version", SECOND_VERSION, QUALITY, SECOND_VERSION_DEAD, fresh, hint)
+
+
+def _load_sam(
+    state: Mapping[str, Tensor],
+    model: nn.Module,
+    source: str,
+    rules: Sequence[Rename],
+    hint: str,
+    lacks: Sequence[str] = (),
+) -> SamReport:
+    """Load a file of SAM itself, which `lacks` some of its parts; the other arguments are those of `_load`."""
+    wiring = _medivista(model).config.wiring
+    dropped, fresh = (ALTERNATIVES, ADDED_TO_SAM) if wiring == "sam" else (OWN_MASKS, NOT_IN_SAM)
+    report = _load(state, model, source, rules, {**dropped, **QUALITY}, WITHOUT_HOME, (*fresh, *lacks), hint)
+    if wiring == "sam":
+        return report
+    return replace(report, caveat=f"model.wiring={wiring} {EFFECTS[wiring]}. model.wiring=sam keeps SAM intact.")
 
 
 def _load(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from medvid_core.hookspecs import hookimpl
-from medvid_core.specs import Card, ClipSpec, ModelSpec, Settings, Weights
+from medvid_core.specs import Candidate, Card, ClipSpec, ModelSpec, Settings, Weights
 
 MEDVID_PLUGIN_API = (2, 1)
 
@@ -59,6 +59,50 @@ _SMALL: Settings = {
 
 _FULL: Settings = {"model.checkpointing": True}
 
+_INTACT: Settings = {
+    "model.wiring": "sam",
+    "model.prompt_rate": 0.1,
+    "loss.dice_weight": 1.0,
+    "optimizer.lr": 2e-3,
+}
+
+_GENTLY = {"prompt_encoder": 0.15, "mask_decoder": 0.15, "mask_decoder.class_*": 1.0, "mask_decoder.refine": 1.0}
+"""Factors of the learning rate: what SAM has learned changes more slowly than what is new."""
+
+_CANDIDATES = (
+    Candidate(
+        summary="SAM ViT-B with adapters in its encoder",
+        weights="sam-vit-base",
+        settings={
+            **_INTACT,
+            "model.checkpointing": True,
+            "train.trainable": "adapters",
+            "optimizer.lr": 1e-3,
+            "optimizer.lr_scale": {**_GENTLY, "image_encoder": 0.15},
+        },
+        sides=(224, 448),  # whole windows of 14 patches
+        frames=4,
+        cost=50.0,
+        least_steps=1000,
+    ),
+    Candidate(
+        summary="SAM ViT-B, its encoder frozen",
+        weights="sam-vit-base",
+        settings={**_INTACT, "model.frozen": True, "model.jitter": 1.0, "optimizer.lr_scale": _GENTLY},
+        sides=(224,),
+        frames=2,
+        cost=1.2,
+        encoder_cost=12.0,
+        least_steps=200,
+    ),
+    Candidate(
+        summary="a small network of SAM's design",
+        settings={**_INTACT, "model.variant": "tiny", "optimizer.lr_scale": _GENTLY},
+        frames=2,
+        cost=1.3,
+    ),
+)
+
 _TRACKER_PRESETS: dict[str, Settings] = {
     "tiny": {
         "model.weights": "random",
@@ -82,6 +126,7 @@ _ADDED = (
     "image_encoder.blocks.*.cores*",
     "prompt_encoder",
     "mask_decoder",
+    "pixel_branch",
 )
 
 TRAINABLE = {
@@ -90,7 +135,7 @@ TRAINABLE = {
 }
 """Named choices of trained parameters, as patterns of names; they apply to every wiring.
 
-``adapters``: everything added to SAM's image encoder, the prompt encoder and the mask decoder. ``figure``: the parts
+``adapters``: everything added to SAM, its prompt encoder and its mask decoder. ``figure``: the parts
 that the first version's figure leaves unfrozen, that is all but norm1, attn, norm2 and mlp of the encoder's blocks.
 """
 
@@ -120,6 +165,42 @@ def _sam(variant: str, file: str, *, width: int, megabytes: int) -> Weights:
             # MediViSTA's own files have more in each block
             r"image_encoder\.blocks\.0\.(?!(norm[12]|attn|mlp)\.).*": None,
         },
+        settings={"model.variant": variant},
+    )
+
+
+def _sam_on_hub(
+    variant: str, size: str, *, width: int, megabytes: int = 0, pinned: tuple[str, str] = ("", "")
+) -> Weights:
+    """SAM as transformers stores it; ``pinned`` holds the commit and the file's checksum."""
+    return Weights(
+        name=f"sam-vit-{size}",
+        source="hf",
+        file=f"sam-vit-{size}.safetensors",
+        repository=f"facebook/sam-vit-{size}",
+        revision=pinned[0],
+        sha256=pinned[1],
+        page=f"https://huggingface.co/facebook/sam-vit-{size}",
+        megabytes=megabytes,
+        terms="Apache-2.0",
+        trained_on="photographs (SA-1B)",
+        keys={r"vision_encoder\.layers\.0\.mlp\.lin2\.weight": (width,), r"mask_decoder\.iou_token\.weight": ()},
+        settings={"model.variant": variant},
+    )
+
+
+def _sam_encoder(variant: str, size: str, *, width: int) -> Weights:
+    """SAM's image encoder alone, as timm stores it."""
+    name = f"samvit_{size}_patch16.sa1b"
+    return Weights(
+        name=f"sam-encoder-{size}",
+        source="timm",
+        file=f"{name}.safetensors",
+        repository=f"timm/{name}",
+        page=f"https://huggingface.co/timm/{name}",
+        terms="Apache-2.0",
+        trained_on="photographs (SA-1B)",
+        keys={r"blocks\.0\.mlp\.fc2\.weight": (width,), r"blocks\.0\.attn\.rel_pos_h": (), r"neck\.0\.weight": (256,)},
         settings={"model.variant": variant},
     )
 
@@ -161,14 +242,43 @@ def _medsam2(name: str, file: str, trained_on: str) -> Weights:
     )
 
 
-# no checksums: we could not download these files to verify them
+_SAM_BASE = (
+    "70c1a07f894ebb5b307fd9eaaee97b9dfc16068f",
+    "892c410e496344e527255ccdcb2cb7244a609acb5389c7c4fdba1288f861c579",
+)
+
+# files without a checksum are those that we could not download to verify them
 _SAM_WEIGHTS = (
+    _sam_on_hub("vit_b", "base", width=768, megabytes=375, pinned=_SAM_BASE),
+    _sam_on_hub("vit_l", "large", width=1024),
+    _sam_on_hub("vit_h", "huge", width=1280),
     _sam("vit_b", "sam_vit_b_01ec64.pth", width=768, megabytes=375),
     _sam("vit_l", "sam_vit_l_0b3195.pth", width=1024, megabytes=1250),
     _sam("vit_h", "sam_vit_h_4b8939.pth", width=1280, megabytes=2564),
+    _sam_encoder("vit_b", "base", width=768),
+    _sam_encoder("vit_l", "large", width=1024),
+    _sam_encoder("vit_h", "huge", width=1280),
 )
 
 _SAM2_WEIGHTS = (
+    Weights(
+        name="sam2.1-hiera-tiny",
+        source="hf",
+        file="sam2.1-hiera-tiny.safetensors",
+        repository="facebook/sam2.1-hiera-tiny",
+        revision="de431c4043854a71d8101e17995dfe596bf101a5",
+        sha256="48c14467e5cf9e51870511feb72c89688e82dd74523142c0538b663e193ac2a7",
+        page="https://huggingface.co/facebook/sam2.1-hiera-tiny",
+        megabytes=156,
+        terms="Apache-2.0",
+        trained_on="photographs and everyday videos (SA-1B, SA-V)",
+        keys={
+            r"vision_encoder\.backbone\.blocks\.11\.layer_norm2\.weight": (),
+            r"vision_encoder\.backbone\.blocks\.12\..*": None,
+            "occlusion_spatial_embedding_parameter": (1, 64),
+        },
+        settings=_sam2("tiny", depth=12, megabytes=156).settings,
+    ),
     _medsam2("medsam2", "MedSAM2_latest.pt", "medical volumes and videos"),
     _medsam2("medsam2-us-heart", "MedSAM2_US_Heart.pt", "echocardiograms"),
     _sam2("tiny", depth=12, megabytes=156),
@@ -188,9 +298,11 @@ def medvid_models() -> list[ModelSpec]:
             tasks=("segmentation",),
             build="medvid_medivista_sam.network:build",
             config="medvid_medivista_sam.config:MediViSTAConfig",
-            # the network uses each clip's own minimum and maximum as black and white
+            # grey in 0..1: the network normalises frames itself
             clip=ClipSpec(frames=10, size=(256, 256), multiple=16, channels=1, mean=(0.0,), std=(1.0,)),
             presets={"tiny": _TINY, "small": _SMALL, "full": _FULL},
+            candidates=_CANDIDATES,
+            implies="medvid_medivista_sam.config:implies",
             recipe=_RECIPE,
             importers={
                 "meta": f"{importer}:import_meta",
@@ -205,8 +317,8 @@ def medvid_models() -> list[ModelSpec]:
             prompts="medvid_standard.prompts.follow",
             card=Card(
                 summary=(
-                    "The Segment Anything Model for ultrasound video: encoder blocks that look across frames, a "
-                    "convolutional stem, a mask decoder of classes; prompts if you like, none needed."
+                    "The Segment Anything Model for medical video: attention across frames, a convolutional branch, "
+                    "a mask decoder of classes; prompts if you like, none needed."
                 ),
                 paper=(
                     "Kim et al., MediViSTA-SAM, arXiv 2309.13539 (wiring=paper, released); MediViSTA, IEEE JBHI 2025, "
@@ -218,7 +330,8 @@ def medvid_models() -> list[ModelSpec]:
                 weights=_SAM_WEIGHTS,
                 reproduced=(
                     "outputs and gradients of the published code of both versions, on random weights; what neither "
-                    "published (training code, the second version's fusion block) is a design of ours"
+                    "published (training code, the second version's fusion block) is a design of ours, as is "
+                    "wiring=sam, which gives the masks of transformers' SamModel with Meta's weights"
                 ),
             ),
         ),
@@ -237,7 +350,10 @@ def medvid_models() -> list[ModelSpec]:
                 "model.prompt_from": "box",
                 "evaluate.prompt": "box",
             },
-            importers={"meta": "medvid_medivista_sam.sam2_importer:import_meta"},
+            importers={
+                "meta": "medvid_medivista_sam.sam2_importer:import_meta",
+                "hf": "medvid_medivista_sam.sam2_importer:import_hf",
+            },
             trainable={"decoder": ("net.mask_decoder", "net.memory_*")},
             unused_parameters=(
                 "*.iou_prediction_head.*",

@@ -71,3 +71,16 @@ def import_meta(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
         ours["net.shared_image_embedding.positional_embedding"] = ours[_POSITIONS]
     hint = "Is it a file of SAM 2.1 (not 2.0) or MedSAM2? model.variant must name its size."
     return load_strictly(model, ours, source="SAM 2.1 in Meta's layout", dead={}, hint=hint)
+
+
+def import_hf(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
+    """Load the weights of transformers' ``Sam2VideoModel`` (``facebook/sam2.1-hiera-tiny`` and its larger versions).
+
+    Raises:
+        CheckpointError: as `import_meta`.
+    """
+    ours = {f"net.{key}": value for key, value in state.items()}
+    twins = (_POSITIONS, "net.shared_image_embedding.positional_embedding")  # a file may store the table once
+    ours |= {name: ours[twin] for name in twins for twin in twins if name not in ours and twin in ours}
+    hint = "Is it the model.safetensors of transformers' Sam2VideoModel? model.variant must name its size."
+    return load_strictly(model, ours, source="transformers SAM 2.1", dead={}, hint=hint)

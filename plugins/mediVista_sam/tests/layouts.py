@@ -1,8 +1,12 @@
-"""SAM's weights as Meta publishes them, with random values, for the tests."""
+"""SAM's weights as Meta and transformers publish them, with random values, for the tests."""
 
 from __future__ import annotations
 
+import importlib
+
+import pytest
 import torch
+from torch import nn
 
 from medvid_core.specs import OutputSpec
 from medvid_medivista_sam.config import VARIANTS, MediViSTAConfig
@@ -34,3 +38,21 @@ def meta_file(variant="tiny", grid=None):
     names = {k: k.replace(".mlp.fc", ".mlp.lin") if k.startswith("image_encoder") else k for k in model.state_dict()}
     state = {names[k]: x for k, x in model.state_dict().items()} | head
     return {k: torch.randn_like(x) for k, x in state.items()}
+
+
+def transformers_network():
+    pytest.importorskip("transformers")
+    library = importlib.import_module("transformers.models.sam.modeling_sam")
+    config = importlib.import_module("transformers.models.sam.configuration_sam")
+    torch.manual_seed(3)
+    vision = config.SamVisionConfig(
+        hidden_size=32, num_hidden_layers=2, num_attention_heads=4, image_size=128, mlp_dim=128, window_size=3,
+        global_attn_indexes=[1], output_channels=256, num_pos_feats=128,
+    )  # fmt: skip
+    prompts = config.SamPromptEncoderConfig(image_size=128)
+    decoder = config.SamMaskDecoderConfig(mlp_dim=64, layer_norm_eps=1e-5)
+    parts = {"vision_config": vision, "prompt_encoder_config": prompts, "mask_decoder_config": decoder}
+    net = library.SamModel(config.SamConfig(**parts))
+    for x in net.parameters():
+        nn.init.normal_(x, std=0.2)
+    return net.eval()

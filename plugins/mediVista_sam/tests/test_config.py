@@ -22,7 +22,9 @@ from medvid_medivista_sam.config import SWITCHES, VARIANTS, WIRINGS, MediViSTACo
         ({"prompt_rate": 1.5}, "model.prompt_rate=1.5 must be a share from 0 to 1."),
         ({"wiring": "released", "temporal": False}, "model.temporal=False has no effect with model.wiring=released"),
         ({"wiring": "fusion", "up_path": "sam"}, "has no effect with model.wiring=fusion: it belongs to paper."),
-        ({"low_rank": 0}, "model.low_rank=0 has no effect with model.wiring=paper: it belongs to fusion."),
+        ({"low_rank": 0}, "model.low_rank=0 has no effect with model.wiring=paper: it belongs to fusion and sam."),
+        ({"wiring": "sam", "jitter": 3.0}, "model.jitter=3.0 must be from 0 (none) to 2."),
+        ({"wiring": "sam", "frozen": True, "low_rank": 4}, "model.low_rank=4 has no effect with model.frozen=true"),
     ],
 )
 def test_refused(settings, text):

@@ -41,7 +41,7 @@ assert _SPEC is not None
 assert _SPEC.loader is not None
 layouts = importlib.util.module_from_spec(_SPEC)
 _SPEC.loader.exec_module(layouts)
-meta_file, plain_sam = layouts.meta_file, layouts.plain_sam
+meta_file, plain_sam, transformers_network = layouts.meta_file, layouts.plain_sam, layouts.transformers_network
 
 TABLES = Path(__file__).resolve().parents[3].parent / "shared" / "reference" / "medivista_sam"
 pytestmark = pytest.mark.filterwarnings("ignore:.*copying from a non-meta parameter")  # of counters, into shapes
@@ -258,24 +258,6 @@ def test_timm_gives_the_encoder():
 def test_timm_classifiers_are_dropped():
     state = {**timm_network().state_dict(), "head.fc.weight": torch.zeros(5, 256), "head.fc.bias": torch.zeros(5)}
     assert {why for _, why in import_timm(state, medivista("fusion")).dropped} == {"timm's classifier"}
-
-
-def transformers_network():
-    pytest.importorskip("transformers")
-    library = importlib.import_module("transformers.models.sam.modeling_sam")
-    config = importlib.import_module("transformers.models.sam.configuration_sam")
-    torch.manual_seed(3)
-    vision = config.SamVisionConfig(
-        hidden_size=32, num_hidden_layers=2, num_attention_heads=4, image_size=128, mlp_dim=128, window_size=3,
-        global_attn_indexes=[1], output_channels=256, num_pos_feats=128,
-    )  # fmt: skip
-    prompts = config.SamPromptEncoderConfig(image_size=128)
-    decoder = config.SamMaskDecoderConfig(mlp_dim=64, layer_norm_eps=1e-5)
-    parts = {"vision_config": vision, "prompt_encoder_config": prompts, "mask_decoder_config": decoder}
-    net = library.SamModel(config.SamConfig(**parts))
-    for x in net.parameters():
-        nn.init.normal_(x, std=0.2)
-    return net.eval()
 
 
 @torch.no_grad()

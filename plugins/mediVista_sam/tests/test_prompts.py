@@ -164,7 +164,7 @@ def test_drawing_follows_the_seed_and_the_rate():
     assert 20 < sum(len(p) for seed in range(20) for p in drawn(seed, 0.5)) < 40
 
 
-@pytest.mark.parametrize("wiring", ["released", "paper", "fusion"])
+@pytest.mark.parametrize("wiring", ["released", "paper", "fusion", "sam"])
 @pytest.mark.parametrize("classes", [1, 3])
 def test_prompts_change_their_class_in_their_clip_alone(wiring, classes):
     model, video = medivista(classes, wiring), clips(3)

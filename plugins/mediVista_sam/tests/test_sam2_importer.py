@@ -14,7 +14,7 @@ from medvid_core.cli.main import main
 from medvid_core.models import model_spec
 from medvid_core.published import find
 from medvid_medivista_sam.sam2_config import SAM2Config
-from medvid_medivista_sam.sam2_importer import import_meta
+from medvid_medivista_sam.sam2_importer import import_hf, import_meta
 
 pytest.importorskip("transformers")
 
@@ -47,6 +47,15 @@ def test_every_tensor_finds_its_place(state, model):
         assert torch.equal(own[ours], state[theirs]), ours
     for label, row in enumerate(own["prompt_encoder.point_embed.weight"]):
         assert torch.equal(row, state[f"sam_prompt_encoder.point_embeddings.{label}.weight"][0])
+
+
+@pytest.mark.parametrize("left_out", ["", "shared_image_embedding.positional_embedding"])
+def test_the_layout_of_transformers(model, left_out):
+    own = model.net.state_dict()
+    state = {key: x.clone() for key, x in own.items() if key != left_out}
+    state["no_memory_embedding"].fill_(0.25)
+    assert len(import_hf(state, model).loaded) == len(own)
+    assert (model.net.no_memory_embedding == 0.25).all()
 
 
 def test_tracks_at_another_image_size(model):

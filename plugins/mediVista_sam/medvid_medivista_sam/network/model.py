@@ -176,7 +176,7 @@ class MediViSTA(nn.Module):
 
         Each further frame gets the class's result from its neighbour as a prompt: a mask and the box around it.
         """
-        logits = logits.clone()
+        unprompted, logits = logits, logits.clone()
         with stored_statistics(self.mask_decoder):  # a single frame gives no useful statistics
             for number, given in enumerate(prompts):
                 frames = list(range(clip.frames)) if clip.real is None else clip.real[number].nonzero()[:, 0].tolist()
@@ -185,15 +185,21 @@ class MediViSTA(nn.Module):
                     prompted = {prompt["frame"]: prompt for prompt in given if prompt["class"] == value}
                     for frame, prompt in prompted.items():
                         one = features.frame(number * clip.frames + frame)
-                        logits[number, frame, channel] = self._pointed_out(one, prompt)[channel]
+                        before = unprompted[number, frame, channel]
+                        logits[number, frame, channel] = self._prompted(one, prompt, channel, before)
                     for frame, source in carried_order(list(prompted), frames):
                         one = features.frame(number * clip.frames + frame)
                         prompt = carried_prompt(log_odds(logits[number, source].detach(), channel))
-                        logits[number, frame, channel] = self._pointed_out(one, prompt)[channel]
+                        before = unprompted[number, frame, channel]
+                        logits[number, frame, channel] = self._prompted(one, prompt, channel, before)
         return logits
 
-    def _pointed_out(self, one: Features, prompt: Prompt) -> Tensor:
-        """Logits [K,H,W] of one frame, given a prompt."""
+    def _prompted(self, one: Features, prompt: Prompt, channel: int, unprompted: Tensor) -> Tensor:
+        """Logits [H,W] of one class in one frame, given a prompt; they replace the `unprompted` ones."""
+        return self.decode(one, *self._encoded(one, prompt))[0, channel]
+
+    def _encoded(self, one: Features, prompt: Prompt) -> tuple[Tensor, Tensor]:
+        """Tokens [1,n,256] and map [1,256,H/16,W/16] of one frame's prompt."""
         image = one.image
         height, width = image.shape[2:]
 
@@ -208,7 +214,7 @@ class MediViSTA(nn.Module):
             batched("box", torch.float32),
         )
         odds = mask_odds(prompt, (4 * height, 4 * width), image.device)
-        return self.decode(one, sparse, self.prompt_encoder.dense((height, width), odds))[0]
+        return sparse, self.prompt_encoder.dense((height, width), odds)
 
 
 def build(config: MediViSTAConfig, outputs: tuple[OutputSpec, ...]) -> MediViSTA:
@@ -220,6 +226,10 @@ def build(config: MediViSTAConfig, outputs: tuple[OutputSpec, ...]) -> MediViSTA
     if len(outputs) != 1 or outputs[0].task != "segmentation":
         asked = ", ".join(f"{output.name} ({output.task})" for output in outputs) or "none"
         raise ConfigError(f"MediViSTA-SAM predicts exactly one segmentation; asked for: {asked}.")
+    if config.wiring == "sam":
+        from medvid_medivista_sam.network.intact import IntactSam  # which builds on this module
+
+        return IntactSam(config, outputs[0])
     shape, fusion = config.shape, config.wiring == "fusion"
     encoder: VideoEncoder | SamEncoder
     if fusion:

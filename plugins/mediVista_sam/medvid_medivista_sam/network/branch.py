@@ -1,0 +1,77 @@
+"""A light convolutional branch on the pixels, and the layers that join it to SAM's decoder without effect at first."""
+
+from __future__ import annotations
+
+from typing import cast
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+from medvid_medivista_sam.network.attention import Clip, TemporalAttention
+from medvid_medivista_sam.network.stem import Skips
+
+WIDTHS = (16, 32, 64, 128)
+"""Channels at half, quarter, eighth and sixteenth resolution; the middle two are those of SAM's upscaling."""
+
+GROUPS = 8
+HEADS = 4
+
+
+def conv_block(source: int, target: int, stride: int = 1) -> list[nn.Module]:
+    """3x3 convolution, group norm, ReLU."""
+    return [nn.Conv2d(source, target, 3, stride, 1, bias=False), nn.GroupNorm(GROUPS, target), nn.ReLU(inplace=True)]
+
+
+def silent(source: int, target: int) -> nn.Conv2d:
+    """A 1x1 convolution that gives 0 until it is trained."""
+    layer = nn.Conv2d(source, target, 1, bias=False)
+    nn.init.zeros_(layer.weight)
+    return layer
+
+
+class PixelBranch(nn.Module):
+    """Features finer than SAM's patches, and a term for its embedding.
+
+    Args:
+        embedding: channels D of SAM's embedding.
+        temporal: whether each place of the coarsest level attends to itself in the clip's other frames.
+    """
+
+    def __init__(self, embedding: int, temporal: bool) -> None:
+        super().__init__()
+        half, quarter, eighth, deepest = WIDTHS
+        self.levels = nn.ModuleList(
+            [
+                nn.Sequential(*conv_block(1, half, 2)),
+                nn.Sequential(*conv_block(half, quarter, 2), *conv_block(quarter, quarter)),
+                nn.Sequential(*conv_block(quarter, eighth, 2), *conv_block(eighth, eighth)),
+                nn.Sequential(*conv_block(eighth, deepest, 2), *conv_block(deepest, deepest)),
+            ]
+        )
+        self.temporal = TemporalAttention(deepest, HEADS) if temporal else None
+        self.out = silent(deepest, embedding)
+
+    def forward(self, frames: Tensor, clip: Clip) -> tuple[Tensor, Skips]:
+        """Grey frames [M,1,H,W] -> the term [M,D,H/16,W/16] and the finer features."""
+        x = F.group_norm(frames, 1)
+        levels = []
+        for level in self.levels:
+            x = level(x).contiguous(memory_format=torch.channels_last)  # the faster layout, and that of SAM's decoder
+            levels.append(x)
+        if self.temporal is not None:
+            x = x + self.temporal(x.flatten(2).transpose(1, 2), clip).transpose(1, 2).reshape(x.shape)
+        return self.out(x), Skips(*levels[:3])
+
+
+class Refinement(nn.Module):
+    """Corrects a stage of SAM's upscaling with the branch's features of the same shape."""
+
+    def __init__(self, width: int) -> None:
+        super().__init__()
+        self.norm = nn.GroupNorm(GROUPS, width)
+        self.layers = nn.Sequential(*conv_block(width, width), *conv_block(width, width), silent(width, width))
+
+    def forward(self, x: Tensor, fine: Tensor) -> Tensor:
+        """Twice [M,C,h,w] -> [M,C,h,w]."""
+        return x + cast(Tensor, self.layers(self.norm(x) + fine))

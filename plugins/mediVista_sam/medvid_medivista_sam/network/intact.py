@@ -1,0 +1,155 @@
+"""``wiring=sam``: SAM as it was published, and around it additions that have no effect until they are trained."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, cast
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+from torch.utils.checkpoint import checkpoint
+
+from medvid_core.specs import OutputSpec
+from medvid_medivista_sam.config import PATCH, MediViSTAConfig
+from medvid_medivista_sam.network.attention import Clip
+from medvid_medivista_sam.network.branch import PixelBranch, Refinement
+from medvid_medivista_sam.network.decoder import MaskDecoder
+from medvid_medivista_sam.network.encoder import EMBEDDING, SamEncoder
+from medvid_medivista_sam.network.jitter import Jitter
+from medvid_medivista_sam.network.layers import run
+from medvid_medivista_sam.network.model import Features, MediViSTA
+from medvid_medivista_sam.network.prompt_encoder import PromptEncoder
+from medvid_medivista_sam.network.prompting import Prompt, carried_prompt
+from medvid_medivista_sam.network.stem import Skips
+from medvid_medivista_sam.network.up_path import transposed_convs
+from medvid_standard.prepare import CachedFeatures, ClipPlan
+
+SAM_MASKS = 4
+"""SAM's mask tokens: the first gives its single mask, the others three alternatives, which only serve it as context."""
+
+CHANNELS = EMBEDDING // 8
+"""Channels of SAM's upscaled embedding."""
+
+
+class IntactDecoder(MaskDecoder):
+    """SAM's decoder with its own mask head, which also gives all classes in one pass.
+
+    For that pass, a learned token for each class takes the place of a prompt. SAM's mask head makes a filter of each,
+    and a linear layer of the class, 0 at first, adapts it.
+
+    Args:
+        classes: K.
+        mlp: hidden width of the feed-forward layers.
+        refine: whether features of `PixelBranch` correct both stages of the upscaling.
+    """
+
+    def __init__(self, classes: int, mlp: int, refine: bool) -> None:
+        super().__init__(SAM_MASKS, EMBEDDING, mlp, transposed_convs(EMBEDDING, 2), CHANNELS)
+        del self.output_hypernetworks_mlps[1:]
+        self.class_tokens = nn.Parameter(0.5 * torch.randn(classes, EMBEDDING))
+        self.class_weight = nn.Parameter(torch.zeros(classes, CHANNELS, CHANNELS))
+        self.class_bias = nn.Parameter(torch.zeros(classes, CHANNELS))
+        self.refine = nn.ModuleList([Refinement(2 * CHANNELS), Refinement(CHANNELS)]) if refine else None
+
+    def classes(self, features: Features, places: Tensor, dense: Tensor) -> Tensor:
+        """Logits [M,K,H/4,W/4] of all classes; the other arguments are those of `attend`."""
+        asked = (self.mask_tokens.weight[0] + self.class_tokens)[None]
+        tokens, image = self.attend(features.image, places, asked, dense)
+        filters = self.output_hypernetworks_mlps[0](tokens[:, 1 + SAM_MASKS :])
+        filters = torch.einsum("mkc,kcd->mkd", filters, self.class_weight) + self.class_bias
+        return torch.einsum("mkc,mchw->mkhw", filters, self._upscaled(image, features.skips))
+
+    def mask(self, features: Features, places: Tensor, sparse: Tensor, dense: Tensor) -> Tensor:
+        """Logits [M,1,H/4,W/4] of SAM's single mask for a prompt."""
+        tokens, image = self.attend(features.image, places, sparse, dense)
+        filters = self.output_hypernetworks_mlps[0](tokens[:, 1:2])
+        return torch.einsum("mkc,mchw->mkhw", filters, self._upscaled(image, features.skips))
+
+    def _upscaled(self, image: Tensor, skips: Skips | None) -> Tensor:
+        first, norm, activation, second, _ = cast(nn.Sequential, self.output_upscaling)
+        x = activation(norm(first(image)))
+        if self.refine is None or skips is None:
+            return cast(Tensor, activation(second(x)))
+        x = activation(second(self.refine[0](x, skips.eighth)))
+        return cast(Tensor, self.refine[1](x, skips.quarter))
+
+
+class IntactSam(MediViSTA):
+    """SAM with outputs for classes. A prompt adds the logits of SAM's mask to those of its class.
+
+    The classes' own logits are 0 until they are trained, so a new network gives SAM's mask for a prompt, and only
+    background without one.
+    """
+
+    image_encoder: SamEncoder
+    mask_decoder: IntactDecoder
+
+    def __init__(self, config: MediViSTAConfig, output: OutputSpec) -> None:
+        adapted = not config.frozen
+        encoder = SamEncoder(
+            config.shape,
+            config.stored_grid,
+            temporal=config.temporal and adapted,
+            low_rank=config.low_rank if adapted else 0,
+        ).requires_grad_(adapted)
+        decoder = IntactDecoder(len(output.classes), config.shape.decoder_mlp, config.cross_branch)
+        super().__init__(config, output, encoder, PromptEncoder(EMBEDDING), decoder)
+        self.pixel_branch = PixelBranch(EMBEDDING, config.temporal) if config.cross_branch else None
+
+    def forward(self, batch: Mapping[str, Any]) -> dict[str, Tensor]:
+        """Segment clips, as `MediViSTA.forward`; ``features`` [B,T,256,H/16,W/16] stand in for the encoder."""
+        video: Tensor = batch["video"]
+        self._check_video(video)
+        clip, frames = Clip(video.shape[0], video.shape[1], batch.get("frame_real")), video.flatten(0, 1)
+        image = (batch["features"] if "features" in batch else self.embed(video, clip.real)).flatten(0, 1)
+        prompts = self._prompts(batch)
+        jitter = None
+        if self.training and self.config.jitter:  # prompts point at the frame as it is, so their clips stay in place
+            moved = [not given for given in prompts] or [True] * clip.clips
+            strength = self.config.jitter * torch.tensor(moved, device=video.device)
+            jitter = Jitter.draw(strength, clip.frames, video.shape[4] / video.shape[3])
+            frames, image = jitter.frames(frames), jitter.features(image)
+        features = Features(image, None)
+        if self.pixel_branch is not None:
+            more, skips = run(self.pixel_branch, self.config.checkpointing, frames, clip)
+            features = Features(image + more, skips)
+        if self.config.checkpointing and torch.is_grad_enabled():
+            coarse = checkpoint(self._classes, features, use_reentrant=False)
+        else:
+            coarse = self._classes(features)
+        fine = _at_frame_size(coarse) if jitter is None else jitter.undone(coarse, video.shape[3:])
+        logits = torch.unflatten(fine, 0, video.shape[:2])
+        if any(prompts):
+            logits = self._follow(logits, features, prompts, clip)
+        return {self.output_name: logits}
+
+    def embed(self, video: Tensor, real: Tensor | None = None) -> Tensor:
+        """Frames [B,T,1,H,W] in 0..1, and which are real [B,T] -> SAM's embedding [B,T,256,H/16,W/16]."""
+        clip = Clip(video.shape[0], video.shape[1], real)
+        image = self.image_encoder(video.flatten(0, 1), clip, self.config.checkpointing)
+        return torch.unflatten(image, 0, video.shape[:2])
+
+    def cached_clips(self, clips: ClipPlan) -> ClipPlan:
+        """Take the embedding from the cache if the encoder is frozen; see `ClipPlan.of`."""
+        encoder = self.image_encoder
+        if not self.config.frozen or any(parameter.requires_grad for parameter in encoder.parameters()):
+            return clips
+        settings = {"encoder": "sam", "variant": self.config.variant}
+        return CachedFeatures(encoder, self.embed, clips, settings, dtype="float16").plan(pixels=True)
+
+    def _classes(self, features: Features) -> Tensor:
+        height, width = features.image.shape[2:]
+        places, dense = self.prompt_encoder.positions(height, width), self.prompt_encoder.dense((height, width))
+        return self.mask_decoder.classes(features, places, dense)
+
+    def _prompted(self, one: Features, prompt: Prompt, channel: int, unprompted: Tensor) -> Tensor:
+        if prompt.get("mask") is not None and prompt.get("box") is None:  # SAM follows a mask alone poorly
+            prompt = {**prompt, "box": carried_prompt(torch.as_tensor(prompt["mask"]).float() - 0.5)["box"]}
+        places = self.prompt_encoder.positions(*one.image.shape[2:])
+        return unprompted + _at_frame_size(self.mask_decoder.mask(one, places, *self._encoded(one, prompt)))[0, 0]
+
+
+def _at_frame_size(logits: Tensor) -> Tensor:
+    """[M,K,H/4,W/4] -> [M,K,H,W], bilinear as in SAM."""
+    return F.interpolate(logits, scale_factor=PATCH / 4, mode="bilinear", align_corners=False)
