@@ -125,10 +125,7 @@ def card(kind: str, name: str) -> str:
 
 def weights(name: str) -> str:
     """Return the published weights that a model's card lists."""
-    rows = [
-        (f"`{each.name}`", each.trained_on, each.terms, "checked" if each.sha256 else "yes" if each.address else "by hand")
-        for each in find("model", name).card.weights
-    ]
+    rows = [(f"`{each.name}`", each.trained_on, each.terms, each.download) for each in find("model", name).card.weights]
     return table(("name", "trained on", "terms", "download"), rows)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import Any
@@ -32,7 +32,7 @@ class Found:
     Attributes:
         path: where the file is, or will be after `fetch`.
         source: the importer that reads it; None for a model file of medvid, or if that is unknown.
-        listed: its origin, terms and settings, as far as they are known; None if the model's card lists no weights.
+        listed: its origin, terms and settings, as far as they are known; None if nothing is.
         named: whether the user gave the name in the card rather than a file.
     """
 
@@ -93,25 +93,24 @@ def find(models: Sequence[ModelSpec], given: Path, source: str | None = None) ->
         CheckpointError: there is no such file or name, or the file cannot be read.
         ConfigError: several published files have these keys.
     """
-    listed = {weights.name: weights for model in reversed(models) for weights in model.card.weights}
+    listed = _first((weights for model in models for weights in model.card.weights), "name")
     if not given.is_file():
-        if weights := listed.get(str(given)):
-            return Found(downloads() / weights.file, weights.source, weights, named=True)
-        if (given / MODEL_FILE).is_file():
-            raise CheckpointError(f"{given} is a folder. Give the file in it: {given / MODEL_FILE}")
-        names = f"{did_you_mean(str(given), listed)} To see weights by name: medvid-run plugins weights"
-        raise CheckpointError(f"The weights file {given} does not exist.{names if listed else ''}")
+        weights = _named(models, listed, given)
+        return Found(downloads() / weights.file, weights.source, weights, named=True)
     if source in listed:
         return Found(given, listed[source].source, listed[source])
     if header := checkpoint.peek(given):
-        return _own(models, given, source, header) if listed and "model" in header else Found(given, source)
-    if not listed:
+        return _own(models, given, source, header) if models and "model" in header else Found(given, source)
+    if not listed and not any(model.recognises for model in models):
         return Found(given, source)
     state = read_state(given)
     alike = [weights for weights in listed.values() if source in (None, weights.source) and _has_keys(state, weights)]
-    name = re.sub(r"-[0-9a-f]{8}$", "", given.stem) + given.suffix  # some published names end in a hash
+    alike = list(_first(alike, "file").values())  # several models may list one file
     digest = sha256(given) if any(weights.sha256 for weights in alike) else None
     same = [weights for weights in alike if weights.sha256 == digest]
+    if not same and (other := _recognised(models, given)) and source in (None, other.source):
+        return Found(given, other.source, other)
+    name = re.sub(r"-[0-9a-f]{8}$", "", given.stem) + given.suffix  # some published names end in a hash
     alike = [weights for weights in same or alike if weights.file == name] or same or alike
     if len(alike) > 1:
         raise ConfigError(
@@ -121,24 +120,59 @@ def find(models: Sequence[ModelSpec], given: Path, source: str | None = None) ->
     if not alike:
         return Found(given, source, Weights(name=given.name, source=source or "", file=""))
     match = alike[0]
-    if not (digest == match.sha256 if match.sha256 else match.file == name):  # keys do not tell who trained it
+    if not (same if match.sha256 else match.file == name):  # keys do not tell who trained it
         terms = f"unknown. Those of {match.name} (--source {match.name}) are: {match.terms}"
         match = replace(match, name=f"{given.name}, with the keys of {match.name}", terms=terms, trained_on="")
     return Found(given, match.source, match)
 
 
+def _first(entries: Iterable[Weights], attribute: str) -> dict[str, Weights]:
+    """Return the first entry for each value of an attribute."""
+    found: dict[str, Weights] = {}
+    for weights in entries:
+        found.setdefault(getattr(weights, attribute), weights)
+    return found
+
+
+def _named(models: Sequence[ModelSpec], listed: Mapping[str, Weights], given: Path) -> Weights:
+    """Return the weights that a name or a repository stands for; a card's entry goes first, as it is pinned.
+
+    Raises:
+        CheckpointError: there are none.
+    """
+    pinned = _first((weights for weights in listed.values() if weights.repository), "repository")
+    if weights := listed.get(given.as_posix()) or pinned.get(given.as_posix()):
+        return weights
+    if (given / MODEL_FILE).is_file():
+        raise CheckpointError(f"{given} is a folder. Give the file in it: {given / MODEL_FILE}")
+    if weights := _recognised(models, given):
+        return pinned.get(weights.repository, weights)
+    names = f"{did_you_mean(str(given), listed)} To see weights by name: medvid-run plugins weights"
+    raise CheckpointError(f"The weights file {given} does not exist.{names if listed else ''}")
+
+
+def _recognised(models: Sequence[ModelSpec], given: Path) -> Weights | None:
+    """Return what the first model that knows a name or file, without listing it, says about it."""
+    answers = (resolve(reference)(given) for reference in dict.fromkeys(m.recognises for m in models) if reference)
+    return next(filter(None, answers), None)
+
+
 def _own(models: Sequence[ModelSpec], file: Path, source: str | None, header: Mapping[str, Any]) -> Found:
-    """Describe a file that medvid wrote: it brings its settings, and the terms of the weights that it started from."""
+    """Describe a file that medvid wrote: it brings its settings, and the terms of the weights that it started from.
+
+    Its clip settings come with it only for a model whose clips follow from its network (`ModelSpec.implies`).
+    """
     info = ModelInfo.from_dict(header["model"])
     theirs = model_spec(info.name)
     weights = info.as_weights(theirs, file.name)
     ours = theirs if theirs in models else models[0]
-    if ours is not theirs or header.get("kind") != "model":
-        if "encoder" not in ours.importers or "encoder" not in theirs.importers:
-            return Found(file, source)
-        source = source or "encoder"
+    if "encoder" in ours.importers and "encoder" in theirs.importers:
+        source = source or ("encoder" if ours is not theirs or header.get("kind") != "model" else None)
+    elif ours is not theirs:
+        return Found(file, source, replace(weights, settings={}))
     known = {f"model.{item.name}" for item in fields(resolve(ours.config))}
-    settings = {key: value for key, value in weights.settings.items() if key in known or key.startswith("clip.")}
+    clips = ours.implies or ours.clip.fixed_size or ours.clip.fixed_frames
+    settings = {key: v for key, v in weights.settings.items() if key in known or (clips and key.startswith("clip."))}
     return Found(file, source, replace(weights, settings=settings))
 
 

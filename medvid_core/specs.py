@@ -157,6 +157,14 @@ class Weights:
             return self.url
         return f"https://huggingface.co/{self.repository}/resolve/{self.revision or 'main'}/{self.repository_file}"
 
+    @property
+    def download(self) -> str:
+        """What the name alone gets a user, in a few words for catalogues."""
+        if not self.address:
+            return "none: a web page, get the file by hand" if "://" in self.page else "none: bring your own file"
+        size = f" of {self.megabytes:,} MB" if self.megabytes else ""
+        return f"file{size}, {'verified by checksum' if self.sha256 else 'unverified (no checksum)'}"
+
 
 @dataclass(frozen=True, kw_only=True)
 class Card:
@@ -256,6 +264,8 @@ class ModelSpec:
         embedded: settings that apply only to the data set that the recipe names; they override recipe and preset.
         importers: source name to ``(state: dict[str, Tensor], model) -> ImportReport``. One named ``encoder`` must
             also take the encoder from the model files of its own plugin.
+        recognises: ``(given: Path) -> Weights | None``, for weights that the card does not list: the entry that a name
+            or a file given with ``--weights`` stands for. It downloads nothing.
         upstream_config: ``(mapping of upstream constructor arguments) -> config``.
         trainable: named selections of parameters to train, as prefixes or glob patterns of their names; the rest is
             frozen.
@@ -279,6 +289,7 @@ class ModelSpec:
     recipe: Settings = field(default_factory=dict)
     embedded: Settings = field(default_factory=dict)
     importers: Mapping[str, str] = field(default_factory=dict)
+    recognises: str = ""
     upstream_config: str = ""
     trainable: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     shard_units: tuple[str, ...] = ()

@@ -185,31 +185,56 @@ class ImportReport:
             lines.append(f"  dropped, {reason}: {_summed_up(keys)}")
         if self.initialised:
             lines.append(f"  not in such files, left as initialised: {_summed_up(self.initialised)}")
-        return "\n".join([*lines, *self._problems()])
+        return "\n".join([*lines, *self.problems()])
 
-    def _problems(self) -> list[str]:
+    def problems(self, most: int | None = None) -> list[str]:
+        """Return what does not fit: all of it, or the first few of each kind."""
+
+        def some(keys: Sequence[str]) -> str:
+            rest = len(keys[most:]) if most else 0
+            return ", ".join(keys[:most]) + (f" and {rest} more" if rest else "")
+
         lines = []
         if self.missing:
-            lines.append(f"  missing from the file: {', '.join(self.missing)}")
+            lines.append(f"  missing from the file: {some(self.missing)}")
         if self.unexpected:
-            lines.append(f"  no place in the model: {', '.join(self.unexpected)}")
+            lines.append(f"  no place in the model: {some(self.unexpected)}")
         lines += [
-            f"  {name}: shape {theirs} in the file, {ours} in the model" for name, theirs, ours in self.mismatched
+            f"  {name}: shape {theirs} in the file, {ours} in the model"
+            for name, theirs, ours in self.mismatched[:most]
         ]
+        if most and self.mismatched[most:]:
+            lines[-1] += f"; {len(self.mismatched) - most} more differ in shape"
         return lines
 
     def check(self, hint: str = "") -> None:
         """Refuse a file that does not fit.
 
-        Raises:
-            CheckpointError: keys are missing, unexpected, or of another shape; the text lists them.
-        """
-        problems = self._problems()
-        if problems:
-            raise CheckpointError(
-                "\n".join([f"The weights ({self.source}) do not fit the model.", *problems, hint]).strip()
-            )
+        Args:
+            hint: what to do about it.
 
+        Raises:
+            MisfitError: keys are missing, unexpected, or of another shape.
+        """
+        if problems := self.problems(EXAMPLES):
+            remedy = hint or "Give weights of the same network, or the model.… settings that they were trained with."
+            error = MisfitError("\n".join([f"The weights ({self.source}) do not fit the model. {remedy}", *problems]))
+            error.report = self
+            raise error
+
+
+class MisfitError(CheckpointError):
+    """Weights that do not fit a model. The text gives the remedy and a few examples.
+
+    Attributes:
+        report: accounts for every key.
+    """
+
+    report: ImportReport
+
+
+EXAMPLES = 3
+"""An error names this many keys for each kind of misfit."""
 
 NAMED = 12
 """Up to this many keys are listed one by one; more are listed as modules with their number of keys."""
@@ -253,12 +278,25 @@ def load_strictly(
     Raises:
         CheckpointError: something does not fit, or is not a number; the model is unchanged.
     """
+    report = compare(model, state, source=source, dead=dead, fresh=fresh)
+    report.check(hint)
+    for name in report.loaded:
+        if not state[name].is_meta and state[name].isnan().any():
+            raise CheckpointError(f"The weights ({source}) are damaged: {name} holds values that are no numbers (NaN).")
+    model.load_state_dict({name: state[name] for name in report.loaded}, strict=False)
+    return report
+
+
+def compare(
+    model: nn.Module, state: Mapping[str, Tensor], *, source: str, dead: Mapping[str, str], fresh: Sequence[str] = ()
+) -> ImportReport:
+    """Return the report that `load_strictly` would give, without loading or refusing anything."""
     own = model.state_dict()
     dropped = {key: reason for key in state if key not in own and (reason := _reason(key, dead))}
     common = [name for name in own if name in state]
     absent = [name for name in own if name not in state]
     new = tuple(name for name in absent if any(fnmatch.fnmatchcase(name, pattern) for pattern in fresh))
-    report = ImportReport(
+    return ImportReport(
         source=source,
         loaded=tuple(common),
         dropped=tuple(dropped.items()),
@@ -271,12 +309,6 @@ def load_strictly(
             if state[name].shape != own[name].shape
         ),
     )
-    report.check(hint)
-    for name in common:
-        if not state[name].is_meta and state[name].isnan().any():
-            raise CheckpointError(f"The weights ({source}) are damaged: {name} holds values that are no numbers (NaN).")
-    model.load_state_dict({name: state[name] for name in common}, strict=False)
-    return report
 
 
 def normalised_as(model: nn.Module, mean: tuple[float, ...], std: tuple[float, ...]) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -31,6 +32,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--out", metavar="FILE", type=Path, default=Path("model.safetensors"), help="model file to write"
     )
     parser.add_argument(
+        "--all-keys", action="store_true", help="if the weights do not fit, list every key that differs"
+    )
+    parser.add_argument(
         "settings", metavar="key=value", nargs="*", help="the model's own settings, e.g. model.edge=true"
     )
 
@@ -38,10 +42,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> None:
     """Carry out ``import``."""
     from medvid_core.engine.folder import alone
-    from medvid_core.engine.record import weights_lines
+    from medvid_core.engine.record import weights_lines, weights_named
     from medvid_core.models import build_model, import_weights, model_spec, planned, save_model
     from medvid_core.published import find
     from medvid_core.tasks import task_named
+    from medvid_core.weights import MisfitError
 
     settings = parse_overrides(arguments.settings)
     stray = [key for key in settings if not key.startswith("model.")]
@@ -51,9 +56,10 @@ def run(arguments: argparse.Namespace) -> None:
     _require_free(out)
     registry = plugins.registry()
     models = [model_spec(arguments.model)] if arguments.model else list(registry.specs(ModelSpec))
+    models.sort(key=lambda spec: "encoder" not in spec.importers)  # an encoder that several list goes to its own model
     found = find(models, arguments.weights, arguments.source)
     file = found.listed.file if found.listed else ""
-    listing = (spec for spec in models if any(weights.file == file for weights in spec.card.weights))
+    listing = (spec for spec in models if any((w.file, w.source) == (file, found.source) for w in spec.card.weights))
     spec = models[0] if arguments.model else next(listing, None)
     if spec is None:
         raise ConfigError(f"No installed model lists weights with the keys of {found.path}. Name one with --model.")
@@ -62,9 +68,15 @@ def run(arguments: argparse.Namespace) -> None:
     output = OutputSpec(name=name, task=task, classes=tuple(arguments.classes.split(",")))
     own = {key.removeprefix("model."): value for key, value in settings.items()}
     info = planned(registry.name_of("model", spec), (output,), arguments.preset, own, found.listed)
+    info = replace(info, weights=info.weights or weights_named(found.path.name))
     model, path = build_model(info), found.fetch(arguments.yes)
     source = found.source or _kind_of(path, spec, info)
-    report = import_weights(model, path, source)
+    try:
+        report = import_weights(model, path, source)
+    except MisfitError as error:
+        if arguments.all_keys:
+            print(printable(error.report.text()))
+        raise
     out.parent.mkdir(parents=True, exist_ok=True)
     with alone(out.with_name(f".{out.name}.lock")):
         _require_free(out)  # another import may have written it meanwhile

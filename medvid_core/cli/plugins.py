@@ -64,7 +64,13 @@ def _weights(registry: Registry) -> dict[str, dict[str, Any]]:
     found: dict[str, dict[str, Any]] = {}
     for model in registry.specs(ModelSpec):
         for each in model.card.weights:
-            about = {"trained on": each.trained_on, "terms": each.terms, "from": each.address or each.page, "models": []}
+            about = {
+                "trained on": each.trained_on,
+                "terms": each.terms,
+                "from": each.address or each.page,
+                "download": each.download,
+                "models": [],
+            }
             found.setdefault(each.name, about)["models"].append(model.name)
     return found
 

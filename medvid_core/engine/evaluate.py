@@ -29,6 +29,7 @@ from medvid_core.engine.record import (
     read_json,
     read_splits,
     scan_lines,
+    weights_lines,
     write_json,
 )
 from medvid_core.engine.results import Scored
@@ -144,6 +145,7 @@ def _score(asked: Asked, loaded: Loaded, front: Accelerator, folder: Path, scan:
     progress.say(
         f"scoring  {len(cases)} of {counted(len(asked.studies(asked.index.cases)), 'case')}, split {asked.part}{before}"
     )
+    progress.say(weights_lines(loaded.initial_weights)[0])
     for line in (*scan_lines(scan), *prepare_lines(prepared.record), *(f"note     {note}" for note in notes)):
         progress.say(line)
     planned = requested["mapping"].get("said", [])
@@ -156,6 +158,7 @@ def _score(asked: Asked, loaded: Loaded, front: Accelerator, folder: Path, scan:
         progress.say(f"note     {note}")
     record = {
         **requested,
+        "weights": loaded.initial_weights,
         "mapping": asked.matching.record(rows) if asked.matching else {},
         "scan": scan,
         "preprocess": prepared.record,

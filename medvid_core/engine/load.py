@@ -8,12 +8,13 @@ from pathlib import Path
 from torch import nn
 
 from medvid_core.data.folds import read_folds
+from medvid_core.engine import checkpoint
 from medvid_core.engine.ensemble import Ensemble
-from medvid_core.engine.record import read_json, read_splits
+from medvid_core.engine.record import initial_weights, read_json, read_splits
 from medvid_core.errors import CheckpointError, DataError
 from medvid_core.hashes import hash_of
 from medvid_core.model_info import ModelInfo
-from medvid_core.models import MODEL_FILE, load_model, model_file, run_of
+from medvid_core.models import MODEL_FILE, describe, load_model, model_file, run_of
 
 RESULT = "cv.json"
 """What a finished cross-validation leaves in its folder."""
@@ -40,6 +41,13 @@ class Loaded:
     file: Path
     home: Path
     runs: tuple[Path, ...] = ()
+
+    @property
+    def initial_weights(self) -> dict[str, str]:
+        """The weights that the model started from, by name; see `medvid_core.engine.record.initial_weights`."""
+        imported = checkpoint.peek(self.file).get("imported")
+        record = {"begun_from": imported} if imported else read_json(run_of(self.file) / "run.json")
+        return initial_weights(describe(self.model).weights, record)
 
 
 def load(path: Path | str) -> Loaded:

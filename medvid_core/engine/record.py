@@ -273,12 +273,31 @@ def header_lines(record: Mapping[str, Any]) -> list[str]:
     ]
 
 
+RANDOM = "random"
+"""The name under which records and headers give initial weights that were drawn at random."""
+
+
+def weights_named(name: str) -> dict[str, str]:
+    """Return `ModelInfo.weights` for weights of which only the name is known."""
+    return {"name": name, "terms": "", "trained_on": "", "datasets": ""}
+
+
+def initial_weights(weights: Mapping[str, str] | None, record: Mapping[str, Any]) -> dict[str, str]:
+    """Return the weights that a model started from, always with a name: `RANDOM` if there were none.
+
+    Args:
+        weights: as in `ModelInfo`, or in a record.
+        record: of the model's run; older ones name a file under ``begun_from`` alone.
+    """
+    return dict(weights or weights_named((record.get("begun_from") or {}).get("file") or RANDOM))
+
+
 def weights_lines(weights: Mapping[str, str] | None) -> list[str]:
-    """Return the lines that name the published weights a model starts from, and their terms; see `ModelInfo`."""
-    if not weights:
-        return []
+    """Return the lines that name the weights a model starts from, and their terms; see `ModelInfo`."""
+    if not weights or weights["name"] == RANDOM:
+        return [f"weights: {RANDOM}"]
     seen = f", trained on {weights['trained_on']}" if weights["trained_on"] else ""
-    return [f"weights  {weights['name']}{seen}", f"terms    {weights['terms'] or 'not stated'}"]
+    return [f"weights: {weights['name']}{seen}", f"terms    {weights['terms'] or 'not stated'}"]
 
 
 def _large(count: int) -> str:

@@ -13,7 +13,7 @@ from medvid_core.data.cases import Array, Case, Index, Source
 from medvid_core.data.identity import MEMORY, Memory
 from medvid_core.data.sampling import ClipItem
 from medvid_core.engine.open_data import Data
-from medvid_core.engine.record import FORMAT, fingerprint, read_json, read_splits
+from medvid_core.engine.record import FORMAT, RANDOM, fingerprint, read_json, read_splits
 from medvid_core.errors import DataError, few, quoted
 from medvid_core.model_info import ModelInfo, outputs_from
 from medvid_core.pseudonyms import key_fingerprint
@@ -75,7 +75,8 @@ class Past:
                     f"{self.directory} predicts {mine.name} ({', '.join(mine.classes)}), but the data now hold "
                     f"{now.name} ({', '.join(now.classes)}). Restore the data, or start a new run."
                 )
-        return dataclasses.replace(info, outputs=outputs, weights=record.get("weights") or {})
+        weights = record.get("weights") or {}
+        return dataclasses.replace(info, outputs=outputs, weights={} if weights.get("name") == RANDOM else weights)
 
     @property
     def _other_key(self) -> bool:

@@ -32,14 +32,17 @@ from medvid_core.engine.prepare_videos import plan_clips, prepare_index
 from medvid_core.engine.progress import Progress
 from medvid_core.engine.record import (
     FORMAT,
+    RANDOM,
     Run,
     command,
     environment,
     fingerprint,
     header_lines,
+    initial_weights,
     now,
     read_json,
     recordings,
+    weights_named,
     write_json,
     write_text,
 )
@@ -54,7 +57,7 @@ from medvid_core.plain import restored
 from medvid_core.plugins import Observers, Registry
 from medvid_core.pseudonyms import key_fingerprint
 from medvid_core.specs import MetricSpec, ModelSpec, TrackerSpec, check_tasks, resolve
-from medvid_core.weights import ImportReport, normalised_as, read_state
+from medvid_core.weights import EXAMPLES, ImportReport, compare, normalised_as, read_state
 
 
 @dataclass
@@ -378,6 +381,8 @@ def _build(start: Start, front: Accelerator, info: ModelInfo, clips: ClipPlan, c
         info = describe(model)
         config.clip.mean, config.clip.std = info.clip.mean, info.clip.std
         composed.origins.update({"clip.mean": f"weights {start.weights}", "clip.std": f"weights {start.weights}"})
+    if not info.weights and (origin := _unlisted(start, info)):
+        info = model.medvid = dataclasses.replace(info, weights=weights_named(origin))  # type: ignore[assignment]
     layers = [name for name, _ in model.named_modules()]
     if (layer := config.study.features) not in layers:
         raise ConfigError(f"study.features={layer}: the model has no such layer.{did_you_mean(layer, layers)}")
@@ -405,6 +410,12 @@ def _build(start: Start, front: Accelerator, info: ModelInfo, clips: ClipPlan, c
     )
 
 
+def _unlisted(start: Start, info: ModelInfo) -> str:
+    """Return the name of initial weights that no card describes: a file, or the setting ``model.weights``."""
+    name = Path(start.weights or str(info.config.get("weights") or "")).name
+    return "" if name == RANDOM else name
+
+
 def _start_from(model: nn.Module, weights: Path, source: str | None) -> ImportReport | None:
     """Load weights to start from; return what was loaded if they were published elsewhere."""
     if source is not None:
@@ -427,11 +438,23 @@ def _start_from(model: nn.Module, weights: Path, source: str | None) -> ImportRe
     try:
         model.load_state_dict(tensors)
     except RuntimeError as error:
-        why = str(error)
-        if "encoder" in model_spec(describe(model).name).importers:
-            why = "its outputs or settings differ. To take only the encoder, add --source encoder"
+        why = _why_not(model, tensors, error)
         raise CheckpointError(f"The weights in {weights} do not fit this model: {why}") from error
     return None
+
+
+def _why_not(model: nn.Module, tensors: dict[str, torch.Tensor], error: RuntimeError) -> str:
+    """Say what to do about a file of medvid that a model has refused, in place of PyTorch's list of every key."""
+    importers = model_spec(describe(model).name).importers
+    if "encoder" in importers:
+        return "its outputs or settings differ. To take only the encoder, add --source encoder"
+    if not str(error).startswith("Error(s) in loading state_dict"):  # the network has its own explanation
+        return str(error)
+    remedy = "Leave out the model.… settings, so that the file's apply; the data must have its classes."
+    if "other-task" in importers:
+        remedy += " For other classes, add --source other-task."
+    misfits = compare(model, tensors, source="", dead={}).problems(EXAMPLES)
+    return "\n".join([f"its outputs or settings differ. {remedy}", *misfits])
 
 
 def _require_same_order(ours: ModelInfo, theirs: ModelInfo, weights: Path) -> None:
@@ -487,6 +510,11 @@ def _load_state(session: Session) -> None:
             f"The run had {before} process(es) and continues with {processes}: equal, but not bit for bit."
         )
     if not path.exists():
+        if session.info.weights and not session.info.config.get("weights"):
+            raise CheckpointError(
+                f"{run.directory} holds no checkpoint, so it would restart from random weights instead of "
+                f"{session.info.weights['name']}. Start a new run with the command in its run.json."
+            )
         run.forget_after(0)
         return  # killed before its first checkpoint: it restarts, with the same result
     values = checkpoint.load_training(path, session.network, session.optimizer, session.average)
@@ -540,7 +568,7 @@ def _write_start(session: Session, new: bool) -> None:
             "recordings": recordings(data.index),
         },
         key_fingerprint=key_fingerprint(),
-        weights=session.info.weights,
+        weights=initial_weights(session.info.weights, run.record),
         scan=session.backend,
         preprocess=session.prepared,
         metrics={metric.name: session.higher_is_better(metric.name) for metric in session.scorer.metrics},

@@ -2,6 +2,7 @@
 
 import io
 import json
+import shutil
 import zipfile
 from dataclasses import replace
 from pathlib import Path
@@ -13,7 +14,7 @@ from safetensors.torch import save_file
 from medvid_core import Card, CheckpointError, ConfigError, ModelSpec, OutputSpec, Weights, create_model, load_model
 from medvid_core.models import sha256
 from medvid_core.published import find
-from medvid_core.weights import downloads
+from medvid_core.weights import MisfitError, downloads, load_strictly
 
 
 @pytest.fixture
@@ -114,3 +115,49 @@ def test_terms_are_shown_and_stay_with_all_that_is_made_from_the_weights(theirs,
     medvid(*words, "--weights", tmp_path / "first/model.safetensors", "--out", tmp_path / "second")
     assert json.loads((tmp_path / "second/run.json").read_text())["weights"]["terms"] == "your own"
     assert load_model(tmp_path / "second").medvid.weights["name"] == "videomae-tiny"
+
+
+def test_a_misfit_leads_with_the_remedy_and_keeps_the_whole_report():
+    model = torch.nn.Sequential(*(torch.nn.Linear(2, 2) for _ in range(200)))
+    state = {f"{number}.weight": torch.ones(3, 3) for number in range(100, 300)}
+    with pytest.raises(MisfitError) as refusal:
+        load_strictly(model, state, source="theirs", dead={}, hint="Set model.width=3.")
+    assert str(refusal.value).splitlines()[:3] == [
+        "The weights (theirs) do not fit the model. Set model.width=3.",
+        "  missing from the file: 0.weight, 0.bias, 1.weight and 297 more",
+        "  no place in the model: 200.weight, 201.weight, 202.weight and 97 more",
+    ]
+    assert str(refusal.value).endswith(
+        "102.weight: shape (3, 3) in the file, (2, 2) in the model; 97 more differ in shape"
+    )
+    assert "199.weight: shape (3, 3)" in refusal.value.report.text()
+
+
+def test_every_output_names_the_initial_weights_and_a_model_file_brings_its_network(medvid, refused, tmp_path, capsys):
+    words = ("--model", "unet", "dataset.cases=6", "dataset.frames=8", "dataset.size=[32,32]", "clip.size=[32,32]", "train.max_steps=1")
+    words += ("evaluate.overlays=0",)
+    file = tmp_path / "first/model.safetensors"
+    for run, more, name in (
+        (tmp_path / "first", ("preset=tiny",), "random"),
+        (tmp_path / "second", ("preset=small", "--weights", file), file.name),
+    ):
+        for command in (
+            (*words, *more, "--out", run),
+            ("train", "--resume", run),
+            ("evaluate", run, "--out", run / "e"),
+        ):
+            medvid(*command)
+            assert f"weights: {name}\n" in "".join(capsys.readouterr())
+        for record, page in (("run.json", "report.html"), ("e/summary.json", "e/evaluation.html")):
+            assert json.loads((run / record).read_text())["weights"]["name"] == name
+            assert f"weights: {name}" in (run / page).read_text("utf-8")
+    assert load_model(file).medvid.weights == {}
+    assert load_model(run).medvid.config == load_model(file).medvid.config
+    shutil.rmtree(run / "checkpoints")
+    assert "would restart from random weights" in refused("train", "--resume", run)
+
+
+def test_the_catalogue_tells_pages_from_files(theirs):
+    assert theirs.download == "file of 1 MB, verified by checksum"
+    assert replace(theirs, sha256="", megabytes=0).download == "file, unverified (no checksum)"
+    assert replace(theirs, url="", page="https://example.org").download == "none: a web page, get the file by hand"

@@ -9,6 +9,9 @@ from __future__ import annotations
 
 from medvid_core.specs import Weights
 
+TIMM = "medvid_standard.timm_weights:recognise"
+"""`ModelSpec.recognises` of a model whose setting ``encoder`` and importer ``timm`` take any network of timm."""
+
 _RESNET = {
     r"conv1\.weight": (64, 3, 7, 7),
     r".*\.(se|downsample\.2)\..*": None,  # squeeze-and-excitation; a shortcut that pools

@@ -134,6 +134,7 @@ def _metadata(facts: Facts) -> ModelCardData:
 def _model(facts: Facts) -> Iterator[tuple[str, str]]:
     info, about = facts.info, model_spec(facts.info.name).card
     yield "architecture", f"{info.name} {info.version}"
+    yield "initial weights", info.weights.get("name") or ("random" if facts.dataset else UNKNOWN)
     yield from ((name, text) for name, text in (("paper", about.paper), ("original code", about.upstream)) if text)
     yield from ((f"predicts {output.name}", ", ".join(output.classes)) for output in info.outputs)
     frames = counted(info.frames, "frame")

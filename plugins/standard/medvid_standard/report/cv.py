@@ -52,7 +52,7 @@ def write_cv(found: CrossValidation, out: Path) -> None:
 
 def markdown_of(found: CrossValidation) -> str:
     """Return all tables as Markdown."""
-    return as_markdown(title(found), found.notes, tables(found))
+    return as_markdown(title(found), [f"weights: {found.weights}", *found.notes], tables(found))
 
 
 def title(found: CrossValidation) -> str:

@@ -25,7 +25,7 @@ def page(found: CrossValidation) -> str:
     data = found.data
     subtitle = (
         f"{len(found.folds)} of {found.of} folds · {counted(data['cases'], 'case')} of "
-        f"{counted(data['patients'], 'patient')} · preset {found.preset}"
+        f"{counted(data['patients'], 'patient')} · preset {found.preset} · weights: {found.weights}"
     )
     first, *rest = [table_section(table) for table in tables(found)]
     parts = [

@@ -36,6 +36,8 @@ def write_evaluation(scored: Scored, breakdowns: Sequence[Breakdown]) -> Path:
     write_confusions(run, evidence)
     data = run.record["dataset"]
     cases = f"{counted(len(run.scored), 'case')} of {data['cases']} scored, split {data['split']}"
+    if weights := scored.record.get("weights"):
+        cases += f" · weights: {weights['name']}"
     parts = [
         _mapping_section(run.record["mapping"].get("said", ())),
         metrics_section(run),

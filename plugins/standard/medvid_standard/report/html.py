@@ -81,10 +81,13 @@ def run_title(run: RunData) -> str:
 
 def subtitle(run: RunData) -> str:
     """Return one line on size, data and time."""
+    from medvid_core.engine.record import initial_weights
+
     model, data = run.record.get("model") or {}, run.record.get("dataset") or {}
     parts = [f"{output.name}: {output.task.replace('_', ' ')}" for output in run.others]
     if run.record.get("preset"):
         parts.append(f"preset {run.record['preset']}")
+    parts.append(f"weights: {initial_weights(run.record.get('weights'), run.record)['name']}")
     if model.get("parameters"):
         parts.append(f"{_in_thousands(as_float(model['parameters']))} parameters")
     names = {"train": "training", "val": "validation", "test": "test"}

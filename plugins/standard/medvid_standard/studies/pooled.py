@@ -20,6 +20,7 @@ import numpy.typing as npt
 
 from medvid_core.data.splits import STRADDLING
 from medvid_core.engine.advice import LEARNT_BEFORE
+from medvid_core.engine.record import RANDOM, initial_weights
 from medvid_core.engine.scoring import mask_classes, own_alarms, read_holding
 from medvid_core.metrics.base import CaseMetric, Metric, ScoredCase, confusion, mean
 from medvid_core.plain import parse_json
@@ -144,6 +145,7 @@ class CrossValidation:
         grid: the combinations that were tried; empty if there was only one.
         chosen: the name of the best combination; empty if there was only one.
         final: the model trained on all cases; None if there is none.
+        weights: the name of the weights that every fold started from.
     """
 
     model: str
@@ -168,6 +170,7 @@ class CrossValidation:
     grid: tuple[GridPoint, ...] = ()
     chosen: str = ""
     final: Final | None = None
+    weights: str = RANDOM
 
 
 @dataclass(frozen=True)
@@ -220,6 +223,7 @@ def pool(runs: Sequence[FinishedRun], divided: Divided, out: Path, resamples: in
         model=first.info.name,
         version=first.info.version,
         preset=str(first.settings.get("preset", "")),
+        weights=initial_weights(first.info.weights, first.record)["name"],
         data={
             "name": first.data.get("name"),
             "fingerprint": first.data.get("fingerprint"),
