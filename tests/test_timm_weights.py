@@ -29,7 +29,7 @@ def test_a_repository_brings_encoder_normalisation_size_and_terms():
     assert found.listed.settings == {"model.encoder": "tf_efficientnet_lite0", "clip.mean": half, "clip.std": half}
     assert (found.listed.megabytes, found.listed.restricted) == (19, False)
     assert find([MODEL], Path("timm/convnextv2_atto.fcmae")).listed.restricted
-    with pytest.raises(CheckpointError, match="no pretrained network 'resnet18.a1_in1x'. Did you mean"):
+    with pytest.raises(CheckpointError, match=r"no pretrained network 'resnet18\.a1_in1x'\. Did you mean"):
         find([MODEL], Path("timm/resnet18.a1_in1x"))
 
 

@@ -133,9 +133,10 @@ def test_a_misfit_leads_with_the_remedy_and_keeps_the_whole_report():
     assert "199.weight: shape (3, 3)" in refusal.value.report.text()
 
 
+@pytest.mark.slow
 def test_every_output_names_the_initial_weights_and_a_model_file_brings_its_network(medvid, refused, tmp_path, capsys):
-    words = ("--model", "unet", "dataset.cases=6", "dataset.frames=8", "dataset.size=[32,32]", "clip.size=[32,32]", "train.max_steps=1")
-    words += ("evaluate.overlays=0",)
+    words = ("--model", "unet", "dataset.cases=6", "dataset.frames=8", "dataset.size=[32,32]", "clip.size=[32,32]")
+    words += ("train.max_steps=1", "evaluate.overlays=0")
     file = tmp_path / "first/model.safetensors"
     for run, more, name in (
         (tmp_path / "first", ("preset=tiny",), "random"),

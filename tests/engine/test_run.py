@@ -36,6 +36,7 @@ def predicts(*outputs) -> str:
 def test_the_header():
     assert header_lines(record(OutputSpec(name="mask", task="segmentation", classes=("lv",)), root="/data")) == [
         "model    toy/net 1.0, preset full, 2.50 M parameters (0.50 M trained)",
+        "weights: random",
         "data     clips at /data: 4 train, 1 val, 2 test cases",
         "predicts mask: segmentation of lv",
         "device   x86_64 (cpu), 1 process, 2 threads, precision float32",

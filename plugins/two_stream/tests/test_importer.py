@@ -90,7 +90,7 @@ def test_the_original_throws_the_stem_away():
 def test_kinetics_weights_of_another_depth_change_nothing():
     net = two_stream(blocks=(1, 1, 2, 1))
     before = {key: value.clone() for key, value in net.state_dict().items()}
-    with pytest.raises(CheckpointError, match=r"(?s)missing from the file.*model.trunk must name the depth"):
+    with pytest.raises(CheckpointError, match=r"(?s)model.trunk must name the depth.*missing from the file"):
         import_slow(slow_state(), net)
     assert all(torch.equal(before[key], value) for key, value in net.state_dict().items())
 
@@ -202,7 +202,7 @@ def test_checkpoints_that_do_not_fit():
         import_upstream(state, two_stream(fusion="concat"))
     with pytest.raises(CheckpointError, match=r"one stream beside flow, and the model has rgb, mask"):
         import_upstream(state, two_stream(inputs=("rgb", "mask")))
-    with pytest.raises(CheckpointError, match=r"(?s)shape.*model.scratch=true where"):
+    with pytest.raises(CheckpointError, match=r"(?s)model.scratch=true where.*shape"):
         import_upstream(state, two_stream(scratch=True))
     with pytest.raises(CheckpointError, match=r"no place in the model: streams.rgb.extra"):
         import_upstream({**state, "model_rgb.extra": torch.ones(1)}, two_stream(compat=True))
