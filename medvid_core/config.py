@@ -366,6 +366,7 @@ class TrainConfig:
         save: ``all`` weights, or only the ``trained`` ones; for the rest, the model file names the published file they
             come from, which must be available whenever the model is loaded.
         trackers: experiment trackers that follow the run: ``tensorboard``, ``wandb``, ``trackio``, or a plugin's.
+        calibrate: whether probabilities of whole cases are calibrated on the validation cases once training ends.
     """
 
     epochs: int = 100
@@ -385,6 +386,7 @@ class TrainConfig:
     save: str = "all"
     trackers: tuple[str, ...] = ()
     minutes: float | None = None
+    calibrate: bool = False
 
     def __post_init__(self) -> None:
         check_setting(self.minutes is None or 0 < self.minutes < math.inf, "train.minutes", self.minutes, "above 0")

@@ -41,6 +41,8 @@ if TYPE_CHECKING:
     from medvid_core.engine.results import Predicted, Scored
     from medvid_core.engine.session import Session
     from medvid_core.engine.strategy import Strategy
+    from medvid_core.metrics.base import ScoredCase
+    from medvid_core.model_info import Calibration
 
 PROJECT = "medvid"
 hookspec = pluggy.HookspecMarker(PROJECT)
@@ -131,6 +133,11 @@ def medvid_match(outputs: Sequence[OutputSpec], index: Index, composed: Composed
 @hookspec(firstresult=True)
 def medvid_strategy(session: Session) -> Strategy | None:
     """Say how the processes train the session's network; None for the usual way. The first answer counts."""
+
+
+@hookspec(firstresult=True)
+def medvid_calibration(session: Session, cases: Sequence[ScoredCase]) -> Sequence[Calibration] | None:
+    """Fit what ``train.calibrate`` asks for to the validation ``cases``, in every process. The first answer counts."""
 
 
 @hookspec

@@ -49,7 +49,7 @@ from medvid_core.engine.scoring import (
 )
 from medvid_core.errors import ConfigError, DataError, StoppedError, counted, few, printable
 from medvid_core.metrics.base import CaseMetric, Metric, ScoredCase
-from medvid_core.models import weights_hash
+from medvid_core.models import MODEL_FILE, weights_hash
 from medvid_core.plugins import Observers, registry
 from medvid_core.pseudonyms import key_fingerprint
 from medvid_core.specs import MetricSpec, OutputSpec
@@ -90,7 +90,8 @@ def evaluate(
     scan = choose_backends(loaded.model, front.device, trained=True)
     asked = ask(loaded, data, split, settings, by)
     require_same_data(front, asked.index.cases)
-    name = _default_name(asked.composed, asked.part) + (f"-{loaded.file.stem}" if asked.info.calibration else "")
+    copy = asked.info.calibration and loaded.file.name != MODEL_FILE
+    name = _default_name(asked.composed, asked.part) + (f"-{loaded.file.stem}" if copy else "")
     with reserved(front, out or loaded.home / name, check=_require_free) as folder:
         try:
             scored = _score(asked, loaded, front, folder, scan)

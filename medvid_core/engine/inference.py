@@ -257,7 +257,8 @@ def predict_case(model: nn.Module, outputs: Sequence[OutputSpec], case: Case, wi
         return model.answer(case)
     if isinstance(model, Ensemble):
         each = [predict_case(one, outputs, case, windows) for one in model]
-        return {name: torch.stack([found[name] for found in each]).mean(0) for name in each[0]}
+        shared = [name for name in each[0] if all(name in found for found in each)]  # some may lack a calibration
+        return {name: torch.stack([found[name] for found in each]).mean(0) for name in shared}
     if hasattr(model, "medvid") and describe(model).calibration:
         before = predict_case(uncalibrated(model), outputs, case, windows)
         after = calibrated(describe(model), before)
@@ -321,7 +322,7 @@ def _windowed(model: nn.Module, outputs: Sequence[OutputSpec], case: Case, windo
 
 def _streamed(model: nn.Module, outputs: Sequence[OutputSpec], case: Case, windows: Windows) -> dict[str, Tensor]:
     """Return the frame values of one causal pass, window after window; with a stride, of one pass for each phase."""
-    clip = windows.clip
+    clip, windows = windows.clip, replace(windows, clips=replace(windows.clips.of(model), pixels=True))
     found: dict[str, Tensor] = {}
     for phase in range(min(clip.stride, case.frames)):
         state = _initial_state(model)

@@ -52,7 +52,7 @@ from medvid_core.engine.scoring import (
 )
 from medvid_core.engine.session import Session, Start, open_session
 from medvid_core.errors import CheckpointError, DataError, MedvidError, ReportError, StoppedError, quoted, trouble
-from medvid_core.models import MODEL_FILE, build_model, save_model, sha256
+from medvid_core.models import MODEL_FILE, build_model, describe, save_model, sha256
 from medvid_core.plugins import Registry
 from medvid_core.specs import BaselineSpec, resolve
 
@@ -550,10 +550,14 @@ def _finish(session: Session) -> None:
     tensors, _ = checkpoint.read(best)
     network = session.network = session.strategy.whole(session.network)
     network.load_state_dict(tensors, strict=session.base is None)
+    for module in network.eval().modules():
+        if callable(getattr(type(module), "after_training", None)):
+            cast(Any, module).after_training(session)
     if run.main:
-        # first of all: whatever fails below, the model is there
+        # whatever fails below, the model is there
         save_model(network, run.directory / MODEL_FILE, base=session.base)
     pooling = _fit_pooling(session)
+    _calibrate(session)
     alarms = _alarms(session, network, "alarm thresholds")
     rows, summary = _score(session, network, cases, f"{part} cases", alarms, final=True)
     if remark := own_alarms(session.scorer.metrics, session.scorer.others, alarms, part):
@@ -611,6 +615,23 @@ def _fit_pooling(session: Session) -> Pooling:
     return pooling
 
 
+def _calibrate(session: Session) -> None:
+    """Calibrate the trained network on the validation cases, if ``train.calibrate`` asks, and save it again."""
+    if not session.composed.config.train.calibrate:
+        return
+    network, cases = session.network, session.studies("val")
+    try:
+        rows = _score(session, network, cases, "calibration")[0] if cases else []
+    except DataError:  # validation has said why
+        rows = []
+    scored = [row.scored for row in rows if row.scored]
+    if fits := tuple(session.registry.manager.hook.medvid_calibration(session=session, cases=scored) or ()):
+        network.medvid = replace(describe(network), calibration=fits)  # type: ignore[assignment]
+        session.run.update(calibration={fit.output: [list(fit.slope), list(fit.intercept)] for fit in fits})
+        if session.run.main:
+            save_model(network, session.run.directory / MODEL_FILE, base=session.base)
+
+
 def _baselines(session: Session, cases: Sequence[Case]) -> dict[str, dict[str, float]]:
     """Score what any trained model must beat: the untrained network, and the trivial baselines of all plugins."""
     torch.manual_seed(session.composed.config.seed)
@@ -619,6 +640,9 @@ def _baselines(session: Session, cases: Sequence[Case]) -> dict[str, dict[str, f
     for name, part in session.network.named_children():  # a frozen encoder has not been trained either
         if {weight.requires_grad for weight in part.parameters()} == {False}:
             untrained.add_module(name, part)
+    for name, part in session.network.named_modules():  # nor has one further down, whose features are cached
+        if getattr(part, "weights_hash", ""):
+            untrained.set_submodule(name, part)
     readable = [case for case in session.data.splits["train"] if case.case_id not in session.state.damaged]
     choose_backends(untrained, device)
     found = {"untrained": _baseline(session, untrained, cases, "untrained")}

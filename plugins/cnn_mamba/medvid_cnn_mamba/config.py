@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from medvid_core.errors import ConfigError
 
@@ -25,6 +25,10 @@ class VideoNetConfig:
         drop_path: probability that a block of the encoder is skipped in training.
         frozen_norm: keep the stored batch statistics: frames of a clip are alike, so a batch would represent only few
             patients.
+        frozen: do not train the encoder. Its features are then cached, unless clips are augmented.
+        linear_probe: after training, solve a linear model of the frozen features for answers about whole clips; the
+            temporal network then counts only if validation patients show a gain.
+        encoder_size: side of a frame in pixels, for encoders that are built for one size; 0: timm's own.
     """
 
     encoder: str = "resnet18"
@@ -38,8 +42,15 @@ class VideoNetConfig:
     dropout: float = 0.0
     drop_path: float = 0.0
     frozen_norm: bool = False
+    frozen: bool = field(default=False, kw_only=True)
+    linear_probe: bool = field(default=False, kw_only=True)
+    encoder_size: int = field(default=0, kw_only=True)
 
     def __post_init__(self) -> None:
+        if self.linear_probe and (self.history or not self.frozen):
+            raise ConfigError("model.linear_probe=true needs model.frozen=true and model.history=false.")
+        if self.encoder_size < 0:
+            raise ConfigError(f"model.encoder_size={self.encoder_size} cannot be used: it must be 0 or more.")
         if self.pooling not in ("mean", "attention"):
             raise ConfigError(f"model.pooling={self.pooling!r} cannot be used: it must be mean or attention.")
         for name in ("width", "layers", "motion_width"):

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
@@ -12,6 +14,7 @@ from medvid_cnn_mamba.network.r2plus1d import R2Plus1D
 from medvid_core.errors import CheckpointError
 from medvid_core.specs import OutputSpec
 from medvid_core.weights import ImportReport, load_strictly, normalised_as
+from medvid_standard.layers.dinov2 import dinov2_for_timm
 
 ENCODER = "frames.encoder."
 
@@ -21,7 +24,7 @@ KINETICS = ((0.43216, 0.394666, 0.37645), (0.22803, 0.22145, 0.216989))
 ECHONET = ((0.12847, 0.12918, 0.13051), (0.19576, 0.19627, 0.19765))
 """The same for EchoNet-Dynamic: 32.76, 32.94, 33.28 and 49.92, 50.05, 50.40 of 255, a new estimate in each run."""
 
-NEW_TASK = ("heads.", "history.", "refinements.")
+NEW_TASK = ("heads.", "history.", "refinements.", "linear.")
 """Parts that belong to a single task."""
 
 POOL = "pool.score.*"
@@ -41,18 +44,42 @@ def import_timm(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
         CheckpointError: the model has no timm encoder, or keys are missing, unexpected or of another shape; the model
             is unchanged.
     """
-    encoder = getattr(getattr(model, "frames", None), "encoder", None)
-    if not isinstance(encoder, FrameEncoder):
-        raise CheckpointError(
-            f"{type(model).__name__} has no timm encoder to load. timm's weights are for cnn-mamba, cnn, cnn-gru, "
-            "cnn-transformer and cnn-tcn."
-        )
+    encoder = _encoder(model)
     inside = f"{ENCODER}net."
     renamed = {inside + key: value for key, value in state.items()}
     dead = {f"{inside}{name}.*": "timm's classifier" for name in _classifiers(encoder.net)}
     fresh = [name for name in model.state_dict() if not name.startswith(inside)]
     hint = "model.encoder must name the network of the file, as timm calls it, with frames of three channels."
     return load_strictly(model, renamed, source="timm", dead=dead, fresh=[*fresh, COUNTERS], hint=hint)
+
+
+def import_dinov2(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
+    """Load the frame encoder from DINOv2's weights, as its authors or transformers name them.
+
+    Raises:
+        CheckpointError: encoder or file is no DINOv2, or they differ in size; the model is unchanged.
+    """
+    encoder = _encoder(model)
+    if "dinov2" not in encoder.name:
+        raise CheckpointError(
+            f"These weights do not fit model.encoder={encoder.name}. Name a DINOv2, such as vit_small_patch14_dinov2."
+        )
+    try:
+        converted = dinov2_for_timm(state, cast(Any, encoder.net).patch_embed.grid_size)
+    except (KeyError, RuntimeError) as error:
+        raise CheckpointError(f"The file does not hold DINOv2's weights ({error}). Leave out --source.") from error
+    report = import_timm({key: value for key, value in converted.items() if key != "mask_token"}, model)
+    return replace(report, source="DINOv2", dropped=(*report.dropped, ("mask_token", "for pretraining only")))
+
+
+def _encoder(model: nn.Module) -> FrameEncoder:
+    encoder = getattr(getattr(model, "frames", None), "encoder", None)
+    if not isinstance(encoder, FrameEncoder):
+        raise CheckpointError(
+            f"{type(model).__name__} has no timm encoder to load. timm's weights are for cnn-mamba, cnn, cnn-gru, "
+            "cnn-transformer and cnn-tcn."
+        )
+    return encoder
 
 
 def _classifiers(net: nn.Module) -> Sequence[str]:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import Card, ClipSpec, ModelSpec, Settings
 
-MEDVID_PLUGIN_API = (2, 0)
+MEDVID_PLUGIN_API = (2, 3)
 
 _CLIP_TASKS = ("classification", "multilabel", "regression", "ordinal")
 _TASKS = (*_CLIP_TASKS, "frame_classification", "anomaly")
@@ -31,6 +33,7 @@ _RECIPE: Settings = {
 
 _IMPORTERS = {
     "timm": "medvid_cnn_mamba.importer:import_timm",
+    "dinov2": "medvid_cnn_mamba.importer:import_dinov2",
     "other-task": "medvid_cnn_mamba.importer:import_other_task",
 }
 
@@ -79,6 +82,9 @@ _ECHONET: Settings = {
 }
 """How EchoNet-Dynamic was trained (Ouyang et al., Nature 2020, and their code), from weights trained on Kinetics."""
 
+_COSTS = {"r2plus1d": 1.8, "snn": 0.45, "cnn-snn": 0.4}
+"""Of their small networks, see `Candidate`."""
+
 _BLOCKS = ("MambaLayer", "BasicBlock", "Bottleneck", "InvertedResidual", "EdgeResidual", "ConvNeXtBlock", "Block")
 """The repeated blocks: ours, and those of timm's common networks."""
 
@@ -109,6 +115,28 @@ def _without_encoder(tiny: Settings, small: Settings) -> dict[str, Settings]:
 @hookimpl
 def medvid_models() -> list[ModelSpec]:
     """CNN-Mamba, and what it is compared with."""
+    from medvid_cnn_mamba.candidates import WEIGHTS, from_scratch, on_encoder
+
+    def on_timm(spec: ModelSpec) -> ModelSpec:
+        """Add the pretrained starts, and candidates with the temporal network of the preset ``small``."""
+        own = {key: value for key, value in spec.presets["small"].items() if key.startswith("model.")}
+        del own["model.encoder"]
+        return replace(
+            spec,
+            candidates=on_encoder(own),
+            implies="medvid_cnn_mamba.candidates:implies",
+            card=replace(spec.card, weights=WEIGHTS),
+        )
+
+    def without_weights(spec: ModelSpec) -> ModelSpec:
+        """Add the network of the preset ``small`` as the one candidate."""
+        own = {key: value for key, value in spec.presets["small"].items() if key.startswith("model.")}
+        return replace(spec, candidates=(from_scratch(own, _COSTS[spec.name]),))
+
+    return [on_timm(spec) if "timm" in spec.importers else without_weights(spec) for spec in _models()]
+
+
+def _models() -> list[ModelSpec]:
     network, config = "medvid_cnn_mamba.network", "medvid_cnn_mamba.config"
     return [
         ModelSpec(

@@ -14,6 +14,8 @@ from medvid_encoders.catalogue import ENCODERS, OUR_OWN, Design
 IMAGE_FRAMES = 16
 """Frames in a clip of an image encoder, by default."""
 
+_FOR_LINEAR_PROBE = "frozen with model.linear_probe=true"
+
 
 @dataclass(frozen=True, kw_only=True)
 class EncoderConfig:
@@ -77,6 +79,8 @@ class ProbeConfig(EncoderConfig):
         view_stride: the clips of a view take about every n-th frame; 0: as published.
         view_dropout: probability of hiding a view in training; one always stays.
         scan_backend: how the Mamba head's scan is computed, see ``medvid-run doctor``.
+        linear_probe: after training, solve a linear model of the frozen features for answers about whole clips; the
+            head then counts only if validation patients show a gain.
     """
 
     head: str = "attentive"
@@ -91,6 +95,7 @@ class ProbeConfig(EncoderConfig):
     view_stride: int = 0
     view_dropout: float = 0.1
     scan_backend: str = "auto"
+    linear_probe: bool = False
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -101,6 +106,7 @@ class ProbeConfig(EncoderConfig):
             check_setting(getattr(self, name) >= least, f"model.{name}", getattr(self, name), f"at least {least}")
         check_setting(0 <= self.view_dropout < 1, "model.view_dropout", self.view_dropout, "from 0 to below 1")
         check_setting(self.head == "attentive" or not self.views, "model.head", self.head, "attentive with model.views")
+        check_setting(self.tuning == "frozen" or not self.linear_probe, "model.tuning", self.tuning, _FOR_LINEAR_PROBE)
 
     @property
     def layout(self) -> dict[str, Any]:

@@ -21,7 +21,7 @@ from medvid_core.specs import (
 if TYPE_CHECKING:
     from medvid_core.engine.results import Scored
 
-MEDVID_PLUGIN_API = (2, 2)
+MEDVID_PLUGIN_API = (2, 3)
 
 _CLIP_TASKS = ("classification", "multilabel", "regression", "ordinal")
 _RECONSTRUCTION = ("reconstruction",)
@@ -55,6 +55,7 @@ def _card(summary: str, paper: str = "") -> Card:
 @hookimpl
 def medvid_models() -> list[ModelSpec]:
     """Two heads for any encoder, and VideoMAE's pretraining."""
+    from medvid_encoders.candidates import PROBE, SEGMENTER
     from medvid_encoders.weights import WEIGHTS
 
     card = Card(
@@ -76,6 +77,7 @@ def medvid_models() -> list[ModelSpec]:
             "small": {**_SMALL, "model.head": "tcn", "model.grid": 8, "model.width": 32, "clip.sampling": "all"},
             "published": _PUBLISHED,
         },
+        candidates=PROBE,
         clip=ClipSpec(frames=16, size=(224, 224), fixed_frames=True, fixed_size=True),
         recipe={**_RECIPE, "dataset": "motion-phantom", "loss": "by-task"},
         embedded={"dataset.question": "phase"},
@@ -94,6 +96,7 @@ def medvid_models() -> list[ModelSpec]:
         framing="",
         presets={"tiny": {**_TINY, "model.width": 32}, "small": _SMALL},
         recipe={**_RECIPE, "optimizer.lr": 3e-3, "train.batch_size": 2},
+        candidates=SEGMENTER,
         embedded={},
         card=replace(card, summary="A published encoder with a decoder over its tokens: masks and points."),
     )

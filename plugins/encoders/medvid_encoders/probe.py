@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, cast
 
 from torch import Tensor, nn
 
@@ -16,6 +16,7 @@ from medvid_encoders.backbones import sines
 from medvid_encoders.config import ProbeConfig
 from medvid_encoders.features import OnEncoder
 from medvid_standard.layers.heads import Heads, Pool
+from medvid_standard.layers.linear_probe import LinearProbe
 from medvid_standard.layers.temporal import DilatedStack, MambaStack
 
 Pooled = tuple[Tensor | None, Tensor]
@@ -94,6 +95,14 @@ class Probe(OnEncoder):
         enter = nn.Sequential(nn.LayerNorm(self.width), nn.Linear(self.width, width)) if narrowed else nn.Identity()
         self.head = nn.ModuleDict({"enter": enter, "pool": pool, "outputs": Heads(width, outputs)})
         self.head["unfold"] = nn.Linear(width, self.step * width) if by_frame and self.step > 1 else nn.Identity()
+        self.linear_probe = config.linear_probe
+        if self.linear_probe:
+            self.head["linear"] = LinearProbe(self.width, outputs)
+
+    def after_step(self, step: int) -> None:
+        """Forget a linear probe that came with the starting weights."""
+        if self.linear_probe:
+            cast(LinearProbe, self.head["linear"]).reset()
 
     def forward(self, batch: Mapping[str, Any]) -> dict[str, Tensor]:
         """Return every output of a batch with ``video`` [B,T,3,H,W] or cached ``features``."""
@@ -101,6 +110,9 @@ class Probe(OnEncoder):
         steps, pooled = self.head["pool"](self.head["enter"](features), real)
         frames = None if steps is None else self.head["unfold"](steps).reshape(steps.shape[0], -1, steps.shape[2])
         found: dict[str, Tensor] = self.head["outputs"](frames, pooled)
+        if self.linear_probe:
+            linear = cast(LinearProbe, self.head["linear"])
+            found = linear(found, linear.sums(features.mean(2), real))
         return found
 
 

@@ -35,6 +35,8 @@ if TYPE_CHECKING:
     from medvid_core.engine.results import Predicted, Scored
     from medvid_core.engine.session import Session
     from medvid_core.engine.strategy import Strategy
+    from medvid_core.metrics.base import ScoredCase
+    from medvid_core.model_info import Calibration
 
 MEDVID_PLUGIN_API = (2, 2)
 MEDVID_FORMERLY = ("medvid-core",)
@@ -761,6 +763,14 @@ def medvid_strategy(session: Session) -> Strategy | None:
     from medvid_standard.scaling.strategies import strategy_for
 
     return strategy_for(session)
+
+
+@hookimpl(trylast=True)
+def medvid_calibration(session: Session, cases: Sequence[ScoredCase]) -> Sequence[Calibration]:
+    """Fit a temperature, or Platt's scaling for labels, that allows for few patients."""
+    from medvid_standard.calibration.fit import after_training
+
+    return after_training(session, cases)
 
 
 @hookimpl

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import cast
+from typing import Any, cast
 
 import timm
 import torch
@@ -27,12 +27,22 @@ class FrameEncoder(nn.Module):
         channels: of the frames.
         drop_path: probability of skipping a residual branch.
         frozen_norm: keep batch normalisation at its stored statistics: a batch of correlated frames would bias them.
+        size: side of a frame in pixels, for a network that is built for one size; 0: timm's own.
+        frozen: whether it is left as it is by training.
 
     Raises:
         ConfigError: timm has no such model, or the model gives no features.
     """
 
-    def __init__(self, name: str, channels: int = 3, drop_path: float = 0.0, frozen_norm: bool = False) -> None:
+    def __init__(
+        self,
+        name: str,
+        channels: int = 3,
+        drop_path: float = 0.0,
+        frozen_norm: bool = False,
+        size: int = 0,
+        frozen: bool = False,
+    ) -> None:
         super().__init__()
         self.name = name
         if not timm.is_model(name):
@@ -40,7 +50,8 @@ class FrameEncoder(nn.Module):
             raise ConfigError(
                 f"model.encoder={name!r}: timm has no such model." + (f" Near it: {close}." if close else "")
             )
-        options = {"drop_path_rate": drop_path} if drop_path else {}
+        options: dict[str, Any] = {"drop_path_rate": drop_path} if drop_path else {}
+        options |= {"img_size": size} if size else {}
         try:
             self.net = timm.create_model(name, pretrained=False, num_classes=0, in_chans=channels, **options)
         except TypeError as error:
@@ -48,7 +59,9 @@ class FrameEncoder(nn.Module):
         self.net.to(memory_format=torch.channels_last)  # a third less time on a CPU
         # the width in front of the classifier, which differs from num_features in some networks (mobilenetv3)
         self.width = int(getattr(self.net, "head_hidden_size", None) or self.net.num_features)
-        self.frozen_norm = frozen_norm
+        self.frozen_norm, self.frozen = frozen_norm, frozen
+        if frozen:
+            self.requires_grad_(False).eval()
 
     @property
     def last_stage(self) -> str:
@@ -60,8 +73,8 @@ class FrameEncoder(nn.Module):
         return name if any(isinstance(layer, nn.Conv2d) for layer in self.net.get_submodule(name).modules()) else ""
 
     def train(self, mode: bool = True) -> FrameEncoder:
-        """Set the mode; frozen normalisation stays in evaluation mode."""
-        super().train(mode)
+        """Set the mode; what is frozen stays in evaluation mode."""
+        super().train(mode and not self.frozen)
         if self.frozen_norm:
             _freeze_norms(self.net)
         return self
@@ -73,7 +86,7 @@ class FrameEncoder(nn.Module):
         except AssertionError as error:  # raised by timm's networks that take frames of one size only
             raise ConfigError(
                 f"model.encoder={self.name!r} does not take frames of {video.shape[-2]}x{video.shape[-1]} pixels "
-                f"({error}). Set clip.size, or choose a convolutional encoder."
+                f"({error}). Set clip.size or model.encoder_size, or choose a convolutional encoder."
             ) from error
         return torch.unflatten(features, 0, video.shape[:2])
 

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, cast
 
 import torch
+import torch.nn.functional as F
 from torch import Tensor, nn
 
 from medvid_cnn_mamba.config import CNNTCNConfig, VideoNetConfig
@@ -14,7 +15,9 @@ from medvid_core.errors import ConfigError, DataError
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 from medvid_standard.layers.heads import Heads, Pool, PoolState
+from medvid_standard.layers.linear_probe import LinearProbe
 from medvid_standard.layers.temporal import Refinement, State
+from medvid_standard.prepare import CachedFeatures, ClipPlan
 
 Batch = Mapping[str, Any]
 Outputs = dict[str, Tensor]
@@ -124,7 +127,9 @@ class Frames(nn.Module):
 
     def __init__(self, config: VideoNetConfig, channels: int) -> None:
         super().__init__()
-        self.encoder = FrameEncoder(config.encoder, channels, config.drop_path, config.frozen_norm)
+        self.encoder = FrameEncoder(
+            config.encoder, channels, config.drop_path, config.frozen_norm, config.encoder_size, config.frozen
+        )
         self.motion = MotionBranch(channels, config.motion_width, config.frozen_norm) if config.motion else None
         self.gap = nn.Linear(1, config.width) if config.time_gaps else None
         self.project = nn.Sequential(nn.LayerNorm(self.encoder.width), nn.Linear(self.encoder.width, config.width))
@@ -141,14 +146,36 @@ class Frames(nn.Module):
             batch: the clip.
             before: the previous frame of a stream.
         """
-        video: Tensor = batch["video"]
-        seen = self.encoder(video)
+        video = self._pictures(batch)
+        seen = batch["features"][..., : self.encoder.width] if "features" in batch else self.encoder(video)
         tokens = cast(Tensor, self.project(seen))
         if self.motion is not None and self.project_motion is not None:
             tokens = tokens + self.project_motion(self.motion(video, None if before is None else before.frame))
         if self.gap is not None:
             tokens = tokens + self.gap(self._gaps(batch["time_s"], before).to(tokens))
         return tokens, seen
+
+    def cached_clips(self, clips: ClipPlan) -> ClipPlan:
+        """Return a plan whose clips hold the features of a frozen encoder in place of frames."""
+        if not self.encoder.frozen:
+            return clips
+        settings = {"encoder": f"timm {self.encoder.name}", "motion": self.motion is not None}
+        return CachedFeatures(self.encoder, self._cacheable, clips, settings).plan()
+
+    def _cacheable(self, video: Tensor) -> Tensor:
+        """Return the features of frames [B,T,E], followed by the downsized frames that the motion branch reads."""
+        seen: Tensor = self.encoder(video)
+        if self.motion is None:
+            return seen
+        small = F.adaptive_avg_pool2d(video.flatten(0, 1), MotionBranch.SIDE)
+        return torch.cat([seen, small.reshape(*video.shape[:2], -1)], 2)
+
+    def _pictures(self, batch: Mapping[str, Any]) -> Tensor:
+        """Return the frames [B,T,C,H,W]; with cached features, the downsized ones."""
+        if "features" not in batch or self.motion is None:
+            return cast(Tensor, batch["video"])
+        small = batch["features"][..., self.encoder.width :]
+        return torch.unflatten(small, 2, (-1, MotionBranch.SIDE, MotionBranch.SIDE))
 
     def _gaps(self, times: Tensor, before: FramesState | None) -> Tensor:
         """Return log(1 + seconds since the previous frame), [B,T,1]; 0 where unknown.
@@ -167,7 +194,7 @@ class Frames(nn.Module):
 
     def remember(self, batch: Mapping[str, Any]) -> FramesState:
         """Return the information that the frames after this clip need."""
-        video = batch["video"]
+        video = self._pictures(batch)
         times = batch["time_s"] if self.gap is not None else video.new_zeros(video.shape[:2])
         return FramesState(video[:, -1], times[:, -1])
 
@@ -185,6 +212,7 @@ class NetState(NamedTuple):
     frames: FramesState | None
     sequence: State
     pool: PoolState
+    sums: Tensor | None = None
 
 
 class VideoNet(nn.Module):
@@ -208,6 +236,16 @@ class VideoNet(nn.Module):
         clips = any(task_of(output).belongs_to != "frame" for output in outputs)
         self.pool = Pool(config.width, config.pooling if clips else "mean")
         self.heads = Heads(config.width, outputs, config.dropout)
+        self.linear = LinearProbe(self.frames.encoder.width, outputs) if config.linear_probe else None
+
+    def cached_clips(self, clips: ClipPlan) -> ClipPlan:
+        """Take the features of a frozen encoder from the cache; see `ClipPlan.of`."""
+        return self.frames.cached_clips(clips) if self.history is None else clips
+
+    def after_step(self, step: int) -> None:
+        """Forget a linear probe that came with the starting weights."""
+        if self.linear is not None:
+            self.linear.reset()
 
     @property
     def attribution_layer(self) -> str:
@@ -221,8 +259,10 @@ class VideoNet(nn.Module):
 
     def _answer(self, batch: Mapping[str, Any]) -> dict[str, Tensor]:
         real = batch["frame_real"]
-        features = self.sequence(self.frames(batch)[0], real)
-        return cast(dict[str, Tensor], self.heads(features, self.pool(features, real)))
+        tokens, seen = self.frames(batch)
+        features = self.sequence(tokens, real)
+        found: Outputs = self.heads(features, self.pool(features, real))
+        return found if self.linear is None else cast(Outputs, self.linear(found, self.linear.sums(seen, real)))
 
     def initial_state(self, batch: int) -> NetState:
         """Return what ``batch`` streams start from.
@@ -250,9 +290,14 @@ class VideoNet(nn.Module):
         """
         video = frames["video"]
         real = torch.ones(video.shape[:2], dtype=torch.bool, device=video.device)
-        features, sequence = cast(Any, self.sequence).step(self.frames(frames, state.frames)[0], state.sequence)
+        tokens, seen = self.frames(frames, state.frames)
+        features, sequence = cast(Any, self.sequence).step(tokens, state.sequence)
         pooled, pool = self.pool.step(features, real, state.pool)
-        return self.heads(features, pooled), NetState(self.frames.remember(frames), sequence, pool)
+        found, sums = self.heads(features, pooled), None
+        if self.linear is not None:
+            sums = self.linear.sums(seen, real, state.sums)
+            found = self.linear(found, sums)
+        return found, NetState(self.frames.remember(frames), sequence, pool, sums)
 
 
 class StagedNet(VideoNet):
@@ -313,6 +358,10 @@ class ForecastNet(nn.Module):
         self.frames.encoder.requires_grad_(False)
         self.sequence = sequence
         self.foresee = nn.Linear(config.width, self.frames.encoder.width)
+
+    def cached_clips(self, clips: ClipPlan) -> ClipPlan:
+        """Take features from the cache if ``model.frozen`` asks for it; see `ClipPlan.of`."""
+        return self.frames.cached_clips(clips)
 
     def train(self, mode: bool = True) -> ForecastNet:
         """Set the mode; the frozen encoder stays in evaluation mode."""

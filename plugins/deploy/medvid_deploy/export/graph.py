@@ -48,6 +48,9 @@ class Graph(nn.Module):
         self.members = nn.ModuleList(model if isinstance(model, Ensemble) else [model])
         self.tasks = {output.name: task_of(output) for output in describe(model).outputs}
         self.names = [name + ending for name in self.tasks for ending in ("", RAW)]
+        # the script applies a calibration that all models share; the graph applies those that differ
+        own = [() if describe(model).calibration else describe(member).calibration for member in self.members]
+        self.fits = [{fit.output: fit for fit in fits} for fits in own]
         self.eval()
 
     def forward(self, batch: dict[str, Tensor]) -> list[Tensor]:
@@ -55,6 +58,10 @@ class Graph(nn.Module):
         each, found = [member(dict(batch)) for member in self.members], []
         for name, task in self.tasks.items():
             raw = [outputs[name].float() for outputs in each]
+            for number, fits in enumerate(self.fits):
+                if fit := fits.get(name):
+                    value = raw[number]
+                    raw[number] = value * value.new_tensor(fit.slope) + value.new_tensor(fit.intercept)
             for values in ([task.activate(value) for value in raw], raw):
                 found.append(torch.stack(values).mean(0) if len(values) > 1 else values[0].clone())
         return found

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import math
 import sys
 from collections.abc import Mapping
 from typing import Any, ClassVar
 
 import timm
-import torch
 import torch.nn.functional as F
 from timm.models.metaformer import Attention, LayerNorm2dNoBias, LayerNormNoBias, MetaFormer, SepConv
 from torch import Tensor, nn
 
-from medvid_encoders.backbones import Encoder, Features, State, renamed
+from medvid_encoders.backbones import Encoder, Features, State
+from medvid_standard.layers.dinov2 import dinov2_for_timm
 
 
 class Pyramid(Encoder):
@@ -81,39 +80,12 @@ class ViT(Pyramid):
         return Features(tokens[:, None, self.network.num_prefix_tokens :], tokens[:, 0])
 
 
-_FROM_TRANSFORMERS = {
-    r"^embeddings\.": "",
-    r"^position_embeddings": "pos_embed",
-    r"^patch_embeddings\.projection": "patch_embed.proj",
-    r"^encoder\.layer\.": "blocks.",
-    r"^layernorm\.": "norm.",
-    r"attention\.attention": "attn",
-    r"attention\.output\.dense": "attn.proj",
-    r"layer_scale(\d)\.lambda1": r"ls\1.gamma",
-}
-
-
 class DINOv2(ViT):
     """DINOv2 (Oquab et al., TMLR 2024), with or without registers."""
 
     def convert(self, state: State) -> State:
         """Take the names of the original or of transformers, and resample the positions as the original does."""
-        state = renamed(state, _FROM_TRANSFORMERS)
-        for key in [key for key in state if ".query." in key]:
-            parts = [state.pop(key.replace("query", name)) for name in ("query", "key", "value")]
-            state[key.replace("query", "qkv")] = torch.cat(parts)
-        first, table = state["pos_embed"][:, :1], state["pos_embed"][:, 1:].float()
-        side, registers = math.isqrt(table.shape[1]), "register_tokens" in state
-        if self.grid != (side, side):
-            scales = tuple((count + 0.1) / side for count in self.grid)
-            how: dict[str, Any] = {"size": self.grid, "antialias": True} if registers else {"scale_factor": scales}
-            table = F.interpolate(table.mT.reshape(1, -1, side, side), mode="bicubic", **how).flatten(2).mT
-        if registers:  # timm then has no position for the class token
-            state["reg_token"] = state.pop("register_tokens")
-            state |= {"cls_token": state["cls_token"] + first, "pos_embed": table}
-        else:
-            state["pos_embed"] = torch.cat([first, table], 1)
-        return Encoder.convert(self, state)
+        return Encoder.convert(self, dinov2_for_timm(state, self.grid))
 
 
 class DINOv3(ViT):

@@ -6,6 +6,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
@@ -26,9 +27,16 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 from medvid_standard.calibration.decisions import SENSITIVITY, choose_thresholds
 from medvid_standard.calibration.findings import TOO_FEW, events, findings, has_findings
+from medvid_standard.calibration.scales import Truth, fit_scales
 from medvid_standard.metrics.calibration import logistic
 from medvid_standard.metrics.gather import together
 from medvid_standard.pooling.bags import are_shares
+
+if TYPE_CHECKING:
+    from medvid_core.engine.session import Session
+
+Pairs = Sequence[tuple[float, float]]
+"""Intercept and slope for each probability of an output; the slope is NaN where no fit is possible."""
 
 NAME = "calibrated"
 COLDEST, HOTTEST = 0.01, 1000.0
@@ -122,7 +130,7 @@ def with_calibration(info: ModelInfo, cases: Sequence[ScoredCase], source: str, 
     for output in filter(has_findings, info.outputs):
         known = [case for case in cases if output.name in case.true]
         if any(finding.enough for finding in findings(output, known)):
-            fits.append(_fit(info, output, known, source, aims))
+            fits.append(_fit(info, output, known, source, aims, _exact(output, known)))
     if not fits:
         raise DataError(
             f"Too few validation cases to calibrate ({len(cases)}): {TOO_FEW}. Train again with a larger split.val."
@@ -130,12 +138,49 @@ def with_calibration(info: ModelInfo, cases: Sequence[ScoredCase], source: str, 
     return replace(info, calibration=tuple(fits))
 
 
-def _fit(info: ModelInfo, output: OutputSpec, cases: Sequence[ScoredCase], source: str, aims: Aims) -> Calibration:
+def after_training(session: Session, cases: Sequence[ScoredCase]) -> list[Calibration]:
+    """Return the calibration that ``train.calibrate`` asks for, from any number of validation patients."""
+    info, fits = describe(session.network), []
+    for output in filter(has_findings, info.outputs):
+        if known := [case for case in cases if output.name in case.true]:
+            fit = _fit(info, output, known, session.composed.config.dataset.name, Aims(), _cautious(output, known))
+            how = "Platt scaling" if task_of(output).several else method(fit, output, 0)
+            session.note(f"{output.name} is calibrated on {fit.cases}: {how}")
+            fits.append(fit)
+        else:
+            session.note(
+                f"{output.name} is not calibrated, and may be too sure: that takes validation cases (split.val)"
+            )
+    return fits
+
+
+def _exact(output: OutputSpec, cases: Sequence[ScoredCase]) -> Pairs:
+    """Return what minimises the log loss."""
     predicted, true = together(cases, output)
     if task_of(output).several:
-        pairs = [logistic(_logits(output, f.p), f.y) if f.enough else (0, math.nan) for f in findings(output, cases)]
-    else:
-        pairs = [(0, 1 / temperature(output, predicted, true))] * predicted.shape[1]
+        return [logistic(_logits(output, f.p), f.y) if f.enough else (0, math.nan) for f in findings(output, cases)]
+    return [(0, 1 / temperature(output, predicted, true))] * predicted.shape[1]
+
+
+def _cautious(output: OutputSpec, cases: Sequence[ScoredCase]) -> Pairs:
+    """Return what minimises `Truth.errors`, which allows for the number of patients."""
+    predicted, true = together(cases, output)
+    logits = _logits(output, predicted)[..., None]
+    truth = Truth.of(output, true, np.array([case.group_id for case in cases]))
+    if not task_of(output).several:
+        return [(0, float(fit_scales(logits, truth).factors[0]))] * logits.shape[1]
+    each = (fit_scales(logits[:, [k]], truth.column(k), intercept=True) for k in range(logits.shape[1]))
+    seen = [found.y.any() and not found.y.all() for found in findings(output, cases)]
+    return [
+        (float(one.intercept[0]), float(one.factors[0])) if both else (0, math.nan)
+        for one, both in zip(each, seen, strict=True)
+    ]
+
+
+def _fit(
+    info: ModelInfo, output: OutputSpec, cases: Sequence[ScoredCase], source: str, aims: Aims, pairs: Pairs
+) -> Calibration:
+    predicted = together(cases, output)[0]
     labels = task_of(output).labels(output)
     patients = counted(len({case.group_id for case in cases}), "patient")
     reused = ", which also fitted the pooling: it may remain too sure" if "fitted" in info.pooling else ""

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from medvid_core.data.cases import Array, Case, Sample
 from medvid_core.data.fan import fan_box
 from medvid_core.data.loader import ClipPlan, load_sample
+from medvid_core.data.sampling import spread_starts
 from medvid_core.errors import ConfigError
 from medvid_core.hashes import hash_of
 from medvid_core.models import weights_hash
@@ -26,9 +27,6 @@ VERSION = 1
 BLOCK = 16
 """Frames that an image encoder computes and caches together."""
 
-SMALL_BLOCK = 4
-"""The same with ``clip.windows``, where most of a video may never be read."""
-
 
 class CachedFeatures:
     """Reads the features of a clip from the cache, and computes those that are missing.
@@ -36,9 +34,10 @@ class CachedFeatures:
     A network returns ``CachedFeatures(...).plan()`` from its method ``cached_clips(clips)``. Its batches then hold
     ``features``, unless clips are augmented or come from a stream: without them, it runs its encoder itself.
 
-    An entry holds one window of a video encoder, or a block of frames at a fixed place in the video for an image
-    encoder. Each is computed by itself in float32, so it does not depend on the batch that first needed it. The key
-    covers the weights' values, the encoder's settings, the preprocessing, the file's content and the frame numbers.
+    An entry holds one window of a video encoder. For an image encoder it holds one of the windows of ``clip.windows``,
+    or else a block of frames at a fixed place in the video. Each is computed by itself in float32, so it does not
+    depend on the batch that first needed it. The key covers the weights' values, the encoder's settings, the
+    preprocessing, the file's content and the frame numbers.
 
     Args:
         encoder: the frozen module, in evaluation mode. Its weights may change only through ``load_state_dict``.
@@ -87,10 +86,11 @@ class CachedFeatures:
         if (window := self.window) > 1:
             return self._joined(case, list(zip(indices.reshape(-1, window), real.reshape(-1, window), strict=True)))
         stride, shown = self.clips.config.stride, indices[real]
-        size = SMALL_BLOCK if self.clips.config.windows else BLOCK
+        if indices[0] in spread_starts(case.frames, self.clips.config):  # most of the video may never be read
+            return self._joined(case, [(indices, real)])
         frames = np.arange(shown[0] % stride, case.frames, stride)
-        first = shown[0] // stride // size * size
-        blocks = [frames[start : start + size] for start in range(first, shown[-1] // stride + 1, size)]
+        first = shown[0] // stride // BLOCK * BLOCK
+        blocks = [frames[start : start + BLOCK] for start in range(first, shown[-1] // stride + 1, BLOCK)]
         found = self._joined(case, [(block, np.ones(len(block), bool)) for block in blocks])
         places = torch.from_numpy(indices.clip(shown[0], shown[-1]) // stride - first)
         return {"features": found["features"][places], "frame_real": found["frame_real"][places] & torch.tensor(real)}

@@ -1,0 +1,163 @@
+"""Fit a `LinearProbe` on the training patients, and add the trained network where validation patients show a gain."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, cast
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from medvid_core.data.cases import Case
+from medvid_core.engine.devices import gathered, waiting_group
+from medvid_core.engine.inference import predict_case
+from medvid_core.errors import DataError, counted
+from medvid_core.metrics.base import Floats
+from medvid_core.specs import OutputSpec
+from medvid_core.tasks import task_of
+from medvid_standard.calibration.ridge import Fit, fit_simplest
+from medvid_standard.calibration.scales import Truth, fit_scales
+
+if TYPE_CHECKING:
+    from medvid_core.engine.session import Session
+    from medvid_standard.layers.linear_probe import Line, LinearProbe
+
+
+@dataclass(frozen=True)
+class Seen:
+    """A video as the probe sees it: means over its windows.
+
+    Attributes:
+        case: the video.
+        summary: of its features, [3D].
+        network: by output, the network's logits or standardised numbers, [K].
+    """
+
+    case: Case
+    summary: Floats
+    network: Mapping[str, Floats]
+
+
+def fit_probe(probe: LinearProbe, session: Session) -> None:
+    """Fit every output of the probe, and say what was chosen. All processes call it together.
+
+    Raises:
+        DataError: no training case can be read.
+    """
+    training = _read(probe, session, "train")
+    if not training:
+        raise DataError("No training case can be read, so the linear probe cannot be fitted.")
+    validation = _read(probe, session, "val") if session.state.step else []
+    for output, line in zip(probe.outputs, cast("Sequence[Line]", probe.lines), strict=True):
+        known = [seen for seen in training if output.name in seen.case.targets]
+        fit, said = _fit(output, known, probe.width)
+        factor, share = 1.0, 0.0
+        if judges := [seen for seen in validation if output.name in seen.case.targets]:
+            factor, share = _blend(output, fit, judges)
+            verdict = f"it counts {share / (factor + share):.0%}" if share else "it is not used"
+            said += f"; the trained network is {'' if share else 'no '}help on the validation patients, so {verdict}"
+        else:
+            why = (
+                "no validation patients can show a gain (split.val)" if session.state.step else "they were not trained"
+            )
+            said += f"; the network's own layers are not used, as {why}"
+        line.weight.copy_(torch.tensor(factor * fit.weight))
+        line.bias.copy_(torch.tensor(factor * fit.bias))
+        line.share.fill_(share)
+        session.note(f"{output.name}: {said}")
+
+
+def _read(probe: LinearProbe, session: Session, part: str) -> list[Seen]:
+    """Run the network over the annotated videos of a part, each process its share."""
+    front, study = session.accelerator, session.composed.config.study
+    lost = session.data.absent.keys() | session.state.damaged.keys()
+    cases = [
+        case
+        for case in session.data.splits[part]
+        if case.case_id not in lost and study.takes(case.view) and any(map(case.knows, probe.outputs))
+    ]
+    windows: list[list[Tensor]] = []
+
+    def keep(_: nn.Module, inputs: tuple[Any, ...]) -> None:
+        windows.append([probe.summary(inputs[1]), *(inputs[0][output.name] for output in probe.outputs)])
+
+    found: dict[str, list[Floats] | str] = {}
+    group = waiting_group(front.num_processes)
+    with probe.register_forward_pre_hook(keep):
+        for case in session.progress.track(cases[front.process_index :: front.num_processes], "linear probe"):
+            windows.clear()
+            try:
+                predict_case(session.network, probe.outputs, case, session.scorer.windows)
+                found[case.case_id] = [torch.cat(v).cpu().double().mean(0).numpy() for v in zip(*windows, strict=True)]
+            except DataError as error:
+                found[case.case_id] = str(error)
+    found = gathered(found, front.num_processes, group)
+    read, names = [], [output.name for output in probe.outputs]
+    for case in cases:
+        if isinstance(own := found[case.case_id], str):
+            session.note(f"left out {case.case_id}: {own}")
+            session.run.add_damaged({case.case_id: own})
+        else:
+            read.append(Seen(case, own[0], dict(zip(names, own[1:], strict=True))))
+    return read
+
+
+def _truth(output: OutputSpec, videos: Sequence[Seen]) -> Truth:
+    """Return the targets of videos. If all are of one patient, each counts as a patient of its own."""
+    true = np.array([seen.case.targets[output.name] for seen in videos], np.float64)
+    patients = [seen.case.group_id for seen in videos]
+    if len(set(patients)) == 1:
+        patients = [seen.case.case_id for seen in videos]
+    return Truth.of(output, true, np.array(patients), balanced=True)
+
+
+def _fit(output: OutputSpec, videos: Sequence[Seen], width: int) -> tuple[Fit, str]:
+    """Return the fit of an output, and what it is in words.
+
+    Raises:
+        DataError: fewer than two videos have a value of it.
+    """
+    if len(videos) < 2:
+        raise DataError(
+            f"A linear probe needs at least two training videos with {output.name!r}, and there are {len(videos)}. "
+            "Add videos, or set model.linear_probe=false."
+        )
+    task, x, truth = task_of(output), np.stack([seen.summary for seen in videos]), _truth(output, videos)
+    if task.several:
+        parts = [_fit_one(x, width, truth.column(column)) for column in range(truth.values.shape[1])]
+        weight, bias = np.concatenate([part.weight for part in parts]), np.concatenate([part.bias for part in parts])
+        fit = Fit(weight, bias, np.sum([part.losses for part in parts], 0))
+    else:
+        fit = fit_simplest(x, width, truth, graded=truth.link == "sigmoid")
+    reads = "mean features and their changes" if fit.weight[:, width:].any() else "mean features"
+    patients = counted(len({seen.case.group_id for seen in videos}), "patient")
+    said = f"a linear probe of {reads}, fitted on {patients}"
+    if truth.link == "softmax":
+        said += " as if all classes were equally common"
+    constant = fit_scales(np.zeros((*truth.values.shape, 1)), truth, intercept=True)
+    if not truth.shows(fit.losses, constant.losses):
+        said += ", does no better than a constant on those left out in turn"
+    return fit, said
+
+
+def _fit_one(x: Floats, width: int, truth: Truth) -> Fit:
+    """Fit one label or number on the cases where it is known; a constant, if these are of a single patient."""
+    known = ~np.isnan(truth.values[:, 0])
+    if len(set(truth.patients[known])) < 2:
+        constant = fit_scales(np.zeros((len(x), 1, 1)), truth, intercept=True)
+        return Fit(np.zeros((1, x.shape[1])), constant.intercept, constant.losses)
+    own = Truth(truth.values[known], truth.patients[known], truth.weights[known], truth.link)
+    fit, losses = fit_simplest(x[known], width, own), np.zeros(len(x))
+    losses[known] = fit.losses
+    return Fit(fit.weight, fit.bias, losses)
+
+
+def _blend(output: OutputSpec, fit: Fit, videos: Sequence[Seen]) -> tuple[float, float]:
+    """Return the factors of probe and network: 1 and 0, unless both do better than the probe at any factor."""
+    truth = _truth(output, videos)
+    linear = np.stack([seen.summary for seen in videos]) @ fit.weight.T + fit.bias
+    scores = np.stack([linear, np.stack([seen.network[output.name] for seen in videos])], 2)
+    alone, both = fit_scales(scores[..., :1], truth), fit_scales(scores, truth)
+    return (float(both.factors[0]), float(both.factors[1])) if truth.shows(both.losses, alone.losses) else (1.0, 0.0)
