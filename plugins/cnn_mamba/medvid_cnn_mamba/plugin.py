@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import Card, ClipSpec, ModelSpec, Settings
+from medvid_standard.pretrained import TIMM
 
 MEDVID_PLUGIN_API = (2, 3)
 
@@ -125,6 +126,7 @@ def medvid_models() -> list[ModelSpec]:
             spec,
             candidates=on_encoder(own),
             implies="medvid_cnn_mamba.candidates:implies",
+            recognises=TIMM,
             card=replace(spec.card, weights=WEIGHTS),
         )
 

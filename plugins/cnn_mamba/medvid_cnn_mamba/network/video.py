@@ -212,7 +212,7 @@ class NetState(NamedTuple):
     frames: FramesState | None
     sequence: State
     pool: PoolState
-    sums: Tensor | None = None
+    sums: tuple[Tensor, ...] = ()
 
 
 class VideoNet(nn.Module):
@@ -293,10 +293,10 @@ class VideoNet(nn.Module):
         tokens, seen = self.frames(frames, state.frames)
         features, sequence = cast(Any, self.sequence).step(tokens, state.sequence)
         pooled, pool = self.pool.step(features, real, state.pool)
-        found, sums = self.heads(features, pooled), None
+        found, sums = self.heads(features, pooled), state.sums
         if self.linear is not None:
-            sums = self.linear.sums(seen, real, state.sums)
-            found = self.linear(found, sums)
+            sums = (self.linear.sums(seen, real, *sums),)
+            found = self.linear(found, *sums)
         return found, NetState(self.frames.remember(frames), sequence, pool, sums)
 
 
