@@ -73,6 +73,7 @@ nav:
       - Data contract: reference/data-contract.md
       - Hooks and specs: reference/hooks-and-specs.md
       - Python API: reference/python-api.md
+      - Compatibility: reference/compatibility.md
   - Explanation:
       - How a video becomes a result: explanation/path-of-a-clip.md
       - Design: explanation/design.md

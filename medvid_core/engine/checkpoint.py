@@ -21,6 +21,7 @@ from torch import Tensor, nn
 
 from medvid_core.errors import CheckpointError
 from medvid_core.files import whole
+from medvid_core.formats import upgraded
 from medvid_core.plain import parse_json
 
 HEADER = "medvid"
@@ -53,10 +54,10 @@ def _umask() -> int:
 
 
 def read(path: Path) -> tuple[dict[str, Tensor], dict[str, Any]]:
-    """Return the tensors and the header of a file written by `write`.
+    """Return the tensors and the header of a file written by `write`, of this or any earlier version.
 
     Raises:
-        CheckpointError: the file is absent, damaged, or not medvid's.
+        CheckpointError: the file is absent, damaged, not medvid's, or of a later version.
     """
     if not path.is_file():
         raise CheckpointError(f"There is no file {path}.")
@@ -73,8 +74,7 @@ def read(path: Path) -> tuple[dict[str, Tensor], dict[str, Any]]:
             f"{path} was not written by medvid. To start from weights published elsewhere, add --source KIND; to "
             "convert them: medvid-run import."
         ) from error
-    if not isinstance(header, dict) or header.get("format") != FORMAT:
-        raise CheckpointError(f"{path} has a format this version does not read. Upgrade medvid-core.")
+    header = upgraded("checkpoint", header if isinstance(header, dict) else {}, FORMAT, path, CheckpointError, tensors)
     return tensors, header
 
 
@@ -82,9 +82,13 @@ def peek(path: Path) -> dict[str, Any]:
     """Return the header of a file written by `write`, without reading its tensors; empty for any other file."""
     try:
         with safe_open(path, "pt") as file:
-            return dict(parse_json(file.metadata()[HEADER]))
+            header = dict(parse_json(file.metadata()[HEADER]))
     except (SafetensorError, OSError, KeyError, TypeError, ValueError):
         return {}
+    try:
+        return upgraded("checkpoint", header, FORMAT, path, CheckpointError)
+    except CheckpointError:  # still medvid's own file: `read` says what is wrong with it
+        return header
 
 
 def _prefixed(prefix: str, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:

@@ -45,7 +45,7 @@ LIBRARIES = (
 
 
 FORMAT = 2
-"""Version of what a run remembers. Raise it when older runs can no longer be resumed."""
+"""Version of what a run remembers. Runs of earlier versions are read through `medvid_core.formats`."""
 
 
 @dataclass

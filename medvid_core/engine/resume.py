@@ -15,8 +15,12 @@ from medvid_core.data.sampling import ClipItem
 from medvid_core.engine.open_data import Data
 from medvid_core.engine.record import FORMAT, RANDOM, fingerprint, read_json, read_splits
 from medvid_core.errors import DataError, few, quoted
+from medvid_core.formats import upgraded
 from medvid_core.model_info import ModelInfo, outputs_from
 from medvid_core.pseudonyms import key_fingerprint
+
+OLDEST_RESUMED = 2
+"""The format of the first release. Records before it hold fingerprints that cannot be compared with today's."""
 
 
 @dataclass(frozen=True)
@@ -44,9 +48,9 @@ class Past:
         """Read the record of a run.
 
         Raises:
-            DataError: it is damaged, or of an earlier version.
+            DataError: it is damaged, or see `check_format`.
         """
-        remembered, record = read_json(directory / MEMORY), read_json(directory / "run.json")
+        remembered, record = read_json(directory / MEMORY), read_record(directory)
         check_format(directory, record)
         dataset = record.get("dataset") or {}
         return cls(
@@ -64,7 +68,7 @@ class Past:
         Raises:
             DataError: the classes of the data have changed.
         """
-        record = read_json(self.directory / "run.json")
+        record = read_record(self.directory)
         recorded = record.get("dataset") or {}
         if "outputs" not in recorded:
             return info
@@ -158,21 +162,38 @@ class Past:
             )
 
 
+def read_record(directory: Path) -> dict[str, Any]:
+    """Return a run's ``run.json`` in today's format; empty if there is none, and as it is if older than any release.
+
+    Raises:
+        DataError: it is damaged, or of a later version.
+    """
+    record = read_json(directory / "run.json")
+    return record if _unreleased(record) else upgraded("run", record, FORMAT, directory, DataError)
+
+
+def _unreleased(record: Mapping[str, Any]) -> bool:
+    version = record.get("format")
+    return not isinstance(version, int) or version < OLDEST_RESUMED
+
+
 def check_format(directory: Path, record: Mapping[str, Any]) -> None:
-    """Refuse a run whose fingerprints of the data are in an earlier format.
+    """Refuse a run that is older than the first release, or of a later version.
 
     Raises:
         DataError: naming it.
     """
-    if record and record.get("format") != FORMAT:
+    if record and _unreleased(record):
         raise DataError(
             f"{directory} was begun by an earlier version of medvid. It can be evaluated and used for predictions, but "
             "not resumed or joined by new runs. Start a new run in another folder (--out)."
         )
+    if record:
+        upgraded("run", record, FORMAT, directory, DataError)
 
 
 def check_formats(folder: Path) -> None:
-    """Refuse a folder of runs before anything is computed, if one of them is of an earlier version.
+    """Refuse a folder of runs before anything is computed, if `check_format` refuses one of them.
 
     Raises:
         DataError: naming it.

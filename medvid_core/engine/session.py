@@ -46,7 +46,7 @@ from medvid_core.engine.record import (
     write_json,
     write_text,
 )
-from medvid_core.engine.resume import Past
+from medvid_core.engine.resume import Past, read_record
 from medvid_core.engine.scoring import Scorer, build_metrics, metric_names, pointing_of
 from medvid_core.engine.strategy import Strategy
 from medvid_core.errors import CheckpointError, ConfigError, did_you_mean, few
@@ -502,7 +502,7 @@ def _base(start: Start, model: nn.Module, begun: ImportReport | None) -> Base | 
 def _load_state(session: Session) -> None:
     run = session.run
     path = run.checkpoints / "last.safetensors"
-    run.record = read_json(run.directory / "run.json")
+    run.record = read_record(run.directory)
     processes = session.accelerator.num_processes
     before = run.record.get("hardware", {}).get("processes", processes)
     if before != processes:

@@ -184,11 +184,9 @@ def test_files_that_are_no_checkpoint(tmp_path):
     assert text_of(checkpoint.read, path) == foreign
     save_file({"a": torch.ones(1)}, path, metadata={"medvid": "{"})
     assert text_of(checkpoint.read, path) == foreign
-    for header in ("[]", "3", "{}", '{"format": 2}'):
+    for header in ("[]", "3", "{}", '{"format": "1"}'):
         save_file({"a": torch.ones(1)}, path, metadata={"medvid": header})
-        assert text_of(checkpoint.read, path) == (
-            f"{path} has a format this version does not read. Upgrade medvid-core."
-        )
+        assert text_of(checkpoint.read, path).startswith(f"{path} is damaged: it names no format version.")
     checkpoint.write(path, {"a": torch.ones(1)}, {"kind": "training", "state": {}})
     assert text_of(load_model, path) == f"{path} is not a model file (its header says 'training')."
     model = tiny()

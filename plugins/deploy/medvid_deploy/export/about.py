@@ -19,7 +19,7 @@ from medvid_deploy.export.golden import golden_case
 from medvid_deploy.publish.header import origin_of, public
 
 FORMAT = 1
-"""Version of the metadata."""
+"""Version of the metadata. The script, which imports nothing of medvid, has the same number."""
 
 
 def shareable(model: nn.Module) -> ModelInfo:

@@ -26,6 +26,8 @@ import numpy as np
 import onnxruntime
 
 Array = np.ndarray[Any, Any]
+FORMAT = 1
+"""Version of the metadata. This script reads all versions up to it."""
 
 
 def taps(old: int, new: int, antialias: bool) -> Array:
@@ -63,6 +65,8 @@ class Model:
     def __init__(self, file: Path, options: Any = None) -> None:
         self.session = onnxruntime.InferenceSession(str(file), options, providers=["CPUExecutionProvider"])
         self.about = json.loads(self.session.get_modelmeta().custom_metadata_map["medvid"])  # noqa: TID251
+        if self.about["format"] > FORMAT:
+            raise ValueError(f"{file} was exported by a later version of medvid. Use the predict.py that came with it.")
         self.clip = self.about["clip"]
 
     def windows(self, count: int, overlap: int) -> list[Array]:
@@ -220,7 +224,10 @@ def main() -> None:
     parser.add_argument("--overlap", type=int, help="frames that neighbouring windows share")
     parser.add_argument("--fps", type=float, help="frames per second, for models that read the times of frames")
     arguments, here = parser.parse_args(), Path(__file__).parent
-    model = Model(here / "model.onnx")
+    try:
+        model = Model(here / "model.onnx")
+    except ValueError as error:
+        parser.exit(2, f"error: {error}\n")
     if arguments.check:
         apart, allowed = model.check(here / "golden.npz"), model.about["tolerance"]
         print(f"{'ok' if apart <= allowed else 'MISMATCH'}: {apart:.1e} from PyTorch; {allowed:.0e} is allowed")

@@ -13,6 +13,7 @@ from pathlib import Path
 from medvid_core.engine import checkpoint
 from medvid_core.engine.record import read_json
 from medvid_core.errors import CheckpointError, ConfigError, DataError
+from medvid_core.formats import upgraded
 from medvid_core.models import MODEL_FILE, sha256
 from medvid_core.plain import restored
 
@@ -54,8 +55,8 @@ def read_manifest(folder: Path, source: object) -> Manifest:
     """
     try:
         data = read_json(folder / MANIFEST)
-        if isinstance(data.get("format"), int) and data["format"] > FORMAT:
-            raise CheckpointError(f"{source} has a format that this version does not read. Upgrade medvid-deploy.")
+        if type(data.get("format")) is int:
+            data = upgraded("published", data, FORMAT, source, CheckpointError)
         manifest = restored(Manifest, data)
         for name, version in manifest.requires.items():  # they are shown in a command
             if not re.fullmatch(r"[A-Za-z0-9][\w.-]* \d[\w.!]*", f"{name} {version}", re.ASCII):

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 
 from medvid_core.data.cases import UNLABELLED, Case, Source
 from medvid_core.errors import DataError
+from medvid_core.formats import upgraded
 from medvid_core.hashes import plain
 from medvid_core.plain import parse_json, restored
 from medvid_standard.shards.store import read_file
@@ -97,16 +98,16 @@ def read_head(root: str) -> Head | None:
     """Return the head of packed data; None if there is none.
 
     Raises:
-        DataError: it is damaged, or of another format. StoreError: the store fails.
+        DataError: it is damaged, or of a later version. StoreError: the store fails.
     """
     content = read_file(f"{root}/{HEAD}")
     if not content:
         return None
     try:
         found = parse_json(content)
-        if found["format"] != FORMAT:
-            raise DataError(f"{root} was packed in format {found['format']}, and this is {FORMAT}. Update medvid.")
-        return restored(Head, found)
+        if type(found["format"]) is not int:
+            raise TypeError("its format is no number")
+        return restored(Head, upgraded("shards", found, FORMAT, root, DataError))
     except (ValueError, TypeError, KeyError) as error:
         raise DataError(f"{root}/{HEAD} is damaged ({error!r}). Remove it, and repeat medvid-run data pack.") from error
 

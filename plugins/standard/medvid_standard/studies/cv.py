@@ -27,6 +27,7 @@ from medvid_core.errors import ConfigError, DataError, MedvidError
 from medvid_core.plugins import Registry
 from medvid_core.specs import Weights
 from medvid_standard.report.rundata import as_float
+from medvid_standard.studies.continuing import PLACES, continued
 from medvid_standard.studies.cv_folds import Divided, agree_on_folds, check_trained
 from medvid_standard.studies.finished import FinishedRun, has_finished, read_finished
 from medvid_standard.studies.grid import Point, check_alike, points_of
@@ -36,8 +37,6 @@ from medvid_standard.studies.train_many import check_data, check_settings, train
 
 FINAL = "final"
 """Folder of the model trained on all cases."""
-_PLACE = ("split.file",)
-"""Settings that may differ when a run is resumed: the folder may have moved."""
 
 Say = Callable[[str], None]
 
@@ -221,13 +220,16 @@ def _plans(job: _Job, same: Sequence[str], points: Sequence[Point], used: Sequen
         folder = job.out / "grid" / point.name if point.name else job.out
         for fold in used:
             composed = job.compose([*same, *point.words, f"split.fold={fold}"])
-            if composed.config.train.batch_size == "auto":
-                raise ConfigError("train.batch_size=auto would train each fold with another size. Give a number.")
-            plan = _Plan(folder / f"fold{fold}", composed, point, fold)
-            check_settings(plan.directory, composed, _PLACE, job.begun_from)
-            check_trained(plan.directory, job.divided, fold)
-            plans.append(plan)
-        check_data(composed, job.plugins)
+            plans.append(_Plan(folder / f"fold{fold}", composed, point, fold))
+    configs = continued({plan.directory: plan.composed for plan in plans}, job.plugins, job.say)
+    plans = [dataclasses.replace(plan, composed=configs[plan.directory]) for plan in plans]
+    for plan in plans:
+        if plan.composed.config.train.batch_size == "auto":
+            raise ConfigError("train.batch_size=auto would train each fold with another size. Give a number.")
+        check_settings(plan.directory, plan.composed, PLACES, job.begun_from)
+        check_trained(plan.directory, job.divided, plan.fold)
+        if plan.fold == used[-1]:
+            check_data(plan.composed, job.plugins)
     if job.options.final:
         check_trained(job.out / FINAL, job.divided, None)
         check_data(job.compose([*same, *points[0].words]), job.plugins)
@@ -241,7 +243,7 @@ def _train(job: _Job, directory: Path, composed: Composed, name: str, fold: int 
         StoppedError: the run was stopped. DataError: none of its test cases could be scored.
     """
     weights, source = job.options.weights, job.options.source
-    train_or_resume(directory, composed, name, job.plugins, job.say, weights, source, job.place)
+    train_or_resume(directory, composed, name, job.plugins, job.say, weights, source)
     accelerator().wait_for_everyone()  # the record is written by the main process
     check_trained(directory, job.divided, fold)
 
@@ -304,8 +306,10 @@ def _final(job: _Job, words: Sequence[str], runs: Sequence[FinishedRun]) -> Fina
     if not options.final and (before := read_config_file(directory / "config.yaml")["train.epochs"]) != epochs:
         epochs, reason = before, "as --final-epochs said"
     composed = job.compose([*words, "train.patience=0", f"train.epochs={epochs}"])
+    first = job.compose([*words, f"split.fold={runs[0].settings['split.fold']}"])
     try:
-        check_settings(directory, composed, _PLACE, job.begun_from)
+        composed = continued({runs[0].directory: first, directory: composed}, job.plugins, lambda _: None)[directory]
+        check_settings(directory, composed, PLACES, job.begun_from)
         check_trained(directory, job.divided, None)
     except MedvidError as error:
         if options.final:

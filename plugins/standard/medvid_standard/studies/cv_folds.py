@@ -20,7 +20,6 @@ from medvid_core.data.contents import (
     remember,
 )
 from medvid_core.data.folds import Folds, check_folds, read_folds
-from medvid_core.data.identity import MEMORY, Memory
 from medvid_core.data.splits import check_classes_left, fixes_parts
 from medvid_core.engine.devices import accelerator, waiting_group
 from medvid_core.engine.load import folds_file
@@ -28,12 +27,13 @@ from medvid_core.engine.open_data import damaged_masks, index_data, require_same
 from medvid_core.engine.prepare_videos import plan_preparation, prepare_index
 from medvid_core.engine.progress import Progress
 from medvid_core.engine.record import fingerprint, read_json, write_json
-from medvid_core.errors import ConfigError, DataError, MedvidError, few
+from medvid_core.engine.resume import read_record
+from medvid_core.errors import ConfigError, DataError, MedvidError
 from medvid_core.model_info import input_spec, usable_outputs
 from medvid_core.plugins import Registry
-from medvid_core.pseudonyms import key_fingerprint, other_key
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of
+from medvid_standard.studies.continuing import check_same_data
 from medvid_standard.studies.make_folds import check_classes, lacking, made_with, make_folds
 
 DEFAULT_FOLDS = 5
@@ -237,19 +237,9 @@ def check_trained(directory: Path, divided: Divided, fold: int | None) -> None:
     """
     if not (directory / "run.json").is_file():
         return
-    record = read_json(directory / "run.json")
+    check_same_data(directory, divided.fingerprint, divided.cases)
+    record = read_record(directory)
     data = record.get("dataset") or {}
-    if data.get("fingerprint") != divided.fingerprint:
-        raise DataError(
-            f"{directory} was trained on different data: cases or their annotations have changed since. "
-            f"Restore the data, or choose another --out.{other_key(record.get('key_fingerprint'), key_fingerprint())}"
-        )
-    memory, damaged = read_json(directory / MEMORY), record.get("damaged", ())
-    if memory and (other := Memory.from_dict(memory).changed(c for c in divided.cases if c.case_id not in damaged)):
-        raise DataError(
-            f"{directory} was trained on other recordings of {few(other)}. Restore them, or remove this run to "
-            "train it again."
-        )
     recorded = read_json(directory / "splits.json")
     for part, names in divided.folds.ids(fold).items():
         if set(recorded.get(part, ())) != names - set(data.get("skipped") or ()):  # cases that cannot be prepared

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -12,16 +13,19 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from medvid_core.compose import read_config_file
+from medvid_core.compose import flatten, read_config_file
+from medvid_core.config import CHOSEN, SECTIONS, TOP_LEVEL, with_lists
 from medvid_core.engine import checkpoint
 from medvid_core.engine.record import read_json, read_splits
+from medvid_core.engine.resume import read_record
 from medvid_core.engine.scoring import mask_classes, rescore
-from medvid_core.errors import CheckpointError, DataError, quoted
+from medvid_core.errors import CheckpointError, DataError, MedvidError, quoted
 from medvid_core.metrics.base import ScoredCase
 from medvid_core.model_info import ModelInfo
 from medvid_core.models import MODEL_FILE
+from medvid_core.plugins import registry
 from medvid_core.pseudonyms import other_key
-from medvid_core.specs import OutputSpec
+from medvid_core.specs import OutputSpec, resolve
 from medvid_core.tables import read_rows
 from medvid_core.tasks import Cells, read_last, task_of, without_masks
 from medvid_core.tasks.tables import number
@@ -39,7 +43,7 @@ class FinishedRun:
     Attributes:
         directory: where it is.
         record: ``run.json``.
-        settings: ``config.yaml``, by dotted key.
+        settings: see `read_settings`.
         splits: part → case ids.
         info: the model.
         rows: the text of ``cases.csv`` for the scored cases, by case id.
@@ -102,6 +106,24 @@ def has_finished(directory: Path) -> bool:
     return left and read_json(directory / "run.json").get("status") == "done"
 
 
+def read_settings(directory: Path) -> dict[str, Any]:
+    """Return a run's ``config.yaml`` by dotted key. Settings that are newer than the run have their plain defaults."""
+    written = read_config_file(directory / "config.yaml")
+    classes = dict(SECTIONS)
+    for section in CHOSEN:
+        kind, name = section.replace("preprocess", "preprocessor"), written.get(f"{section}.name", "")
+        with suppress(MedvidError, ImportError):  # the tables of a run can be read without its plugins
+            spec: Any = registry().find(kind, name).spec
+            classes[section] = resolve(spec.config)
+    defaults = {**TOP_LEVEL, **{section: _defaults(config) for section, config in classes.items()}}
+    return flatten(with_lists(defaults)) | written
+
+
+def _defaults(config: type) -> dict[str, Any]:
+    fields = dataclasses.fields(config)
+    return {each.name: each.default_factory() if callable(each.default_factory) else each.default for each in fields}
+
+
 def read_finished(directory: Path) -> FinishedRun:
     """Read the directory of a finished run.
 
@@ -111,7 +133,7 @@ def read_finished(directory: Path) -> FinishedRun:
     """
     if not (directory / "run.json").is_file():
         raise DataError(f"{directory} is no run directory: it holds no run.json.")
-    record = read_json(directory / "run.json")
+    record = read_record(directory)
     if not has_finished(directory):
         missing = "".join(f", no {name}" for name in _LEFT if not (directory / name).is_file())
         raise DataError(
@@ -127,7 +149,7 @@ def read_finished(directory: Path) -> FinishedRun:
     return FinishedRun(
         directory=directory,
         record=record,
-        settings=read_config_file(directory / "config.yaml"),
+        settings=read_settings(directory),
         splits=read_splits(directory),
         info=ModelInfo.from_dict(header["model"]),
         rows=rows,
@@ -285,7 +307,7 @@ def grouped(runs: Sequence[FinishedRun]) -> dict[str, list[FinishedRun]]:
     """
     groups: list[list[FinishedRun]] = []
     for run in runs:
-        group = next((group for group in groups if group[0].recipe == run.recipe), None)
+        group = next((group for group in groups if _repeats(group[0], run)), None)
         if group is None:
             groups.append([run])
         elif twin := next((other for other in group if other.seed == run.seed), None):
@@ -296,6 +318,12 @@ def grouped(runs: Sequence[FinishedRun]) -> dict[str, list[FinishedRun]]:
         else:
             group.append(run)
     return {label: group for label, group in zip(_labels([group[0] for group in groups]), groups, strict=True)}
+
+
+def _repeats(one: FinishedRun, other: FinishedRun) -> bool:
+    """Whether two runs have the same recipe; the file that divides their cases may have moved in between."""
+    moved = one.recipe.keys() & {"split.file"} if one.splits == other.splits else set()
+    return one.recipe == other.recipe | {key: one.recipe[key] for key in moved}
 
 
 def _labels(firsts: Sequence[FinishedRun]) -> list[str]:

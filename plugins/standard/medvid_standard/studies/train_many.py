@@ -7,17 +7,26 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from medvid_core.compose import Composed, compose, flatten, parse_overrides, read_config_file
+from medvid_core.compose import Composed, compose, flatten, parse_overrides
 from medvid_core.data.fan import check_fans
 from medvid_core.engine.open_data import open_data
-from medvid_core.engine.record import read_json
-from medvid_core.engine.resume import check_formats
-from medvid_core.errors import ConfigError, StoppedError
+from medvid_core.engine.record import fingerprint, read_splits
+from medvid_core.engine.resume import check_formats, read_record
+from medvid_core.errors import ConfigError, DataError, StoppedError
 from medvid_core.model_info import ModelInfo, model_info
 from medvid_core.models import build_model
 from medvid_core.plugins import Registry
 from medvid_core.specs import OutputSpec
-from medvid_standard.studies.finished import TRACKERS, has_finished, names_of
+from medvid_standard.studies.continuing import (
+    PLACES,
+    as_begun,
+    check_same_data,
+    continued,
+    has_moved,
+    other_setting,
+    places,
+)
+from medvid_standard.studies.finished import TRACKERS, has_finished, names_of, read_settings
 
 
 def train_missing(
@@ -50,7 +59,7 @@ def train_missing(
         ConfigError: a setting cannot be used, models predict different things, or an existing run has other settings.
     """
     check_formats(out)
-    plans = _plans(models, data, seeds, settings, out, plugins)
+    plans = _plans(models, data, seeds, settings, out, plugins, say)
     for number, (directory, composed) in enumerate(plans.items(), 1):
         name = f"{number} of {len(plans)}, {composed.model.name} with seed {composed.config.seed}"
         train_or_resume(directory, composed, name, plugins, say)
@@ -77,7 +86,7 @@ def train_or_resume(
         say: shows a line of progress.
         weights: a model file that a new run starts from.
         source: the kind of that file.
-        moved: ``key=value`` words that override settings of a resumed run: the current locations of files.
+        moved: ``key=value`` words that override settings of a resumed run; it finds its files where ``composed`` does.
 
     Raises:
         StoppedError: the user, or a scheduler, stopped it.
@@ -92,7 +101,7 @@ def train_or_resume(
             say(f"kept     run {name}: {directory}")
         else:
             say(f"resuming run {name}")
-            train(compose(plugins, overrides=moved, config_file=directory / "config.yaml"), plugins, resume=directory)
+            train(as_begun(directory, plugins, [*places(composed), *moved]), plugins, resume=directory)
     except StoppedError as error:
         raise StoppedError(
             f"Stopped in {directory}. Resume with the same command: what is finished is kept."
@@ -100,7 +109,13 @@ def train_or_resume(
 
 
 def _plans(
-    models: Sequence[str], data: str | None, seeds: int, settings: Sequence[str], out: Path, plugins: Registry
+    models: Sequence[str],
+    data: str | None,
+    seeds: int,
+    settings: Sequence[str],
+    out: Path,
+    plugins: Registry,
+    say: Callable[[str], None],
 ) -> dict[Path, Composed]:
     if seeds < 1:
         raise ConfigError(f"--seeds {seeds} cannot be used: it must be at least 1.")
@@ -114,10 +129,15 @@ def _plans(
         if name in predicted:
             raise ConfigError(f"--models names {name} twice.")
         predicted[name] = check_data(composed, plugins).outputs
-        for seed in range(start, start + seeds):
-            directory = out / name.replace("/", "-") / f"seed{seed}"
-            plans[directory] = compose(plugins, model, overrides=[*shared, f"seed={seed}"])
-            check_settings(directory, plans[directory])
+        asked = {
+            out / name.replace("/", "-") / f"seed{seed}": compose(plugins, model, overrides=[*shared, f"seed={seed}"])
+            for seed in range(start, start + seeds)
+        }
+        for directory, plan in continued(asked, plugins, say).items():
+            check_settings(directory, plan, PLACES)
+            if has_moved(directory, plan):
+                _check_moved(directory, plan)
+            plans[directory] = plan
     first = next(iter(predicted))
     for name, outputs in predicted.items():
         mine, theirs = names_of(predicted[first]), names_of(outputs)
@@ -129,6 +149,23 @@ def _plans(
                 + (f"Choose what both can with outputs=[{both}]." if both else "Compare models of one task.")
             )
     return plans
+
+
+def _check_moved(directory: Path, composed: Composed) -> None:
+    """Refuse a run whose data, or their division, differ from those at the place that is given now.
+
+    Raises:
+        DataError: naming the run.
+    """
+    data = open_data(composed)
+    check_same_data(directory, fingerprint(data.index), data.index.cases)
+    skipped = read_record(directory)["dataset"].get("skipped") or {}
+    for part, names in read_splits(directory).items():
+        if set(names) != {case.case_id for case in data.splits.get(part, ())} - set(skipped):
+            raise DataError(
+                f"{directory} was trained on another division of the data: its {part} part was different. Restore "
+                "the division, or choose another --out."
+            )
 
 
 def _shared(composed: Composed) -> list[str]:
@@ -167,16 +204,12 @@ def check_settings(
     """
     if not (directory / "run.json").is_file():
         return
-    written, wanted = read_config_file(directory / "config.yaml"), flatten(composed.config.to_dict())
+    written, wanted = read_settings(directory), flatten(composed.config.to_dict())
     but = (*but, TRACKERS)
     other = sorted(key for key in written.keys() & wanted.keys() if written[key] != wanted[key] and key not in but)
     if other:
-        key = other[0]
-        raise ConfigError(
-            f"{directory} was trained with {key}={written[key]}, not {wanted[key]}. Choose another --out, or remove "
-            "this run to train it again."
-        )
-    before = read_json(directory / "run.json").get("begun_from")
+        raise other_setting(directory, other[0], written[other[0]], wanted[other[0]])
+    before = read_record(directory).get("begun_from")
     if _weights(before) != _weights(begun_from):
         raise ConfigError(
             f"{directory} was trained from {_named(before)}, not from {_named(begun_from)}. Choose another --out, or "
