@@ -80,7 +80,7 @@ class TrunkConfig:
 
     Attributes:
         trunk: ``slow_r50``, ``slow_r101``, ``slow_r152`` (PyTorchVideo's layout), torchvision's ``r3d_18``,
-            ``r2plus1d_18``, ``mvit_v2_s`` or ``swin3d_t``.
+            ``r2plus1d_18``, ``mvit_v2_s`` or ``swin3d_t``; or ``resnet18``, which looks at each frame alone.
         width: channels of the stem of a slow network; stages have 4, 8, 16 and 32 times as many. Published weights
             are for 64.
         blocks: residual blocks of the four stages of a slow network; empty: those of its depth.
@@ -122,7 +122,7 @@ class TrunkConfig:
     @property
     def trunks(self) -> tuple[str, ...]:
         """Trunks that this kind of network can have."""
-        return CLIP_TRUNKS
+        return (*CLIP_TRUNKS, "resnet18")
 
     @property
     def chosen(self) -> tuple[str, ...]:
@@ -135,8 +135,8 @@ class TwoStreamConfig(TrunkConfig):
     """Networks with different inputs from the same clip, and the fusion of their answers.
 
     Attributes:
-        trunk: as in every network here, or ``resnet50`` or ``resnet18``: a network for single frames, whose answers are
-            averaged over the clip.
+        trunk: as in every network here, or ``resnet50``. The answers of a network for single frames are averaged over
+            the clip.
         inputs: the input of each stream: ``rgb``, ``masked-rgb`` (the person alone), ``flow``, ``mask``, ``skeleton``
             (the joints alone), or several joined channel by channel: ``[rgb+flow+mask]`` is one stream, fused early.
             One input is a single stream.

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 import torch
+import torch.nn.functional as F
 from torch import Tensor, nn
 
 from medvid_core.errors import CheckpointError
@@ -20,6 +22,16 @@ from medvid_two_stream.network.two_stream import TwoStream
 
 COUNTERS = "*.num_batches_tracked"
 """Number of batches seen by a normalisation: old files lack it, and nothing here reads it."""
+
+_RESNET = Published("conv1.weight", "fc", "", *IMAGENET)
+_SLOW_STEM = {"conv1": "blocks.0.conv", "bn1": "blocks.0.norm"}
+_SLOW_BLOCK = {
+    **{f"conv{number}": f"branch2.conv_{letter}" for number, letter in enumerate("abc", 1)},
+    **{f"bn{number}": f"branch2.norm_{letter}" for number, letter in enumerate("abc", 1)},
+    "downsample.0": "branch1_conv",
+    "downsample.1": "branch1_norm",
+}
+"""What a slow network calls the layers of a ResNet's block."""
 
 
 @dataclass(frozen=True)
@@ -105,24 +117,68 @@ def import_torchvision(state: Mapping[str, Tensor], model: nn.Module) -> ImportR
     return _load_trunks(state, model, parts, "torchvision", "model.trunk must name the network of the file.")
 
 
+def import_timm(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
+    """Load an ImageNet ResNet of timm or torchvision into every stream with its kind of blocks.
+
+    A network of single frames takes it as it is. A slow network is a ResNet-50, -101 or -152 with some convolutions
+    over time, and takes it inflated: the middle frame of each kernel gets the weights and the others 0, so that it
+    starts with the ResNet's features of every frame. Stems are fitted to each input (see `fitted_stem`).
+
+    Raises:
+        CheckpointError: no stream is of that kind, or keys are missing, unexpected or of another shape; the model is
+            unchanged.
+    """
+    own, third = model.state_dict(), "layer1.0.conv3.weight"  # only bottleneck blocks have a third convolution
+    parts = [
+        part
+        for part in _parts(model)
+        if (part.slow or part.published.stem == _RESNET.stem)
+        and (part.slow or part.prefix + third in own) == (third in state)
+    ]
+    hint = "Set model.trunk=resnet18 for a ResNet-18; resnet50, or slow_r50 with model.width=64, for a ResNet-50."
+    if not parts or _RESNET.stem not in state:
+        raise CheckpointError(f"No network of the model fits this file. {hint}")
+    return _load_trunks(state, model, parts, "ImageNet ResNet", hint, _RESNET)
+
+
+def _inflated(key: str, value: Tensor, own: Mapping[str, Tensor], prefix: str) -> tuple[str, Tensor]:
+    """Return the name and value, in the slow network under ``prefix``, of an entry of a ResNet."""
+    module, _, entry = key.rpartition(".")
+    if block := re.fullmatch(r"layer(\d)\.(\d+)\.(.+)", module):
+        module = f"blocks.{block[1]}.res_blocks.{block[2]}.{_SLOW_BLOCK.get(block[3], block[3])}"
+    key = f"{_SLOW_STEM.get(module, module)}.{entry}"
+    if value.ndim != 4 or prefix + key not in own:
+        return key, value
+    around = own[prefix + key].shape[2] // 2
+    return key, F.pad(value[:, :, None], (0, 0, 0, 0, around, around))
+
+
 def _load_trunks(
-    state: Mapping[str, Tensor], model: nn.Module, parts: Sequence[_Part], source: str, hint: str
+    state: Mapping[str, Tensor],
+    model: nn.Module,
+    parts: Sequence[_Part],
+    source: str,
+    hint: str,
+    published: Published | None = None,
 ) -> ImportReport:
-    """Load a file into several trunks of one kind."""
-    published = parts[0].published
+    """Load a file into several trunks; ``published`` describes the file if it is not of the trunks' own kind."""
+    published, own = published or parts[0].published, model.state_dict()
     found: dict[str, Tensor] = {}
     dropped: list[tuple[str, str]] = []
-    fresh = [name for name in model.state_dict() if not any(name.startswith(part.prefix) for part in parts)]
+    fresh = [name for name in own if not any(name.startswith(part.prefix) for part in parts)]
     fresh += [COUNTERS, *(part.fresh for part in parts)]
     for key, value in state.items():
         if key.startswith(f"{published.classifier}."):
             dropped.append((key, "the classifier of the published network"))
         elif key == published.stem and not parts[0].keeps_stem:
             dropped.append((key, "the original discards the published stem, and so does model.compat=true"))
-            fresh += [part.prefix + key for part in parts]
+            fresh += [part.prefix + part.published.stem for part in parts]
         else:
             for part in parts:
-                found[part.prefix + key] = fitted_stem(value, part.input) if key == published.stem else value
+                name, fitted = key, fitted_stem(value, part.input) if key == published.stem else value
+                if part.slow and published is _RESNET:
+                    name, fitted = _inflated(key, fitted, own, part.prefix)
+                found[part.prefix + name] = fitted
     report = load_strictly(model, found, source=source, dead={}, fresh=fresh, hint=hint)
     if parts[0].keeps_stem:
         normalised_as(model, published.mean, published.std)

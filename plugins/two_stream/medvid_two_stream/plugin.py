@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from medvid_core.hookspecs import hookimpl
-from medvid_core.specs import Card, ClipSpec, LossSpec, ModelSpec, PreprocessorSpec, Settings
+from dataclasses import replace
 
-MEDVID_PLUGIN_API = (2, 0)
+from medvid_core.hookspecs import hookimpl
+from medvid_core.specs import Candidate, Card, ClipSpec, LossSpec, ModelSpec, PreprocessorSpec, Settings
+from medvid_standard.pretrained import RESNET18, RESNET50
+
+MEDVID_PLUGIN_API = (2, 3)
 
 _PAPER = "Chen et al., Two-stream 3D CNN with optical flow for adult spinal deformity, from videos of gait, 2023"
 _UPSTREAM = "https://github.com/ChenKaiXuSan/Two_Stream_PyTorch"
@@ -61,6 +64,8 @@ _SMALL: Settings = {
 _TINY_TRUNK: Settings = {"model.width": 8, "model.blocks": (1, 1, 1, 1), "model.dropout": 0.0}
 _SMALL_TRUNK: Settings = {"model.width": 8, "model.blocks": (1, 1, 1, 1)}
 
+_SMALL_LSTM: Settings = {"model.features": 64, "model.hidden": 64}
+
 _SLOW_PRESETS = {"tiny": {**_TINY, **_TINY_TRUNK}, "small": {**_SMALL, **_SMALL_TRUNK}, "full": {}}
 
 _ORIGINAL: Settings = {
@@ -74,7 +79,67 @@ _ORIGINAL: Settings = {
 _TRUNK_WEIGHTS = {
     "slow": "medvid_two_stream.importer:import_slow",
     "torchvision": "medvid_two_stream.importer:import_torchvision",
+    "timm": "medvid_two_stream.importer:import_timm",
 }
+
+_FULL_WIDTH: Settings = {"model.width": 64, "model.blocks": (), "model.scratch": False}
+_RESNETS = (
+    replace(RESNET18, settings={"model.trunk": "resnet18", **_FULL_WIDTH}),
+    replace(RESNET50, settings={"model.trunk": "slow_r50", **_FULL_WIDTH}),
+)
+_FRAME_RESNETS = tuple(replace(each, settings={"model.trunk": each.name}) for each in (RESNET18, RESNET50))
+
+_PLANNED: Settings = {
+    "preprocess.person": "none",
+    "preprocess.flow": "dis",
+    "optimizer.name": "adamw",
+    "optimizer.weight_decay": 0.05,
+    "schedule.name": "cosine",
+    "schedule.warmup": 0.1,
+}
+"""What every plan sets: the videos may show anything, and no network is needed to prepare them."""
+
+
+def _candidates(
+    streams: int, shared: Settings, small: Settings = _SMALL_TRUNK, small_cost: float = 0.4
+) -> tuple[Candidate, ...]:
+    """Return the networks for a GPU, for a CPU, and without a download.
+
+    Args:
+        streams: the number of trunks; costs are those of one.
+        shared: settings of all three.
+        small: settings of the network without a download.
+        small_cost: its cost.
+    """
+    frames = "on whole frames (preprocess.person follows a walker instead)"
+    on_cpu = {**_PLANNED, **shared, "preprocess.size": 128}
+    return (
+        Candidate(
+            summary=f"ImageNet's ResNet-50 {frames}",
+            settings={**_PLANNED, **shared, "optimizer.lr": 1e-4},
+            weights=RESNET50.name,
+            sides=(160, 192, 224),
+            frames=16,
+            cost=16.0 * streams,
+            least_steps=300,
+        ),
+        Candidate(
+            summary=f"ImageNet's ResNet-18 {frames}",
+            settings={**on_cpu, "optimizer.lr": 5e-4},
+            weights=RESNET18.name,
+            sides=(64, 96, 128),
+            cost=4.2 * streams,
+            least_steps=100,
+        ),
+        Candidate(
+            summary=f"a small network from random weights {frames}",
+            settings={**on_cpu, **small, "optimizer.lr": 1e-3},
+            sides=(64, 96, 128),
+            cost=small_cost * streams,
+            least_steps=300,
+        ),
+    )
+
 
 _WEIGHTS = (
     "none included; PyTorchVideo's Kinetics weights are Apache-2.0 and torchvision's BSD-3-Clause, both trained on "
@@ -93,6 +158,7 @@ def medvid_models() -> list[ModelSpec]:
             build=f"{network}:build_two_stream",
             config=f"{config}:TwoStreamConfig",
             presets={**_SLOW_PRESETS, "original": _ORIGINAL},
+            candidates=_candidates(2, {}),
             clip=_CLIP,
             streams=f"{config}:two_stream_needs",
             recipe=_RECIPE,
@@ -111,6 +177,7 @@ def medvid_models() -> list[ModelSpec]:
                 upstream=_UPSTREAM,
                 code_license="Apache-2.0",
                 weights_license=_WEIGHTS,
+                weights=_RESNETS,
                 reproduced=(
                     "logits, losses and gradients of the original's code, all six of its combinations, on random "
                     "weights (preset=original). The paper's scores are not: its patients' videos are private"
@@ -131,20 +198,22 @@ def medvid_models() -> list[ModelSpec]:
                     "model.layers": 1,
                     "optimizer.lr": 1e-3,
                 },
-                "small": {**_SMALL, "model.trunk": "resnet18", "model.features": 64, "model.hidden": 64},
+                "small": {**_SMALL, "model.trunk": "resnet18", **_SMALL_LSTM},
                 "full": {},
             },
+            candidates=_candidates(1, _SMALL_LSTM, {"model.trunk": "resnet18"}, 4.2),
             clip=_CLIP,
             streams=f"{config}:single_needs",
             recipe=_RECIPE,
             embedded=_EMBEDDED,
-            importers={"torchvision": _TRUNK_WEIGHTS["torchvision"]},
+            importers={source: _TRUNK_WEIGHTS[source] for source in ("torchvision", "timm")},
             card=Card(
                 summary="An image network on each frame and an LSTM, which answers for every frame: a baseline.",
                 paper="Donahue et al., CVPR 2015",
                 upstream=_FAMILY,
                 code_license="Apache-2.0",
                 weights_license=_WEIGHTS,
+                weights=_FRAME_RESNETS,
                 reproduced="logits of the family's code on random weights",
             ),
         ),
@@ -154,6 +223,7 @@ def medvid_models() -> list[ModelSpec]:
             build=f"{network}:build_attention_branch",
             config=f"{config}:AttentionBranchConfig",
             presets=_SLOW_PRESETS,
+            candidates=_candidates(1, {}),
             clip=_CLIP,
             streams=f"{config}:single_needs",
             recipe=_RECIPE,
@@ -166,6 +236,7 @@ def medvid_models() -> list[ModelSpec]:
                 upstream=_FAMILY,
                 code_license="Apache-2.0",
                 weights_license=_WEIGHTS,
+                weights=_RESNETS,
                 reproduced="number and shapes of the parameters of the family's code",
             ),
         ),
@@ -175,6 +246,7 @@ def medvid_models() -> list[ModelSpec]:
             build=f"{network}:build_cross_attention",
             config=f"{config}:CrossAttentionConfig",
             presets=_SLOW_PRESETS,
+            candidates=_candidates(1, {"model.context": "flow"}),
             clip=_CLIP,
             streams=f"{config}:cross_attention_needs",
             recipe=_RECIPE,
@@ -187,6 +259,7 @@ def medvid_models() -> list[ModelSpec]:
                 upstream="https://github.com/ChenKaiXuSan/ClinicalGait-CrossAttention",
                 code_license="Apache-2.0",
                 weights_license=_WEIGHTS,
+                weights=_RESNETS,
                 reproduced="output of the family's fusion module, whose map is another one there (a clinician's)",
             ),
         ),

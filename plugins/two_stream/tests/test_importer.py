@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 
 import pytest
+import timm
 import torch
 import torchvision
 
@@ -13,7 +14,7 @@ from medvid_core.errors import CheckpointError
 from medvid_core.specs import OutputSpec
 from medvid_core.weights import read_state
 from medvid_two_stream.config import AttentionBranchConfig, CNNLSTMConfig, TwoStreamConfig, from_upstream
-from medvid_two_stream.importer import fitted_stem, import_slow, import_torchvision, import_upstream
+from medvid_two_stream.importer import fitted_stem, import_slow, import_timm, import_torchvision, import_upstream
 from medvid_two_stream.network import build_attention_branch, build_cnn_lstm, build_two_stream
 from medvid_two_stream.network.slow import SlowResNet
 from medvid_two_stream.network.stream import Head
@@ -221,3 +222,26 @@ def test_a_checkpoint_with_all_809_keys(model):
     assert len(state) == 809
     report = import_upstream(state, net)
     assert (len(report.loaded), len(report.dropped)) == (640, 169)
+
+
+@pytest.mark.parametrize("trunk", ["resnet18", "slow_r50"])
+def test_a_resnet_of_timm_gives_its_own_features_of_every_frame(trunk):
+    torch.manual_seed(0)
+    if trunk == "resnet18":
+        theirs, model = timm.create_model(trunk), two_stream(trunk=trunk, width=64, blocks=(), inputs=("rgb",))
+    else:
+        theirs = timm.create_model("resnet50", layers=(1, 2, 2, 1))
+        model = two_stream(width=64, blocks=(1, 2, 2, 1), inputs=("rgb",))
+    for layer in theirs.modules():
+        if isinstance(layer, torch.nn.BatchNorm2d):  # timm starts each block's last one at 0
+            for tensor in (layer.weight, layer.bias, layer.running_mean, layer.running_var):
+                torch.nn.init.uniform_(tensor, 0.5, 1.0)
+    report = import_timm(theirs.state_dict(), model)
+    assert [key for key, _ in report.dropped] == ["fc.weight", "fc.bias"]
+    assert len(report.initialised) == 2
+    frames = torch.randn(3, 3, 32, 64)
+    with torch.no_grad():
+        ours = model.stream("rgb").maps(frames.transpose(0, 1)[None])[0].transpose(0, 1)
+        torch.testing.assert_close(ours, theirs.eval().forward_features(frames), atol=1e-4, rtol=1e-4)
+    with pytest.raises(CheckpointError, match=r"Set model\.trunk=resnet18 for a ResNet-18"):
+        import_timm(theirs.state_dict(), two_stream())

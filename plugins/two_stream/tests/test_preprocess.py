@@ -591,3 +591,13 @@ def test_another_mask_leaves_flow_as_it_is(no_cache, tmp_path, monkeypatch):
     assert again.computed == 1
     assert again.case.streams["flow"] == first.case.streams["flow"]
     assert math.isclose(first.case.fps, 15, abs_tol=1e-3)
+
+
+@pytest.mark.parametrize("count", [2, 9])
+def test_without_a_person_whole_frames_are_kept(count, tmp_path):
+    path = write(tmp_path / "pan.mp4", scene(count, stands=True, camera=1))
+    case = prepare(case_of(path), tmp_path, streams=("video", "flow"), person="none", size=160, stride=1).case
+    frames = read_stream(case.streams["video"], range(count))
+    assert not frames[:, :, :32].any()
+    assert np.array_equal(frames[:, :, 32:128], read_stream(case_of(path).streams["video"], range(count)))
+    assert np.median(read_stream(case.streams["flow"], [0])[0, 0, 32:128]) == pytest.approx(1, abs=0.1)

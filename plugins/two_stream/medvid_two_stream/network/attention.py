@@ -29,6 +29,7 @@ class OneStream(nn.Module):
         self.input = name
         self.output = only_output(outputs)
         self.streams = nn.ModuleDict({name: make_stream(config, config.trunk, name, len(self.output.classes))})
+        self.stream.classifier.per_frame = False  # one answer for the clip, also from a network of single frames
 
     @property
     def stream(self) -> Stream:

@@ -9,6 +9,9 @@ from medvid_core.errors import ConfigError, did_you_mean
 BACKGROUND = "background"
 """Name of the method without weights: differences from the empty scene."""
 
+WHOLE = "none"
+"""In place of a way to find people: nobody is looked for, and the whole frame is kept."""
+
 DETECTORS = ("fasterrcnn_resnet50_fpn_v2", "fasterrcnn_resnet50_fpn", "fasterrcnn_mobilenet_v3_large_fpn")
 SEGMENTERS = (
     "maskrcnn_resnet50_fpn_v2",
@@ -37,6 +40,7 @@ class GaitConfig:
             ``fasterrcnn_resnet50_fpn``, ``fasterrcnn_mobilenet_v3_large_fpn``), which needs its published weights; or
             by ``background``, differences from the median frame, for a camera that stands still; or by MediaPipe's
             ``pose_landmarker_full``, ``pose_landmarker_lite`` or ``pose_landmarker_heavy``, which needs its file.
+            ``none`` keeps the whole frame, for videos of anything.
         score: smallest confidence of a person detected by torchvision's networks, 0 to 1.
         who: which of several people to follow, among those seen longest and walking farthest: ``walker`` is the one
             nearest to the camera, whose feet are lowest in the frame, or the shorter one of those equally near;
@@ -65,7 +69,7 @@ class GaitConfig:
 
     def __post_init__(self) -> None:
         for key, choices in (
-            ("person", (*DETECTORS, *POSES, BACKGROUND)),
+            ("person", (*DETECTORS, *POSES, BACKGROUND, WHOLE)),
             ("who", WHO),
             ("mask", (*SEGMENTERS, *POSES, BACKGROUND)),
             ("flow", (*FLOW_NETWORKS, *FLOW_METHODS)),

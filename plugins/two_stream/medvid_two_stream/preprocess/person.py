@@ -12,7 +12,7 @@ from medvid_core.errors import DataError
 from medvid_standard.prepare import Made, Work
 from medvid_two_stream.preprocess.background import Scene
 from medvid_two_stream.preprocess.boxes import Boxes, crop, smooth_squares, together
-from medvid_two_stream.preprocess.config import GaitConfig
+from medvid_two_stream.preprocess.config import WHOLE, GaitConfig
 from medvid_two_stream.preprocess.pose import Landmarker
 from medvid_two_stream.preprocess.tracks import GAP_S, SHORTEST, choose, fill, link, on_the_spot
 from medvid_two_stream.preprocess.weights import Published
@@ -34,6 +34,8 @@ def cut_out(config: GaitConfig, detector: Published | Landmarker, work: Work) ->
     notes = [] if timed else [f"its frame rate is unknown: {_USUAL_RATE:.0f} per second are assumed"]
     grid, step_s, remarks = even_frames(times_s, config.stride)
     notes += remarks
+    if config.person == WHOLE:
+        return _whole_frames(work, grid, step_s, config.size, notes)
     if len(grid) < SHORTEST:
         raise DataError(
             f"It has {work.case.frames} frame(s), of which preprocess.stride={config.stride} leaves {len(grid)}: "
@@ -68,6 +70,17 @@ def cut_out(config: GaitConfig, detector: Published | Landmarker, work: Work) ->
         details={"frames": frames, "boxes": boxes.tolist(), "squares": squares.tolist(), "step_s": step_s},
         note="; ".join(notes),
     )
+
+
+def _whole_frames(work: Work, frames: list[int], step_s: float, size: int, notes: Sequence[str]) -> Made:
+    """Write the stream ``video`` without looking for anybody: each frame in the middle of a black square."""
+    height, width = work.read([0]).shape[1:3]
+    left, top = min(0, width - height) / 2, min(0, height - width) / 2
+    squares = np.tile([left, top, width - left, height - top], (len(frames), 1))
+    work.write("video", "image", _squares_of(work, frames, squares, size))
+    boxes = [[0, 0, width, height]] * len(frames)
+    details = {"frames": frames, "boxes": boxes, "squares": squares.tolist(), "step_s": step_s}
+    return Made(frames=tuple(frames), details=details, note="; ".join(notes))
 
 
 def even_frames(times_s: Sequence[float], stride: int) -> tuple[list[int], float, list[str]]:

@@ -18,7 +18,7 @@ import torch
 import torchvision
 
 from medvid_standard.prepare import Stage, Staged, in_stages, plain
-from medvid_two_stream.preprocess.config import BACKGROUND, FLOW_METHODS, GIVEN, POSES, GaitConfig
+from medvid_two_stream.preprocess.config import BACKGROUND, FLOW_METHODS, GIVEN, POSES, WHOLE, GaitConfig
 from medvid_two_stream.preprocess.flow import make_flow
 from medvid_two_stream.preprocess.mask import make_masks
 from medvid_two_stream.preprocess.person import cut_out
@@ -85,7 +85,7 @@ def prepare(name: str, config: GaitConfig, streams: Sequence[str]) -> Staged:
 def _finder(key: str, name: str) -> Published | Landmarker:
     if name in POSES:
         return Landmarker(key, name, f"Without it: preprocess.{key}={BACKGROUND}.")
-    return Published(key, name, (BACKGROUND,))
+    return Published(key, name, (BACKGROUND, WHOLE) if key == "person" else (BACKGROUND,))
 
 
 def _libraries(finder: Published | Landmarker, *others: ModuleType) -> dict[str, str]:
