@@ -1,0 +1,167 @@
+"""Store small things that the installed medvid writes, with its answers, for later versions to open.
+
+    python tests/compat/make_stored.py tests/compat/stored/VERSION.tar.xz
+
+The archive holds synthetic data, what was made from them, ``checks.json`` (name → a command and the folder it writes)
+and ``answers/NAME``: the tables and weights that the command wrote. An archive is never made again: add another.
+"""
+
+import contextlib
+import json
+import os
+import shutil
+import sys
+import tarfile
+import tempfile
+from pathlib import Path
+from unittest import mock
+
+import numpy as np
+from PIL import Image
+
+from medvid_core import plugins
+from medvid_core.cli.main import main
+from medvid_core.engine import checkpoint
+from medvid_core.specs import PLUGIN_API
+from medvid_core.testing.installed import install
+
+TINY = "preset=tiny train.workers=0 evaluate.overlays=0 train.batch_size=2 train.epochs=100 train.evaluate_every=100"
+# mae reads probabilities, so it changes even where the masks of a barely trained model do not
+MASKS = f"--data data/masks {TINY} metrics=[dice,mae] optimizer.lr=3e-3"
+SHORT = f"{MASKS} train.max_steps=4 train.save_every_s=0"
+GAIT = "dataset.patients=6 dataset.frames=24"
+MODELS = {
+    "unet": f"{MASKS} train.max_steps=12",
+    "vivim": f"{MASKS} train.max_steps=12",
+    "medivista-sam": f"{MASKS} train.max_steps=12",
+    "cnn-mamba": f"--data data/classes {TINY} train.max_steps=2",
+    "two-stream": f"{TINY} {GAIT} train.max_steps=2 cache=cache",
+}
+CV = f"cv --model unet {SHORT} --folds 3 --resamples 100 --out cv"
+COMPARE = f"compare --models unet --seeds 3 {SHORT} --no-cost --resamples 100 --out comparison"
+
+
+def medvid(command):
+    main(command.split())
+
+
+def stopped(command, run):
+    """Give a command, and stop it as Ctrl-C does when ``run`` has saved its second step."""
+    save = checkpoint.save_training
+
+    def stopping(path, model, optimizer, average, state):
+        save(path, model, optimizer, average, state)
+        if path.parents[1].resolve() == Path(run).resolve() and state["step"] == 2:
+            raise KeyboardInterrupt
+
+    with mock.patch.object(checkpoint, "save_training", stopping), contextlib.suppress(SystemExit):
+        medvid(command)
+    assert json.loads(Path(run, "run.json").read_text())["status"] == "stopped"
+
+
+def write_data():
+    """Draw bright squares that slide down or up: six videos with masks, and eight in folders by class."""
+    for number in range(8):
+        rng = np.random.default_rng(number)
+        top, left = rng.integers(4, 10, 2)
+        way = ("down", "up")[number % 2]
+        for frame in range(4):
+            mask = np.zeros((32, 32), np.uint8)
+            row = top + 2 * (frame if way == "down" else 3 - frame)
+            mask[row : row + 13, left : left + 13] = 1
+            image = (16 * rng.integers(0, 4, mask.shape) + 160 * mask).astype(np.uint8)
+            files = {f"classes/{way}/clip{number}": image}
+            if number < 6:
+                files |= {f"masks/JPEGImages/case{number}": image, f"masks/Annotations/case{number}": 255 * mask}
+            for folder, picture in files.items():
+                Path("data", folder).mkdir(parents=True, exist_ok=True)
+                Image.fromarray(picture).save(Path("data", folder, f"{frame}.png"))
+
+
+def write_coarse(source, target):
+    """Copy a model file with its large tensors rounded to a few values, so that the archive stays small."""
+    tensors, header = checkpoint.read(source)
+    for name, tensor in tensors.items():
+        if tensor.numel() > 4096 and tensor.is_floating_point() and (step := 1.5 * tensor.std()) > 0:
+            tensors[name] = (tensor / step).round() * step + 0.0  # no negative zeros
+    checkpoint.write(target, tensors, header)
+
+
+def write_plugin():
+    """Install the template's plugin into ``site``, declaring today's plugin API."""
+    medvid("plugins new pulse")
+    package = Path("medvid-pulse")
+    sources = {str(path.relative_to(package)): path.read_text() for path in package.glob("medvid_pulse/*.py")}
+    sources["medvid_pulse/plugin.py"] = sources["medvid_pulse/plugin.py"].replace("= (2, 0)", f"= {PLUGIN_API}")
+    install(Path("site"), "medvid-pulse", sources, {"pulse": "medvid_pulse.plugin"})
+    shutil.rmtree(package)
+    sys.path.insert(0, str(Path("site").resolve()))
+    plugins.registry.cache_clear()
+
+
+def write_things():
+    """Write everything, and return the commands that use it."""
+    write_data()
+    Path("models").mkdir()
+    checks = {}
+    for model, words in MODELS.items():
+        medvid(f"--model {model} {words} --out scratch/{model}")
+        write_coarse(Path("scratch", model, "model.safetensors"), Path("models", f"{model}.safetensors"))
+        data = {"cnn-mamba": "data/classes", "two-stream": f"gait-phantom {GAIT} cache=cache"}.get(model)
+        scored = data or "data/masks metrics=[dice,mae]"
+        checks[model] = f"evaluate models/{model}.safetensors --data {scored} evaluate.overlays=0 --split all"
+    checks["prediction"] = "predict models/unet.safetensors data/masks --no-video"
+    stopped(f"--model unet {SHORT} --out interrupted", "interrupted")
+    checks["interrupted"] = "train --data data/masks --resume interrupted"
+    stopped(CV, "cv/fold1")  # one finished run, one stopped, one not begun
+    stopped(COMPARE, "comparison/unet/seed1")
+    checks |= {"cv": CV, "comparison": COMPARE}
+    medvid("data pack data/masks --cases-per-shard 4 --out shards")
+    checks["shards"] = checks["unet"].replace("data/masks", "shards")
+    medvid("push scratch/unet pushed --license apache-2.0 --yes")
+    checks["pushed"] = checks["unet"].replace("models/unet.safetensors", "pushed")
+    medvid("export scratch/unet --out onnx")
+    write_plugin()
+    checks["plugin"] = f"--model pulse {TINY} train.max_steps=4 --strict-plugins"  # its data, loss and metric too
+    return checks
+
+
+def answer(name, command):
+    """Keep the tables and weights that a command writes, and leave everything else as it was."""
+    own = command.split()[-1] if name in ("interrupted", "cv", "comparison") else None
+    check = {"words": command.split() + ([] if own else ["--out", f"found/{name}"]), "writes": own or f"found/{name}"}
+    if own:
+        shutil.copytree(own, f"scratch/before/{own}")
+    main(check["words"])
+    for path in Path(check["writes"]).rglob("*"):
+        if path.suffix == ".csv" or path.name == "model.safetensors":
+            kept = Path("answers", name, path.relative_to(check["writes"]))
+            kept.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(path, kept)
+    shutil.rmtree(check["writes"])
+    if own:
+        shutil.move(f"scratch/before/{own}", own)
+    return check
+
+
+def anonymous(member):
+    return member.replace(uid=0, gid=0, uname="", gname="", mtime=0, deep=False)
+
+
+def write(archive):
+    if archive.exists():
+        sys.exit(f"{archive} exists, and is never made again. Name another.")
+    sys.dont_write_bytecode = True
+    with tempfile.TemporaryDirectory(prefix="medvid-") as folder, contextlib.chdir(folder):
+        Path("key").write_text("0b" * 32)  # that of the tests
+        os.environ["MEDVID_KEY_FILE"] = str(Path("key").resolve())
+        checks = {name: answer(name, command) for name, command in write_things().items()}
+        Path("checks.json").write_text(json.dumps(checks, indent=1))
+        archive.parent.mkdir(parents=True, exist_ok=True)
+        with tarfile.open(archive, "w:xz") as file:
+            for name in sorted(set(os.listdir()) - {"scratch", "found", "cache", "key"}):
+                file.add(name, filter=anonymous)
+
+
+if __name__ == "__main__":
+    write(Path(sys.argv.pop()).resolve())  # runs record the command line

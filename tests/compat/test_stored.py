@@ -1,0 +1,128 @@
+"""What a release stored opens today, and gives the answers that it gave then."""
+
+import csv
+import json
+import math
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file
+
+from medvid_core import plugins
+from medvid_core.compose import compose, flatten
+from medvid_core.engine.load import load
+from medvid_standard.studies.finished import read_settings
+
+OF_THE_MACHINE = ("seconds", "memory", "version")
+
+
+def slow(name):
+    return pytest.param(name, marks=pytest.mark.slow)
+
+
+def agree(then, now, column, table):
+    """Other processors round differently: probabilities hardly change, but a few pixels of a mask may flip."""
+    if table.name in ("pixels.csv", "confusion.csv"):
+        tolerance = {"rel_tol": 0.01, "abs_tol": 5}
+    elif column == "mae" or column.startswith("p/"):
+        tolerance = {"abs_tol": 3e-4}
+    else:
+        tolerance = {"rel_tol": 0.01, "abs_tol": 0.01}
+    try:
+        return then == now or math.isclose(float(then), float(now), **tolerance)
+    except ValueError:
+        return False
+
+
+def rows(path):
+    return list(csv.DictReader(path.read_text("utf-8-sig").splitlines()))
+
+
+def assert_same_answers(name, folder):
+    """New files and columns are welcome; the stored ones must be there, with their values."""
+    answers = Path("answers", name)
+    files = [path for path in answers.rglob("*") if path.is_file()]
+    assert files
+    for path in files:
+        found = Path(folder, path.relative_to(answers))
+        if path.suffix == ".safetensors":
+            tensors = load_file(found)
+            close = [np.isclose(tensors[key], tensor, atol=3e-4).ravel() for key, tensor in load_file(path).items()]
+            assert np.concatenate(close).mean() > 0.95, found  # where a gradient is only rounding, Adam magnifies it
+            continue
+        for then, now in zip(rows(path), rows(found), strict=True):
+            steady = [column for column in then if not any(word in column for word in OF_THE_MACHINE)]
+            other = [key for key in steady if not agree(then[key], now.get(key, "gone"), key, path)]
+            assert not other, (found, then, now)
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "unet",
+        "vivim",
+        "medivista-sam",
+        "cnn-mamba",
+        slow("two-stream"),
+        "prediction",
+        "interrupted",
+        "shards",
+        slow("comparison"),
+    ],
+)
+def test_the_answers_are_the_same(name, checks, medvid):
+    medvid(*checks[name]["words"])
+    assert_same_answers(name, checks[name]["writes"])
+
+
+def test_a_cross_validation_continues_and_its_folds_predict_together(checks, medvid):
+    finished = Path("cv/fold0/run.json").read_bytes()
+    medvid(*checks["cv"]["words"])
+    assert_same_answers("cv", "cv")
+    assert Path("cv/fold0/run.json").read_bytes() == finished
+    assert len(load(Path("cv")).model) == 3
+
+
+def test_a_pushed_model_is_pulled(checks, medvid):
+    Path("pushed").rename("source")
+    medvid("pull", "source", "--out", "pushed")
+    medvid(*checks["pushed"]["words"])
+    assert_same_answers("pushed", checks["pushed"]["writes"])
+
+
+def test_an_export_runs_with_todays_script(stored):
+    from medvid_deploy.export.predict import Model
+
+    model = Model(stored / "onnx" / "model.onnx")
+    assert model.check(stored / "onnx" / "golden.npz") <= model.about["tolerance"]
+
+
+@pytest.fixture
+def plugin(stored, monkeypatch):
+    """The stored plugin, installed."""
+
+    def forget():
+        plugins.registry.cache_clear()
+        for name in [name for name in sys.modules if name.partition(".")[0] == "medvid_pulse"]:
+            del sys.modules[name]
+
+    monkeypatch.syspath_prepend(stored / "site")
+    forget()
+    yield
+    forget()
+
+
+@pytest.mark.usefixtures("plugin")
+def test_a_plugin_trains_with_its_data_loss_and_metric(checks, medvid):
+    medvid(*checks["plugin"]["words"])
+    assert json.loads(Path("found/plugin/run.json").read_text())["plugins"]["medvid-pulse"] == "1.0"
+    assert_same_answers("plugin", checks["plugin"]["writes"])
+
+
+def test_settings_that_are_newer_than_a_run_have_their_plain_defaults(stored):
+    """No recipe, preset or data set may switch on what the run did not know."""
+    run = stored / "interrupted"
+    composed = compose(plugins.registry(), config_file=run / "config.yaml")
+    assert flatten(composed.config.to_dict()) == read_settings(run)
