@@ -40,7 +40,7 @@ import os
 
 import lazy_loader
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 
 try:
     getpass.getuser()

@@ -131,7 +131,7 @@ def test_the_card_holds_the_recorded_numbers_and_invents_nothing(capsys):
         "not a medical device",
     ):
         assert words in text
-    assert "`medvid-cnn-mamba>=0.1.0`" in text
+    assert "`medvid-cnn-mamba>=0.2.0`" in text
     assert licence() == "unknown"
     assert "no intended use is stated" in capsys.readouterr().out
     run("push run stated --license MIT --data-license 'internal use' --intended-use 'Teaching only.'")
@@ -457,7 +457,7 @@ def test_a_model_pulled_into_an_empty_environment_gives_equal_masks():
     command = Path("empty", scripts, "medvid-run").resolve()
     call(*install, "medvid-deploy")
     missing = re.search(r"pip install (.+)", call(command, "pull", "shared", "--out", "pulled"))[1]
-    assert missing == '"medvid-vivim>=0.1.0"'
+    assert missing == '"medvid-vivim>=0.2.0"'
     call(*install, *shlex.split(missing))
     data = ("echo-phantom", "dataset.cases=2", "dataset.frames=6", "dataset.seed=9", "--no-video", "--out")
     call(sys.executable, "-m", "medvid_core", "predict", "vivim", *data, "here")

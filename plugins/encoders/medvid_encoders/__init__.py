@@ -7,4 +7,4 @@
 - ``pretrain/``: learning without labels; ``answers.py``: what EchoPrime and PanEcho answer by themselves
 """
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"

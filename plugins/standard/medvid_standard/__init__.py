@@ -1,3 +1,3 @@
 """What most medvid runs need: data, losses, metrics, reports and studies."""
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"

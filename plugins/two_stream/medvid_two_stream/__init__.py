@@ -1,3 +1,3 @@
 """Two-stream 3D networks of walking people as a medvid plugin."""
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
