@@ -15,6 +15,7 @@ from torch import nn
 
 from medvid_core.data.cases import Case
 from medvid_core.engine.progress import Progress
+from medvid_core.engine.record import Run
 from medvid_core.engine.scoring import CaseRow, Scorer
 from medvid_core.metrics.base import ScoredCase
 from medvid_core.model_info import ModelInfo
@@ -36,6 +37,8 @@ class Scored:
         metrics: name → whether higher is better.
         columns: by name, each case's value in the columns by which the result is broken down.
         progress: shows lines and bars.
+        among: after training, the cases of all parts, in the form of ``cases``.
+        run: after training, the run; ``run.update`` adds to its record.
     """
 
     folder: Path
@@ -48,6 +51,8 @@ class Scored:
     metrics: Mapping[str, bool]
     progress: Progress
     columns: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    among: Sequence[Case] = ()
+    run: Run | None = None
 
 
 @dataclass(frozen=True, kw_only=True)

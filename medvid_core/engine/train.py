@@ -589,6 +589,8 @@ def _finish(session: Session) -> None:
             scorer=session.scorer,
             metrics=run.record["metrics"],
             progress=session.progress,
+            among=[case for each in splits for case in session.studies(each)],
+            run=run,
         )
         session.observers.notify("medvid_scored", scored=scored)
         name = session.scorer.metrics[0].name

@@ -50,6 +50,15 @@ def chambers(tmp_path):
     return "--data", data, "dataset.classes=[background,ra,LVmyo,cavity]"
 
 
+def test_the_worst_case_of_other_data_is_drawn(medvid, tiny_run, chambers, tmp_path):
+    out = tmp_path / "e"
+    medvid("evaluate", tiny_run, *chambers, "evaluate.map=[cavity:~lv]", "evaluate.overlays=1", "--out", out)
+    _, worst = json.loads((out / "overlays" / "index.json").read_text("utf-8"))
+    assert (worst["kind"], worst["value"]) == ("worst", pytest.approx(column(out / "cases.csv", "dice").min()))
+    assert (out / "overlays" / worst["still"]).is_file()
+    assert (out / "evaluation.html").read_text("utf-8").count("<video") == 2
+
+
 def test_dice_is_that_of_the_predicted_masks(medvid, tiny_run, chambers, tmp_path, capsys):
     out = tmp_path / "e"
     medvid("evaluate", tiny_run, *chambers, "evaluate.map=[cavity:~lv]", "--out", out)

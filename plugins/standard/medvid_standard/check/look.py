@@ -24,6 +24,7 @@ from medvid_core.tasks import masks_of
 from medvid_standard.datasets.unlabelled import is_loose
 from medvid_standard.formats.burned_in import Marks
 from medvid_standard.formats.dicom_notes import marks_of, name_notes, text_notes
+from medvid_standard.shortcuts.find import find_shortcuts, shortcut_warnings
 
 AT_ONCE = 100_000_000
 """Bytes of decoded frames that one thread holds."""
@@ -60,6 +61,7 @@ class Findings:
         problems: what would stop a training, or cost it cases.
         remarks: what the user should know, but need not mend.
         paths: see `Index`.
+        warnings: columns that predict a label without the video.
     """
 
     name: str
@@ -69,6 +71,7 @@ class Findings:
     problems: Sequence[str]
     remarks: Sequence[str] = ()
     paths: Mapping[str, str] = field(default_factory=dict)
+    warnings: Sequence[str] = ()
 
 
 def check_data(data: str, settings: Sequence[str], quick: bool, progress: Progress) -> Findings:
@@ -101,7 +104,8 @@ def check_data(data: str, settings: Sequence[str], quick: bool, progress: Progre
         notes += _remarks(index, usable)
     except DataError as error:
         problems.append(str(error))
-    return Findings(spec.name, root, index.outputs, seen, problems, notes)
+    warnings = shortcut_warnings(find_shortcuts([each.case for each in usable], index.outputs))
+    return Findings(spec.name, root, index.outputs, seen, problems, notes, warnings=warnings)
 
 
 def _check_plain(path: Path, why: str, quick: bool, progress: Progress) -> Findings:

@@ -98,10 +98,17 @@ def lines(found: Findings) -> list[str]:
         said += ["", *("  " + _cells(row, wide) for row in ({name: name for name in names}, *rows))]
     for title, notes in (
         ("problems: a training would stop, or lack these cases", found.problems),
+        ("warnings: a good result may deceive", found.warnings),
         ("good to know", found.remarks),
     ):
         said += ["", title, *(f"  {note}" for note in notes)] if notes else []
-    return [*said, "", "Training is safe." if not found.problems else "Mend the problems before training."]
+    return [*said, "", _verdict(found)]
+
+
+def _verdict(found: Findings) -> str:
+    if found.problems:
+        return "Mend the problems before training."
+    return "Training is safe, but mind the warnings." if found.warnings else "Training is safe."
 
 
 def _cells(row: Mapping[str, str], wide: Mapping[str, int]) -> str:
@@ -138,14 +145,13 @@ def write_findings(folder: Path, found: Findings) -> Path:
         section("Balance", table(head, body) if rows else ""),
         section("Cases", tag("div", "".join(pictures), class_="thumbnails"), lead=lead),
     ]
-    verdict = "Mend the problems before training." if found.problems else "Training is safe."
     path = folder / "check.html"
     write_text(
         path,
         document(
             f"Check of {found.name}",
-            " · ".join([*([str(found.root)] if found.root else []), verdict]),
-            found.problems,
+            " · ".join([*([str(found.root)] if found.root else []), _verdict(found)]),
+            [*found.problems, *found.warnings],
             parts,
             f"medvid · {now()}",
         ),

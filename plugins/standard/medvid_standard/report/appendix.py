@@ -15,11 +15,12 @@ _PRECISION = {"no": "float32", "bf16": "bfloat16 and float32, mixed", "fp16": "f
 
 
 def notices(run: RunData) -> list[str]:
-    """Return what went wrong: an unfinished run, plugins that failed, cases that were left out."""
+    """Return what went wrong: an unfinished run, a deceptive result, plugins that failed, cases left out."""
     record = run.record
     lines = []
     if record.get("status") in ("failed", "stopped"):
         lines.append(f"The run {record['status']} before its end: what follows is incomplete.")
+    lines += map(str, record.get("warnings") or ())
     lines += [str(note)[:1].upper() + str(note)[1:] for note in (record.get("notes") or [])[:_SHOWN]]
     return lines + [f"No overlay of {e.get('case_id')}: {e['problem']}" for e in run.overlays if e.get("problem")]
 

@@ -16,9 +16,11 @@ from medvid_core.tables import write_rows
 from medvid_core.tasks import task_of
 from medvid_standard.report import figures
 from medvid_standard.report.comparison import Table, as_markdown, with_interval
+from medvid_standard.report.measurements import measurement_tables, measurement_warnings, write_measurements
 from medvid_standard.report.plots import as_file
 from medvid_standard.report.predictions import confusion_rows
-from medvid_standard.report.text import UNDEFINED, arrow, metric_name, number, with_deviation
+from medvid_standard.report.text import UNDEFINED, arrow, in_brackets, metric_name, number, with_deviation
+from medvid_standard.shortcuts.find import shortcut_warnings
 from medvid_standard.studies.statistics import deviation
 
 if TYPE_CHECKING:
@@ -38,6 +40,7 @@ def write_cv(found: CrossValidation, out: Path) -> None:
     write_rows(out / "cases.csv", found.rows)
     if patients := _patient_rows(found):
         write_rows(out / "patients.csv", patients)
+    write_measurements(out, found.measurements)
     for name, each in named(found.classes).items():
         if each.counts is None:
             continue
@@ -52,7 +55,12 @@ def write_cv(found: CrossValidation, out: Path) -> None:
 
 def markdown_of(found: CrossValidation) -> str:
     """Return all tables as Markdown."""
-    return as_markdown(title(found), [f"weights: {found.weights}", *found.notes], tables(found))
+    return as_markdown(title(found), [f"weights: {found.weights}", *warnings_of(found), *found.notes], tables(found))
+
+
+def warnings_of(found: CrossValidation) -> list[str]:
+    """Return where the result may deceive."""
+    return [*shortcut_warnings(found.shortcuts), *measurement_warnings(found.measurements)]
 
 
 def title(found: CrossValidation) -> str:
@@ -79,11 +87,12 @@ def as_data(found: CrossValidation) -> dict[str, Any]:
     """Return everything except the cases as plain data."""
     left_out = ("rows", "cases", "patients", "classes")
     plain = {item.name: getattr(found, item.name) for item in dataclasses.fields(found) if item.name not in left_out}
-    for key in ("folds", "outputs", "grid"):
+    for key in ("folds", "outputs", "grid", "measurements", "shortcuts", "rivals"):
         plain[key] = [dataclasses.asdict(item) for item in plain[key]]
     for key in ("pooled", "per_patient"):
         plain[key] = {name: dataclasses.asdict(value) for name, value in plain[key].items()}
     plain["final"] = dataclasses.asdict(found.final) if found.final else None
+    plain["warnings"] = warnings_of(found)
     plain["over_folds"] = {
         name: {"mean": average, "deviation": spread}
         for name in found.metrics
@@ -115,7 +124,7 @@ def over_folds(found: CrossValidation, name: str) -> tuple[float, float]:
 def tables(found: CrossValidation) -> list[Table]:
     """Return all tables that are not empty."""
     parts = [name for name in found.metrics if name not in found.main]
-    shown = [_results(found)]
+    shown = [_results(found), *([_rivals(found)] if found.rivals else []), *measurement_tables(found.measurements)]
     shown += [_by_class(each) for each in found.classes]
     shown += [_confusion(each) for each in found.classes if each.counts is not None]
     shown.append(_folds(found))
@@ -142,6 +151,24 @@ def _results(found: CrossValidation) -> Table:
     rows = [_result_row(found, name) for name in found.main]
     after = _remarks(found.pooled, "pooled") + _remarks(found.per_patient, "per patient")
     return Table("Results", _result_head(found), rows, " ".join([lead, *positive]), " ".join(after))
+
+
+def _rivals(found: CrossValidation) -> Table:
+    rows, unbeaten = [], []
+    for rival in found.rivals:
+        value, lead = (in_brackets(each.value, each.low, each.high) for each in (rival.value, rival.lead))
+        rows.append(
+            [rival.column, arrow(rival.metric, found.metrics), value, number(found.pooled[rival.metric].value), lead]
+        )
+        if not (rival.lead.low > 0 if found.metrics[rival.metric] else rival.lead.high < 0):
+            unbeaten.append(f"'{rival.column}'")
+    return Table(
+        "Baselines that never see the video",
+        ["column", "metric", "column alone", "model", "model minus column"],
+        rows,
+        "A column predicts each fold's test cases from the other cases. Pooled, with 95 % intervals over patients.",
+        f"These data do not show that the model is better than {' or '.join(unbeaten)} alone." if unbeaten else "",
+    )
 
 
 def _result_head(found: CrossValidation) -> list[str]:

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Any
 from medvid_core.errors import counted
 from medvid_core.tasks import task_of
 from medvid_standard.report.comparison_html import table_section
-from medvid_standard.report.cv import confusion_picture, tables, title
+from medvid_standard.report.cv import confusion_picture, tables, title, warnings_of
+from medvid_standard.report.measurements import measurement_tables
 from medvid_standard.report.plots import ACCENT, INK, plot
 from medvid_standard.report.text import arrow, document, esc, facts, metric_name, section, side_by_side, tag
 
@@ -27,19 +28,20 @@ def page(found: CrossValidation) -> str:
         f"{len(found.folds)} of {found.of} folds · {counted(data['cases'], 'case')} of "
         f"{counted(data['patients'], 'patient')} · preset {found.preset} · weights: {found.weights}"
     )
-    first, *rest = [table_section(table) for table in tables(found)]
+    sections = [table_section(table) for table in tables(found)]
+    results = 1 + bool(found.rivals) + len(measurement_tables(found.measurements))
     parts = [
-        first,
+        *sections[:results],
         section(
             "Folds and pooled result",
             _folds_plots(found),
             lead="Every point is a fold, the diamond the pooled value; lines are 95 % intervals over patients.",
         ),
         section("Predictions", *_predictions(found), lead="Pooled over folds."),
-        *rest,
+        *sections[results:],
         section("Runs", facts([*((f"fold {fold.fold}", fold.run) for fold in found.folds), *_about(found)])),
     ]
-    return document(title(found), subtitle, found.notes, parts)
+    return document(title(found), subtitle, [*warnings_of(found), *found.notes], parts)
 
 
 def _about(found: CrossValidation) -> list[tuple[str, str]]:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from medvid_core.engine.record import write_text
 from medvid_core.engine.results import Scored
@@ -11,8 +12,10 @@ from medvid_core.errors import counted
 from medvid_standard.report.appendix import notices
 from medvid_standard.report.breakdown import breakdown_section
 from medvid_standard.report.calibration import probabilities_section
+from medvid_standard.report.embed import overlays_section
 from medvid_standard.report.evidence import evidence_of
 from medvid_standard.report.html import distribution_section, run_title
+from medvid_standard.report.measurements import measurements_section
 from medvid_standard.report.predictions import predictions_section, write_confusions
 from medvid_standard.report.rundata import run_data
 from medvid_standard.report.studies import studies_section
@@ -21,17 +24,20 @@ from medvid_standard.report.text import document, esc, section, tag
 from medvid_standard.studies.breakdown import Breakdown
 
 
-def write_evaluation(scored: Scored, breakdowns: Sequence[Breakdown]) -> Path:
+def write_evaluation(
+    scored: Scored, breakdowns: Sequence[Breakdown], overlays: Sequence[Mapping[str, Any]] = ()
+) -> Path:
     """Write ``evaluation.html`` into the folder of an evaluation, next to its tables, with confusion matrices as CSV.
 
     Args:
         scored: the model.
         breakdowns: the results by column.
+        overlays: the best and worst cases, see `medvid_standard.report.overlay.write_overlays`.
 
     Returns:
         The path of the page.
     """
-    run = run_data(scored)
+    run = run_data(scored, overlays)
     evidence = evidence_of(run, scored)
     write_confusions(run, evidence)
     data = run.record["dataset"]
@@ -40,9 +46,11 @@ def write_evaluation(scored: Scored, breakdowns: Sequence[Breakdown]) -> Path:
         cases += f" · weights: {weights['name']}"
     parts = [
         _mapping_section(run.record["mapping"].get("said", ())),
+        measurements_section(run),
         metrics_section(run),
         *(breakdown_section(breakdown) for breakdown in breakdowns),
         predictions_section(run, evidence),
+        overlays_section(run),
         probabilities_section(run.record.get("probabilities", ()), bool(data["learnt_by_the_run"])),
         studies_section(run),
         distribution_section(run),

@@ -14,7 +14,7 @@ from medvid_core.metrics.base import Floats, Integers
 from medvid_core.palette import palette, to_hex
 from medvid_standard.metrics.curves import Bools, auroc
 from medvid_standard.metrics.frames import segments
-from medvid_standard.metrics.regression import bias_and_half_width
+from medvid_standard.metrics.regression import bias_and_half_width, slope
 from medvid_standard.report.plots import ACCENT, INK, Axes, draw_points, plot
 from medvid_standard.report.text import number, shortened
 
@@ -138,14 +138,17 @@ def shares_of(counts: npt.NDArray[Any]) -> Floats:
 
 
 def scatter_plot(true: Floats, predicted: Floats, title: str, alt: str) -> str:
-    """Return predicted against true numbers [N], with the line where both are equal."""
-    kept = few(len(true))
+    """Return predicted against true numbers [N], with the line where both are equal and the fitted one."""
+    kept, fitted = few(len(true)), slope(predicted, true)
     both = np.concatenate([true, predicted])
     margin = 0.05 * (both.max() - both.min()) or 1.0
     ends = [both.min() - margin, both.max() + margin]
 
     def draw(axes: Axes) -> None:
         axes.plot(ends, ends, color=INK, linewidth=1, linestyle="--", label="predicted = true")
+        if math.isfinite(fitted):
+            line = predicted.mean() + fitted * (np.array(ends) - true.mean())
+            axes.plot(ends, line, color=ACCENT, linewidth=1.2, label=f"slope {fitted:.2f}")
         axes.plot(true[kept], predicted[kept], "o", ms=5.5, color=ACCENT, alpha=0.75, mec="none")
         axes.set(xlim=ends, ylim=ends, title=title, xlabel="true", ylabel="predicted")
         axes.set_box_aspect(1)

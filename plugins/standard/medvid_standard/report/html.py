@@ -43,12 +43,14 @@ def read_report(run_directory: Path) -> Path:
 def write_report(run: RunData, evidence: Evidence) -> Path:
     """Write ``report.html`` into a run directory, with confusion matrices as CSV; return the report's path."""
     from medvid_core.engine.record import write_text
+    from medvid_standard.report.measurements import measurements_section
     from medvid_standard.report.predictions import predictions_section, write_confusions
     from medvid_standard.report.studies import studies_section
 
     write_confusions(run, evidence)
     path = run.directory / "report.html"
-    write_text(path, page(run, predictions_section(run, evidence) + studies_section(run), evidence.merits))
+    predictions = measurements_section(run) + predictions_section(run, evidence) + studies_section(run)
+    write_text(path, page(run, predictions, evidence.merits))
     return path
 
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
+from typing import Any
 
 from medvid_core.config import ClipConfig
 from medvid_core.data.cases import Case
@@ -18,10 +19,14 @@ from medvid_standard.report.crops import SHOWN, TABLE, write_crops
 from medvid_standard.report.evaluation import write_evaluation
 from medvid_standard.report.evidence import evidence_of
 from medvid_standard.report.html import write_report
+from medvid_standard.report.measurements import measurement_lines, measurement_warnings, write_measurements
 from medvid_standard.report.overlay import write_overlays, write_predicted
 from medvid_standard.report.rundata import run_data
 from medvid_standard.report.studies import write_studies, write_study_tables
+from medvid_standard.shortcuts.baselines import column_baselines
+from medvid_standard.shortcuts.find import find_shortcuts, shortcut_warnings
 from medvid_standard.studies.breakdown import break_down
+from medvid_standard.studies.measurements import measurements_of
 
 
 def show_start(run: Run, cases: Sequence[Case], clip: ClipConfig) -> None:
@@ -31,10 +36,14 @@ def show_start(run: Run, cases: Sequence[Case], clip: ClipConfig) -> None:
 
 
 def show_scored(scored: Scored) -> None:
-    """Write the report of a run with its overlays; or the page of an evaluation, its breakdowns and all crops."""
+    """Write the overlays, and the report of a run; or the page of an evaluation, its breakdowns and all crops."""
     write_studies(scored)
+    overlays, cautions = write_overlays(scored), _cautions(scored)
+    scored = replace(scored, record={**scored.record, **cautions})
     if scored.trained:
-        run = run_data(scored, write_overlays(scored))
+        if scored.run:
+            scored.run.update(**cautions)
+        run = run_data(scored, overlays)
         scored.progress.say(f"report   {write_report(run, evidence_of(run, scored))}")
         return
     breakdowns = [
@@ -49,12 +58,34 @@ def show_scored(scored: Scored) -> None:
         "probabilities": assess(scored),
     }
     write_json(scored.folder / "summary.json", record)
-    write_evaluation(replace(scored, record=record), breakdowns)
+    write_evaluation(replace(scored, record=record), breakdowns, overlays)
     videos = [video for case in scored.cases for video in case.videos]
     write_crops(scored.folder, videos, scored.scorer.clips.config.fan_crop, scored.progress)
     for lines in (calibration_lines(record["probabilities"]), *map(in_lines, breakdowns), looked_at(breakdowns)):
         if lines:
             print("", *map(printable, lines), sep="\n")
+
+
+def _cautions(scored: Scored) -> dict[str, Any]:
+    """Say where the result may deceive, write ``measurements.csv``, and return what the record gains."""
+    outputs, metric = scored.scorer.outputs, next(iter(scored.metrics))
+    measurements = measurements_of([row for row in scored.rows if row["scored_frames"]], outputs)
+    write_measurements(scored.folder, measurements)
+    shortcuts = find_shortcuts(scored.among or scored.cases, outputs)
+    baselines = column_baselines(shortcuts, scored)
+    warnings = [*shortcut_warnings(shortcuts), *measurement_warnings(measurements)]
+    for line in (
+        *(f"measured {line}" for line in measurement_lines(measurements)),
+        *(f"warning  {line}" for line in warnings),
+        *(f"baseline {name}: {metric} {found[metric]:.4f}" for name, found in baselines.items() if metric in found),
+    ):
+        scored.progress.say(line)
+    return {
+        "measurements": [asdict(each) for each in measurements],
+        "shortcuts": [asdict(each) for each in shortcuts],
+        "warnings": warnings,
+        **({"baselines": {**scored.record.get("baselines", {}), **baselines}} if baselines else {}),
+    }
 
 
 def show_predicted(predicted: Predicted) -> None:

@@ -62,6 +62,9 @@ def _lead(run: RunData, lines: dict[str, dict[str, str]], more: int) -> str:
         )
     classes = any(len(columns) > 1 for columns in lines.values())
     about = " The trivial baselines are given over all classes." if classes and run.baseline_names else ""
+    untrained = (run.record.get("baselines") or {}).get("untrained")
+    if untrained and any(name in run.columns and name not in untrained for name in run.metrics):
+        about += " Metrics that were added for these data are not computed for the baselines."
     return what + about + (f" {counted(more, 'more class')} in run.json." if more else "")
 
 

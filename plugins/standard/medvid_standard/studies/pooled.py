@@ -20,6 +20,7 @@ import numpy.typing as npt
 
 from medvid_core.data.splits import STRADDLING
 from medvid_core.engine.advice import LEARNT_BEFORE
+from medvid_core.engine.pooling import as_studies
 from medvid_core.engine.record import RANDOM, initial_weights
 from medvid_core.engine.scoring import mask_classes, own_alarms, read_holding
 from medvid_core.metrics.base import CaseMetric, Metric, ScoredCase, confusion, mean
@@ -30,12 +31,15 @@ from medvid_standard.metrics.classification import ClassResult, class_results, d
 from medvid_standard.metrics.frames import known_frames
 from medvid_standard.metrics.gather import together
 from medvid_standard.report.rundata import as_float
+from medvid_standard.shortcuts.baselines import Rival, rivals
+from medvid_standard.shortcuts.find import Shortcut, find_shortcuts
 from medvid_standard.studies.compare import common_metrics, is_whole, ordered
 from medvid_standard.studies.contrast import RunsCase, Value, cases_of, values_of
 from medvid_standard.studies.curves import at_one_threshold
 from medvid_standard.studies.cv_folds import Divided
 from medvid_standard.studies.finished import FinishedRun, read_pixels
 from medvid_standard.studies.make_folds import lacking
+from medvid_standard.studies.measurements import Measurement, measurements_of
 from medvid_standard.studies.patients import averaged, of_patients
 from medvid_standard.studies.statistics import by_group
 
@@ -146,6 +150,9 @@ class CrossValidation:
         chosen: the name of the best combination; empty if there was only one.
         final: the model trained on all cases; None if there is none.
         weights: the name of the weights that every fold started from.
+        measurements: slope and error by range of every number, pooled.
+        shortcuts: the columns that predict a label.
+        rivals: the strongest of them as baselines.
     """
 
     model: str
@@ -171,6 +178,9 @@ class CrossValidation:
     chosen: str = ""
     final: Final | None = None
     weights: str = RANDOM
+    measurements: tuple[Measurement, ...] = ()
+    shortcuts: tuple[Shortcut, ...] = ()
+    rivals: tuple[Rival, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -218,7 +228,9 @@ def pool(runs: Sequence[FinishedRun], divided: Divided, out: Path, resamples: in
     several = len(by_group(pooled.cases)) < len(pooled.cases)
     patients, left_out = averaged(pooled.scored, pooled.outputs) if several else ([], {})
     per_patient = _per_patient(pooled, patients, left_out, resamples) if several else {}
-    first = runs[0]
+    first, held_out = runs[0], set(folds.held_out)
+    folded = as_studies([c for c in divided.cases if c.case_id not in held_out], first.info.pooling, divided.cases)
+    shortcuts, tested = find_shortcuts(folded, pooled.outputs), [list(run.scored.values()) for run in runs]
     return CrossValidation(
         model=first.info.name,
         version=first.info.version,
@@ -246,6 +258,9 @@ def pool(runs: Sequence[FinishedRun], divided: Divided, out: Path, resamples: in
         patients=tuple(patients),
         notes=tuple(_notes(runs, divided, pooled, several, left_out)),
         resamples=resamples,
+        measurements=tuple(measurements_of([row for run in runs for row in run.rows.values()], pooled.outputs)),
+        shortcuts=tuple(shortcuts),
+        rivals=tuple(rivals(shortcuts, folded, tested, pooled.outputs, pooled.metrics, resamples)),
     )
 
 
