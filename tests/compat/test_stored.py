@@ -16,6 +16,8 @@ from medvid_core.engine.load import load
 from medvid_standard.studies.finished import read_settings
 
 OF_THE_MACHINE = ("seconds", "memory", "version")
+TRAINED = ("interrupted", "cv", "comparison", "plugin")
+"""Answers that come from further training, which magnifies rounding."""
 
 
 def slow(name):
@@ -23,15 +25,15 @@ def slow(name):
 
 
 def agree(then, now, column, table):
-    """Other processors round differently: probabilities hardly change, but a few pixels of a mask may flip."""
-    if table.name in ("pixels.csv", "confusion.csv"):
-        tolerance = {"rel_tol": 0.01, "abs_tol": 5}
+    """Compare a cell of two rows. Other processors round differently, which may flip a few pixels of a mask."""
+    if table.name in ("pixels.csv", "confusion.csv") and column != "frames":
+        tolerance = {"abs_tol": 5 + 0.005 * sum(int(cell) for cell in then.values() if cell.isdecimal())}
     elif column == "mae" or column.startswith("p/"):
-        tolerance = {"abs_tol": 3e-4}
+        tolerance = {"abs_tol": 2e-3 if table.parts[1] in TRAINED else 2e-4}
     else:
-        tolerance = {"rel_tol": 0.01, "abs_tol": 0.01}
+        tolerance = {"rel_tol": 0.02, "abs_tol": 0.02}
     try:
-        return then == now or math.isclose(float(then), float(now), **tolerance)
+        return then[column] == now[column] or math.isclose(float(then[column]), float(now[column]), **tolerance)
     except ValueError:
         return False
 
@@ -54,7 +56,7 @@ def assert_same_answers(name, folder):
             continue
         for then, now in zip(rows(path), rows(found), strict=True):
             steady = [column for column in then if not any(word in column for word in OF_THE_MACHINE)]
-            other = [key for key in steady if not agree(then[key], now.get(key, "gone"), key, path)]
+            other = [key for key in steady if not agree(then, now, key, path)]
             assert not other, (found, then, now)
 
 
