@@ -11,6 +11,7 @@ from typing import Any
 from medvid_core.errors import ConfigError, did_you_mean
 
 STAGES = 4
+PYRAMID_WIDTH = 32
 
 VARIANTS: Mapping[str, tuple[tuple[int, ...], tuple[int, ...], int]] = MappingProxyType(
     {
@@ -62,6 +63,9 @@ class VivimConfig:
         frames: number of chunks of the spatial-first scan. None follows the clip, as the paper describes; the
             original's code always uses 5, which gives other results for clips of any other length.
         scan_backend: how the selective scan is computed; ``auto`` chooses.
+        encoder: a timm network with a feature pyramid, such as ``resnet18``, in place of SegFormer; empty: SegFormer.
+            The Mamba layers then follow its four coarsest levels, and the decoder is U-Net's, with ``decoder_width``
+            channels (None: 32) at a quarter of the frame's size. SegFormer's sizes and dropouts have no effect.
     """
 
     variant: str = "mit_b3"
@@ -86,8 +90,14 @@ class VivimConfig:
     details: int = 0
     frames: int | None = None
     scan_backend: str = "auto"
+    encoder: str = ""
 
     def __post_init__(self) -> None:
+        if self.encoder and (self.edge or self.details):
+            raise ConfigError(
+                f"model.encoder={self.encoder} has no edge branch and needs no details. Set model.edge=false and "
+                "model.details=0, or leave model.encoder out."
+            )
         if self.variant not in VARIANTS:
             raise ConfigError(
                 f"model.variant={self.variant!r} is not a SegFormer encoder.{did_you_mean(self.variant, VARIANTS)} "
@@ -136,7 +146,7 @@ class VivimConfig:
     @property
     def fused_width(self) -> int:
         """Channels in the decoder."""
-        return self.decoder_width if self.decoder_width is not None else VARIANTS[self.variant][2]
+        return self.decoder_width or (PYRAMID_WIDTH if self.encoder else VARIANTS[self.variant][2])
 
 
 @dataclass

@@ -138,6 +138,7 @@ def medvid_models() -> list[ModelSpec]:
             importers={
                 "upstream": "medvid_vivim.importer:import_upstream",
                 "segformer": "medvid_vivim.importer:import_segformer",
+                "timm": "medvid_standard.layers.pyramid:import_timm",
             },
             upstream_config="medvid_vivim.config:from_upstream",
             trainable={

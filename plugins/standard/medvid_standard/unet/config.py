@@ -20,6 +20,9 @@ class UNetConfig:
         time: what it sees of other frames: ``none``; ``channels``: the ``neighbours`` before and after each frame, as
             further channels of the image; ``convolutions``: a 3D U-Net, whose convolutions also span three frames.
         neighbours: number of frames on either side for ``time=channels``; at the ends of a clip the last one repeats.
+        encoder: a timm network with a feature pyramid, such as ``resnet18``, as the way down; empty: residual units.
+            The first of ``channels`` is then the decoder's width at a quarter of the image's size; the others,
+            ``residual_units`` and ``dropout`` have no effect.
     """
 
     in_channels: int = 3
@@ -28,7 +31,9 @@ class UNetConfig:
     dropout: float = 0.0
     time: str = "none"
     neighbours: int = 2
+    encoder: str = ""
 
     def __post_init__(self) -> None:
+        check_setting(not self.encoder or self.time == "none", "model.time", self.time, "none with model.encoder")
         check_setting(self.time in TIME, "model.time", self.time, f"one of {', '.join(TIME)}")
         check_setting(self.neighbours >= 0, "model.neighbours", self.neighbours, "0 or more")

@@ -13,6 +13,7 @@ from medvid_core.data.cases import Batch
 from medvid_core.errors import ConfigError
 from medvid_core.losses.base import segmentation_output
 from medvid_core.specs import OutputSpec
+from medvid_standard.layers.pyramid import Pyramid, UpPath, resized
 from medvid_standard.unet.config import UNetConfig
 
 
@@ -60,6 +61,23 @@ class FrameUNet(nn.Module):
         return super().load_state_dict(state_dict, strict, assign)
 
 
+class PyramidUNet(nn.Module):
+    """A U-Net whose way down is a timm network, for pretrained weights: ``video`` [B,T,C,H,W] → logits [B,T,K,H,W]."""
+
+    def __init__(self, config: UNetConfig, output: OutputSpec) -> None:
+        super().__init__()
+        self.output_name = output.name
+        self.encoder = Pyramid(config.encoder, config.in_channels, config.channels[0])
+        self.decoder = UpPath(self.encoder.widths)
+        self.head = nn.Conv2d(self.encoder.widths[0], len(output.classes), 1)
+
+    def forward(self, batch: Batch) -> dict[str, Tensor]:
+        """Segment every frame."""
+        video = batch["video"]
+        logits = resized(self.head(self.decoder(self.encoder(video.flatten(0, 1)))).contiguous(), video)
+        return {self.output_name: logits.unflatten(0, video.shape[:2])}
+
+
 def with_neighbours(video: Tensor, count: int) -> Tensor:
     """Return each frame with those around it as further channels: [B,T,C,H,W] → [B,T,C·(2·count+1),H,W]."""
     if not count:
@@ -81,11 +99,11 @@ def points_output(outputs: tuple[OutputSpec, ...]) -> OutputSpec:
     return outputs[0]
 
 
-def build_points(config: UNetConfig, outputs: tuple[OutputSpec, ...]) -> FrameUNet:
+def build_points(config: UNetConfig, outputs: tuple[OutputSpec, ...]) -> FrameUNet | PyramidUNet:
     """Build the per-frame U-Net with a map for each point of one output."""
-    return FrameUNet(config, points_output(outputs))
+    return (PyramidUNet if config.encoder else FrameUNet)(config, points_output(outputs))
 
 
-def build(config: UNetConfig, outputs: tuple[OutputSpec, ...]) -> FrameUNet:
+def build(config: UNetConfig, outputs: tuple[OutputSpec, ...]) -> FrameUNet | PyramidUNet:
     """Build the per-frame U-Net for one segmentation output."""
-    return FrameUNet(config, segmentation_output(outputs))
+    return (PyramidUNet if config.encoder else FrameUNet)(config, segmentation_output(outputs))

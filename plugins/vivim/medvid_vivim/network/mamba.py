@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import cast
 
 import torch
@@ -10,7 +11,8 @@ from torch import Tensor, nn
 
 from medvid_core.errors import ConfigError
 from medvid_scan import SpatioTemporalMixer, depthwise_conv
-from medvid_vivim.network.segformer import EPS, DropPath, on_grid
+from medvid_vivim.config import VivimConfig
+from medvid_vivim.network.segformer import EPS, DropPath, drop_path_rate, on_grid
 
 Grid = tuple[int, int, int]
 """Grid of a clip's tokens: T, h, w."""
@@ -79,6 +81,46 @@ class MambaLayer(nn.Module):
         tokens = tokens + self.drop_path(self.mamba(self.norm1(tokens), grid[0]))
         tokens = tokens + self.drop_path(self.mlp(self.norm2(tokens), grid))
         return on_grid(tokens, *grid)
+
+
+def mamba_stages(config: VivimConfig, widths: Sequence[int]) -> nn.ModuleList:
+    """Return the Mamba layers of each stage, given its channels. Of fewer than four stages, the first are missing."""
+    rate, layers = config.mamba_drop_path, sum(config.mamba_depths)
+    # each layer sits in a Sequential of its own, as in the original's checkpoints (stages.i.j.0)
+    return nn.ModuleList(
+        nn.Sequential(
+            *(
+                nn.Sequential(_mamba_layer(config, width, drop_path_rate(rate, _rate_at(config, stage, layer), layers)))
+                for layer in range(config.mamba_depths[stage])
+            )
+        )
+        for stage, width in enumerate(widths, len(config.mamba_depths) - len(widths))
+    )
+
+
+def over_clips(layers: nn.Module, maps: Tensor, frames: int) -> Tensor:
+    """Apply the Mamba layers of a stage to the maps of all frames, [B*T,C,h,w] -> [B*T,C,h,w]."""
+    mixed: Tensor = layers(maps.view(-1, frames, *maps.shape[1:]).transpose(1, 2))
+    return mixed.transpose(1, 2).flatten(0, 1)
+
+
+def _rate_at(config: VivimConfig, stage: int, layer: int) -> int:
+    """Index of a Mamba layer's drop-path rate among the rates of all layers."""
+    if config.mamba_drop_path_by == "stage":
+        return min(stage, sum(config.mamba_depths) - 1)
+    return sum(config.mamba_depths[:stage]) + layer
+
+
+def _mamba_layer(config: VivimConfig, width: int, drop_path: float) -> MambaLayer:
+    return MambaLayer(
+        width,
+        config.state_size,
+        config.conv_width,
+        config.expansion,
+        config.frames,
+        drop_path,
+        config.scan_backend,
+    )
 
 
 def init_mamba(module: nn.Module) -> None:

@@ -14,8 +14,9 @@ from medvid_core.specs import OutputSpec
 from medvid_vivim.config import VivimConfig
 from medvid_vivim.network.decoder import Decoder
 from medvid_vivim.network.details import Details, Outlines
-from medvid_vivim.network.mamba import MambaLayer
-from medvid_vivim.network.segformer import MixTransformer, drop_path_rate
+from medvid_vivim.network.mamba import mamba_stages, over_clips
+from medvid_vivim.network.pyramid import PyramidVivim
+from medvid_vivim.network.segformer import MixTransformer
 
 EDGE_OUTPUT = "edge"
 
@@ -26,33 +27,18 @@ class Encoder(nn.Module):
     def __init__(self, config: VivimConfig) -> None:
         super().__init__()
         self.downsample_layers = MixTransformer(config)
-        rate, layers = config.mamba_drop_path, sum(config.mamba_depths)
-        # each layer sits in a Sequential of its own, as in the original's checkpoints (stages.i.j.0)
-        self.stages = nn.ModuleList(
-            nn.Sequential(
-                *(
-                    nn.Sequential(
-                        _mamba_layer(config, width, drop_path_rate(rate, _rate_at(config, stage, layer), layers))
-                    )
-                    for layer in range(config.mamba_depths[stage])
-                )
-            )
-            for stage, width in enumerate(config.stage_widths)
-        )
+        self.stages = mamba_stages(config, config.stage_widths)
 
     def forward(self, video: Tensor, details: Tensor | None = None) -> list[Tensor]:
         """[B,T,C,H,W] -> [B*T,C_i,h_i,w_i] of each stage. A stage's output is the next one's input.
 
         ``details`` [B*T,h_0*w_0,C_0] are added to the first tokens.
         """
-        clips, frames = video.shape[:2]
         # features contiguous, as the token blocks need them, so nothing is copied between stages
         x = video.flatten(0, 1).contiguous(memory_format=torch.channels_last)
         features = []
         for index, layers in enumerate(self.stages):
-            x = self.downsample_layers(x, index, None if index else details)
-            x = layers(x.view(clips, frames, *x.shape[1:]).transpose(1, 2))  # [B,C,T,h,w]
-            x = x.transpose(1, 2).flatten(0, 1)
+            x = over_clips(layers, self.downsample_layers(x, index, None if index else details), video.shape[1])
             features.append(x)
         return features
 
@@ -123,13 +109,6 @@ class Vivim(nn.Module):
         return outputs
 
 
-def _rate_at(config: VivimConfig, stage: int, layer: int) -> int:
-    """Index of a Mamba layer's drop-path rate among the rates of all layers."""
-    if config.mamba_drop_path_by == "stage":
-        return min(stage, sum(config.mamba_depths) - 1)
-    return sum(config.mamba_depths[:stage]) + layer
-
-
 def _edge_head(config: VivimConfig) -> nn.Module:
     """Features of the first stage [M,C,h,w] -> edge logits [M,1,h,w], or [M,2,h,w] of no edge and edge."""
     width = config.stage_widths[0]
@@ -145,25 +124,13 @@ def _edge_head(config: VivimConfig) -> nn.Module:
     )
 
 
-def _mamba_layer(config: VivimConfig, width: int, drop_path: float) -> MambaLayer:
-    return MambaLayer(
-        width,
-        config.state_size,
-        config.conv_width,
-        config.expansion,
-        config.frames,
-        drop_path,
-        config.scan_backend,
-    )
-
-
 def _resized(logits: Tensor, video: Tensor) -> Tensor:
     """[B*T,K,h,w] -> [B,T,K,H,W] of the video."""
     logits = F.interpolate(logits.contiguous(), size=video.shape[3:], mode="bilinear", align_corners=False)
     return logits.view(*video.shape[:2], *logits.shape[1:])
 
 
-def build(config: VivimConfig, outputs: tuple[OutputSpec, ...]) -> Vivim:
+def build(config: VivimConfig, outputs: tuple[OutputSpec, ...]) -> Vivim | PyramidVivim:
     """Make the network for one segmentation output.
 
     Raises:
@@ -176,4 +143,4 @@ def build(config: VivimConfig, outputs: tuple[OutputSpec, ...]) -> Vivim:
         raise ConfigError(
             f"With model.edge, the output {EDGE_OUTPUT!r} is Vivim's own; name the segmentation otherwise."
         )
-    return Vivim(config, outputs[0])
+    return (PyramidVivim if config.encoder else Vivim)(config, outputs[0])
