@@ -1,9 +1,9 @@
 """Merge the settings of a run from all their sources.
 
 Precedence, lowest first: core defaults, the model's clip and recipe, preset, the model's settings for its built-in data
-set, data set, the preset's clip size, what the model's settings imply, ``--weights``, ``--config file.yaml``,
-``key=value``. Each value remembers which of these it came from. Nothing in a configuration is ever executed: a value
-that contains ``${`` is refused.
+set, data set, the preset's clip size, what the model's settings imply, ``--weights``, the plan of ``preset=auto``,
+``--config file.yaml``, ``key=value``. Each value remembers which of these it came from. Nothing in a configuration is
+ever executed: a value that contains ``${`` is refused.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from omegaconf.errors import OmegaConfBaseException
 
 from medvid_core.config import (
     AUGMENT_PRESETS,
+    AUTO_PRESET,
     CHOSEN,
     DEFAULT_PRESET,
     FULL_PRESET,
@@ -38,6 +39,7 @@ from medvid_core.config import (
     with_lists,
 )
 from medvid_core.errors import ConfigError, PluginError, did_you_mean, quoted
+from medvid_core.plan import Plan, plan_lines
 from medvid_core.plugins import Problem, Registry, normalise
 from medvid_core.specs import (
     NO_SETTINGS,
@@ -70,12 +72,14 @@ class Composed:
     loss: LossSpec
     weights: Weights | None = None
     original: str = ""  # the data set's name; for a copy, that of its original
+    plan: Plan | None = None
 
     def explain(self) -> str:
         """Return every value with its origin, one per line (``--print-config``)."""
         words = {key: f"{key}={_yaml(value)}" for key, value in flatten(self.config.to_dict()).items()}
         width = max(map(len, words.values()))
-        return "\n".join(f"{word:<{width}}  # {self.origins[key]}" for key, word in words.items())
+        plan = [f"# {line}" for line in plan_lines(self.plan.to_dict() if self.plan else None)]
+        return "\n".join([*plan, *(f"{word:<{width}}  # {self.origins[key]}" for key, word in words.items())])
 
 
 def _yaml(value: Any) -> str:
@@ -307,6 +311,8 @@ def preset_settings(spec: ModelSpec, name: str) -> Settings:
         ConfigError: there is no preset of that name.
     """
     known = dict.fromkeys((*spec.presets, *PRESETS))
+    if spec.candidates:
+        known[AUTO_PRESET] = None
     if name not in known:
         raise ConfigError(
             f"Model {spec.name!r} has no preset {name!r}.{did_you_mean(name, known)} Known: {', '.join(known)}."
@@ -420,11 +426,21 @@ def implied(model: ModelSpec, settings: Settings) -> Settings:
     return resolve(model.implies)(settings) if model.implies else {}
 
 
+def user_settings(overrides: Sequence[str], config_file: Path | None) -> dict[str, Any]:
+    """Return the settings of the file, overridden by ``key=value`` words."""
+    return _of_user(overrides, config_file).plain()
+
+
+def is_complete(config_file: Path) -> bool:
+    """Whether a file holds all settings, as a run's does; else it was written by hand."""
+    return read_config_file(config_file).keys() >= TOP_LEVEL.keys()
+
+
 def _check_file(file: Path, model: ModelSpec, user: _Layers, called_for: Settings, weights: bool) -> None:
     """Refuse a run's full configuration if it would silently override what other weights or settings now call for."""
-    stored = read_config_file(file)
-    if not stored.keys() >= TOP_LEVEL.keys():  # written by hand: every value in it is meant
+    if not is_complete(file):  # every value in it is meant
         return
+    stored = read_config_file(file)
     before = implied(model, {**stored, "weights": weights})
     lost = [
         quoted(f"{key}={_yaml(value)}")
@@ -445,6 +461,7 @@ def compose(
     overrides: Sequence[str] = (),
     config_file: Path | None = None,
     weights: Weights | None = None,
+    plan: Plan | None = None,
 ) -> Composed:
     """Merge all layers into one validated configuration.
 
@@ -455,6 +472,7 @@ def compose(
         overrides: ``key=value`` words.
         config_file: a YAML file, such as another run's ``config.yaml``.
         weights: the published weights that the run starts from.
+        plan: what was chosen from the data; with one, the preset is ``auto``.
 
     Raises:
         ConfigError: an unknown key, a bad value, or a choice that does not exist.
@@ -467,17 +485,23 @@ def compose(
     made_with = user.get("dataset.name")
     if made_with is not None and registry.find("dataset", str(made_with)).spec is not dataset_spec:
         user.drop("dataset", str(config_file))  # settings of the data set the file was made with
-    preset = str(user.get("preset") or (FULL_PRESET if data or root or user.get("dataset.name") else DEFAULT_PRESET))
+    usual_preset = FULL_PRESET if data or root or user.get("dataset.name") else DEFAULT_PRESET
+    preset = str(user.get("preset") or (usual_preset if plan is None else AUTO_PRESET))
+    if preset == AUTO_PRESET and preset not in model_spec.presets and plan is None:
+        _check_planned(model_spec, config_file)
     offered = normalise(own) in registry.names("dataset")
     on_its_own = offered and registry.find("dataset", own).spec is dataset_spec
     original = resolve(dataset_spec.origin)(located(root)) if dataset_spec.origin and root else dataset_spec
     layers = _suggested(model_spec, original, preset, on_its_own)
     of_weights = weights.settings if weights else {}
     facts = {"dataset.name": dataset_spec.name, "weights": weights is not None, "source": weights and weights.source}
-    follow = implied(model_spec, {**layers.plain(), **of_weights, **user.plain(), **facts})
+    planned = {key: value for choice in (plan or Plan()).choices for key, value in choice.settings.items()}
+    follow = implied(model_spec, {**layers.plain(), **of_weights, **planned, **user.plain(), **facts})
     layers.add(follow, f"settings of {model_spec.name}")
     if weights is not None:
         layers.add(of_weights, f"weights {weights.name}")
+    if plan is not None:
+        _add_plan(layers, plan, original)
     if config_file is not None and (follow or of_weights):
         _check_file(config_file, model_spec, user, {**follow, **of_weights}, weights is not None)
     tasks = [task_named(name) for name in model_spec.tasks if name in original.tasks] or [Task()]
@@ -494,7 +518,25 @@ def compose(
     layers.add({"loss.name": registry.name_of("loss", loss_spec)}, layers.origin("loss.name"))
     layers.add({"preprocess.name": preprocess_name}, layers.origin("preprocess.name"))
     composed = _finish(layers, model_spec, dataset_spec, loss_spec, preprocess_config)
-    return dataclasses.replace(composed, weights=weights, original=original.name)
+    return dataclasses.replace(composed, weights=weights, original=original.name, plan=plan)
+
+
+def _check_planned(model: ModelSpec, config_file: Path | None) -> None:
+    """Refuse ``preset=auto`` without a plan, unless the file holds the settings that one has chosen."""
+    if config_file is None or not is_complete(config_file):
+        why = "is for the commands train, cv and compare" if model.candidates else f"is not offered by {model.name}"
+        raise ConfigError(f"preset=auto {why}. Choose one of {', '.join(dict.fromkeys((*model.presets, *PRESETS)))}.")
+
+
+def _add_plan(layers: _Layers, plan: Plan, dataset: DatasetSpec) -> None:
+    """Add a plan, in place of the recipe's augmentation and of the clips that the data set suggests."""
+    layers.drop("augment")
+    layers.drop("clip", f"data set {dataset.name}")
+    for choice in plan.choices:
+        settings = _with_names(choice.settings)
+        if "loss.name" in settings:
+            layers.drop("loss")
+        layers.add(settings, f"plan: {choice.topic}")
 
 
 def compose_data(

@@ -43,6 +43,7 @@ if TYPE_CHECKING:
     from medvid_core.engine.strategy import Strategy
     from medvid_core.metrics.base import ScoredCase
     from medvid_core.model_info import Calibration
+    from medvid_core.plan import Plan, PlanRequest
 
 PROJECT = "medvid"
 hookspec = pluggy.HookspecMarker(PROJECT)
@@ -128,6 +129,11 @@ def medvid_match(outputs: Sequence[OutputSpec], index: Index, composed: Composed
     ``index`` holds the cases to score. Every process calls it, and the first answer counts. Raise a `ConfigError` if
     the two cannot be compared.
     """
+
+
+@hookspec(firstresult=True)
+def medvid_plan(request: PlanRequest) -> Plan | None:
+    """Choose the settings of ``preset=auto``. Every process calls it, and all must get the same plan."""
 
 
 @hookspec(firstresult=True)

@@ -1,6 +1,7 @@
 """Train a model, evaluate it on held-out cases and write a report.
 
-Without --data the built-in echocardiography phantom is used, with preset=small.
+With --data, network, pretrained weights, clips and schedule are chosen from the data (preset=auto), for about 15
+minutes on a CPU (train.minutes). Without it, the built-in phantom is used, with preset=small.
 Any setting can be given as key=value, e.g. train.epochs=20; --print-config shows all of them.
 """
 
@@ -13,7 +14,8 @@ import sys
 from pathlib import Path
 
 from medvid_core import plugins
-from medvid_core.cli.weights import add_weights, settle_weights
+from medvid_core.cli.plan import settle_start
+from medvid_core.cli.weights import add_weights
 from medvid_core.compose import compose
 from medvid_core.errors import ConfigError, printable
 
@@ -58,8 +60,8 @@ def run(arguments: argparse.Namespace) -> None:
         if arguments.data:  # moved: the same data set, whatever else might read the folder
             arguments.settings.append(f"dataset.root={json.dumps(arguments.data, ensure_ascii=False)}")
             arguments.data = None
-    listed = settle_weights(arguments)
-    composed = compose(registry, arguments.model, arguments.data, arguments.settings, config_file, listed)
+    listed, plan = settle_start(arguments) if arguments.resume is None else (None, None)
+    composed = compose(registry, arguments.model, arguments.data, arguments.settings, config_file, listed, plan)
     if arguments.print_config:
         print(printable(composed.explain()))
         return

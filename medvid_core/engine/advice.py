@@ -103,6 +103,7 @@ def on_data(session: Session) -> list[str]:
     """Return notes on data and plugins before a new run starts."""
     composed, splits = session.composed, session.data.splits
     notes = [*map(str, session.registry.problems), *session.data.index.notes]
+    notes += composed.plan.notes if composed.plan else ()
     if composed.origins["preset"] == "default" and composed.config.preset == "small":
         notes.append(
             "no --data was given: this is the built-in phantom with preset=small. "
@@ -112,16 +113,17 @@ def on_data(session: Session) -> list[str]:
     if features := session.clips.of(session.network).features:
         cached = session.training_clips.features is not None
         notes.append(f"{features}{'' if cached else '; not those of training clips, unless augment.preset=none'}")
-        if large and cached and session.accelerator.device.type == "cpu":
+        if large and cached and not composed.plan and session.accelerator.device.type == "cpu":
             notes.append("on a CPU, the first epoch takes seconds per clip: days for thousands of videos")
         large = large and not cached
     if (
         large
         and session.accelerator.device.type == "cpu"
         and "small" in composed.model.presets
-        and composed.config.preset != "small"
+        and composed.config.preset not in ("small", "auto")
     ):
-        notes.append("a network of this size takes days on a CPU: preset=small takes minutes")
+        quick = "auto" if composed.model.candidates else "small"
+        notes.append(f"a network of this size takes days on a CPU: preset={quick} takes minutes")
     if not splits["val"]:
         notes.append("no validation cases: the last weights are kept, not the best")
     if splits["val"] and len({case.group_id for case in splits["val"]}) == 1:

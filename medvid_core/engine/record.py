@@ -27,6 +27,7 @@ from medvid_core.errors import DataError, counted
 from medvid_core.files import whole
 from medvid_core.hashes import hash_of
 from medvid_core.plain import parse_json
+from medvid_core.plan import plan_lines
 from medvid_core.plugins import Registry
 
 LIBRARIES = (
@@ -267,6 +268,7 @@ def header_lines(record: Mapping[str, Any]) -> list[str]:
         f"device   {hardware['device']} ({hardware['device_type']}), {counted(hardware['processes'], 'process')}, "
         f"{counted(hardware['threads'], 'thread')}, precision {precision}",
         *scan_lines(record["scan"]),
+        *plan_lines(record.get("plan")),
         *prepare_lines(record.get("preprocess")),
         f"output   {record['directory']}",
         *[f"note     {note}" for note in record["notes"]],

@@ -575,6 +575,7 @@ def _write_start(session: Session, new: bool) -> None:
         **environment(session.registry, session.accelerator.device, session.accelerator.num_processes),
         # a resumed run keeps the command that began it
         command=run.record.get("command", command()),
+        plan=run.record.get("plan", session.composed.plan and session.composed.plan.to_dict()),
         origins=run.record.get("origins", session.composed.origins),
         notes=run.record["notes"] if "notes" in run.record else on_data(session),
     )

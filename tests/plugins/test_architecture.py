@@ -29,7 +29,9 @@ PUBLIC = (
     "medvid_standard.layers.dinov2",
     "medvid_standard.layers.heads",
     "medvid_standard.layers.linear_probe",
+    "medvid_standard.layers.pyramid",
     "medvid_standard.layers.temporal",
+    "medvid_standard.unet.candidates",
     "medvid_standard.prepare",
     "medvid_standard.pretrained",
 )

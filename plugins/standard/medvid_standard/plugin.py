@@ -37,8 +37,9 @@ if TYPE_CHECKING:
     from medvid_core.engine.strategy import Strategy
     from medvid_core.metrics.base import ScoredCase
     from medvid_core.model_info import Calibration
+    from medvid_core.plan import Plan, PlanRequest
 
-MEDVID_PLUGIN_API = (2, 2)
+MEDVID_PLUGIN_API = (2, 3)
 MEDVID_FORMERLY = ("medvid-core",)
 
 TASKS = (
@@ -78,13 +79,17 @@ def medvid_models() -> list[ModelSpec]:
 
 
 def _unet() -> ModelSpec:
+    from medvid_standard.unet.candidates import CANDIDATES, IMPORTER, WEIGHTS
+
     return ModelSpec(
         name="unet",
         tasks=_DENSE_TASKS,
         build="medvid_standard.unet.unet:build",
         config="medvid_standard.unet.config:UNetConfig",
         clip=ClipSpec(frames=5, size=(256, 256), multiple=16),
-        shard_units=("ResidualUnit",),
+        candidates=CANDIDATES,
+        importers={"timm": IMPORTER},
+        shard_units=("ResidualUnit", "BasicBlock", "Bottleneck"),
         presets={
             "tiny": {"model.channels": (4, 8), "clip.frames": 3, "clip.size": (32, 32), "train.batch_size": 2},
             "small": {
@@ -106,6 +111,7 @@ def _unet() -> ModelSpec:
             summary="U-Net applied to each frame separately: the baseline without time.",
             paper="Ronneberger et al., MICCAI 2015; residual units as in Kerfoot et al., STACOM 2018",
             upstream="MONAI, monai.networks.nets.UNet",
+            weights=WEIGHTS,
             code_license="Apache-2.0",
         ),
     )
@@ -755,6 +761,14 @@ def medvid_match(outputs: Sequence[OutputSpec], index: Index, composed: Composed
     from medvid_standard.mapping.match import match
 
     return match(outputs, index, composed)
+
+
+@hookimpl(trylast=True)
+def medvid_plan(request: PlanRequest) -> Plan:
+    """Choose network, clips and schedule from the data."""
+    from medvid_standard.planning.planner import make_plan
+
+    return make_plan(request)
 
 
 @hookimpl(trylast=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import Card, ClipSpec, LossSpec, ModelSpec
 
-MEDVID_PLUGIN_API = (2, 0)
+MEDVID_PLUGIN_API = (2, 3)
 
 _PAPER = "Yang et al., Vivim: a Video Vision Mamba for Medical Video Segmentation, IEEE TCSVT 2025"
 
@@ -115,10 +115,14 @@ _OVARIAN = {
     "augment.preset": "medium",
 }
 
+_HEADS = ("encoder.narrow.", "decoder.", "details.", "outlines.", "out.", "edgeocr_cls_head.")
+
 
 @hookimpl
 def medvid_models() -> list[ModelSpec]:
     """Vivim."""
+    from medvid_vivim.candidates import CANDIDATES, WEIGHTS
+
     return [
         ModelSpec(
             name="vivim",
@@ -133,6 +137,7 @@ def medvid_models() -> list[ModelSpec]:
                 "paper": _AS_IN_THE_PAPER,
                 "ovarian": _OVARIAN,
             },
+            candidates=CANDIDATES,
             clip=ClipSpec(frames=5, size=(256, 256)),
             recipe=_RECIPE,
             importers={
@@ -142,11 +147,11 @@ def medvid_models() -> list[ModelSpec]:
             },
             upstream_config="medvid_vivim.config:from_upstream",
             trainable={
-                "decoder": ("decoder.", "details.", "outlines.", "out.", "edgeocr_cls_head."),
-                "temporal": ("encoder.stages.", "decoder.", "details.", "outlines.", "out.", "edgeocr_cls_head."),
+                "decoder": _HEADS,
+                "temporal": ("encoder.stages.", "stages.", *_HEADS),
             },
             unused_parameters=("edgeocr_cls_head.*",),  # loss.edge=none does not read it
-            shard_units=("SegformerLayer", "MambaLayer"),
+            shard_units=("SegformerLayer", "MambaLayer", "BasicBlock", "Bottleneck"),
             card=Card(
                 summary=(
                     "SegFormer encoder with Mamba layers over the whole clip at the end of every stage (scanned "
@@ -159,6 +164,7 @@ def medvid_models() -> list[ModelSpec]:
                     "none included. Weights trained with the original fall under its CC BY-NC 4.0; NVIDIA's SegFormer "
                     "weights have terms of their own, for non-commercial use"
                 ),
+                weights=WEIGHTS,
                 reproduced=(
                     "outputs and gradients of the original's code for the same weights, to float32 rounding. The "
                     "paper's scores are not: its trained weights and two of its data sets' loaders are not published"

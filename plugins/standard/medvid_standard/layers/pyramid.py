@@ -39,7 +39,9 @@ class Pyramid(nn.Module):
 
         super().__init__()
         if not timm.is_model(name):
-            raise ConfigError(f"model.encoder={name!r}: timm has no such model.{did_you_mean(name, timm.list_models())}")
+            raise ConfigError(
+                f"model.encoder={name!r}: timm has no such model.{did_you_mean(name, timm.list_models())}"
+            )
         self.net = timm.create_model(name, pretrained=False, in_chans=channels)
         whole = set(self.net.state_dict())
         levels = _levels(self.net, channels)

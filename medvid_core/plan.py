@@ -1,0 +1,80 @@
+"""The plan of ``preset=auto``: settings chosen from the data, each with its reason. A plugin makes it."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from medvid_core.specs import Settings, Weights
+
+if TYPE_CHECKING:
+    from medvid_core.compose import Composed
+
+RANDOM = "random"
+"""What ``--weights`` is given to start from random weights."""
+
+
+@dataclass(frozen=True)
+class Choice:
+    """One decision of a plan.
+
+    Attributes:
+        topic: what is decided, in one word.
+        reason: what was chosen and why, for people.
+        settings: by dotted key.
+    """
+
+    topic: str
+    reason: str
+    settings: Settings = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class Plan:
+    """All decisions about a run.
+
+    Attributes:
+        choices: in the order in which they are shown.
+        weights: the name, in the model's card, of the weights to start from; empty: the user's, or random ones.
+        notes: what the user should know, such as weights that could not be had.
+    """
+
+    choices: tuple[Choice, ...] = ()
+    weights: str = ""
+    notes: tuple[str, ...] = ()
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return plain data, as ``run.json`` holds it."""
+        return dataclasses.asdict(self)
+
+    @staticmethod
+    def from_dict(data: Mapping[str, Any]) -> Plan:
+        """Read plain data back."""
+        return Plan(tuple(Choice(**choice) for choice in data["choices"]), data["weights"], tuple(data["notes"]))
+
+
+@dataclass(frozen=True, kw_only=True)
+class PlanRequest:
+    """What a plan is made for.
+
+    Attributes:
+        draft: the configuration without a plan; its ``weights`` are the user's.
+        given: the user's own settings, which the plan leaves alone.
+        obtain: gets weights of the model's card by name, or raises a `CheckpointError` that says why it cannot. None
+            if the user has chosen the weights, random ones included.
+        folds: of a cross-validation; 0 for a single run.
+        searches: whether validation cases must choose among settings.
+    """
+
+    draft: Composed
+    given: Settings
+    obtain: Callable[[str], Weights] | None
+    folds: int = 0
+    searches: bool = False
+
+
+def plan_lines(plan: Mapping[str, Any] | None) -> list[str]:
+    """Return the lines that show a plan, given as plain data."""
+    return [f"plan     {choice['topic']}: {choice['reason']}" for choice in (plan["choices"] if plan else ())]

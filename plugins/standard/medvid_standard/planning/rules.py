@@ -1,0 +1,116 @@
+"""Choices that follow from the data alone, whatever the machine."""
+
+from __future__ import annotations
+
+import math
+
+from medvid_core.errors import counted
+from medvid_core.plan import Choice
+from medvid_core.specs import Candidate
+from medvid_core.tasks import masks_of, task_of
+from medvid_standard.planning.survey import Survey
+
+LEAST_VALIDATION = 8
+"""Fewer validation patients choose a checkpoint by chance; they are worth more in training."""
+
+ENOUGH_VALIDATION = 30
+"""With a label for every pixel, more patients than this add time and no certainty."""
+
+SPAN_S = 2.0
+"""A clip for an answer about the whole video spans this time: about two heartbeats or two strides."""
+
+FRAMES_PER_S = 15
+"""Frames that are labelled one by one are taken at about this rate: closer ones are nearly the same picture."""
+
+USUAL_FPS = 25.0
+"""Assumed where the files state no rate."""
+
+SPARSE = 0.25
+"""With a smaller share of labelled frames, a clip holds one labelled frame and its two neighbours."""
+
+FEW_PATIENTS = 50
+"""With fewer training patients, augmentation is twice as strong."""
+
+IMBALANCE, MOST_WEIGHT = 1.5, 10.0
+"""From this ratio of the largest class to the smallest, classes are weighted; none more than this above another."""
+
+
+def validation(data: Survey, needed: bool) -> tuple[float, Choice]:
+    """Return the share of the data that validates, and the choice; ``needed``: more than a checkpoint depends on it."""
+    patients = round(data.val * data.patients)
+    who = counted(patients, "validation patient")
+    if data.val_fixed or needed:
+        return data.val, Choice("validation", f"about {who}, as the data or your settings ask")
+    if patients < LEAST_VALIDATION:
+        reason = f"none, and the last weights are kept: {who} would choose by chance, and serve better in training"
+        return 0.0, Choice("validation", reason, {"split.val": 0.0})
+    if data.level == "pixel" and patients > ENOUGH_VALIDATION:
+        share = round(ENOUGH_VALIDATION / data.patients, 4)
+        reason = f"about {ENOUGH_VALIDATION} patients choose the checkpoint: enough with a label for every pixel"
+        return share, Choice("validation", reason, {"split.val": share})
+    return data.val, Choice("validation", f"about {who} choose the checkpoint")
+
+
+def clip_shape(data: Survey, candidate: Candidate) -> tuple[int, int, str]:
+    """Return length and stride of the clips, and the reason. A clip never outlasts the usual video."""
+    frames, fps = min(candidate.frames, data.length), data.fps or USUAL_FPS
+    videos = f"videos have {counted(data.length, 'frame')}" + (f" at {data.fps:.3g} fps" if data.fps else "")
+    if data.level == "clip":
+        wanted, aim = round(SPAN_S * fps / frames), f"a clip should span {SPAN_S:g} s"
+    elif data.labelled < SPARSE * data.mean_length:
+        frames, wanted = min(frames, 3), round(fps / FRAMES_PER_S)
+        aim = f"only {data.labelled:.3g} of them are labelled"
+    else:
+        wanted, aim = round(fps / FRAMES_PER_S), f"about {FRAMES_PER_S} frames a second differ enough"
+    if frames == data.length:
+        return frames, 1, f"{videos}, and a clip holds them all"
+    if frames == 1:
+        return 1, 1, f"{videos}, and this network sees one at a time"
+    if data.prepared or not data.even:
+        return frames, 1, f"{videos}, and none can be skipped"
+    return frames, max(1, min(wanted, data.length // frames)), f"{videos}, and {aim}"
+
+
+def frame_shape(data: Survey, candidate: Candidate, side: int, multiple: int) -> tuple[int, int]:
+    """Return height and width with about ``side`` squared pixels, in the proportions of the videos."""
+    if len(candidate.sides) == 1 or data.prepared:
+        return side, side
+    step, stretch = math.lcm(16, multiple), math.sqrt(min(2.0, max(0.5, data.aspect)))
+    height, width = (step * max(1, round(length / step)) for length in (side / stretch, side * stretch))
+    return height, width
+
+
+def augmentation(data: Survey, candidate: Candidate, patients: int) -> Choice:
+    """Choose random changes that keep every label true, for this number of training patients."""
+    if candidate.encoder_cost:
+        return Choice("augmentation", "none: the frozen encoder's features are computed once")
+    few = patients < FEW_PATIENTS
+    strength = 2 if few else 1
+    usual = {"rotation_deg": 10.0, "scale": 0.12, "translate": 0.05, "brightness": 0.2, "contrast": 0.2, "gamma": 0.2}
+    settings = {f"augment.{key}": strength * value for key, value in usual.items()}
+    reason = (
+        f"{'strong' if few else 'mild'} changes of position, size and brightness, for {counted(patients, 'patient')}"
+    )
+    if any(task_of(output).numeric for output in data.outputs):
+        del settings["augment.scale"]
+        reason = reason.replace(", size", "") + "; no zoom, since a number may depend on size"
+    masks = masks_of(data.outputs)
+    if few and masks and len(data.outputs) == 1 and len(task_of(masks).classes(masks)) == 1:
+        settings["augment.horizontal_flip"] = 0.5
+        return Choice("augmentation", f"{reason}; mirrored, since a single structure has no sides to confuse", settings)
+    return Choice("augmentation", f"{reason}; not mirrored, since a label may depend on left and right", settings)
+
+
+def class_weights(data: Survey) -> Choice | None:
+    """Weight classes by the inverse of their frequency if they are unbalanced; None if there are no such classes."""
+    if not any(data.counts):
+        return None
+    most, least = max(data.counts), min(count for count in data.counts if count)
+    examples = f"{least:,} to {most:,} {'videos' if data.level == 'clip' else 'frames'} a class"
+    if most < IMBALANCE * least:
+        return Choice("classes", f"equal weights: {examples}")
+    inverse = [min(MOST_WEIGHT, most / count) if count else 1.0 for count in data.counts]
+    mean = sum(weight * count for weight, count in zip(inverse, data.counts, strict=True)) / sum(data.counts)
+    weights = tuple(round(weight / mean, 2) for weight in inverse)
+    shown = ", ".join(f"{weight:g}" for weight in weights[:8]) + (", …" if len(weights) > 8 else "")
+    return Choice("classes", f"weights {shown}, so that each counts alike: {examples}", {"loss.class_weights": weights})

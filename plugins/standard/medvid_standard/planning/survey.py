@@ -1,0 +1,203 @@
+"""What a plan knows of the data and of the machine."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import statistics
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+from accelerate import Accelerator
+
+from medvid_core.compose import Composed
+from medvid_core.config import NO_PREPROCESSOR
+from medvid_core.data.cases import Case
+from medvid_core.data.readers import frame_size
+from medvid_core.data.splits import fixes_parts
+from medvid_core.data.strata import groups_of
+from medvid_core.engine.open_data import index_data, look_at
+from medvid_core.errors import DataError
+from medvid_core.model_info import usable_outputs
+from medvid_core.specs import OutputSpec
+from medvid_core.tasks import masks_of, task_of
+
+MEASURED = 32
+"""Videos, spread over the data, whose frame size is read."""
+
+GPU_CORES = {"cuda": 100.0, "mps": 12.0}
+"""CPU cores that a GPU is taken to be worth: estimates from peak rates, on the slow side."""
+
+SCALING = 0.85
+"""n cores train n ** SCALING times as fast as one."""
+
+MINUTES = {"cpu": 15.0, "mps": 30.0, "cuda": 120.0}
+"""The time budget if ``train.minutes`` gives none."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Survey:
+    """Properties of the data; lengths, rates and sizes are medians.
+
+    Attributes:
+        outputs: what the model is to predict.
+        level: the finest thing that has a label: ``pixel``, ``frame`` or ``clip``.
+        videos: number of annotated videos, in all parts.
+        patients: their patients.
+        test: share of them that is tested.
+        val: share that validates, unless the plan changes it.
+        val_fixed: whether the data set or a file of folds names the validation cases.
+        length: frames of a video.
+        mean_length: the mean of that, which decides costs.
+        labelled: mean number of labelled frames of a video; its length for labels of whole videos.
+        fps: frames per second; None if unknown.
+        even: whether frames are evenly spaced recordings, not visits, and can be skipped.
+        size: height and width in pixels.
+        aspect: width over height, in millimetres where the spacing is known.
+        prepared: whether a preprocessor makes other videos of them first.
+        compressed: whether they are video files, which are decoded from a key frame on.
+        smallest: share of the frame that the smallest class of the masks covers where it is present; None: no masks.
+        counts: examples of each class, if there is one output of exclusive classes; else empty.
+    """
+
+    outputs: tuple[OutputSpec, ...]
+    level: str
+    videos: int
+    patients: int
+    test: float
+    val: float
+    val_fixed: bool
+    length: int
+    mean_length: float
+    labelled: float
+    fps: float | None
+    even: bool
+    size: tuple[int, int]
+    aspect: float
+    prepared: bool = False
+    compressed: bool = False
+    smallest: float | None = None
+    counts: tuple[int, ...] = ()
+
+
+@dataclass(frozen=True, kw_only=True)
+class Machine:
+    """What there is to compute with.
+
+    Attributes:
+        device: ``cpu``, ``cuda`` or ``mps``.
+        processes: that share each batch.
+        cores: CPU threads of all processes together.
+        minutes: the time budget.
+    """
+
+    device: str
+    processes: int
+    cores: int
+    minutes: float
+
+    @property
+    def speed(self) -> float:
+        """How many times as fast as one CPU core it runs a network."""
+        return GPU_CORES[self.device] * self.processes if self.device in GPU_CORES else self.cores**SCALING
+
+    @property
+    def loaders(self) -> int:
+        """How many clips are loaded at once."""
+        return self.processes * (1 if self.device == "cpu" else 4)
+
+    @staticmethod
+    def of(front: Accelerator, minutes: float | None) -> Machine:
+        """Describe the devices of this command."""
+        device = front.device.type if front.device.type in MINUTES else "cuda"
+        cores = torch.get_num_threads() * front.num_processes
+        return Machine(device=device, processes=front.num_processes, cores=cores, minutes=minutes or MINUTES[device])
+
+
+def survey(draft: Composed, folds: int = 0) -> Survey:
+    """Index the data and measure them. Parts are not drawn: the plan needs their shares only.
+
+    Args:
+        draft: names the data, the model and the split.
+        folds: of a cross-validation; 0 for a single run.
+
+    Raises:
+        MedvidError: the data cannot be read, or hold nothing that the model predicts.
+    """
+    config, index = draft.config, index_data(draft)
+    outputs = usable_outputs(draft.model, index.outputs, config.outputs)
+    cases = [case for case in index.cases if any(map(case.knows, outputs))] or list(index.cases)
+    cases.sort(key=lambda case: case.case_id)
+    level = next(each for each in ("pixel", "frame", "clip") if each in {task_of(o).belongs_to for o in outputs})
+    if any(case.points for case in cases):
+        level = "pixel"
+    test, val, val_fixed = _shares(cases, draft, folds)
+    seen = [case for case in cases if case.split != "test"] or cases
+    rates = [case.fps for case in seen if case.fps]
+    size, aspect = _shape(seen) or (config.clip.size, 1.0)
+    return Survey(
+        outputs=outputs,
+        level=level,
+        videos=len(cases),
+        patients=len(set(groups_of(cases, config.split))),
+        test=test,
+        val=val,
+        val_fixed=val_fixed,
+        length=max(1, statistics.median_low(case.frames for case in seen)),
+        mean_length=statistics.fmean(case.frames for case in cases),
+        labelled=statistics.fmean(
+            len(case.annotated) if level == "pixel" and case.annotated else case.frames for case in seen
+        ),
+        fps=statistics.median(rates) if rates else None,
+        even=not any(case.history for case in seen),
+        size=size,
+        aspect=aspect,
+        prepared=config.preprocess.name != NO_PREPROCESSOR,
+        compressed=seen[0].streams["video"].reader == "video",
+        smallest=_smallest(seen, outputs),
+        counts=_counts(seen, outputs),
+    )
+
+
+def _shares(cases: Sequence[Case], draft: Composed, folds: int) -> tuple[float, float, bool]:
+    """Return the shares of test and validation cases, and whether the latter are given."""
+    split = draft.config.split
+    if not fixes_parts(cases):
+        return 1 / folds if folds > 1 else split.test, split.val, bool(split.file)
+    test, val = (sum(case.split == part for case in cases) / len(cases) for part in ("test", "val"))
+    if folds > 1:
+        return test + (1 - test) / folds, split.val * (1 - test), bool(split.file)
+    return test, val or split.val * (1 - test), bool(val or split.file)
+
+
+def _shape(cases: Sequence[Case]) -> tuple[tuple[int, int], float] | None:
+    """Return the median size and aspect ratio of the frames; None if no video can be read."""
+    sizes, aspects = [], []
+    for case in cases[:: math.ceil(len(cases) / MEASURED)]:
+        with contextlib.suppress(DataError):  # training names the damaged ones
+            height, width = frame_size(case)
+            rows, columns = case.spacing or (1.0, 1.0)
+            sizes.append((height, width))
+            aspects.append(width * columns / (height * rows))
+    if not sizes:
+        return None
+    height, width = map(statistics.median_low, zip(*sizes, strict=True))
+    return (height, width), statistics.median(aspects)
+
+
+def _smallest(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> float | None:
+    if masks_of(outputs) is None:
+        return None
+    contents = [content for content in look_at(cases, outputs).values() if content.shares]
+    shares, presence = (np.array([getattr(each, name) for each in contents]) for name in ("shares", "presence"))
+    areas = [np.median(a[p > 0] / p[p > 0]) for a, p in zip(shares.T, presence.T, strict=True) if p.any()]
+    return float(min(areas)) if areas else None
+
+
+def _counts(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> tuple[int, ...]:
+    if len(outputs) != 1 or outputs[0].task not in ("classification", "frame_classification"):
+        return ()
+    known = task_of(outputs[0]).known_values(cases, outputs[0]).ravel()
+    return tuple(np.bincount(known[~np.isnan(known)].astype(int), minlength=len(outputs[0].classes)).tolist())

@@ -1,0 +1,45 @@
+"""What ``preset=auto`` chooses from for a U-Net on a timm encoder, and for networks built on one. Imports no torch."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from medvid_core.specs import Candidate, Settings
+from medvid_standard.pretrained import RESNET18, RESNET50
+
+IMPORTER = "medvid_standard.layers.pyramid:import_timm"
+
+WEIGHTS = tuple(replace(each, settings={"model.encoder": each.name}) for each in (RESNET18, RESNET50))
+
+_RECIPE: Settings = {
+    "optimizer.name": "adamw",
+    "optimizer.lr": 2e-3,
+    "optimizer.weight_decay": 0.05,
+    "optimizer.decay": "weights",
+    "schedule.name": "cosine",
+    "schedule.unit": "step",
+    "schedule.warmup": 0.05,
+}
+
+LARGE = Candidate(
+    summary="ResNet-50 pretrained on ImageNet",
+    weights="resnet50",
+    settings={**_RECIPE, "model.encoder": "resnet50", "optimizer.lr": 1e-3, "optimizer.lr_scale": {"encoder.net": 0.3}},
+    sides=(224, 256, 320, 384),
+    frames=1,
+    cost=11.0,
+    least_steps=10_000,
+    least_patients=100,
+)
+USUAL = Candidate(
+    summary="ResNet-18 pretrained on ImageNet",
+    weights="resnet18",
+    settings={**_RECIPE, "model.encoder": "resnet18"},
+    sides=(96, 128, 160, 192, 224, 256, 320),
+    frames=1,
+    cost=5.0,
+    least_steps=100,
+)
+RANDOM = replace(USUAL, summary="ResNet-18 with random weights", weights="")
+
+CANDIDATES = (LARGE, USUAL, RANDOM)

@@ -1,0 +1,44 @@
+"""Vivim's pretrained starts, and the networks that ``preset=auto`` chooses from. Imports no torch."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from medvid_core.specs import Candidate, Settings, Weights
+from medvid_standard.unet.candidates import LARGE, RANDOM, USUAL
+from medvid_standard.unet.candidates import WEIGHTS as TIMM_WEIGHTS
+
+_SEGFORMER = "nvidia/segformer-b3-finetuned-ade-512-512"
+
+WEIGHTS = (
+    Weights(
+        name="segformer-b3",
+        source="segformer",
+        file="segformer-b3-finetuned-ade-512-512.bin",
+        repository=_SEGFORMER,
+        repository_file="pytorch_model.bin",
+        page=f"https://huggingface.co/{_SEGFORMER}",
+        megabytes=190,
+        terms="NVIDIA's licence for SegFormer: non-commercial use only",
+        restricted=True,
+        trained_on="photographs (ImageNet-1k, ADE20K)",
+        keys={r"segformer\.encoder\.block\.2\.17\.layer_norm_1\.weight": (320,), r".*\.block\.2\.18\..*": None},
+        settings={"model.encoder": "", "model.variant": "mit_b3"},
+    ),
+    *TIMM_WEIGHTS,
+)
+"""SegFormer-B3 is the start of the published Vivim. Its terms keep it from being a default."""
+
+_LIGHT: Settings = {"model.mamba_depths": (0, 0, 1, 1), "model.state_size": 8, "model.expansion": 1}
+
+
+def _with_mamba(base: Candidate, layers: Settings, frames: int, cost: float) -> Candidate:
+    summary = f"{base.summary}, with Mamba layers over the clip"
+    settings = {**base.settings, "loss": "dice-ce", **layers}
+    return replace(base, summary=summary, settings=settings, frames=frames, cost=base.cost + cost)
+
+
+CANDIDATES = (
+    _with_mamba(LARGE, {"model.mamba_depths": (1, 1, 1, 1)}, frames=8, cost=1.8),
+    *(_with_mamba(base, _LIGHT, frames=3, cost=0.5) for base in (USUAL, RANDOM)),
+)
