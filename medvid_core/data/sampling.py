@@ -48,12 +48,12 @@ def window(start: int, frames: int, clip: ClipConfig) -> tuple[IntArray, npt.NDA
 
 
 def last_start(frames: int, clip: ClipConfig) -> int:
-    """Return the latest start frame whose window still fits in the video; 0 if the video is too short.
+    """Return the latest start frame whose window still fits in the video.
 
-    Short videos padded with zeros end after ``frames * stride`` frames, as in EchoNet-Dynamic, so their clips start at
-    every phase of the stride.
+    A short video counts as padded to ``frames * stride`` frames, as in EchoNet-Dynamic, so that its clips start at
+    every phase of the stride. Otherwise some frames would be scored but never trained on.
     """
-    end = max(frames, clip.frames * clip.stride) if clip.padding == "zero" else frames
+    end = max(frames, clip.frames * clip.stride)
     return max(0, min(frames - 1, end - 1 - clip.stride * (clip.frames - 1)))
 
 

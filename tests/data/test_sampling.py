@@ -120,7 +120,7 @@ def test_a_random_clip_lies_in_the_video_and_holds_a_labelled_frame(frames, clip
     assert 0 <= start < frames
     assert real[0]
     assert any(one.is_labelled(int(frame)) for frame in indices[real])
-    assert real.all() or frames <= clip.stride * (clip.frames - 1) or start > last_start(frames, clip)
+    assert real.all() or frames < clip.stride * clip.frames or start > last_start(frames, clip)
 
 
 def test_random_clips_reach_every_frame():
@@ -129,6 +129,16 @@ def test_random_clips_reach_every_frame():
     assert {random_start(case(8), clip, rng) for _ in range(300)} == set(range(6))
     assert {random_start(case(8, labelled=(7,)), clip, rng) for _ in range(50)} == {5}
     assert {random_start(case(8, labelled=(0,)), clip, rng) for _ in range(50)} == {0}
+
+
+@pytest.mark.parametrize(("frames", "length", "stride"), [(2, 8, 2), (15, 8, 2), (5, 4, 3), (10, 4, 3), (3, 2, 4)])
+@pytest.mark.parametrize("listed", [False, True])
+def test_every_frame_of_a_short_video_is_trained_on(frames, length, stride, listed):
+    """With end diastole and systole alone and a stride of 2, a network would never see a contracted heart."""
+    clip, rng = ClipConfig(frames=length, stride=stride), np.random.default_rng(0)
+    short = case(frames, tuple(range(frames)) if listed else None)
+    windows = (window(random_start(short, clip, rng), frames, clip) for _ in range(60))
+    assert {int(frame) for indices, real in windows for frame in indices[real]} == set(range(frames))
 
 
 def test_a_clip_with_targets_and_no_mask_frame_is_drawn_anywhere():
