@@ -523,9 +523,9 @@ def compose(
 
 def _check_planned(model: ModelSpec, config_file: Path | None) -> None:
     """Refuse ``preset=auto`` without a plan, unless the file holds the settings that one has chosen."""
-    if config_file is None or not is_complete(config_file):
-        why = "is for the commands train, cv and compare" if model.candidates else f"is not offered by {model.name}"
-        raise ConfigError(f"preset=auto {why}. Choose one of {', '.join(dict.fromkeys((*model.presets, *PRESETS)))}.")
+    if model.candidates and (config_file is None or not is_complete(config_file)):
+        others = ", ".join(dict.fromkeys((*model.presets, *PRESETS)))
+        raise ConfigError(f"preset=auto is for the commands train, cv and compare. Choose one of {others}.")
 
 
 def _add_plan(layers: _Layers, plan: Plan, dataset: DatasetSpec) -> None:

@@ -174,6 +174,8 @@ def _steps(schedule: Schedule) -> Choice:
 
 def _without(choice: Choice, fixed: Settings, given: Settings) -> Choice:
     """Leave fixed settings out of a choice, and name those that the user has set."""
+    if choice.topic == "augmentation" and "augment.preset" in given:  # it sets all other keys
+        return Choice(choice.topic, "augment.preset as set by you")
     yours = [key for key in choice.settings if key in given or f"{key}.name" in given]
     settings = {key: value for key, value in choice.settings.items() if key not in fixed and key not in yours}
     if choice.settings and not settings:

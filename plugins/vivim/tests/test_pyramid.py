@@ -1,0 +1,59 @@
+"""Vivim on a timm feature pyramid."""
+
+import pytest
+import timm
+import torch
+
+from medvid_core import CheckpointError, ConfigError, OutputSpec
+from medvid_standard.layers.pyramid import import_timm
+from medvid_vivim.config import VivimConfig
+from medvid_vivim.network import build
+
+OUTPUTS = (OutputSpec(name="mask", task="segmentation", classes=("background", "a", "b")),)
+
+
+def vivim(encoder, **settings):
+    torch.manual_seed(0)
+    config = VivimConfig(**{"encoder": encoder, "decoder_width": 8, "mamba_depths": (0, 0, 1, 1), **settings})
+    return build(config, OUTPUTS)
+
+
+@pytest.mark.parametrize("encoder", ["test_resnet", "test_convnext", "test_efficientnet"])
+def test_the_encoder_computes_what_timm_does_and_all_of_it_learns(encoder):
+    theirs, ours = timm.create_model(encoder).eval(), vivim(encoder).eval()
+    report = import_timm(theirs.state_dict(), ours)
+    assert {reason for _, reason in report.dropped} == {"timm's classifier"}
+    video = torch.randn(1, 2, 3, 40, 52)
+    maps = [net.forward_intermediates(video[0], intermediates_only=True) for net in (ours.encoder.net, theirs)]
+    torch.testing.assert_close(*maps)
+    logits = ours({"video": video})["mask"]
+    assert logits.shape == (1, 2, 3, 40, 52)
+    logits.square().sum().backward()
+    assert [name for name, parameter in ours.named_parameters() if parameter.grad is None] == []
+
+
+@pytest.mark.parametrize(("depths", "seen"), [((0, 0, 1, 1), {0, 1, 2}), ((0, 0, 0, 0), {1})])
+def test_the_mamba_layers_are_what_joins_the_frames(depths, seen):
+    video = torch.randn(2, 3, 3, 32, 32, requires_grad=True)
+    vivim("test_resnet", mamba_depths=depths).eval()({"video": video})["mask"][0, 1].square().sum().backward()
+    assert {frame for frame in range(3) if video.grad[0, frame].any()} == seen
+    assert not video.grad[1].any()
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        ({"encoder": "resnet8"}, "timm has no such model. Did you mean"),
+        ({"encoder": "test_vit"}, "gives no feature pyramid"),
+        ({"encoder": "test_resnet", "details": 8}, "needs no details"),
+    ],
+)
+def test_what_cannot_be_built_is_refused(settings, message):
+    with pytest.raises(ConfigError, match=message):
+        vivim(**settings)
+
+
+def test_timm_weights_need_a_timm_encoder():
+    segformer = vivim("", depths=(1, 1, 1, 1), widths=(4, 4, 8, 8), heads=(1, 1, 2, 2))
+    with pytest.raises(CheckpointError, match=r"Set model\.encoder"):
+        import_timm({}, segformer)

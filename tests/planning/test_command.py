@@ -1,0 +1,102 @@
+"""``medvid-run --model M --data FOLDER`` plans, says so, and records it."""
+
+import json
+from dataclasses import replace
+
+import pytest
+import timm
+import torch
+from safetensors.torch import save_file
+
+from medvid_core import load_model, plugins, published
+from medvid_core.compose import compose
+from medvid_core.errors import CheckpointError
+from medvid_core.plan import Plan
+from medvid_standard.planning.survey import survey
+
+QUICK = ("train.max_steps=1", "clip.size=[32,32]", "evaluate.overlays=0")
+
+
+@pytest.fixture
+def offline(monkeypatch, tmp_path):
+    def fail(weights, path):
+        raise CheckpointError(f"{weights.name} cannot be downloaded: no connection.")
+
+    monkeypatch.setenv("TORCH_HOME", str(tmp_path / "torch"))
+    monkeypatch.setattr(published, "download", fail)
+
+
+@pytest.fixture
+def served(monkeypatch, tmp_path):
+    """Stand in for the download of ResNet-18; return the state."""
+    state = timm.create_model("resnet18").state_dict()
+    save_file(state, tmp_path / "resnet18.safetensors")
+    monkeypatch.setattr(published.Found, "fetch", lambda self, agreed=False: tmp_path / "resnet18.safetensors")
+    return state
+
+
+def printed(medvid, capsys, *words):
+    medvid(*words, "--print-config")
+    lines = capsys.readouterr().out.splitlines()
+    return dict(line.partition("  #")[0].strip().split("=", 1) for line in lines if not line.startswith("#"))
+
+
+def test_the_survey_measures_the_data(vtus):
+    found = survey(compose(plugins.registry(), "vivim", str(vtus()), plan=Plan()))
+    assert replace(found, outputs=(), smallest=None) == replace(
+        found,
+        **{"outputs": (), "smallest": None, "level": "pixel", "videos": 4, "patients": 4, "test": 0.25},
+        **{"length": 5, "labelled": 5, "fps": None, "size": (36, 40), "aspect": 40 / 36, "counts": ()},
+    )
+    assert found.smallest == pytest.approx(16 * 18 / (36 * 40))
+
+
+@pytest.mark.parametrize(
+    ("words", "preset"),
+    [
+        ((), "auto"),
+        (("train.epochs=3", "model.scan_backend=auto"), "auto"),
+        (("--weights", "random"), "auto"),
+        (("preset=auto", "--weights", "resnet50"), "auto"),
+        (("preset=small",), "small"),
+        (("model.variant=mit_b0",), "full"),
+        (("--weights", "resnet18"), "full"),
+    ],
+)
+def test_when_auto_is_the_default(medvid, capsys, vtus, offline, words, preset):
+    assert printed(medvid, capsys, "--model", "vivim", "--data", vtus(), *words)["preset"] == preset
+
+
+def test_a_file_without_a_preset_keeps_its_meaning(medvid, capsys, vtus, tmp_path):
+    (tmp_path / "own.yaml").write_text("train:\n  epochs: 3\n")
+    words = ("--model", "vivim", "--data", vtus(), "--config", tmp_path / "own.yaml")
+    assert printed(medvid, capsys, *words)["preset"] == "full"
+    assert printed(medvid, capsys, *words, "preset=auto")["model.encoder"] == "resnet18"
+
+
+def test_a_planned_run_starts_from_its_weights_and_can_be_repeated(medvid, capsys, vtus, served, tmp_path):
+    run, again = tmp_path / "run", tmp_path / "again"
+    medvid("--model", "vivim", "--data", vtus(), *QUICK, "optimizer.lr=1e-9", "schedule.final_lr=0", "--out", run)
+    shown = capsys.readouterr().err
+    assert "plan     validation: none, and the last weights are kept" in shown
+    record = json.loads((run / "run.json").read_text())
+    assert (record["preset"], record["weights"]["name"], record["plan"]["weights"]) == ("auto", "resnet18", "resnet18")
+    assert record["origins"]["clip.frames"] == "plan: clips"
+    trained = load_model(run).state_dict()
+    torch.testing.assert_close(trained["encoder.net.conv1.weight"], served["conv1.weight"])
+    medvid("--config", run / "config.yaml", "--out", again)
+    torch.testing.assert_close(load_model(again).state_dict(), trained, rtol=0, atol=0)
+    medvid("evaluate", run, "--out", tmp_path / "scores")
+    assert (tmp_path / "scores" / "cases.csv").is_file()
+
+
+def test_offline_the_run_says_what_it_could_not_get(medvid, capsys, vtus, offline, tmp_path):
+    medvid("--model", "unet", "--data", vtus(), *QUICK, "--out", tmp_path / "run")
+    note = "could not get the weights resnet18, so expect a worse model. resnet18 cannot be downloaded: no connection."
+    assert note in capsys.readouterr().err
+    assert note in (tmp_path / "run" / "report.html").read_text("utf-8")
+    assert json.loads((tmp_path / "run" / "run.json").read_text())["plan"]["weights"] == ""
+
+
+def test_a_model_without_candidates_refuses_auto(refused):
+    assert "has no preset 'auto'" in refused("--model", "sam3-video", "preset=auto", "--print-config")

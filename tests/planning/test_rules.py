@@ -1,0 +1,184 @@
+"""A plan follows from properties of the data and the machine."""
+
+from dataclasses import replace
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from medvid_core import OutputSpec, plugins
+from medvid_core.compose import compose, user_settings
+from medvid_core.errors import CheckpointError
+from medvid_core.plan import Plan, PlanRequest
+from medvid_core.specs import ModelSpec
+from medvid_standard.planning.planner import plan_for
+from medvid_standard.planning.survey import Machine, Survey
+
+HEART = OutputSpec(name="mask", task="segmentation", classes=("background", "lv", "myo"))
+NODULE = OutputSpec(name="mask", task="segmentation", classes=("nodule",))
+LABEL = OutputSpec(name="label", task="classification", classes=("a", "b", "c"))
+NUMBER = OutputSpec(name="size", task="regression", classes=("size",))
+
+MASKS = Survey(
+    outputs=(HEART,),
+    level="pixel",
+    videos=300,
+    patients=300,
+    test=0.2,
+    val=0.15,
+    val_fixed=False,
+    length=60,
+    mean_length=60,
+    labelled=60,
+    fps=30.0,
+    even=True,
+    size=(256, 256),
+    aspect=1.0,
+    smallest=0.05,
+)
+CLASSES = replace(MASKS, outputs=(LABEL,), level="clip", smallest=None, counts=(100, 100, 100), length=300)
+LAPTOP = Machine(device="cpu", processes=1, cores=2, minutes=15)
+SERVER = Machine(device="cuda", processes=4, cores=32, minutes=120)
+
+
+def planned(data, *words, model="vivim", machine=LAPTOP, lacking=(), **more):
+    """Return the plan, and the configuration that it gives."""
+
+    def obtain(name):
+        if name in lacking:
+            raise CheckpointError(f"No connection to get {name}.")
+
+    registry = plugins.registry()
+    dataset = "echo-phantom" if data.level == "pixel" else "motion-phantom"
+    draft = compose(registry, model, dataset, words, plan=Plan())
+    request = PlanRequest(draft=draft, given=user_settings(words, None), **{"obtain": obtain, **more})
+    plan = plan_for(request, data, machine)
+    listed = next((each for each in draft.model.card.weights if each.name == plan.weights), None)
+    return plan, compose(registry, model, dataset, words, None, listed, plan).config
+
+
+def reason(plan, topic):
+    return next(choice.reason for choice in plan.choices if choice.topic == topic)
+
+
+def test_a_clip_is_no_longer_than_the_videos():
+    plan, config = planned(replace(MASKS, length=2, mean_length=2, labelled=2))
+    assert (config.preset, config.clip.frames, config.clip.stride) == ("auto", 2, 1)
+    assert reason(plan, "clips") == "2 frames at stride 1: videos have 2 frames at 30 fps, and a clip holds them all"
+
+
+@pytest.mark.parametrize(("fps", "stride"), [(1.0, 1), (30.0, 2), (60.0, 4)])
+def test_the_stride_follows_the_frame_rate(fps, stride):
+    assert planned(replace(MASKS, fps=fps))[1].clip.stride == stride
+
+
+def test_visits_are_never_skipped():
+    assert planned(replace(MASKS, even=False))[1].clip.stride == 1
+
+
+def test_frames_keep_their_proportions_in_millimetres_and_are_not_enlarged():
+    height, width = planned(replace(MASKS, aspect=2.0))[1].clip.size
+    assert width / height == pytest.approx(2, rel=0.15)
+    assert planned(replace(MASKS, size=(128, 128)), machine=SERVER, model="unet")[1].clip.size[0] <= 224
+    assert planned(replace(MASKS, size=(128, 128), patients=40), machine=SERVER)[1].clip.size == (128, 128)
+
+
+def test_a_small_structure_gets_larger_frames():
+    data = replace(MASKS, size=(1024, 1024), videos=40, length=6, mean_length=6, labelled=6)
+    plan, config = planned(replace(data, smallest=0.001))
+    assert config.clip.size > planned(data)[1].clip.size
+    assert "the smallest class covers only 0.1 % of a frame" in reason(plan, "size")
+
+
+def test_more_time_buys_more():
+    short, long = (planned(MASKS, machine=replace(LAPTOP, minutes=minutes))[1] for minutes in (15, 240))
+    assert long.clip.size > short.clip.size
+    assert long.train.max_steps is None
+    assert planned(MASKS, machine=SERVER)[0].weights == "resnet50"
+    assert planned(MASKS)[0].weights == "resnet18"
+
+
+def test_a_budget_that_is_too_small_is_said():
+    plan, config = planned(MASKS, machine=replace(LAPTOP, minutes=0.2))
+    assert config.train.max_steps < 100
+    assert plan.notes[0].endswith("give it more with train.minutes")
+
+
+def test_few_patients_do_not_choose_the_checkpoint():
+    few = replace(MASKS, patients=26)
+    assert planned(few)[1].split.val == 0
+    assert planned(few, "split.val=0.2")[1].split.val == 0.2
+    assert planned(few, searches=True)[1].split.val == 0.15
+    config = planned(replace(few, val_fixed=True))[1]
+    assert config.train.evaluate_every == config.train.epochs
+    assert planned(replace(MASKS, patients=3000, videos=3000))[1].split.val == 0.01
+
+
+def test_augmentation_keeps_labels_true():
+    assert planned(replace(MASKS, patients=20))[1].augment.horizontal_flip == 0
+    assert planned(replace(MASKS, patients=20, outputs=(NODULE,)))[1].augment.horizontal_flip == 0.5
+    assert planned(MASKS)[1].augment.vertical_flip == 0  # the recipe's 0.5 does not show through
+    numbers = replace(CLASSES, outputs=(NUMBER,), counts=())
+    augment = planned(numbers, model="cnn-mamba", obtain=None)[1].augment
+    assert (augment.scale, augment.rotation_deg) == (0, 10)
+
+
+def test_unbalanced_classes_count_alike():
+    weights = planned(replace(CLASSES, counts=(200, 80, 20)), model="cnn-mamba", obtain=None)[1].loss.config
+    assert weights.class_weights == (0.5, 1.25, 5.0)
+    assert planned(CLASSES, model="cnn-mamba", obtain=None)[1].loss.config.class_weights == ()
+
+
+def test_a_long_video_is_scored_on_few_windows():
+    assert 1 <= planned(replace(CLASSES, mean_length=3000), model="cnn-mamba")[1].clip.windows <= 4
+
+
+def test_the_users_settings_win_and_the_plan_follows_them():
+    plan, config = planned(MASKS, "clip.size=[64,64]", "optimizer.lr=0.1", "loss=focal", "augment.preset=none")
+    assert (config.clip.size, config.optimizer.lr, config.loss.name) == ((64, 64), 0.1, "focal")
+    assert config.augment.rotation_deg == 0
+    assert reason(plan, "size") == "clip.size as set by you"
+    assert reason(plan, "augmentation") == "augment.preset as set by you"
+    assert config.train.epochs > planned(MASKS)[1].train.epochs or config.train.max_steps > 1000
+
+
+def test_weights_that_cannot_be_had_are_named():
+    plan, config = planned(MASKS, lacking=("resnet18",))
+    assert (plan.weights, config.model.config.encoder) == ("", "resnet18")
+    assert plan.notes == (
+        "could not get the weights resnet18, so expect a worse model. No connection to get resnet18.",
+    )
+
+
+def test_another_encoder_does_not_get_these_weights():
+    plan, config = planned(MASKS, "preset=auto", "model.encoder=convnext_atto")
+    assert (plan.weights, config.model.config.encoder) == ("", "convnext_atto")
+
+
+WITH_CANDIDATES = [spec for spec in plugins.registry().specs(ModelSpec) if spec.candidates]
+
+
+@pytest.mark.parametrize("spec", WITH_CANDIDATES, ids=lambda spec: spec.name)
+@settings(max_examples=4, derandomize=True)
+@given(
+    patients=st.integers(1, 5000),
+    length=st.integers(1, 5000),
+    size=st.tuples(st.integers(16, 2200), st.integers(16, 2200)),
+    fps=st.one_of(st.none(), st.floats(0.1, 200)),
+    machine=st.sampled_from([LAPTOP, SERVER, replace(LAPTOP, processes=3, cores=3)]),
+)
+def test_any_data_get_a_valid_plan_that_survives_its_record(spec, patients, length, size, fps, machine):
+    base = MASKS if {"segmentation", "points"} & set(spec.tasks) else CLASSES
+    output = replace(base.outputs[0], task=spec.tasks[0])
+    data = replace(base, outputs=(output,), patients=patients, videos=patients, fps=fps, size=size)
+    data = replace(data, length=length, mean_length=length, labelled=length, aspect=size[1] / size[0])
+    plan, config = planned(data, model=spec.name, machine=machine)
+    assert Plan.from_dict(plan.to_dict()) == plan
+    assert config.train.batch_size % machine.processes == 0
+    assert not any(side % spec.clip.multiple for side in config.clip.size)
+
+
+@pytest.mark.parametrize("spec", WITH_CANDIDATES, ids=lambda spec: spec.name)
+def test_candidates_name_listed_weights_and_one_needs_none(spec):
+    assert {each.weights for each in spec.candidates} - {""} <= {each.name for each in spec.card.weights}
+    assert not spec.candidates[-1].weights
