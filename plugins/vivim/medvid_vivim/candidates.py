@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from medvid_core.specs import Candidate, Settings, Weights
-from medvid_standard.unet.candidates import LARGE, RANDOM, USUAL
+from medvid_standard.unet.candidates import LARGE, RANDOM, SMALL, USUAL
 from medvid_standard.unet.candidates import WEIGHTS as TIMM_WEIGHTS
 
 _SEGFORMER = "nvidia/segformer-b3-finetuned-ade-512-512"
@@ -33,12 +33,12 @@ _LIGHT: Settings = {"model.mamba_depths": (0, 0, 1, 1), "model.state_size": 8, "
 
 
 def _with_mamba(base: Candidate, layers: Settings, frames: int, cost: float) -> Candidate:
-    summary = f"{base.summary}, with Mamba layers over the clip"
+    summary = f"Mamba layers on {base.summary}"
     settings = {**base.settings, "loss": "dice-ce", **layers}
     return replace(base, summary=summary, settings=settings, frames=frames, cost=base.cost + cost)
 
 
 CANDIDATES = (
-    _with_mamba(LARGE, {"model.mamba_depths": (1, 1, 1, 1)}, frames=8, cost=1.8),
-    *(_with_mamba(base, _LIGHT, frames=3, cost=0.5) for base in (USUAL, RANDOM)),
+    *(_with_mamba(base, {"model.mamba_depths": (1, 1, 1, 1)}, frames=5, cost=1.8) for base in (LARGE, USUAL)),
+    *(_with_mamba(base, _LIGHT, frames=3, cost=0.5) for base in (SMALL, RANDOM)),
 )

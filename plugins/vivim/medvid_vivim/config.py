@@ -66,6 +66,8 @@ class VivimConfig:
         encoder: a timm network with a feature pyramid, such as ``resnet18``, in place of SegFormer; empty: SegFormer.
             The Mamba layers then follow its four coarsest levels, and the decoder is U-Net's, with ``decoder_width``
             channels (None: 32) at a quarter of the frame's size. SegFormer's sizes and dropouts have no effect.
+        coarsest: the last level of ``encoder`` reduces the frame by this factor: 32, or 16, which saves a third of the
+            time and suits small frames.
     """
 
     variant: str = "mit_b3"
@@ -91,8 +93,11 @@ class VivimConfig:
     frames: int | None = None
     scan_backend: str = "auto"
     encoder: str = ""
+    coarsest: int = 32
 
     def __post_init__(self) -> None:
+        if self.coarsest not in (16, 32):
+            raise ConfigError(f"model.coarsest={self.coarsest} must be 16 or 32.")
         if self.encoder and (self.edge or self.details):
             raise ConfigError(
                 f"model.encoder={self.encoder} has no edge branch and needs no details. Set model.edge=false and "

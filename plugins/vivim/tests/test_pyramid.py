@@ -18,13 +18,16 @@ def vivim(encoder, **settings):
     return build(config, OUTPUTS)
 
 
+@pytest.mark.parametrize("coarsest", [16, 32])
 @pytest.mark.parametrize("encoder", ["test_resnet", "test_convnext", "test_efficientnet"])
-def test_the_encoder_computes_what_timm_does_and_all_of_it_learns(encoder):
-    theirs, ours = timm.create_model(encoder).eval(), vivim(encoder).eval()
+def test_the_encoder_computes_what_timm_does_and_all_of_it_learns(encoder, coarsest):
+    theirs, ours = timm.create_model(encoder).eval(), vivim(encoder, coarsest=coarsest).eval()
     report = import_timm(theirs.state_dict(), ours)
-    assert {reason for _, reason in report.dropped} == {"timm's classifier"}
+    assert {reason for _, reason in report.dropped} == {"beyond the encoder's last level"}
     video = torch.randn(1, 2, 3, 40, 52)
-    maps = [net.forward_intermediates(video[0], intermediates_only=True) for net in (ours.encoder.net, theirs)]
+    levels = {"indices": ours.encoder.indices, "intermediates_only": True}
+    maps = [net.forward_intermediates(video[0], **levels) for net in (ours.encoder.net, theirs)]
+    assert maps[0][-1].shape[2] == {16: (2, 3), 32: (1, 2)}[coarsest][encoder != "test_convnext"]
     torch.testing.assert_close(*maps)
     logits = ours({"video": video})["mask"]
     assert logits.shape == (1, 2, 3, 40, 52)

@@ -25,6 +25,7 @@ class Pyramid(nn.Module):
         channels: of the frames.
         width: channels of the level at a quarter of the frame's size. They double from level to level, up to four
             times as many.
+        coarsest: levels that reduce the frame by more than this factor are left out, with their stages.
 
     Attributes:
         net: timm's network, under timm's parameter names.
@@ -34,7 +35,7 @@ class Pyramid(nn.Module):
         ConfigError: timm has no such network, or it gives no pyramid.
     """
 
-    def __init__(self, name: str, channels: int, width: int) -> None:
+    def __init__(self, name: str, channels: int, width: int, coarsest: int = 32) -> None:
         import timm  # takes seconds, and networks without such an encoder do not need it
 
         super().__init__()
@@ -44,7 +45,7 @@ class Pyramid(nn.Module):
             )
         self.net = timm.create_model(name, pretrained=False, in_chans=channels)
         whole = set(self.net.state_dict())
-        levels = _levels(self.net, channels)
+        levels = [level for level in _levels(self.net, channels) if level[2] <= coarsest]
         if len(levels) < LEAST_LEVELS:
             raise ConfigError(
                 f"model.encoder={name!r} gives no feature pyramid. Choose a network whose stages halve the frame, such "
@@ -128,7 +129,7 @@ def import_timm(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
         model,
         {inside + key: value for key, value in state.items()},
         source="timm",
-        dead={inside + key: "timm's classifier" for key in pyramid.pruned},
+        dead={inside + key: "beyond the encoder's last level" for key in pyramid.pruned},
         fresh=[*(key for key in model.state_dict() if not key.startswith(inside)), "*.num_batches_tracked"],
         hint=hint,
     )

@@ -48,10 +48,11 @@ def plan_for(request: PlanRequest, data: Survey, machine: Machine) -> Plan:
     for candidate in candidates:
         schedule, why_size = _schedule(request, data, machine, candidate, val)
         last = candidate is candidates[-1]
+        later = candidates[candidates.index(candidate) + 1 :]
         if not last and patients < candidate.least_patients:
-            passed.append(f"{candidate.summary} needs {candidate.least_patients} training patients")
-        elif not last and not schedule.affordable:
-            passed.append(f"{candidate.summary} needs more than {machine.minutes:g} minutes here")
+            passed.append(f"With {candidate.least_patients} training patients it would be {candidate.summary}")
+        elif not schedule.affordable and any(_cheaper(other, candidate) for other in later):
+            passed.append(f"With more time it would be {candidate.summary}")
         elif candidate.weights not in lacking:
             try:
                 if candidate.weights and request.obtain is not None:
@@ -68,7 +69,7 @@ def plan_for(request: PlanRequest, data: Survey, machine: Machine) -> Plan:
             f"{candidate.least_steps}: give it more with train.minutes"
         )
     own = {key: value for key, value in candidate.settings.items() if key not in _foreign(request, candidate)}
-    network = Choice("network", "; ".join([candidate.summary, *passed[-1:]]), {"metrics": ("auto",), **own})
+    network = Choice("network", ". ".join([candidate.summary, *passed[-1:]]), {"metrics": ("auto",), **own})
     choices = [
         validation,
         *_clips(schedule, why_size),
@@ -79,6 +80,12 @@ def plan_for(request: PlanRequest, data: Survey, machine: Machine) -> Plan:
     made = [_without(choice, schedule.fixed, request.given) for choice in choices if choice is not None]
     weights = candidate.weights if request.obtain is not None else ""
     return Plan((_without(network, request.given, request.given), *made), weights, tuple(notes))
+
+
+def _cheaper(one: Candidate, other: Candidate) -> bool:
+    """Whether less time does for a candidate. The same network with random weights is no way out of a tight budget."""
+    least = [each.cost * each.least_steps * each.sides[0] ** 2 for each in (one, other)]
+    return least[0] < least[1] or one.encoder_cost < other.encoder_cost
 
 
 def _needs_validation(request: PlanRequest, data: Survey) -> bool:

@@ -35,11 +35,20 @@ USUAL = Candidate(
     summary="ResNet-18 pretrained on ImageNet",
     weights="resnet18",
     settings={**_RECIPE, "model.encoder": "resnet18"},
-    sides=(96, 128, 160, 192, 224, 256, 320),
+    sides=(224, 256, 320),
     frames=1,
     cost=5.0,
-    least_steps=100,
+    least_steps=4000,
 )
-RANDOM = replace(USUAL, summary="ResNet-18 with random weights", weights="")
+SMALL = Candidate(
+    summary="ResNet-18 pretrained on ImageNet, without its last stage",
+    weights="resnet18",
+    settings={**USUAL.settings, "model.coarsest": 16},
+    sides=(96, 128, 160, 192, 224),
+    frames=1,
+    cost=5.0,
+    least_steps=500,
+)
+RANDOM = replace(SMALL, summary="ResNet-18 with random weights, without its last stage", weights="")
 
-CANDIDATES = (LARGE, USUAL, RANDOM)
+CANDIDATES = (LARGE, USUAL, SMALL, RANDOM)

@@ -23,6 +23,8 @@ class UNetConfig:
         encoder: a timm network with a feature pyramid, such as ``resnet18``, as the way down; empty: residual units.
             The first of ``channels`` is then the decoder's width at a quarter of the image's size; the others,
             ``residual_units`` and ``dropout`` have no effect.
+        coarsest: the last level of ``encoder`` reduces the frame by this factor: 32, or 16, which saves a third of the
+            time and suits small frames.
     """
 
     in_channels: int = 3
@@ -32,8 +34,10 @@ class UNetConfig:
     time: str = "none"
     neighbours: int = 2
     encoder: str = ""
+    coarsest: int = 32
 
     def __post_init__(self) -> None:
+        check_setting(self.coarsest in (16, 32), "model.coarsest", self.coarsest, "16 or 32")
         check_setting(not self.encoder or self.time == "none", "model.time", self.time, "none with model.encoder")
         check_setting(self.time in TIME, "model.time", self.time, f"one of {', '.join(TIME)}")
         check_setting(self.neighbours >= 0, "model.neighbours", self.neighbours, "0 or more")
