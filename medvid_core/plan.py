@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from medvid_core.specs import Settings, Weights
+from medvid_core.specs import Settings
 
 if TYPE_CHECKING:
     from medvid_core.compose import Composed
@@ -70,7 +70,7 @@ class PlanRequest:
 
     draft: Composed
     given: Settings
-    obtain: Callable[[str], Weights] | None
+    obtain: Callable[[str], object] | None
     folds: int = 0
     searches: bool = False
 

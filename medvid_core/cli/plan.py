@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import argparse
+import functools
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from medvid_core import plugins
@@ -17,10 +19,27 @@ _SAME_NETWORK = ("model.name", "model.scan_backend")
 """Settings of a model that do not choose an architecture."""
 
 
-def settle_start(
+@dataclass(frozen=True)
+class Outset:
+    """What a run starts from.
+
+    Attributes:
+        weights: the file of its initial weights; None for random ones.
+        source: the importer that reads it; None for a model file of medvid.
+        listed: their origin, terms and settings.
+        plan: of ``preset=auto``.
+    """
+
+    weights: Path | None = None
+    source: str | None = None
+    listed: Weights | None = None
+    plan: Plan | None = None
+
+
+def settle_outset(
     arguments: argparse.Namespace, earlier: Path | None = None, folds: int = 0, searches: bool = False
-) -> tuple[Weights | None, Plan | None]:
-    """Turn ``arguments.weights`` into a file, as `settle_weights` does; return its entry, and the plan if there is one.
+) -> Outset:
+    """Get the weights that the options name or, with ``preset=auto``, make the plan and get its weights.
 
     Args:
         arguments: of ``train``, or of a command with the same options.
@@ -35,46 +54,39 @@ def settle_start(
     model = chosen_model(registry, arguments.model, arguments.settings, arguments.config)
     given = user_settings(arguments.settings, arguments.config)
     random = arguments.weights == Path(RANDOM) and not arguments.weights.exists()
-    if random:
-        arguments.weights = None
-    free = arguments.weights is None and not random
-    listed = settle_weights(arguments)
+    theirs = _settled(arguments, None if random else arguments.weights, arguments.source)
+    free = theirs.weights is None and not random
+    obtain = functools.cache(lambda name: _settled(arguments, Path(name)))
+
+    def following(plan: Plan | None) -> Outset:
+        return replace(obtain(plan.weights) if free and plan and plan.weights else theirs, plan=plan)
+
     if arguments.config is not None and is_complete(arguments.config):
-        stored = _plan_of(arguments.config.parent)  # its settings are in the file, its weights are not
-        return _named(arguments, stored.weights) if stored and stored.weights and free else listed, None
-    if not _wants_plan(arguments, model, given):
-        return listed, None
+        # a planned run's file holds the settings, and its record names the weights
+        return replace(following(_plan_of(arguments.config.parent)), plan=None)
+    if not wants_plan(model, given, arguments.data, chosen=bool(theirs.weights or arguments.config)):
+        return theirs
     if earlier is not None and (earlier / "run.json").is_file():
-        plan = _plan_of(earlier)
-        if plan is not None or "preset" not in given:
-            return _named(arguments, plan.weights) if plan and plan.weights and free else listed, plan
-    request = PlanRequest(
-        draft=compose(registry, arguments.model, arguments.data, arguments.settings, arguments.config, listed, Plan()),
-        given=given,
-        obtain=(lambda name: _named(arguments, name)) if free else None,
-        folds=folds,
-        searches=searches,
-    )
+        before = _plan_of(earlier)
+        if before is not None or "preset" not in given:
+            return following(before)
+    words, file = arguments.settings, arguments.config
+    draft = compose(registry, arguments.model, arguments.data, words, file, theirs.listed, Plan())
+    request = PlanRequest(draft=draft, given=given, obtain=obtain if free else None, folds=folds, searches=searches)
     plan = registry.manager.hook.medvid_plan(request=request)
     if plan is None:
         raise ConfigError("preset=auto needs a plugin that makes plans. Install medvid-standard, or set preset=full.")
-    if not free:
-        return listed, plan
-    if plan.weights:
-        return _named(arguments, plan.weights), plan
-    arguments.weights = arguments.source = None
-    return None, plan
+    return following(plan)
 
 
-def _wants_plan(arguments: argparse.Namespace, model: ModelSpec, given: Settings) -> bool:
-    """Whether ``preset=auto`` is named, or the data are given and neither weights, architecture nor a file are."""
+def wants_plan(model: ModelSpec, given: Settings, data: str | None, chosen: bool = False) -> bool:
+    """Whether ``preset=auto`` is named, or data are given and no architecture is; ``chosen``: weights or a file are."""
     if not model.candidates or AUTO_PRESET in model.presets:
         return False
     if given.get("preset"):
         return bool(given["preset"] == AUTO_PRESET)
     architecture = any(key.startswith("model.") and key not in _SAME_NETWORK for key in given)
-    data = arguments.data or given.get("dataset.root")
-    return bool(data) and not (architecture or arguments.weights or arguments.config)
+    return bool(data or given.get("dataset.root")) and not architecture and not chosen
 
 
 def _plan_of(run: Path) -> Plan | None:
@@ -88,9 +100,8 @@ def _plan_of(run: Path) -> Plan | None:
         raise CheckpointError(f"The plan in {run / 'run.json'} is damaged: {error}. Restore the file.") from error
 
 
-def _named(arguments: argparse.Namespace, name: str) -> Weights:
-    """Settle weights of the model's card as if ``--weights NAME`` had been given."""
-    arguments.weights, arguments.source = Path(name), None
-    listed = settle_weights(arguments)
-    assert listed is not None
-    return listed
+def _settled(arguments: argparse.Namespace, weights: Path | None, source: str | None = None) -> Outset:
+    """Find and fetch weights as if ``--weights`` and ``--source`` had named them."""
+    options = argparse.Namespace(**{**vars(arguments), "weights": weights, "source": source})
+    listed = settle_weights(options)
+    return Outset(options.weights, options.source, listed)

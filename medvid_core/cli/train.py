@@ -14,7 +14,7 @@ import sys
 from pathlib import Path
 
 from medvid_core import plugins
-from medvid_core.cli.plan import settle_start
+from medvid_core.cli.plan import Outset, settle_outset
 from medvid_core.cli.weights import add_weights
 from medvid_core.compose import compose
 from medvid_core.errors import ConfigError, printable
@@ -60,8 +60,10 @@ def run(arguments: argparse.Namespace) -> None:
         if arguments.data:  # moved: the same data set, whatever else might read the folder
             arguments.settings.append(f"dataset.root={json.dumps(arguments.data, ensure_ascii=False)}")
             arguments.data = None
-    listed, plan = settle_start(arguments) if arguments.resume is None else (None, None)
-    composed = compose(registry, arguments.model, arguments.data, arguments.settings, config_file, listed, plan)
+    outset = settle_outset(arguments) if arguments.resume is None else Outset()
+    composed = compose(
+        registry, arguments.model, arguments.data, arguments.settings, config_file, outset.listed, outset.plan
+    )
     if arguments.print_config:
         print(printable(composed.explain()))
         return
@@ -76,6 +78,6 @@ def run(arguments: argparse.Namespace) -> None:
         arguments.out,
         arguments.resume,
         arguments.expect_processes,
-        arguments.weights,
-        arguments.source,
+        outset.weights,
+        outset.source,
     )

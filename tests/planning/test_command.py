@@ -94,9 +94,40 @@ def test_offline_the_run_says_what_it_could_not_get(medvid, capsys, vtus, offlin
     medvid("--model", "unet", "--data", vtus(), *QUICK, "--out", tmp_path / "run")
     note = "could not get the weights resnet18, so expect a worse model. resnet18 cannot be downloaded: no connection."
     assert note in capsys.readouterr().err
-    assert note in (tmp_path / "run" / "report.html").read_text("utf-8")
+    report = (tmp_path / "run" / "report.html").read_text("utf-8")
+    assert note[1:] in report
+    assert "none, and the last weights are kept" in report
     assert json.loads((tmp_path / "run" / "run.json").read_text())["plan"]["weights"] == ""
 
 
 def test_a_model_without_candidates_refuses_auto(refused):
     assert "has no preset 'auto'" in refused("--model", "sam3-video", "preset=auto", "--print-config")
+
+
+def test_a_cross_validation_keeps_its_plan_on_another_machine(medvid, vtus, served, monkeypatch, tmp_path):
+    words = ("cv", "--model", "unet", "--data", vtus(), *QUICK, "--folds", "2", "--out", tmp_path / "cv")
+    medvid(*words, "--max-folds", "1", "--resamples", "100")
+    monkeypatch.setattr("medvid_standard.planning.survey.SCALING", 0.0)
+    monkeypatch.setattr("medvid_standard.planning.survey.MINUTES", {"cpu": 1.0, "mps": 1.0, "cuda": 1.0})
+    medvid(*words, "--resamples", "100")
+    first, second = (json.loads((tmp_path / "cv" / fold / "run.json").read_text()) for fold in ("fold0", "fold1"))
+    assert first["plan"] == second["plan"]
+    assert second["weights"]["name"] == "resnet18"
+
+
+@pytest.mark.slow
+def test_a_comparison_plans_each_model_on_the_same_split(medvid, vtus, served, tmp_path):
+    words = ("compare", "--models", "vivim,unet", "--data", vtus(), *QUICK, "--no-cost", "--out", tmp_path / "both")
+    medvid(*words)
+    medvid(*words)  # accepts its own runs
+    runs = [tmp_path / "both" / model / "seed0" for model in ("vivim", "unet")]
+    assert [json.loads((run / "run.json").read_text())["weights"]["name"] for run in runs] == ["resnet18"] * 2
+    assert len({(run / "splits.json").read_text() for run in runs}) == 1
+
+
+@pytest.mark.slow
+def test_a_cross_validation_begun_without_a_plan_continues_without(medvid, capsys, vtus, offline, tmp_path):
+    words = ("cv", "--model", "unet", "--data", vtus(), *QUICK, "--folds", "2", "--out", tmp_path / "cv")
+    medvid(*words, "preset=full", "--max-folds", "1")
+    medvid(*words)
+    assert json.loads((tmp_path / "cv" / "fold1" / "run.json").read_text())["preset"] == "full"

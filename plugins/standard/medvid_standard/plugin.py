@@ -79,6 +79,7 @@ def medvid_models() -> list[ModelSpec]:
 
 
 def _unet() -> ModelSpec:
+    from medvid_standard.pretrained import TIMM
     from medvid_standard.unet.candidates import CANDIDATES, IMPORTER, WEIGHTS
 
     return ModelSpec(
@@ -89,6 +90,7 @@ def _unet() -> ModelSpec:
         clip=ClipSpec(frames=5, size=(256, 256), multiple=16),
         candidates=CANDIDATES,
         importers={"timm": IMPORTER},
+        recognises=TIMM,
         shard_units=("ResidualUnit", "BasicBlock", "Bottleneck"),
         presets={
             "tiny": {"model.channels": (4, 8), "clip.frames": 3, "clip.size": (32, 32), "train.batch_size": 2},

@@ -121,6 +121,7 @@ _HEADS = ("encoder.narrow.", "decoder.", "details.", "outlines.", "out.", "edgeo
 @hookimpl
 def medvid_models() -> list[ModelSpec]:
     """Vivim."""
+    from medvid_standard.pretrained import TIMM
     from medvid_vivim.candidates import CANDIDATES, WEIGHTS
 
     return [
@@ -145,6 +146,7 @@ def medvid_models() -> list[ModelSpec]:
                 "segformer": "medvid_vivim.importer:import_segformer",
                 "timm": "medvid_standard.layers.pyramid:import_timm",
             },
+            recognises=TIMM,
             upstream_config="medvid_vivim.config:from_upstream",
             trainable={
                 "decoder": _HEADS,

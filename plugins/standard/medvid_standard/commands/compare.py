@@ -12,6 +12,8 @@ import os
 from pathlib import Path
 
 from medvid_core import plugins
+from medvid_core.cli.plan import Outset, settle_outset, wants_plan
+from medvid_core.compose import chosen_model, user_settings
 from medvid_core.errors import ConfigError, printable
 
 
@@ -21,6 +23,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--data", metavar="NAME|PATH", help="with --models: a data set by name, or a folder or file")
     parser.add_argument("--seeds", metavar="N", type=int, default=1, help="with --models: runs of each (default: 1)")
     parser.add_argument("--out", metavar="DIR", type=Path, required=True, help="where to write")
+    parser.add_argument("--yes", action="store_true", help="with --models: accept terms and download weights unasked")
     parser.add_argument("--no-cost", action="store_true", help="do not measure time, memory and energy")
     parser.add_argument(
         "--resamples", metavar="N", type=int, default=2000, help="resamples of patients (default: 2000)"
@@ -51,13 +54,37 @@ def run(arguments: argparse.Namespace) -> None:
     with reserved(front, arguments.out) as out:
         if models:
             registry = plugins.registry()
-            runs = train_missing(models, arguments.data, arguments.seeds, settings, out, registry, progress.say)
+            outsets = _outsets(arguments, models, settings, out)
+            runs = train_missing(
+                models, arguments.data, arguments.seeds, settings, out, registry, progress.say, outsets
+            )
         if not front.is_main_process:
             return
         cost = None if arguments.no_cost else CostSettings()
         compare(runs, out, cost, front.device, arguments.resamples, progress.say, load_average)
         print(printable((out / "comparison.md").read_text("utf-8")))
         progress.say(f"wrote    {out / 'comparison.html'}")
+
+
+def _outsets(
+    arguments: argparse.Namespace, models: list[str], settings: list[str], out: Path
+) -> dict[str, Outset] | None:
+    """Return a plan for each model, for the same time budget; None unless all get one."""
+    from medvid_standard.studies.train_many import runs_of
+
+    registry, given = plugins.registry(), user_settings(settings, None)
+    specs = {model: chosen_model(registry, model, settings, None) for model in models}
+    begun = {model: sorted(runs_of(out, registry.name_of("model", specs[model])).glob("seed*")) for model in models}
+    if not all(wants_plan(spec, given, arguments.data) for spec in specs.values()):
+        return None
+    options = {"data": arguments.data, "settings": settings, "yes": arguments.yes, "print_config": False}
+    outsets = {}
+    for model in sorted(models, key=lambda model: not begun[model]):  # one begun without a plan decides for all
+        asked = argparse.Namespace(model=model, config=None, weights=None, source=None, **options)
+        outsets[model] = settle_outset(asked, next(iter(begun[model]), None))
+        if outsets[model].plan is None:
+            return None
+    return outsets
 
 
 def _sorted_out(words: list[str]) -> tuple[list[Path], list[str]]:

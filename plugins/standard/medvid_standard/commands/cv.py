@@ -12,7 +12,9 @@ import argparse
 from pathlib import Path
 
 from medvid_core import plugins
-from medvid_core.cli.weights import add_weights, settle_weights
+from medvid_core.cli.plan import Outset, settle_outset
+from medvid_core.cli.weights import add_weights
+from medvid_core.compose import chosen_model, compose_data
 from medvid_core.errors import ConfigError, printable
 
 
@@ -45,13 +47,12 @@ def run(arguments: argparse.Namespace) -> None:
     """Run ``cv``."""
     if arguments.resamples < 100:
         raise ConfigError(f"--resamples {arguments.resamples} cannot be used: it must be at least 100.")
-    registry, listed = plugins.registry(), settle_weights(arguments)
+    registry, outset = plugins.registry(), _outset(arguments)
     from medvid_standard.studies.cv import CvOptions, cross_validate, explain
 
     if arguments.print_config:
-        print(
-            printable(explain(arguments.model, arguments.data, arguments.settings, registry, arguments.config, listed))
-        )
+        asked = arguments.model, arguments.data, arguments.settings
+        print(printable(explain(*asked, registry, arguments.config, outset.listed, outset.plan)))
         return
     from medvid_core.engine.devices import accelerator
     from medvid_core.engine.progress import Progress
@@ -64,9 +65,10 @@ def run(arguments: argparse.Namespace) -> None:
         final_epochs=arguments.final_epochs,
         resamples=arguments.resamples,
         config_file=arguments.config,
-        weights=arguments.weights,
-        source=arguments.source,
-        listed=listed,
+        weights=outset.weights,
+        source=outset.source,
+        listed=outset.listed,
+        plan=outset.plan,
     )
     progress = Progress(accelerator().is_main_process)
     out, found = cross_validate(
@@ -77,3 +79,21 @@ def run(arguments: argparse.Namespace) -> None:
     write_cv(found, out)
     print(printable((out / "cv.md").read_text("utf-8")))
     progress.say(f"wrote    {out / 'cv.html'}")
+
+
+def _outset(arguments: argparse.Namespace) -> Outset:
+    """Return weights and plan of all folds: planned for the first point of a grid, or as the folder was begun."""
+    from medvid_standard.studies.cv import usual_folder
+    from medvid_standard.studies.cv_folds import DEFAULT_FOLDS
+    from medvid_standard.studies.grid import points_of
+
+    same, points = points_of(arguments.settings)
+    if any("preset=auto" in point.words for point in points):
+        raise ConfigError("preset=auto brings weights of its own, so it cannot be one of several. Run it by itself.")
+    words, out = [*same, *points[0].words], arguments.out
+    if out is None and arguments.data:
+        model = chosen_model(plugins.registry(), arguments.model, words, arguments.config)
+        out = usual_folder(model.name, compose_data(plugins.registry(), arguments.data, words)[0].name)
+    runs = sorted([*out.glob("fold*/run.json"), *out.glob("grid/*/fold*/run.json")]) if out else []
+    first = argparse.Namespace(**{**vars(arguments), "settings": words})
+    return settle_outset(first, runs[0].parent if runs else None, arguments.folds or DEFAULT_FOLDS, len(points) > 1)

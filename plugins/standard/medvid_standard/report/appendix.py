@@ -30,6 +30,7 @@ def environment_section(run: RunData) -> str:
     return section(
         "How it was made",
         _costs(run),
+        details("The plan (preset=auto)", _plan(run)),
         details("Configuration (config.yaml)", _pre(run.config)),
         details("Where each setting came from", _flat(run.record.get("origins"))),
         details("Versions", _flat({**_map(run.record.get("versions")), **_map(run.record.get("plugins"))})),
@@ -66,6 +67,10 @@ def _costs(run: RunData) -> str:
             ("directory", record.get("directory")),
         ]
     )
+
+
+def _plan(run: RunData) -> str:
+    return facts((choice["topic"], choice["reason"]) for choice in _map(run.record.get("plan")).get("choices", ()))
 
 
 def _pre(text: str) -> str:

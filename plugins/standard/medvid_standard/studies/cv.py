@@ -24,6 +24,7 @@ from medvid_core.engine.progress import Progress
 from medvid_core.engine.resume import check_formats
 from medvid_core.engine.train import start_of
 from medvid_core.errors import ConfigError, DataError, MedvidError
+from medvid_core.plan import Plan
 from medvid_core.plugins import Registry
 from medvid_core.specs import Weights
 from medvid_standard.report.rundata import as_float
@@ -66,6 +67,7 @@ class CvOptions:
     weights: Path | None = None
     source: str | None = None
     listed: Weights | None = None
+    plan: Plan | None = None
 
 
 @dataclass(frozen=True)
@@ -98,9 +100,13 @@ class _Job:
 
     def compose(self, words: Sequence[str]) -> Composed:
         """Return the configuration of a run."""
-        return compose(
-            self.plugins, self.model, self.data, [*words, *self.place], self.options.config_file, self.options.listed
-        )
+        file, listed, plan = self.options.config_file, self.options.listed, self.options.plan
+        return compose(self.plugins, self.model, self.data, [*words, *self.place], file, listed, plan)
+
+
+def usual_folder(model: str, dataset: str) -> Path:
+    """Return the folder of a cross-validation that names none."""
+    return Path("runs") / f"cv-{model}-{dataset}"
 
 
 def cross_validate(
@@ -132,14 +138,14 @@ def cross_validate(
     """
     same, points = points_of(settings)
     bases = [
-        compose(plugins, model, data, [*same, *point.words], options.config_file, options.listed) for point in points
+        compose(plugins, model, data, [*same, *point.words], options.config_file, options.listed, options.plan)
+        for point in points
     ]
     first = bases[0]
     _check_options(options, first)
     check_alike(points, bases)
     _check_poolings({base.config.study.pool for base in bases}, options.final)
-    usual = Path("runs") / f"cv-{first.model.name}-{first.dataset.name}"
-    with reserved(accelerator(), out or usual) as folder:
+    with reserved(accelerator(), out or usual_folder(first.model.name, first.dataset.name)) as folder:
         check_formats(folder)
         divided = agree_on_folds(folder, first, options.folds, plugins, progress)
         folds = divided.folds
@@ -182,6 +188,7 @@ def explain(
     plugins: Registry,
     config_file: Path | None,
     listed: Weights | None = None,
+    plan: Plan | None = None,
 ) -> str:
     """Return every setting with its origin, one per line; for a grid, those of each point under its name.
 
@@ -189,7 +196,7 @@ def explain(
         ConfigError: settings that cannot be used.
     """
     same, points = points_of(settings)
-    bases = [compose(plugins, model, data, [*same, *point.words], config_file, listed) for point in points]
+    bases = [compose(plugins, model, data, [*same, *point.words], config_file, listed, plan) for point in points]
     check_alike(points, bases)
     heads = [f"# {point.name}\n" if point.name else "" for point in points]
     return "\n".join(head + composed.explain() for head, composed in zip(heads, bases, strict=True))

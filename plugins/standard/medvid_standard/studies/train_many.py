@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import functools
 import json
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from medvid_core.cli.plan import Outset
 from medvid_core.compose import Composed, compose, flatten, parse_overrides
 from medvid_core.data.fan import check_fans
 from medvid_core.engine.open_data import open_data
@@ -37,6 +39,7 @@ def train_missing(
     out: Path,
     plugins: Registry,
     say: Callable[[str], None],
+    outsets: Mapping[str, Outset] | None = None,
 ) -> list[Path]:
     """Train every model with every seed into ``out/<model>/seed<k>``, except for runs that already exist.
 
@@ -51,6 +54,7 @@ def train_missing(
         out: folder of the runs.
         plugins: the installed plugins.
         say: shows a line of progress.
+        outsets: the plan and weights of each model, by the name in ``models``; None: no plans, random weights.
 
     Returns:
         The run directories, model by model.
@@ -59,11 +63,19 @@ def train_missing(
         ConfigError: a setting cannot be used, models predict different things, or an existing run has other settings.
     """
     check_formats(out)
-    plans = _plans(models, data, seeds, settings, out, plugins, say)
+    outsets = outsets or dict.fromkeys(models, Outset())
+    plans = _plans(models, data, seeds, settings, out, plugins, say, outsets)
+    of_model = {plugins.find("model", model).full_name: outset for model, outset in outsets.items()}
     for number, (directory, composed) in enumerate(plans.items(), 1):
         name = f"{number} of {len(plans)}, {composed.model.name} with seed {composed.config.seed}"
-        train_or_resume(directory, composed, name, plugins, say)
+        outset = of_model[plugins.find("model", composed.config.model.name).full_name]
+        train_or_resume(directory, composed, name, plugins, say, outset.weights, outset.source)
     return list(plans)
+
+
+def runs_of(out: Path, model: str) -> Path:
+    """Return the folder of a model's runs."""
+    return out / model.replace("/", "-")
 
 
 def train_or_resume(
@@ -116,25 +128,30 @@ def _plans(
     out: Path,
     plugins: Registry,
     say: Callable[[str], None],
+    outsets: Mapping[str, Outset],
 ) -> dict[Path, Composed]:
+    from medvid_core.engine.train import start_of
+
     if seeds < 1:
         raise ConfigError(f"--seeds {seeds} cannot be used: it must be at least 1.")
     start = parse_overrides(settings).get("seed", 0)
     plans: dict[Path, Composed] = {}
     predicted: dict[str, tuple[OutputSpec, ...]] = {}
-    shared = [*settings, *_shared(compose(plugins, models[0], data, settings))]
+    shared = [*settings, *_shared(compose(plugins, models[0], data, settings, plan=outsets[models[0]].plan))]
     for model in models:
-        composed = compose(plugins, model, overrides=shared)
+        outset = outsets[model]
+        with_words = functools.partial(compose, plugins, model, weights=outset.listed, plan=outset.plan)
+        composed = with_words(overrides=shared)
         name = plugins.name_of("model", composed.model)
         if name in predicted:
             raise ConfigError(f"--models names {name} twice.")
         predicted[name] = check_data(composed, plugins).outputs
         asked = {
-            out / name.replace("/", "-") / f"seed{seed}": compose(plugins, model, overrides=[*shared, f"seed={seed}"])
+            runs_of(out, name) / f"seed{seed}": with_words(overrides=[*shared, f"seed={seed}"])
             for seed in range(start, start + seeds)
         }
         for directory, plan in continued(asked, plugins, say).items():
-            check_settings(directory, plan, PLACES)
+            check_settings(directory, plan, PLACES, start_of(outset.weights, outset.source))
             if has_moved(directory, plan):
                 _check_moved(directory, plan)
             plans[directory] = plan
