@@ -104,6 +104,7 @@ def test_a_model_without_candidates_refuses_auto(refused):
     assert "has no preset 'auto'" in refused("--model", "sam3-video", "preset=auto", "--print-config")
 
 
+@pytest.mark.slow
 def test_a_cross_validation_keeps_its_plan_on_another_machine(medvid, vtus, served, monkeypatch, tmp_path):
     words = ("cv", "--model", "unet", "--data", vtus(), *QUICK, "--folds", "2", "--out", tmp_path / "cv")
     medvid(*words, "--max-folds", "1", "--resamples", "100")

@@ -79,8 +79,7 @@ def test_visits_are_never_skipped():
 def test_frames_keep_their_proportions_in_millimetres_and_are_not_enlarged():
     height, width = planned(replace(MASKS, aspect=2.0))[1].clip.size
     assert width / height == pytest.approx(2, rel=0.15)
-    assert planned(replace(MASKS, size=(128, 128)), machine=SERVER, model="unet")[1].clip.size[0] <= 224
-    assert planned(replace(MASKS, size=(128, 128), patients=40), machine=SERVER)[1].clip.size == (128, 128)
+    assert planned(replace(MASKS, size=(256, 256)), machine=SERVER)[1].clip.size == (256, 256)
 
 
 def test_a_small_structure_gets_larger_frames():

@@ -216,6 +216,8 @@ def fitted(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
         if larger:
             small = f"the smallest class covers only {100 * data.smallest:.2g} % of a frame"
             return (enough[0] if enough else larger[-1]), f"{source}, and {small}"
+    if math.prod(best.size) > 1.2 * math.prod(data.size):
+        return best, f"{source}, and this network works on nothing smaller"
     if best is not options[-1]:
         return best, f"{source}, but at a larger size the time budget pays for too few steps"
     return best, source + ("" if len(sides) < len(candidate.sides) else ", and this network gains little from more")

@@ -56,6 +56,7 @@ class CvOptions:
         weights: a model file that every run starts from.
         source: the kind of that file, if it was published elsewhere.
         listed: what the model's card says about that file.
+        plan: of ``preset=auto``, the same for all folds.
     """
 
     folds: int | None = None
