@@ -66,7 +66,7 @@ _INTACT: Settings = {
     "optimizer.lr": 2e-3,
 }
 
-_GENTLY = {"prompt_encoder": 0.15, "mask_decoder": 0.15, "mask_decoder.class_*": 1.0, "mask_decoder.refine": 1.0}
+_GENTLY = {"prompt_encoder": 0.25, "mask_decoder.transformer": 0.25, "mask_decoder.output_*": 0.25}
 """Factors of the learning rate: what SAM has learned changes more slowly than what is new."""
 
 _CANDIDATES = (
@@ -82,24 +82,24 @@ _CANDIDATES = (
         },
         sides=(224, 448),  # whole windows of 14 patches
         frames=4,
-        cost=50.0,
+        cost=57.0,
         least_steps=1000,
     ),
     Candidate(
         summary="SAM ViT-B, its encoder frozen",
         weights="sam-vit-base",
-        settings={**_INTACT, "model.frozen": True, "model.jitter": 1.0, "optimizer.lr_scale": _GENTLY},
+        settings={**_INTACT, "model.frozen": True, "model.jitter": 0.7, "optimizer.lr_scale": _GENTLY},
         sides=(224,),
         frames=2,
-        cost=1.2,
-        encoder_cost=12.0,
+        cost=1.55,
+        encoder_cost=12.8,
         least_steps=200,
     ),
     Candidate(
         summary="a small network of SAM's design",
         settings={**_INTACT, "model.variant": "tiny", "optimizer.lr_scale": _GENTLY},
         frames=2,
-        cost=1.3,
+        cost=1.4,
     ),
 )
 

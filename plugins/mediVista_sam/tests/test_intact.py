@@ -179,8 +179,8 @@ def test_jitter_moves_frames_and_features_alike_and_logits_back():
 
 def test_the_frozen_encoder_sees_each_frame_once(tmp_path, monkeypatch):
     torch.save(layouts.meta_file(), tmp_path / "sam.pth")
-    seen, forward = [], SamEncoder.forward
-    monkeypatch.setattr(SamEncoder, "forward", lambda own, x, *more: seen.append(len(x)) or forward(own, x, *more))
+    seen, levels = [], SamEncoder.levels
+    monkeypatch.setattr(SamEncoder, "levels", lambda own, x, *more: seen.append(len(x)) or levels(own, x, *more))
     frozen = next(candidate for candidate in SPEC.candidates if candidate.encoder_cost)
     words = [f"{key}={json.dumps(value)}" for key, value in frozen.settings.items()]
     words += ["preset=tiny", "augment.preset=none", "dataset.cases=5", "dataset.frames=4", "evaluate.overlays=0"]

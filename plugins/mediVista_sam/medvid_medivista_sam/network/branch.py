@@ -30,38 +30,50 @@ def silent(source: int, target: int) -> nn.Conv2d:
     return layer
 
 
+def _doubled(x: Tensor) -> Tensor:
+    return F.interpolate(x, scale_factor=2.0, mode="bilinear", align_corners=False)
+
+
 class PixelBranch(nn.Module):
     """Features finer than SAM's patches, and a term for its embedding.
 
+    The coarsest level also reads SAM's tokens from halfway through its encoder, which hold more than the embedding.
+
     Args:
-        embedding: channels D of SAM's embedding.
+        dim: channels of SAM's tokens.
+        embedding: channels of SAM's embedding.
         temporal: whether each place of the coarsest level attends to itself in the clip's other frames.
     """
 
-    def __init__(self, embedding: int, temporal: bool) -> None:
+    def __init__(self, dim: int, embedding: int, temporal: bool) -> None:
         super().__init__()
         half, quarter, eighth, deepest = WIDTHS
         self.levels = nn.ModuleList(
             [
                 nn.Sequential(*conv_block(1, half, 2)),
-                nn.Sequential(*conv_block(half, quarter, 2), *conv_block(quarter, quarter)),
+                nn.Sequential(*conv_block(half, quarter, 2)),
                 nn.Sequential(*conv_block(quarter, eighth, 2), *conv_block(eighth, eighth)),
-                nn.Sequential(*conv_block(eighth, deepest, 2), *conv_block(deepest, deepest)),
+                nn.Sequential(*conv_block(eighth, deepest, 2)),
             ]
         )
+        self.tokens = nn.Sequential(nn.Conv2d(dim, deepest, 1, bias=False), nn.GroupNorm(GROUPS, deepest))
+        self.merge = nn.Sequential(*conv_block(deepest, deepest))
         self.temporal = TemporalAttention(deepest, HEADS) if temporal else None
         self.out = silent(deepest, embedding)
+        self.up = nn.Conv2d(deepest, eighth, 1, bias=False)
 
-    def forward(self, frames: Tensor, clip: Clip) -> tuple[Tensor, Skips]:
-        """Grey frames [M,1,H,W] -> the term [M,D,H/16,W/16] and the finer features."""
+    def forward(self, frames: Tensor, tokens: Tensor, clip: Clip) -> tuple[Tensor, Skips]:
+        """Grey frames [M,1,H,W] and tokens [M,dim,h,w] -> the term [M,embedding,h,w] and the finer features."""
         x = F.group_norm(frames, 1)
         levels = []
         for level in self.levels:
             x = level(x).contiguous(memory_format=torch.channels_last)  # the faster layout, and that of SAM's decoder
             levels.append(x)
+        x = self.merge(x + self.tokens(tokens))
         if self.temporal is not None:
             x = x + self.temporal(x.flatten(2).transpose(1, 2), clip).transpose(1, 2).reshape(x.shape)
-        return self.out(x), Skips(*levels[:3])
+        half, quarter, eighth, _ = levels
+        return self.out(x), Skips(half, quarter, eighth + _doubled(self.up(x)))
 
 
 class Refinement(nn.Module):

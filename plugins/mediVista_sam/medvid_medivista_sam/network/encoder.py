@@ -33,6 +33,12 @@ def patch_embedding(channels: int, dim: int, grid: int, patch: int) -> nn.Module
     return cast(nn.Module, layer)
 
 
+def normalised(frames: Tensor) -> Tensor:
+    """Grey frames [M,1,H,W] in 0..1 -> images [M,3,H,W] as SAM expects them."""
+    mean, std = (frames.new_tensor(values)[:, None, None] for values in (SAM_MEAN, SAM_STD))
+    return (255 * frames - mean) / std
+
+
 class VideoEncoder(nn.Module):
     """The first version's encoder: stem, sinusoidal positions, blocks, and a convolution to the embedding.
 
@@ -128,16 +134,24 @@ class SamEncoder(nn.Module):
 
     def forward(self, frames: Tensor, clip: Clip, checkpointing: bool = False) -> Tensor:
         """Grey frames [M,1,H,W] in 0..1 -> embedding [M,256,H/16,W/16]."""
-        mean, std = (frames.new_tensor(values)[:, None, None] for values in (SAM_MEAN, SAM_STD))
-        image = (255 * frames - mean) / std
+        image = normalised(frames)
         branch = None if self.branch is None else self.branch(image, frames, checkpointing)
         return self.encode(image, clip, branch, checkpointing)
 
     def encode(self, image: Tensor, clip: Clip, branch: Tensor | None = None, checkpointing: bool = False) -> Tensor:
         """Images [M,3,H,W], normalised as SAM expects, and features [M,h,w,D] of the branch -> embedding."""
+        return self.levels(image, clip, branch, checkpointing)[1]
+
+    def levels(
+        self, image: Tensor, clip: Clip, branch: Tensor | None = None, checkpointing: bool = False
+    ) -> tuple[Tensor, Tensor]:
+        """As `encode`, but return the tokens [M,h,w,D] after half of the blocks before the embedding."""
         x = self.patch_embed(image)
         x = x + resized_positions(self.pos_embed, x.shape[1:3])
         kernel = temporal_kernel(clip, x)
-        for block in self.blocks:
+        halfway = x
+        for number, block in enumerate(self.blocks, 1):
             x, branch = run(block, checkpointing, x, branch, kernel, self.factors)
-        return cast(Tensor, self.neck(x.permute(0, 3, 1, 2)))
+            if number == self.shape.depth // 2:
+                halfway = x
+        return halfway, self.neck(x.permute(0, 3, 1, 2))

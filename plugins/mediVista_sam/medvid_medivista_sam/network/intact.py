@@ -15,7 +15,7 @@ from medvid_medivista_sam.config import PATCH, MediViSTAConfig
 from medvid_medivista_sam.network.attention import Clip
 from medvid_medivista_sam.network.branch import PixelBranch, Refinement
 from medvid_medivista_sam.network.decoder import MaskDecoder
-from medvid_medivista_sam.network.encoder import EMBEDDING, SamEncoder
+from medvid_medivista_sam.network.encoder import EMBEDDING, SamEncoder, normalised
 from medvid_medivista_sam.network.jitter import Jitter
 from medvid_medivista_sam.network.layers import run
 from medvid_medivista_sam.network.model import Features, MediViSTA
@@ -30,6 +30,9 @@ SAM_MASKS = 4
 
 CHANNELS = EMBEDDING // 8
 """Channels of SAM's upscaled embedding."""
+
+GAIN = 3.0
+"""Factor of the classes' filters, which start at 0 and must reach confident logits within a few hundred steps."""
 
 
 class IntactDecoder(MaskDecoder):
@@ -48,6 +51,7 @@ class IntactDecoder(MaskDecoder):
         super().__init__(SAM_MASKS, EMBEDDING, mlp, transposed_convs(EMBEDDING, 2), CHANNELS)
         del self.output_hypernetworks_mlps[1:]
         self.class_tokens = nn.Parameter(0.5 * torch.randn(classes, EMBEDDING))
+        self.class_norm = nn.GroupNorm(1, CHANNELS)
         self.class_weight = nn.Parameter(torch.zeros(classes, CHANNELS, CHANNELS))
         self.class_bias = nn.Parameter(torch.zeros(classes, CHANNELS))
         self.refine = nn.ModuleList([Refinement(2 * CHANNELS), Refinement(CHANNELS)]) if refine else None
@@ -57,8 +61,9 @@ class IntactDecoder(MaskDecoder):
         asked = (self.mask_tokens.weight[0] + self.class_tokens)[None]
         tokens, image = self.attend(features.image, places, asked, dense)
         filters = self.output_hypernetworks_mlps[0](tokens[:, 1 + SAM_MASKS :])
-        filters = torch.einsum("mkc,kcd->mkd", filters, self.class_weight) + self.class_bias
-        return torch.einsum("mkc,mchw->mkhw", filters, self._upscaled(image, features.skips))
+        filters = torch.einsum("mkc,kcd->mkd", F.normalize(filters, dim=2), self.class_weight) + self.class_bias
+        pixels = self.class_norm(self._upscaled(image, features.skips))
+        return torch.einsum("mkc,mchw->mkhw", GAIN * filters, pixels)
 
     def mask(self, features: Features, places: Tensor, sparse: Tensor, dense: Tensor) -> Tensor:
         """Logits [M,1,H/4,W/4] of SAM's single mask for a prompt."""
@@ -95,10 +100,10 @@ class IntactSam(MediViSTA):
         ).requires_grad_(adapted)
         decoder = IntactDecoder(len(output.classes), config.shape.decoder_mlp, config.cross_branch)
         super().__init__(config, output, encoder, PromptEncoder(EMBEDDING), decoder)
-        self.pixel_branch = PixelBranch(EMBEDDING, config.temporal) if config.cross_branch else None
+        self.pixel_branch = PixelBranch(config.shape.dim, EMBEDDING, config.temporal) if config.cross_branch else None
 
     def forward(self, batch: Mapping[str, Any]) -> dict[str, Tensor]:
-        """Segment clips, as `MediViSTA.forward`; ``features`` [B,T,256,H/16,W/16] stand in for the encoder."""
+        """Segment clips, as `MediViSTA.forward`; cached ``features`` stand in for `embed`."""
         video: Tensor = batch["video"]
         self._check_video(video)
         clip, frames = Clip(video.shape[0], video.shape[1], batch.get("frame_real")), video.flatten(0, 1)
@@ -110,9 +115,10 @@ class IntactSam(MediViSTA):
             strength = self.config.jitter * torch.tensor(moved, device=video.device)
             jitter = Jitter.draw(strength, clip.frames, video.shape[4] / video.shape[3])
             frames, image = jitter.frames(frames), jitter.features(image)
+        image, halfway = image[:, :EMBEDDING], image[:, EMBEDDING:]
         features = Features(image, None)
         if self.pixel_branch is not None:
-            more, skips = run(self.pixel_branch, self.config.checkpointing, frames, clip)
+            more, skips = run(self.pixel_branch, self.config.checkpointing, frames, halfway, clip)
             features = Features(image + more, skips)
         if self.config.checkpointing and torch.is_grad_enabled():
             coarse = checkpoint(self._classes, features, use_reentrant=False)
@@ -125,17 +131,23 @@ class IntactSam(MediViSTA):
         return {self.output_name: logits}
 
     def embed(self, video: Tensor, real: Tensor | None = None) -> Tensor:
-        """Frames [B,T,1,H,W] in 0..1, and which are real [B,T] -> SAM's embedding [B,T,256,H/16,W/16]."""
+        """Run SAM's encoder on frames [B,T,1,H,W] in 0..1, of which `real` [B,T] are no padding.
+
+        Returns:
+            [B,T,256+D,H/16,W/16]: the embedding, then the normalised tokens from halfway through the encoder.
+        """
         clip = Clip(video.shape[0], video.shape[1], real)
-        image = self.image_encoder(video.flatten(0, 1), clip, self.config.checkpointing)
-        return torch.unflatten(image, 0, video.shape[:2])
+        frames = normalised(video.flatten(0, 1))
+        tokens, image = self.image_encoder.levels(frames, clip, None, self.config.checkpointing)
+        halfway = F.layer_norm(tokens, tokens.shape[3:]).permute(0, 3, 1, 2)
+        return torch.unflatten(torch.cat([image, halfway], 1), 0, video.shape[:2])
 
     def cached_clips(self, clips: ClipPlan) -> ClipPlan:
         """Take the embedding from the cache if the encoder is frozen; see `ClipPlan.of`."""
         encoder = self.image_encoder
         if not self.config.frozen or any(parameter.requires_grad for parameter in encoder.parameters()):
             return clips
-        settings = {"encoder": "sam", "variant": self.config.variant}
+        settings = {"encoder": "sam, embedding and halfway", "variant": self.config.variant}
         return CachedFeatures(encoder, self.embed, clips, settings, dtype="float16").plan(pixels=True)
 
     def _classes(self, features: Features) -> Tensor:
