@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 
@@ -26,6 +27,14 @@ def test_scan(benchmark_named, capsys):
     assert "| `reference` |" in text
     assert "selective_scan_ref" in text
     assert "WRONG" not in text
+
+
+def test_lung_ultrasound_scores_classes_alike_and_keeps_folds_apart(benchmark_named):
+    lung = benchmark_named("lung_ultrasound")
+    y, p = np.array([0, 0, 0, 1]), np.array([[[0.8, 0.2]] * 4])
+    assert lung.scores(p, y) == pytest.approx({"balanced accuracy": 0.5, "log loss": -np.log(0.8**3 * 0.2) / 4})
+    # a feature of its own for each case tells nothing about cases of another fold
+    np.testing.assert_allclose(lung.logistic(np.eye(8), np.arange(8) % 2, np.arange(8) // 4), 0.5, atol=1e-3)
 
 
 def test_scaling(benchmark_named, capsys):
