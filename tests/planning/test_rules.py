@@ -181,3 +181,18 @@ def test_any_data_get_a_valid_plan_that_survives_its_record(spec, patients, leng
 def test_candidates_name_listed_weights_and_one_needs_none(spec):
     assert {each.weights for each in spec.candidates} - {""} <= {each.name for each in spec.card.weights}
     assert not spec.candidates[-1].weights
+
+
+@pytest.mark.parametrize("model", ["cnn-mamba", "probe"])
+def test_the_number_of_patients_decides_what_a_classifier_learns(model):
+    few = replace(CLASSES, patients=26, videos=80)
+    plan, config = planned(few, model=model)
+    assert (config.model.config.linear_probe, config.train.max_steps, config.split.val) == (True, 0, 0)
+    assert reason(plan, "schedule").startswith("no training steps")
+    more = planned(replace(few, patients=80), model=model)[1]
+    assert (more.model.config.linear_probe, more.train.max_steps, more.split.val) == (True, None, 0.15)
+    many = planned(CLASSES, model=model, machine=SERVER)[1]
+    assert (many.model.config.linear_probe, many.train.calibrate) == (False, True)
+    plan, offline = planned(few, model=model, lacking=("dinov2-small", "dinov2-s-hub", "resnet18"))
+    assert (plan.weights, offline.train.calibrate, offline.split.val) == ("", True, 0.15)
+    assert offline.train.evaluate_every == offline.train.epochs

@@ -41,11 +41,12 @@ def plan_for(request: PlanRequest, data: Survey, machine: Machine) -> Plan:
     Raises:
         ConfigError: the model has no candidate for these tasks.
     """
-    val, validation = rules.validation(data, _needs_validation(request, data))
-    patients = max(1, round(data.patients * (1 - data.test - val)))
     candidates = _suitable(request, data)
     passed, notes, lacking = [], [], set()
     for candidate in candidates:
+        calibrates = str({**candidate.settings, **request.given}.get("train.calibrate")).lower() == "true"
+        val, validation = rules.validation(data, _needs_validation(request, data), calibrates)
+        patients = max(1, round(data.patients * (1 - data.test - val)))
         schedule, why_size = _schedule(request, data, machine, candidate, val)
         last = candidate is candidates[-1]
         later = candidates[candidates.index(candidate) + 1 :]
@@ -176,6 +177,8 @@ def _steps(schedule: Schedule) -> Choice:
     limit = f"the budget is train.minutes={machine.minutes:g}"
     why = limit if schedule.affordable_steps < schedule.useful_steps else f"more would gain nothing, though {limit}"
     what = f"{counted(epochs, 'epoch')}, about {steps:,} steps of {counted(schedule.batch_size, 'clip')}"
+    if not steps:
+        what, why = "no training steps", limit
     return Choice("schedule", f"{what}, about {math.ceil(schedule.minutes)} min in all on {on}: {why}", settings)
 
 

@@ -8,6 +8,7 @@ from medvid_core.errors import counted
 from medvid_core.plan import Choice
 from medvid_core.specs import Candidate
 from medvid_core.tasks import masks_of, task_of
+from medvid_standard.calibration.findings import has_findings
 from medvid_standard.planning.survey import Survey
 
 LEAST_VALIDATION = 8
@@ -35,12 +36,20 @@ IMBALANCE, MOST_WEIGHT = 1.5, 10.0
 """From this ratio of the largest class to the smallest, classes are weighted; none more than this above another."""
 
 
-def validation(data: Survey, needed: bool) -> tuple[float, Choice]:
-    """Return the share of the data that validates, and the choice; ``needed``: more than a checkpoint depends on it."""
+def validation(data: Survey, needed: bool, calibrates: bool = False) -> tuple[float, Choice]:
+    """Return the share of the data that validates, and the choice.
+
+    Args:
+        data: the survey.
+        needed: whether more than a checkpoint depends on it.
+        calibrates: whether the run calibrates its probabilities, for which even a few patients are better than none.
+    """
     patients = round(data.val * data.patients)
     who = counted(patients, "validation patient")
     if data.val_fixed or needed:
         return data.val, Choice("validation", f"about {who}, as the data or your settings ask")
+    if calibrates and 1 < patients < LEAST_VALIDATION and any(map(has_findings, data.outputs)):
+        return data.val, Choice("validation", f"about {who} calibrate the last weights: too few to choose among others")
     if patients < LEAST_VALIDATION:
         reason = f"none, and the last weights are kept: {who} would choose by chance, and serve better in training"
         return 0.0, Choice("validation", reason, {"split.val": 0.0})
