@@ -158,10 +158,7 @@ def _recognised(models: Sequence[ModelSpec], given: Path) -> Weights | None:
 
 
 def _own(models: Sequence[ModelSpec], file: Path, source: str | None, header: Mapping[str, Any]) -> Found:
-    """Describe a file that medvid wrote: it brings its settings, and the terms of the weights that it started from.
-
-    Its clip settings come with it only for a model whose clips follow from its network (`ModelSpec.implies`).
-    """
+    """Describe a file that medvid wrote: it brings its settings, and the terms of the weights that it started from."""
     info = ModelInfo.from_dict(header["model"])
     theirs = model_spec(info.name)
     weights = info.as_weights(theirs, file.name)
@@ -171,7 +168,7 @@ def _own(models: Sequence[ModelSpec], file: Path, source: str | None, header: Ma
     elif ours is not theirs:
         return Found(file, source, replace(weights, settings={}))
     known = {f"model.{item.name}" for item in fields(resolve(ours.config))}
-    clips = ours.implies or ours.clip.fixed_size or ours.clip.fixed_frames
+    clips = ours.card.weights and ours.inherits_clips
     settings = {key: v for key, v in weights.settings.items() if key in known or (clips and key.startswith("clip."))}
     return Found(file, source, replace(weights, settings=settings))
 

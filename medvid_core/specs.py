@@ -266,6 +266,8 @@ class ModelSpec:
             also take the encoder from the model files of its own plugin.
         recognises: ``(given: Path) -> Weights | None``, for weights that the card does not list: the entry that a name
             or a file given with ``--weights`` stands for. It downloads nothing.
+        inherits_clips: if the card lists weights, whether a model file given with ``--weights`` brings its ``clip``
+            settings as well as its network. False for a network that works on clips of any shape.
         upstream_config: ``(mapping of upstream constructor arguments) -> config``.
         trainable: named selections of parameters to train, as prefixes or glob patterns of their names; the rest is
             frozen.
@@ -290,6 +292,7 @@ class ModelSpec:
     embedded: Settings = field(default_factory=dict)
     importers: Mapping[str, str] = field(default_factory=dict)
     recognises: str = ""
+    inherits_clips: bool = True
     upstream_config: str = ""
     trainable: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     shard_units: tuple[str, ...] = ()

@@ -154,6 +154,7 @@ def test_every_output_names_the_initial_weights_and_a_model_file_brings_its_netw
             assert f"weights: {name}" in (run / page).read_text("utf-8")
     assert load_model(file).medvid.weights == {}
     assert load_model(run).medvid.config == load_model(file).medvid.config
+    assert (load_model(file).medvid.frames, load_model(run).medvid.frames) == (3, 4)  # the presets' clips
     shutil.rmtree(run / "checkpoints")
     assert "would restart from random weights" in refused("train", "--resume", run)
 

@@ -127,6 +127,7 @@ def medvid_models() -> list[ModelSpec]:
             candidates=on_encoder(own),
             implies="medvid_cnn_mamba.candidates:implies",
             recognises=TIMM,
+            inherits_clips=False,
             card=replace(spec.card, weights=WEIGHTS),
         )
 

@@ -91,6 +91,7 @@ def _unet() -> ModelSpec:
         candidates=CANDIDATES,
         importers={"timm": IMPORTER},
         recognises=TIMM,
+        inherits_clips=False,
         shard_units=("ResidualUnit", "BasicBlock", "Bottleneck"),
         presets={
             "tiny": {"model.channels": (4, 8), "clip.frames": 3, "clip.size": (32, 32), "train.batch_size": 2},

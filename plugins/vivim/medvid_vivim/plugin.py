@@ -147,6 +147,7 @@ def medvid_models() -> list[ModelSpec]:
                 "timm": "medvid_standard.layers.pyramid:import_timm",
             },
             recognises=TIMM,
+            inherits_clips=False,
             upstream_config="medvid_vivim.config:from_upstream",
             trainable={
                 "decoder": _HEADS,
