@@ -21,7 +21,7 @@ from medvid_core.weights import read_state
 from medvid_standard.pretrained import DINOV2_S, RESNET18, RESNET50
 
 ROOT = Path(__file__).resolve().parents[1]
-MARGIN = 1e-3
+MARGIN = 1e-4
 """Of the output's size; rounding in float32 moves it by about 1e-6."""
 
 MODELS = [spec for spec in plugins.registry().specs(ModelSpec) if spec.importers and spec.build.startswith("medvid_")]
@@ -138,6 +138,11 @@ def drawn(like, seed):
     return {key: draw(key, x) for key, x in like.items()}
 
 
+def turned(state):
+    """Other weights of the same size: each layer's filters in reverse order."""
+    return {key: x.flip(0) if x.ndim > 1 else x for key, x in state.items()}
+
+
 @torch.no_grad()
 def answer(model, size, seed=0):
     info, generator = describe(model), torch.Generator().manual_seed(seed)
@@ -211,5 +216,16 @@ def test_published_weights(spec, weights):
     torch.manual_seed(0)
     model = build_model(planned(spec.name, [output_for(spec, weights.source)], "full", settings, weights))
     info = describe(model)
-    turned = {key: x.flip(0) if x.ndim > 1 else x for key, x in state.items()}
-    assert_influence(model, weights.source, state, turned, info.size if info.clip.fixed_size else (224, 224))
+    assert_influence(model, weights.source, state, turned(state), info.size if info.clip.fixed_size else (224, 224))
+
+
+@pytest.mark.slow
+def test_a_wiring_that_bypasses_sams_first_layer_is_caught():
+    spec = model_spec("medivista-sam")
+    found = find([spec], Path("sam-vit-base"))
+    state = read_state(found.fetch(agreed=True))
+    torch.manual_seed(0)
+    settings = {"wiring": "paper", "temporal": False, "cross_frame": False}
+    model = build_model(planned(spec.name, [output_for(spec, "hf")], "full", settings, found.listed))
+    with pytest.raises(AssertionError, match=r"convolution.: 0\.0,"):
+        assert_influence(model, "hf", state, turned(state), (128, 128))

@@ -115,7 +115,7 @@ def _candidates(
     on_cpu = {**_PLANNED, **shared, "preprocess.size": 128}
     return (
         Candidate(
-            summary=f"ImageNet's ResNet-50 {frames}",
+            summary="ImageNet's ResNet-50 on whole frames",
             settings={**_PLANNED, **shared, "optimizer.lr": 1e-4},
             weights=RESNET50.name,
             sides=(160, 192, 224),
