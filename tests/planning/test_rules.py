@@ -154,6 +154,19 @@ def test_another_encoder_does_not_get_these_weights():
     assert (plan.weights, config.model.config.encoder) == ("", "convnext_atto")
 
 
+@pytest.mark.parametrize("name", ["sam-vit-base", "sam-vit-b"])
+def test_the_same_weights_in_another_format_get_the_same_plan(name):
+    registry, words = plugins.registry(), ("preset=auto",)
+    weights = next(each for each in registry.find("model", "medivista-sam").spec.card.weights if each.name == name)
+    draft = compose(registry, "medivista-sam", "echo-phantom", words, None, weights, Plan())
+    request = PlanRequest(draft=draft, given=user_settings(words, None), obtain=None)
+    data = replace(MASKS, length=2, mean_length=2, labelled=2)
+    for machine, frozen in ((LAPTOP, True), (SERVER, False)):
+        plan = plan_for(request, data, machine)
+        model = compose(registry, "medivista-sam", "echo-phantom", words, None, weights, plan).config.model.config
+        assert (model.wiring, model.variant, model.frozen) == ("sam", "vit_b", frozen)
+
+
 WITH_CANDIDATES = [spec for spec in plugins.registry().specs(ModelSpec) if spec.candidates]
 
 

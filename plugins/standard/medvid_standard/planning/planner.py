@@ -109,7 +109,10 @@ def _suitable(request: PlanRequest, data: Survey) -> Sequence[Candidate]:
     pretrained = [each for each in able if each.weights]
     if theirs is not None:
         named = [each for each in pretrained if each.weights == theirs.name]
-        return named or [each for each in pretrained if card[each.weights].source == theirs.source] or random or able
+        alike = [each for each in pretrained if card[each.weights].source == theirs.source]
+        # the same network in another library's format
+        converted = [each for each in pretrained if card[each.weights].settings.keys() == theirs.settings.keys()]
+        return named or alike or converted or random or able
     if request.obtain is None:
         return random or able
 
