@@ -40,7 +40,7 @@ def meta_file(variant="tiny", grid=None):
     return {k: torch.randn_like(x) for k, x in state.items()}
 
 
-def transformers_network():
+def transformers_network(decoder_eps=1e-5):
     pytest.importorskip("transformers")
     library = importlib.import_module("transformers.models.sam.modeling_sam")
     config = importlib.import_module("transformers.models.sam.configuration_sam")
@@ -50,7 +50,7 @@ def transformers_network():
         global_attn_indexes=[1], output_channels=256, num_pos_feats=128,
     )  # fmt: skip
     prompts = config.SamPromptEncoderConfig(image_size=128)
-    decoder = config.SamMaskDecoderConfig(mlp_dim=64, layer_norm_eps=1e-5)
+    decoder = config.SamMaskDecoderConfig(mlp_dim=64, layer_norm_eps=decoder_eps)
     parts = {"vision_config": vision, "prompt_encoder_config": prompts, "mask_decoder_config": decoder}
     net = library.SamModel(config.SamConfig(**parts))
     for x in net.parameters():

@@ -52,7 +52,7 @@ def logits_of_transformers(net, frame, **prompt):
 @torch.no_grad()
 @pytest.mark.parametrize(("classes", "config"), [(1, {}), (3, {}), (2, {"frozen": True})])
 def test_a_new_network_gives_the_masks_of_transformers(classes, config):
-    net, model = layouts.transformers_network(), intact(classes, **config)
+    net, model = layouts.transformers_network(decoder_eps=1e-6), intact(classes, **config)
     report = import_hf(net.state_dict(), model)
     assert {key.split(".")[1] for key, _ in report.dropped} == {"output_hypernetworks_mlps", "iou_prediction_head"}
     assert "Note" not in report.text()

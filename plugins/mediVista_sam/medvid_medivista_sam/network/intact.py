@@ -15,7 +15,7 @@ from medvid_medivista_sam.config import PATCH, MediViSTAConfig
 from medvid_medivista_sam.network.attention import Clip
 from medvid_medivista_sam.network.branch import PixelBranch, Refinement
 from medvid_medivista_sam.network.decoder import MaskDecoder
-from medvid_medivista_sam.network.encoder import EMBEDDING, SamEncoder, normalised
+from medvid_medivista_sam.network.encoder import EMBEDDING, SAM_EPS, SamEncoder, normalised
 from medvid_medivista_sam.network.jitter import Jitter
 from medvid_medivista_sam.network.layers import run
 from medvid_medivista_sam.network.model import Features, MediViSTA
@@ -50,6 +50,9 @@ class IntactDecoder(MaskDecoder):
     def __init__(self, classes: int, mlp: int, refine: bool) -> None:
         super().__init__(SAM_MASKS, EMBEDDING, mlp, transposed_convs(EMBEDDING, 2), CHANNELS)
         del self.output_hypernetworks_mlps[1:]
+        for norm in self.transformer.layers.modules():
+            if isinstance(norm, nn.LayerNorm):
+                norm.eps = SAM_EPS  # as in transformers
         self.class_tokens = nn.Parameter(0.5 * torch.randn(classes, EMBEDDING))
         self.class_norm = nn.GroupNorm(1, CHANNELS)
         self.class_weight = nn.Parameter(torch.zeros(classes, CHANNELS, CHANNELS))
