@@ -94,4 +94,5 @@ def _megabytes(architecture: str) -> int:
             network = timm.create_model(architecture)
     except (RuntimeError, NotImplementedError):
         return 0
-    return math.ceil(sum(tensor.nbytes for tensor in network.state_dict().values()) / 1e6)
+    size: int = sum(tensor.nbytes for tensor in network.state_dict().values())
+    return math.ceil(size / 1e6)
