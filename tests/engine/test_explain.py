@@ -198,6 +198,17 @@ def test_windows_are_blended_as_predictions_are(numbered):
     assert found.answer == 0.75
 
 
+def test_with_few_windows_only_the_frames_that_they_span_have_maps():
+    """One window of two frames at stride 2 lies on frames 2 and 4 of 7."""
+    clip = ClipConfig(frames=2, stride=2, size=(8, 8), windows=1)
+    asked, windows = Asked(nn.Identity()), Windows(ClipPlan(clip, ClipSpec()), 1, torch.device("cpu"))
+    asked.question = Question(VIEW, 1)
+    found = explain_case(
+        asked, Numbered(), make_case(0, 7, (24, 20), VIEW), windows, torch.ones(2), True, Progress(False)
+    )
+    assert (found.windows, found.maps["video"][:, 0, 0].tolist()) == (1, [0, 0, 2, 2, 2, 2, 0])
+
+
 def test_what_should_be_known_before_maps_are_believed(numbered):
     _, found = numbered
     assert doubts(found) == [

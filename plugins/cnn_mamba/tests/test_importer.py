@@ -13,9 +13,10 @@ from safetensors.torch import save_file
 from torchvision.models.video import r2plus1d_18
 
 from medvid_cnn_mamba.config import CNNConfig, CNNMambaConfig, CNNTCNConfig, R2Plus1DConfig
-from medvid_cnn_mamba.importer import import_echonet, import_kinetics, import_other_task, import_timm
+from medvid_cnn_mamba.importer import import_dinov2, import_echonet, import_kinetics, import_other_task, import_timm
 from medvid_cnn_mamba.network import build_cnn, build_cnn_mamba, build_cnn_tcn, build_r2plus1d
-from medvid_core import create_model
+from medvid_core import create_model, load_model
+from medvid_core.cli.main import main
 from medvid_core.errors import CheckpointError
 from medvid_core.specs import OutputSpec
 from medvid_core.weights import read_state
@@ -250,3 +251,22 @@ def test_training_goes_on_with_the_normalisation_of_a_model_file(tmp_path):
     model = create_model("r2plus1d", outputs=(output,))
     _start_from(model, tmp_path / "echonet.safetensors", None)
     assert model.medvid.clip == imported.medvid.clip
+
+
+def test_dinov2_is_refused_for_another_encoder():
+    with pytest.raises(CheckpointError, match=r"do not fit model\.encoder=test_resnet"):
+        import_dinov2({}, create_model("cnn", outputs=VIEW, preset="tiny"))
+
+
+@pytest.mark.slow
+def test_dinov2_by_name_gives_the_features_of_transformers(tmp_path):
+    transformers = pytest.importorskip("transformers")
+    more = ("dataset.patients=8", "dataset.frames=8", "clip.frames=1", "clip.windows=1", "train.max_steps=0")
+    words = ("--model", "cnn-mamba", "--weights", "dinov2-small", "preset=tiny", "model.frozen=true", *more)
+    main([*words, "evaluate.overlays=0", f"cache={tmp_path}", "--out", str(tmp_path / "run")])
+    frames = torch.randn(1, 3, 16, 16, generator=torch.Generator().manual_seed(0))
+    frames = torch.nn.functional.interpolate(frames, (224, 224), mode="bilinear")
+    with torch.no_grad():
+        wanted = transformers.Dinov2Model.from_pretrained("facebook/dinov2-small")(frames).pooler_output
+        found = load_model(tmp_path / "run").frames.encoder(frames[None])[0]
+    assert torch.cosine_similarity(found, wanted) > 0.995  # they resample the positions differently

@@ -171,6 +171,15 @@ def test_calibrated_classes_numbers_and_one_causal_pass(both):
 
 
 @pytest.mark.slow
+def test_a_linear_probe_on_a_few_windows(both):
+    model = built("cnn-mamba", [KIND], {"frozen": True, "linear_probe": True, "motion": True}, stride=2, windows=1)
+    model.linear.lines[0].weight.normal_(std=0.1)
+    found, folder = both(model)
+    wanted = column(folder / "prediction.csv", "p/kind/a", "p/kind/b", "p/kind/c")[0]
+    np.testing.assert_allclose(found["kind"], wanted, atol=1e-3)
+
+
+@pytest.mark.slow
 def test_points_in_a_video_shorter_than_a_clip(both):
     tip = OutputSpec(name="tip", task="points", classes=("apex",))
     found, folder = both(built("unet-points", [tip], frames=16, padding="zero"))
