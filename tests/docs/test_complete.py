@@ -121,7 +121,7 @@ def test_every_metric_of_core_has_its_formula(docs):
 def test_every_hook_is_documented(docs):
     page = docs.source("reference/hooks-and-specs.md")
     hooks = [name for name in vars(hookspecs) if name.startswith("medvid_")]
-    assert len(hooks) == 23
+    assert len(hooks) == 24
     for name in hooks:
         assert re.search(rf"\b{name}\b", page), f"the hook {name} is not documented"
 
