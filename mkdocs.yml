@@ -37,6 +37,7 @@ nav:
   - Which model?: results.md
   - How-to:
       - Your own data: how-to/own-data.md
+      - The plan: how-to/plan.md
       - Public echo and surgery data: how-to/public-data.md
       - A hospital export: how-to/hospital-export.md
       - Results for the PACS: how-to/dicom-results.md

@@ -19,7 +19,8 @@ And where to look for the rest:
 - ``hookspecs.py``, ``specs.py``: what a plugin may offer; ``plugins.py``: how it is found, and what happens if it fails
 - ``tasks/base.py``, ``losses/base.py``, ``metrics/base.py``: what a task, a loss and a metric are
 - ``contract.py``: checks of what plugins return; ``plain.py``: of what files hold
-- ``config.py``: all settings; ``compose.py``: how they are merged, and where each came from
+- ``config.py``: all settings; ``compose.py``: how they are merged, and where each came from; ``plan.py``:
+  what ``preset=auto`` adds
 - ``model_info.py``: what a model file remembers, so that clips are made as in training
 - ``engine/checkpoint.py``: what is saved; ``engine/session.py``: how a run resumes from it; ``engine/resume.py``: how
   it finds its own cases again

@@ -24,6 +24,7 @@ PUBLIC = (
     "medvid_core.metrics",
     "medvid_core.tasks",
     "medvid_core.weights",
+    "medvid_core.plan",
     "medvid_core.data.cases",
     "medvid_scan",
     "medvid_standard.layers.dinov2",

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from itertools import pairwise
-from typing import cast
 
 import torch
 import torch.nn.functional as F
@@ -105,7 +104,7 @@ class UpPath(nn.Module):
 
 def resized(maps: Tensor, like: Tensor) -> Tensor:
     """Return maps [M,C,h,w] at the height and width of another tensor."""
-    return cast(Tensor, F.interpolate(maps, size=like.shape[-2:], mode="bilinear", align_corners=False))
+    return F.interpolate(maps, size=like.shape[-2:], mode="bilinear", align_corners=False)
 
 
 def _convolution(inputs: int, outputs: int, side: int) -> nn.Module:

@@ -47,7 +47,7 @@ SMALL = Candidate(
     sides=(96, 128, 160, 192, 224),
     frames=1,
     cost=5.0,
-    least_steps=500,
+    least_steps=700,
 )
 RANDOM = replace(SMALL, summary="ResNet-18 with random weights, without its last stage", weights="")
 

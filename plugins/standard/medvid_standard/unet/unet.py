@@ -75,7 +75,7 @@ class PyramidUNet(nn.Module):
         """Segment every frame."""
         video = batch["video"]
         logits = resized(self.head(self.decoder(self.encoder(video.flatten(0, 1)))).contiguous(), video)
-        return {self.output_name: logits.unflatten(0, video.shape[:2])}
+        return {self.output_name: torch.unflatten(logits, 0, video.shape[:2])}
 
 
 def with_neighbours(video: Tensor, count: int) -> Tensor:
