@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from medvid_core.compose import Composed
 
 RANDOM = "random"
-"""What ``--weights`` is given to start from random weights."""
+"""The name of initial weights that are drawn at random: for ``--weights``, and in records and headers."""
 
 
 @dataclass(frozen=True)

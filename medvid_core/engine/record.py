@@ -27,7 +27,7 @@ from medvid_core.errors import DataError, counted
 from medvid_core.files import whole
 from medvid_core.hashes import hash_of
 from medvid_core.plain import parse_json
-from medvid_core.plan import plan_lines
+from medvid_core.plan import RANDOM, plan_lines
 from medvid_core.plugins import Registry
 
 LIBRARIES = (
@@ -273,10 +273,6 @@ def header_lines(record: Mapping[str, Any]) -> list[str]:
         f"output   {record['directory']}",
         *[f"note     {note}" for note in record["notes"]],
     ]
-
-
-RANDOM = "random"
-"""The name under which records and headers give initial weights that were drawn at random."""
 
 
 def weights_named(name: str) -> dict[str, str]:

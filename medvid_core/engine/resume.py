@@ -13,10 +13,11 @@ from medvid_core.data.cases import Array, Case, Index, Source
 from medvid_core.data.identity import MEMORY, Memory
 from medvid_core.data.sampling import ClipItem
 from medvid_core.engine.open_data import Data
-from medvid_core.engine.record import FORMAT, RANDOM, fingerprint, read_json, read_splits
+from medvid_core.engine.record import FORMAT, fingerprint, read_json, read_splits
 from medvid_core.errors import DataError, few, quoted
 from medvid_core.formats import upgraded
 from medvid_core.model_info import ModelInfo, outputs_from
+from medvid_core.plan import RANDOM
 from medvid_core.pseudonyms import key_fingerprint
 
 OLDEST_RESUMED = 2

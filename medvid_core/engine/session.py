@@ -32,7 +32,6 @@ from medvid_core.engine.prepare_videos import plan_clips, prepare_index
 from medvid_core.engine.progress import Progress
 from medvid_core.engine.record import (
     FORMAT,
-    RANDOM,
     Run,
     command,
     environment,
@@ -54,6 +53,7 @@ from medvid_core.losses.base import Loss, build_loss
 from medvid_core.model_info import ModelInfo, model_info
 from medvid_core.models import Base, build_model, describe, import_weights, load_model, model_spec, sha256
 from medvid_core.plain import restored
+from medvid_core.plan import RANDOM
 from medvid_core.plugins import Observers, Registry
 from medvid_core.pseudonyms import key_fingerprint
 from medvid_core.specs import MetricSpec, ModelSpec, TrackerSpec, check_tasks, resolve

@@ -468,7 +468,12 @@ def medvid_losses() -> list[LossSpec]:
 @hookimpl
 def medvid_metrics() -> list[MetricSpec]:
     """Overlap and outlines of masks, cardiac measures derived from them, and the usual metrics of all other tasks."""
-    return [_metric(*row) for row in (*_MASK_METRICS, *_OF_BOTH, *_CASE_METRICS)]
+    at_the_ends = [
+        _metric(f"{name}-{end}", _DENSE_TASKS, f"phases:build_{name}_{end}", f"{name} at {at} alone.", name == "dice")
+        for name in ("dice", "hausdorff", "assd")
+        for end, at in (("ed", "end diastole"), ("es", "end systole"))
+    ]
+    return [*(_metric(*row) for row in (*_MASK_METRICS, *_OF_BOTH, *_CASE_METRICS)), *at_the_ends]
 
 
 _RANKED = ("classification", "multilabel")
@@ -523,11 +528,6 @@ _MASK_METRICS = (
     ),
     ("asd", _DENSE_TASKS, "surface:AverageSurfaceDistance", "Mean distance, prediction to annotation, in mm.", False),
     ("assd", _DENSE_TASKS, "surface:AverageSymmetricSurfaceDistance", "Mean distance, both directions, in mm.", False),
-    *(
-        (f"{name}-{end}", _DENSE_TASKS, f"phases:build_{name}_{end}", f"{name} at {phase} alone.", name == "dice")
-        for name in ("dice", "hausdorff", "assd")
-        for end, phase in (("ed", "end diastole"), ("es", "end systole"))
-    ),
     (
         "ejection-fraction",
         _DENSE_TASKS,

@@ -21,10 +21,11 @@ import numpy.typing as npt
 from medvid_core.data.splits import STRADDLING
 from medvid_core.engine.advice import LEARNT_BEFORE
 from medvid_core.engine.pooling import as_studies
-from medvid_core.engine.record import RANDOM, initial_weights
+from medvid_core.engine.record import initial_weights
 from medvid_core.engine.scoring import mask_classes, own_alarms, read_holding
 from medvid_core.metrics.base import CaseMetric, Metric, ScoredCase, confusion, mean
 from medvid_core.plain import parse_json
+from medvid_core.plan import RANDOM
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of, without_masks
 from medvid_standard.metrics.classification import ClassResult, class_results, decide, ranked_results
