@@ -167,8 +167,9 @@ SAM_SOURCES = ("meta", "hf", "timm")
 
 
 def implies(settings: Settings) -> Settings:
-    """Keep SAM intact in a run that starts from its weights and asks for no wiring, by name, preset or switch."""
-    if settings.get("source") not in SAM_SOURCES or settings.get("preset") in PRESETS or "model.wiring" in settings:
+    """Keep SAM intact in a run that is planned or starts from its weights, unless it asks for another wiring."""
+    intact = settings.get("source") in SAM_SOURCES or settings.get("preset") == "auto"
+    if not intact or settings.get("preset") in PRESETS or "model.wiring" in settings:
         return {}
     if any(f"model.{name}" in settings for name, wirings in SWITCHES.items() if "sam" not in wirings):
         return {}

@@ -15,6 +15,7 @@ from medvid_core import OutputSpec, create_model, import_weights, load_model, pl
 from medvid_core.cli.main import main
 from medvid_core.compose import compose
 from medvid_core.models import model_spec
+from medvid_core.plan import Plan
 from medvid_core.published import find
 from medvid_core.testing.conformance import model as conformance
 from medvid_core.testing.samples import ModelUnderTest
@@ -138,6 +139,11 @@ def test_which_wiring_a_command_gets(weights, words, wiring, tmp_path):
     (tmp_path / "config.yaml").write_text(config.to_yaml())
     again = compose(plugins.registry(), None, None, (), tmp_path / "config.yaml", WEIGHTS.get(weights))
     assert again.config.model.config == config.model.config
+
+
+def test_a_plan_takes_the_switches_of_its_wiring():
+    words = ("preset=auto", "model.cross_branch=false")
+    assert compose(plugins.registry(), "medivista-sam", None, words, plan=Plan()).config.model.config.wiring == "sam"
 
 
 @pytest.mark.parametrize(
