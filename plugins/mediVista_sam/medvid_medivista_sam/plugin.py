@@ -69,6 +69,11 @@ _INTACT: Settings = {
 _GENTLY = {"prompt_encoder": 0.25, "mask_decoder.transformer": 0.25, "mask_decoder.output_*": 0.25}
 """Factors of the learning rate: what SAM has learned changes more slowly than what is new."""
 
+_FROZEN: Settings = {**_INTACT, "model.frozen": True, "model.jitter": 0.7, "optimizer.lr_scale": _GENTLY}
+
+_BRANCH_PATIENTS = 10
+"""The convolutional branch starts from random weights: from a few patients it learns their looks, not the classes."""
+
 _CANDIDATES = (
     Candidate(
         summary="SAM ViT-B with adapters in its encoder",
@@ -84,16 +89,28 @@ _CANDIDATES = (
         frames=4,
         cost=57.0,
         least_steps=1000,
+        least_patients=_BRANCH_PATIENTS,
     ),
     Candidate(
-        summary="SAM ViT-B, its encoder frozen",
+        summary="SAM ViT-B, its encoder frozen, with a convolutional branch",
         weights="sam-vit-base",
-        settings={**_INTACT, "model.frozen": True, "model.jitter": 0.7, "optimizer.lr_scale": _GENTLY},
+        settings=_FROZEN,
         sides=(224,),
         frames=2,
         cost=1.55,
         encoder_cost=12.8,
         least_steps=200,
+        least_patients=_BRANCH_PATIENTS,
+    ),
+    Candidate(
+        summary="SAM ViT-B, its encoder frozen",
+        weights="sam-vit-base",
+        settings={**_FROZEN, "model.cross_branch": False},
+        sides=(224,),
+        frames=2,
+        cost=0.7,
+        encoder_cost=12.8,
+        least_steps=100,
     ),
     Candidate(
         summary="a small network of SAM's design",
