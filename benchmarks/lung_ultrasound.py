@@ -93,7 +93,7 @@ def compared(p: Array, rival: Array, y: Array, patients: Array) -> dict[str, Int
 def main(words: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("data", metavar="FOLDER", type=Path)
-    parser.add_argument("--seeds", type=int, nargs="+", default=[101, 102, 103])
+    parser.add_argument("--seeds", type=int, nargs="+", default=[101, 102, 203])
     parser.add_argument("--out", type=Path, default=Path("runs/lung-ultrasound"))
     options = parser.parse_args(words)
     rows = list(read_rows(options.data / "manifest.csv"))
