@@ -65,7 +65,7 @@ class PlanRequest:
         obtain: gets weights of the model's card by name, or raises a `CheckpointError` that says why it cannot. None
             if the user has chosen the weights, random ones included.
         folds: of a cross-validation; 0 for a single run.
-        searches: whether validation cases must choose among settings.
+        searches: whether settings or models are compared, so that all must keep the usual validation part.
     """
 
     draft: Composed

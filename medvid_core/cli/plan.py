@@ -12,7 +12,7 @@ from medvid_core.cli.weights import settle_weights
 from medvid_core.compose import chosen_model, compose, is_complete, user_settings
 from medvid_core.config import AUTO_PRESET
 from medvid_core.errors import CheckpointError, ConfigError
-from medvid_core.plan import RANDOM, Plan, PlanRequest
+from medvid_core.plan import RANDOM, Choice, Plan, PlanRequest
 from medvid_core.specs import ModelSpec, Settings, Weights
 
 _SAME_NETWORK = ("model.name", "model.scan_backend")
@@ -62,8 +62,8 @@ def settle_outset(
         return replace(obtain(plan.weights) if free and plan and plan.weights else theirs, plan=plan)
 
     if arguments.config is not None and is_complete(arguments.config):
-        # a planned run's file holds the settings, and its record names the weights
-        return replace(following(_plan_of(arguments.config.parent)), plan=None)
+        planned = given.get("preset") == AUTO_PRESET and AUTO_PRESET not in model.presets
+        return following(_repeated(arguments.config, free) if planned else None)
     if not wants_plan(model, given, arguments.data, chosen=bool(theirs.weights or arguments.config)):
         return theirs
     if earlier is not None and (earlier / "run.json").is_file():
@@ -86,7 +86,21 @@ def wants_plan(model: ModelSpec, given: Settings, data: str | None, chosen: bool
     if given.get("preset"):
         return bool(given["preset"] == AUTO_PRESET)
     architecture = any(key.startswith("model.") and key not in _SAME_NETWORK for key in given)
-    return bool(data or given.get("dataset.root")) and not architecture and not chosen
+    # settings of the recipe's loss ask for the recipe, if a plan would take another loss
+    losses = {each.settings.get("loss") for each in model.candidates} - {None, model.recipe.get("loss")}
+    recipe = bool(losses) and "loss.name" not in given and any(key.startswith("loss.") for key in given)
+    return bool(data or given.get("dataset.root")) and not (architecture or recipe or chosen)
+
+
+def _repeated(config_file: Path, needs_weights: bool) -> Plan:
+    """Return the plan of a run that repeats a planned one: the file holds the settings, the record names the weights."""
+    before = _plan_of(config_file.parent) if needs_weights else Plan()
+    if before is None:
+        raise ConfigError(
+            f"Name the weights to start from with --weights NAME, or --weights random: {config_file} is of a planned "
+            "run, and the run.json that names its weights is not beside it."
+        )
+    return Plan((Choice("settings", f"those of {config_file}"),), before.weights)
 
 
 def _plan_of(run: Path) -> Plan | None:

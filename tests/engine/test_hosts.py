@@ -262,7 +262,11 @@ def test_hosts_that_differ_are_refused(hosts, vtus):
     (hosts.folder / "local").mkdir()
     for seed, name in enumerate(("data", "other")):
         shutil.move(vtus(seed=seed), hosts.folder / name)
-    lines = [f"{UNET} --out local/run", f"preprocess {GAIT} --cache local", "--model unet --data data --out mixed"]
+    lines = [
+        f"{UNET} --out local/run",
+        f"preprocess {GAIT} --cache local",
+        "--model unet --data data preset=tiny --out mixed",
+    ]
     said = hosts.run(*lines, on_birch="mount -t tmpfs none local && mount --bind other data")
     apart = "is another folder on birch than on the main host. Choose one that all hosts share:"
     assert f"local/run {apart} --out DIR." in said

@@ -61,6 +61,7 @@ def test_the_survey_measures_the_data(vtus):
         (("preset=small",), "small"),
         (("model.variant=mit_b0",), "full"),
         (("--weights", "resnet18"), "full"),
+        (("loss.frames=all",), "full"),
     ],
 )
 def test_when_auto_is_the_default(medvid, capsys, vtus, offline, words, preset):
@@ -74,7 +75,7 @@ def test_a_file_without_a_preset_keeps_its_meaning(medvid, capsys, vtus, tmp_pat
     assert printed(medvid, capsys, *words, "preset=auto")["model.encoder"] == "resnet18"
 
 
-def test_a_planned_run_starts_from_its_weights_and_can_be_repeated(medvid, capsys, vtus, served, tmp_path):
+def test_a_planned_run_starts_from_its_weights_and_can_be_repeated(medvid, refused, capsys, vtus, served, tmp_path):
     run, again = tmp_path / "run", tmp_path / "again"
     medvid("--model", "vivim", "--data", vtus(), *QUICK, "optimizer.lr=1e-9", "schedule.final_lr=0", "--out", run)
     shown = capsys.readouterr().err
@@ -86,6 +87,9 @@ def test_a_planned_run_starts_from_its_weights_and_can_be_repeated(medvid, capsy
     torch.testing.assert_close(trained["encoder.net.conv1.weight"], served["conv1.weight"])
     medvid("--config", run / "config.yaml", "--out", again)
     torch.testing.assert_close(load_model(again).state_dict(), trained, rtol=0, atol=0)
+    assert json.loads((again / "run.json").read_text())["plan"]["weights"] == "resnet18"
+    (tmp_path / "copy.yaml").write_text((run / "config.yaml").read_text())
+    assert refused("--config", tmp_path / "copy.yaml").startswith("Name the weights to start from")
     medvid("evaluate", run, "--out", tmp_path / "scores")
     assert (tmp_path / "scores" / "cases.csv").is_file()
 

@@ -101,12 +101,31 @@ def test_a_budget_that_is_too_small_is_said():
     plan, config = planned(MASKS, machine=replace(LAPTOP, minutes=0.2))
     assert config.train.max_steps < 100
     assert plan.notes[0].endswith("give it more with train.minutes")
+    assert plan.weights == "resnet18"
+
+
+def test_a_tight_budget_keeps_pretrained_weights_or_says_what_they_need():
+    many = replace(CLASSES, videos=3000, patients=3000, size=(480, 640))
+    assert planned(many, model="probe")[0].weights == "dinov2-s-hub"
+    plan, _ = planned(replace(many, videos=300_000), model="probe")
+    assert plan.weights == ""
+    assert "too little for a pretrained network on these data: it needs about train.minutes=" in plan.notes[0]
+    assert "make this run take about" in plan.notes[-1]
+
+
+def test_settings_of_the_user_are_not_undone():
+    assert planned(replace(MASKS, patients=26), "train.patience=3")[1].train.evaluate_every == 1
+    assert planned(MASKS, "schedule.warmup_steps=10")[1].schedule.warmup == 0
+    few = replace(CLASSES, patients=30, videos=30)
+    assert planned(few, model="cnn-mamba")[1].train.max_steps == 0
+    assert planned(few, "train.epochs=20", model="cnn-mamba")[1].train.max_steps is None
 
 
 def test_few_patients_do_not_choose_the_checkpoint():
     few = replace(MASKS, patients=26)
     assert planned(few)[1].split.val == 0
     assert planned(few, "split.val=0.2")[1].split.val == 0.2
+    assert planned(replace(few, test=0))[1].split.val == 0.15  # or the result would be that of the training cases
     assert planned(few, searches=True)[1].split.val == 0.15
     config = planned(replace(few, val_fixed=True))[1]
     assert config.train.evaluate_every == config.train.epochs
@@ -152,6 +171,7 @@ def test_weights_that_cannot_be_had_are_named():
 def test_another_encoder_does_not_get_these_weights():
     plan, config = planned(MASKS, "preset=auto", "model.encoder=convnext_atto")
     assert (plan.weights, config.model.config.encoder) == ("", "convnext_atto")
+    assert reason(plan, "network").startswith("convnext_atto, with the recipe and the time estimate of: ")
 
 
 @pytest.mark.parametrize("name", ["sam-vit-base", "sam-vit-b"])

@@ -24,7 +24,7 @@ def test_each_study_gets_a_report_with_its_answer(hospital, tmp_path, monkeypatc
     }
     Path("labels.csv").write_text("\n".join(["AccessionNumber,EF", *labels]))
     for line in GUIDE.read_text("utf-8").split("```")[1].splitlines()[1:]:
-        main(shlex.split(line)[1:])
+        main([*shlex.split(line)[1:], *["preset=small"] * ("--model" in line)])  # no download
     uids = {row["study_id"]: pydicom.dcmread(row["file"]).StudyInstanceUID for row in read_rows(Path("manifest.csv"))}
     rows = read_rows(Path("predictions/predictions.csv"))
     predicted = {uids[row["case_id"]]: float(row["predicted/ejection_fraction"]) for row in rows}

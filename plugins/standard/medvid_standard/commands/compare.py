@@ -81,7 +81,7 @@ def _outsets(
     outsets = {}
     for model in sorted(models, key=lambda model: not begun[model]):  # one begun without a plan decides for all
         asked = argparse.Namespace(model=model, config=None, weights=None, source=None, **options)
-        outsets[model] = settle_outset(asked, next(iter(begun[model]), None))
+        outsets[model] = settle_outset(asked, next(iter(begun[model]), None), searches=True)
         if outsets[model].plan is None:
             return None
     return outsets

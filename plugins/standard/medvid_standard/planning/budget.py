@@ -26,6 +26,9 @@ MOST_WINDOWS, MOST_VALIDATIONS, MOST_PER_CASE = 4, 5, 16
 MOST_EPOCHS = {"pixel": 150, "frame": 60, "clip": 60}
 """More passes over all labels gain nothing, whatever time is left."""
 
+ENCODING = 0.75
+"""The largest share of the budget that may go into filling the cache of features."""
+
 AMPLE = 3
 """Larger frames are worth their cost once training has this many times the candidate's ``least_steps``."""
 
@@ -142,7 +145,9 @@ class Schedule:
         """Seconds to fill the cache of features."""
         if not self.frozen:
             return 0.0
-        return self.data.videos * self.windows * (self._network_s(self.candidate.encoder_cost) + self._read_s(False))
+        scored = self.data.test + self.val  # of the other videos, only windows with a label are encoded
+        windows = scored * self.windows + (1 - scored) * self.per_case
+        return self.data.videos * windows * (self._network_s(self.candidate.encoder_cost) + self._read_s(False))
 
     @property
     def budget_s(self) -> float:
@@ -161,9 +166,14 @@ class Schedule:
 
     @property
     def affordable_steps(self) -> int:
-        """Steps that the budget pays for. Training gets half of it even if scoring a large test set takes longer."""
-        left = max(self.budget_s - self.other_s, (self.budget_s - self.encoding_s) / 2)
-        return max(0, int(left / self.step_s))
+        """Steps that the budget pays for. Training gets a third of it even if encoding and scoring take longer."""
+        return int(max(self.budget_s - self.other_s, self.budget_s / 3) / self.step_s)
+
+    @property
+    def needed_minutes(self) -> float:
+        """The budget that pays for the steps which the candidate needs."""
+        steps_s = self.candidate.least_steps * self.step_s
+        return max(self.encoding_s / ENCODING, min(self.other_s + steps_s, 3 * steps_s)) / 60
 
     @property
     def useful_steps(self) -> int:
@@ -172,8 +182,8 @@ class Schedule:
 
     @property
     def affordable(self) -> bool:
-        """Whether the budget pays for the steps that the candidate needs."""
-        return self.affordable_steps >= self.candidate.least_steps
+        """Whether the budget pays for the candidate's features, and for the steps that it needs."""
+        return self.needed_minutes <= self.machine.minutes
 
     @property
     def epochs(self) -> int:
@@ -209,6 +219,7 @@ def fitted(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
     if len(candidate.sides) == 1:
         return options[0], f"this network takes no other; {source}"
     ample = [each for each in options if each.affordable_steps >= min(AMPLE * candidate.least_steps, each.useful_steps)]
+    ample = [each for each in ample if each.affordable]
     best = ample[-1] if ample else options[0]
     if data.smallest is not None and data.smallest * math.prod(best.size) < LEAST_AREA:
         larger = [each for each in options[options.index(best) + 1 :] if each.affordable]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from accelerate.utils import broadcast_object_list
 
@@ -20,6 +20,9 @@ from medvid_core.tasks import task_of
 from medvid_standard.planning import rules
 from medvid_standard.planning.budget import Schedule, fitted
 from medvid_standard.planning.survey import Machine, Survey, survey
+
+MOST_OVERRUN = 3
+"""A frozen encoder is given up if its features alone would take more than this many times the budget."""
 
 
 def make_plan(request: PlanRequest) -> Plan:
@@ -40,61 +43,129 @@ def plan_for(request: PlanRequest, data: Survey, machine: Machine) -> Plan:
 
     Raises:
         ConfigError: the model has no candidate for these tasks.
+        CheckpointError: no weights can be had, and no candidate does without.
     """
-    candidates = _suitable(request, data)
-    passed, notes, lacking = [], [], set()
-    for candidate in candidates:
-        calibrates = str({**candidate.settings, **request.given}.get("train.calibrate")).lower() == "true"
-        val, validation = rules.validation(data, _needs_validation(request, data), calibrates)
-        patients = max(1, round(data.patients * (1 - data.test - val)))
-        schedule, why_size = _schedule(request, data, machine, candidate, val)
-        last = candidate is candidates[-1]
-        later = candidates[candidates.index(candidate) + 1 :]
-        if not last and patients < candidate.least_patients:
-            passed.append(f"With {candidate.least_patients} training patients it would be {candidate.summary}")
-        elif not schedule.affordable and any(_cheaper(other, candidate) for other in later):
-            passed.append(f"With more time it would be {candidate.summary}")
-        elif candidate.weights not in lacking:
-            try:
-                if candidate.weights and request.obtain is not None:
-                    request.obtain(candidate.weights)
-                break
-            except CheckpointError as error:
-                if last:
-                    raise
-                lacking.add(candidate.weights)
-                notes.append(f"could not get the weights {candidate.weights}, so expect a worse model. {error}")
-    if not schedule.affordable and not request.given.keys() & {"train.epochs", "train.max_steps"}:
-        notes.append(
-            f"{machine.minutes:g} minutes pay for {counted(schedule.steps, 'step')}, and this network needs about "
-            f"{candidate.least_steps}: give it more with train.minutes"
-        )
-    own = {key: value for key, value in candidate.settings.items() if key not in _foreign(request, candidate)}
-    network = Choice("network", ". ".join([candidate.summary, *passed[-1:]]), {"metrics": ("auto",), **own})
+    options = [_option(request, data, machine, candidate) for candidate in _suitable(request, data)]
+    chosen, notes = _first_at_hand(request, _ranked(options))
+    schedule, candidate = chosen.schedule, chosen.schedule.candidate
     choices = [
-        validation,
-        *_clips(schedule, why_size),
-        rules.augmentation(data, candidate, patients),
+        chosen.validation,
+        *_clips(schedule, chosen.why_size),
+        rules.augmentation(data, candidate, chosen.patients),
         rules.class_weights(data) if _weighs_classes(request, candidate) else None,
-        _steps(schedule),
+        _steps(schedule, patient=request.draft.config.train.patience > 0),
     ]
     made = [_without(choice, schedule.fixed, request.given) for choice in choices if choice is not None]
+    network = _network(request, candidate, options[: options.index(chosen)])
     weights = candidate.weights if request.obtain is not None else ""
-    return Plan((_without(network, request.given, request.given), *made), weights, tuple(notes))
+    return Plan((network, *made), weights, (*notes, *_on_time(request, chosen, options)))
 
 
-def _cheaper(one: Candidate, other: Candidate) -> bool:
-    """Whether less time does for a candidate. The same network with random weights is no way out of a tight budget."""
-    least = [each.cost * each.least_steps * each.sides[0] ** 2 for each in (one, other)]
-    return least[0] < least[1] or one.encoder_cost < other.encoder_cost
+@dataclass(frozen=True)
+class _Option:
+    """A candidate, fitted to the data and the machine; ``patients`` are those that it would train on."""
+
+    schedule: Schedule
+    why_size: str
+    validation: Choice
+    patients: int
+
+    @property
+    def has_patients(self) -> bool:
+        return self.patients >= self.schedule.candidate.least_patients
+
+
+def _option(request: PlanRequest, data: Survey, machine: Machine, candidate: Candidate) -> _Option:
+    fixed = {**candidate.settings, **_foreign(request, candidate), **request.given}
+    calibrates = str(fixed.get("train.calibrate")).lower() == "true"
+    val, validation = rules.validation(data, _needs_validation(request, data), calibrates)
+    size = request.draft.config.clip.size if "clip.size" in request.given else fixed.get("clip.size", (1, 1))
+    draft = Schedule(data=data, machine=machine, candidate=candidate, fixed=fixed, val=val, size=(size[0], size[1]))
+    schedule, why_size = fitted(draft, request.draft.model.clip.multiple)
+    return _Option(schedule, why_size, validation, max(1, round(data.patients * (1 - data.test - val))))
+
+
+def _ranked(options: Sequence[_Option]) -> list[_Option]:
+    """Return the options in the order in which they are tried.
+
+    Pretrained ones that the budget pays for come first, in the model's order. Then, quickest first, those that it does
+    not pay for: too few steps from pretrained weights beat as few from random ones. Last come random weights.
+    """
+    able = [each for each in options if each.has_patients] or list(options[-1:])
+    pretrained = [each for each in able if each.schedule.candidate.weights]
+    short = [each for each in pretrained if not each.schedule.affordable]
+    short = [each for each in short if each.schedule.encoding_s <= MOST_OVERRUN * each.schedule.budget_s]
+    random = [each for each in able if not each.schedule.candidate.weights]
+    return [
+        *(each for each in pretrained if each.schedule.affordable),
+        *sorted(short, key=lambda each: each.schedule.needed_minutes),
+        *sorted(random, key=lambda each: 0 if each.schedule.affordable else each.schedule.needed_minutes),
+    ] or [min(able, key=lambda each: each.schedule.needed_minutes)]
+
+
+def _first_at_hand(request: PlanRequest, ranked: Sequence[_Option]) -> tuple[_Option, list[str]]:
+    """Return the first option whose weights can be had, and a note on each that cannot."""
+    lacking: dict[str, CheckpointError] = {}
+    for option in ranked:
+        if (name := option.schedule.candidate.weights) in lacking:
+            continue
+        try:
+            if name and request.obtain is not None:
+                request.obtain(name)
+        except CheckpointError as error:
+            lacking[name] = error
+        else:
+            return option, [f"could not get the weights {n}, so expect a worse model. {e}" for n, e in lacking.items()]
+    raise next(iter(lacking.values()))
+
+
+def _network(request: PlanRequest, candidate: Candidate, better: Sequence[_Option]) -> Choice:
+    """Name the network, and what kept the plan from a better one."""
+    foreign, given, theirs = _foreign(request, candidate), request.given, request.draft.weights
+    own = {key: value for key, value in candidate.settings.items() if key not in foreign}
+    if "schedule.warmup_steps" in given:  # the two exclude each other
+        own.pop("schedule.warmup", None)
+    reason = candidate.summary
+    encoder = given.get("model.encoder", candidate.settings.get("model.encoder"))
+    if (theirs is not None and theirs.name != candidate.weights) or encoder != candidate.settings.get("model.encoder"):
+        reason = f"{theirs.name if theirs else encoder}, with the recipe and the time estimate of: {reason}"
+    elif few := [each.schedule.candidate for each in better if not each.has_patients]:
+        nearest = min(few, key=lambda each: each.least_patients)
+        reason += f". With {nearest.least_patients} training patients it could be {nearest.summary}"
+    elif slow := [each.schedule for each in better if not each.schedule.affordable]:
+        reason += f". With more time it would be {min(slow, key=lambda each: each.needed_minutes).candidate.summary}"
+    return _without(Choice("network", reason, {"metrics": ("auto",), **own}), given, given)
+
+
+def _on_time(request: PlanRequest, chosen: _Option, options: Sequence[_Option]) -> Iterator[str]:
+    """Yield notes if the budget is too small for a good model, or will be exceeded."""
+    schedule = chosen.schedule
+    budget = f"train.minutes={schedule.machine.minutes:g}"
+    pretrained = [each.schedule for each in options if each.schedule.candidate.weights and each.has_patients]
+    if not schedule.candidate.weights and pretrained and not any(each.affordable for each in pretrained):
+        needed = math.ceil(min(each.needed_minutes for each in pretrained))
+        yield f"{budget} is too little for a pretrained network on these data: it needs about train.minutes={needed}"
+    if request.given.keys() & {"train.epochs", "train.max_steps"}:
+        return
+    if (
+        schedule.steps < schedule.candidate.least_steps
+        and "train.max_steps" not in schedule.fixed
+        and not schedule.affordable
+    ):
+        yield (
+            f"{budget} pays for {counted(schedule.steps, 'step')}, and this network needs about "
+            f"{schedule.candidate.least_steps}: give it more with train.minutes"
+        )
+    if schedule.minutes > 1.5 * schedule.machine.minutes:
+        yield f"encoding and scoring all videos make this run take about {schedule.minutes:.0f} min, despite {budget}"
 
 
 def _needs_validation(request: PlanRequest, data: Survey) -> bool:
-    """Whether the user, a search, a fitted pooling or alarm thresholds ask for validation cases."""
+    """Whether the user, a search, a fitted pooling, alarm thresholds or the lack of test cases call for validation."""
     config = request.draft.config
     fits = config.study.pool not in ("auto", "none") and bool(pooling_spec(config.study.pool).fit)
     asked = "split.val" in request.given or config.train.patience > 0 or request.searches
-    return asked or fits or any(task_of(output).alarms for output in data.outputs)
+    return asked or fits or not data.test or any(task_of(output).alarms for output in data.outputs)
 
 
 def _suitable(request: PlanRequest, data: Survey) -> Sequence[Candidate]:
@@ -104,6 +175,8 @@ def _suitable(request: PlanRequest, data: Survey) -> Sequence[Candidate]:
     able = [each for each in model.candidates if not each.tasks or tasks <= set(each.tasks)]
     if not able:
         raise ConfigError(f"{model.name} has no plan for {' with '.join(sorted(tasks))}. Set preset=full or small.")
+    if "train.epochs" in given:  # some are fitted without any step
+        able = [each for each in able if each.settings.get("train.max_steps") != 0] or able
     card = {weights.name: weights for weights in model.card.weights}
     random = [each for each in able if not each.weights]
     pretrained = [each for each in able if each.weights]
@@ -133,15 +206,6 @@ def _foreign(request: PlanRequest, candidate: Candidate) -> Settings:
     return {**implied(request.draft.model, chosen), **of_weights}
 
 
-def _schedule(
-    request: PlanRequest, data: Survey, machine: Machine, candidate: Candidate, val: float
-) -> tuple[Schedule, str]:
-    fixed = {**candidate.settings, **_foreign(request, candidate), **request.given}
-    size = request.draft.config.clip.size if "clip.size" in request.given else fixed.get("clip.size", (1, 1))
-    draft = Schedule(data=data, machine=machine, candidate=candidate, fixed=fixed, val=val, size=(size[0], size[1]))
-    return fitted(draft, request.draft.model.clip.multiple)
-
-
 def _clips(schedule: Schedule, why_size: str) -> Iterator[Choice]:
     data, frames = schedule.data, schedule.frames
     height, width = schedule.size
@@ -159,20 +223,23 @@ def _clips(schedule: Schedule, why_size: str) -> Iterator[Choice]:
 
 
 def _weighs_classes(request: PlanRequest, candidate: Candidate) -> bool:
-    """Whether the loss of the run takes class weights."""
-    name = request.given.get("loss.name") or candidate.settings.get("loss") or request.draft.config.loss.name
+    """Whether the loss is not one that the user chose, and takes class weights."""
+    if "loss.name" in request.given:
+        return False
+    name = candidate.settings.get("loss") or request.draft.config.loss.name
     loss = registry().find("loss", str(name)).spec
     assert isinstance(loss, LossSpec)
     return "class_weights" in {field.name for field in dataclasses.fields(resolve(loss.config))}
 
 
-def _steps(schedule: Schedule) -> Choice:
+def _steps(schedule: Schedule, patient: bool) -> Choice:
+    """Choose the length of training; ``patient``: early stopping counts evaluations, so there is one each epoch."""
     machine, epochs, steps = schedule.machine, schedule.epochs, schedule.steps
     few = round(schedule.val * schedule.data.patients) < rules.LEAST_VALIDATION  # then the last weights are kept
     settings = {
         "train.batch_size": schedule.batch_size,
         "train.epochs": epochs,
-        "train.evaluate_every": epochs if few else math.ceil(epochs / max(1, schedule.validations)),
+        "train.evaluate_every": 1 if patient else epochs if few else math.ceil(epochs / max(1, schedule.validations)),
     }
     if steps < epochs * schedule.epoch_steps:
         settings["train.max_steps"] = steps

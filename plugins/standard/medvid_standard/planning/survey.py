@@ -131,7 +131,7 @@ def survey(draft: Composed, folds: int = 0) -> Survey:
     cases = [case for case in index.cases if any(map(case.knows, outputs))] or list(index.cases)
     cases.sort(key=lambda case: case.case_id)
     level = next(each for each in ("pixel", "frame", "clip") if each in {task_of(o).belongs_to for o in outputs})
-    if any(case.points for case in cases):
+    if any(output.name in case.points for case in cases for output in outputs):
         level = "pixel"
     test, val, val_fixed = _shares(cases, draft, folds)
     seen = [case for case in cases if case.split != "test"] or cases
