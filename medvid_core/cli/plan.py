@@ -93,7 +93,7 @@ def wants_plan(model: ModelSpec, given: Settings, data: str | None, chosen: bool
 
 
 def _repeated(config_file: Path, needs_weights: bool) -> Plan:
-    """Return the plan of a run that repeats a planned one: the file holds the settings, the record names the weights."""
+    """Return the plan that repeats a planned run: its file holds the settings, and its record names the weights."""
     before = _plan_of(config_file.parent) if needs_weights else Plan()
     if before is None:
         raise ConfigError(

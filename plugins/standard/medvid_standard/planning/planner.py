@@ -22,7 +22,7 @@ from medvid_standard.planning.budget import Schedule, fitted
 from medvid_standard.planning.survey import Machine, Survey, survey
 
 MOST_OVERRUN = 3
-"""A frozen encoder is given up if its features alone would take more than this many times the budget."""
+"""A pretrained network gives way to a quicker, random one if it needs more than this many times the budget."""
 
 
 def make_plan(request: PlanRequest) -> Plan:
@@ -88,14 +88,15 @@ def _option(request: PlanRequest, data: Survey, machine: Machine, candidate: Can
 def _ranked(options: Sequence[_Option]) -> list[_Option]:
     """Return the options in the order in which they are tried.
 
-    Pretrained ones that the budget pays for come first, in the model's order. Then, quickest first, those that it does
-    not pay for: too few steps from pretrained weights beat as few from random ones. Last come random weights.
+    Pretrained ones that the budget pays for come first, in the model's order. Then, quickest first, those that it nearly
+    pays for: too few steps from pretrained weights beat as few from random ones. Last come random weights.
     """
     able = [each for each in options if each.has_patients] or list(options[-1:])
     pretrained = [each for each in able if each.schedule.candidate.weights]
-    short = [each for each in pretrained if not each.schedule.affordable]
-    short = [each for each in short if each.schedule.encoding_s <= MOST_OVERRUN * each.schedule.budget_s]
     random = [each for each in able if not each.schedule.candidate.weights]
+    quickest = min((each.schedule.needed_minutes for each in random), default=0.0)
+    most = max(quickest, MOST_OVERRUN * options[0].schedule.machine.minutes)
+    short = [each for each in pretrained if not each.schedule.affordable and each.schedule.needed_minutes <= most]
     return [
         *(each for each in pretrained if each.schedule.affordable),
         *sorted(short, key=lambda each: each.schedule.needed_minutes),
