@@ -57,7 +57,7 @@ def fit_probe(probe: LinearProbe, session: Session) -> None:
         if judges := [seen for seen in validation if output.name in seen.case.targets]:
             factor, share = _blend(output, fit, judges)
             verdict = f"it counts {share / (factor + share):.0%}" if share else "it is not used"
-            said += f"; the trained network {'helps' if share else 'is no help'} on the validation patients, so {verdict}"
+            said += f"; the network {'helps' if share else 'is no help'} on the validation patients, so {verdict}"
         else:
             why = (
                 "no validation patients can show a gain (split.val)" if session.state.step else "they were not trained"
