@@ -88,7 +88,7 @@ def _option(request: PlanRequest, data: Survey, machine: Machine, candidate: Can
 def _ranked(options: Sequence[_Option]) -> list[_Option]:
     """Return the options in the order in which they are tried.
 
-    Pretrained ones that the budget pays for come first, in the model's order. Then, quickest first, those that it nearly
+    Pretrained ones that the budget pays for come first, in the model's order. Then, quickest first, those it nearly
     pays for: too few steps from pretrained weights beat as few from random ones. Last come random weights.
     """
     able = [each for each in options if each.has_patients] or list(options[-1:])
