@@ -109,7 +109,7 @@ def test_a_validation_that_fails_once_leaves_the_best_weights(medvid, vtus, tmp_
     """The drive was away for a minute; what came before was better than what comes after."""
     score, results = train._score, []
 
-    def scored(session, model, cases, what, alarms=None):
+    def scored(session, model, cases, what, alarms=None, **more):
         if what == "validation":
             if len(results) == 1:
                 results.append(None)
@@ -117,7 +117,7 @@ def test_a_validation_that_fails_once_leaves_the_best_weights(medvid, vtus, tmp_
             rows, summary = score(session, model, cases, what, alarms)
             results.append(0.9 - 0.1 * len(results))
             return rows, {**summary, "dice": results[-1]}
-        return score(session, model, cases, what, alarms)
+        return score(session, model, cases, what, alarms, **more)
 
     monkeypatch.setattr(train, "_score", scored)
     kept = []
