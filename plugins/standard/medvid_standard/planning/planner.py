@@ -130,10 +130,10 @@ def _network(request: PlanRequest, candidate: Candidate, better: Sequence[_Optio
     encoder = given.get("model.encoder", candidate.settings.get("model.encoder"))
     if (theirs is not None and theirs.name != candidate.weights) or encoder != candidate.settings.get("model.encoder"):
         reason = f"{theirs.name if theirs else encoder}, with the recipe and the time estimate of: {reason}"
-    elif few := [each.schedule.candidate for each in better if not each.has_patients]:
+    elif few := [each.schedule.candidate for each in better if not each.has_patients and each.schedule.affordable]:
         nearest = min(few, key=lambda each: each.least_patients)
-        reason += f". With {nearest.least_patients} training patients it could be {nearest.summary}"
-    elif slow := [each.schedule for each in better if not each.schedule.affordable]:
+        reason += f". With {nearest.least_patients} training patients it would be {nearest.summary}"
+    elif slow := [each.schedule for each in better if each.has_patients and not each.schedule.affordable]:
         reason += f". With more time it would be {min(slow, key=lambda each: each.needed_minutes).candidate.summary}"
     return _without(Choice("network", reason, {"metrics": ("auto",), **own}), given, given)
 

@@ -51,7 +51,7 @@ def validation(data: Survey, needed: bool, calibrates: bool = False) -> tuple[fl
     if calibrates and 1 < patients < LEAST_VALIDATION and any(map(has_findings, data.outputs)):
         return data.val, Choice("validation", f"about {who} calibrate the last weights: too few to choose among others")
     if patients < LEAST_VALIDATION:
-        reason = f"none, and the last weights are kept: {who} would choose by chance, and serve better in training"
+        reason = f"none, and the last weights are kept: fewer than {LEAST_VALIDATION} patients would choose by chance"
         return 0.0, Choice("validation", reason, {"split.val": 0.0})
     if data.level == "pixel" and patients > ENOUGH_VALIDATION:
         share = round(ENOUGH_VALIDATION / data.patients, 4)
