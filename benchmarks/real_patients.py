@@ -35,6 +35,7 @@ from medvid_core.data.cases import UNLABELLED, Array, Case, Index
 from medvid_core.data.loader import read_case_masks
 from medvid_core.data.readers import read_images
 from medvid_core.engine.open_data import index_dataset
+from medvid_core.files import safe_names
 from medvid_core.tasks import masks_of, task_of
 from medvid_standard.metrics.ejection_fraction import ejected, summed_discs
 from medvid_standard.metrics.ventricle import discs, left_ventricle
@@ -73,6 +74,11 @@ def measured(*words: object) -> Result:
     return {"cpu_s": used.ru_utime + used.ru_stime, "wall_s": time.perf_counter() - began, "peak_gib": peak}
 
 
+def name_of(case: Case) -> str:
+    """Return the name of a case's files."""
+    return safe_names([case.case_id])[0]
+
+
 def labelled(case: Case) -> Iterator[tuple[int, Array, Array]]:
     """Yield number, grey picture and mask of each labelled frame."""
     frames = list(case.annotated or range(case.frames))
@@ -106,10 +112,14 @@ def scored(index: Index, mask_file: Callable[[Case, int], Path]) -> Result:
 def run_medvid(model: str, seed: int, out: Path, folder: Path, held: Index, settings: Sequence[str]) -> Result:
     command = (sys.executable, "-m", "medvid_core")
     words = ("--model", model, "--data", out / "dev", "--yes", f"seed={seed}", *settings)
-    cost = measured(*command, *words, "--out", folder / "run")
+    if not (folder / "cost.json").is_file():
+        shutil.rmtree(folder, ignore_errors=True)  # a resumed run's time would be too short
+        cost = measured(*command, *words, "--out", folder / "run")
+        (folder / "cost.json").write_text(json.dumps(cost))
     reading = [word for word in settings if word.startswith("dataset")]
     measured(*command, "predict", folder / "run", out / "held", "--no-video", "--out", folder / "held", *reading)
-    return cost | scored(held, lambda case, frame: sorted((folder / "held" / case.case_id).glob("masks/*.png"))[frame])
+    found = scored(held, lambda case, frame: sorted((folder / "held" / name_of(case)).glob("masks/*.png"))[frame])
+    return json.loads((folder / "cost.json").read_text()) | found
 
 
 def run_nnunet(python: str, seed: int, folder: Path, beside: Path, dev: Index, held: Index) -> Result:
@@ -118,20 +128,21 @@ def run_nnunet(python: str, seed: int, folder: Path, beside: Path, dev: Index, h
     learnt = [case for case in dev.cases if case.case_id in {*parts["train"], *parts["val"]}]
     raw, output = folder / "raw" / "Dataset001_frames", masks_of(dev.outputs)
     assert output is not None
+    shutil.rmtree(folder, ignore_errors=True)
     for name in ("imagesTr", "labelsTr", "imagesTs"):
         (raw / name).mkdir(parents=True)
     for kind, cases in (("Tr", learnt), ("Ts", held.cases)):
         for case in cases:
             for frame, image, mask in labelled(case):
-                Image.fromarray(image).save(raw / f"images{kind}" / f"{case.case_id}-{frame}_0000.png")
+                Image.fromarray(image).save(raw / f"images{kind}" / f"{name_of(case)}-{frame}_0000.png")
                 if kind == "Tr":
-                    Image.fromarray(mask).save(raw / "labelsTr" / f"{case.case_id}-{frame}.png")
+                    Image.fromarray(mask).save(raw / "labelsTr" / f"{name_of(case)}-{frame}.png")
     labels = {name: number for number, name in enumerate(("background", *task_of(output).classes(output)))}
     about = {"channel_names": {"0": "grey"}, "labels": labels, "file_ending": ".png"}
     (raw / "dataset.json").write_text(json.dumps(about | {"numTraining": len(list((raw / "labelsTr").iterdir()))}))
     seconds = json.loads((beside / "result.json").read_text())["cpu_s"]
     cost = measured(python, Path(__file__).with_name("nnunet_2d.py"), folder, seconds, seed)
-    return cost | scored(held, lambda case, frame: folder / "predicted" / f"{case.case_id}-{frame}.png")
+    return cost | scored(held, lambda case, frame: folder / "predicted" / f"{name_of(case)}-{frame}.png")
 
 
 def interval(values: Array, statistic: Callable[[Array], float], digits: int) -> str:
@@ -197,7 +208,6 @@ def main() -> None:
         for model in [*models, *[NNUNET] * bool(arguments.nnunet)]:
             folder = out / f"{'nnunet' if model == NNUNET else model}-{seed}"
             if not (folder / "result.json").is_file() and not arguments.table:
-                shutil.rmtree(folder, ignore_errors=True)  # a resumed run's time would be too short
                 if model == NNUNET:
                     result = run_nnunet(arguments.nnunet, seed, folder, out / f"{models[0]}-{seed}", dev, held)
                 else:

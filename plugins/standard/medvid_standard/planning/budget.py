@@ -218,8 +218,9 @@ def fitted(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
     options = [_fewer_windows(replace(draft, size=size)) for size in sizes]
     if len(candidate.sides) == 1:
         return options[0], f"this network takes no other; {source}"
-    ample = [each for each in options if each.affordable_steps >= min(AMPLE * candidate.least_steps, each.useful_steps)]
-    ample = [each for each in ample if each.affordable]
+    # where decoding takes most of the time, small frames buy hardly any steps
+    enough_steps = min(AMPLE * candidate.least_steps, options[0].useful_steps, 0.6 * options[0].affordable_steps)
+    ample = [each for each in options if each.affordable and each.affordable_steps >= enough_steps]
     best = ample[-1] if ample else options[0]
     if data.smallest is not None and data.smallest * math.prod(best.size) < LEAST_AREA:
         larger = [each for each in options[options.index(best) + 1 :] if each.affordable]
