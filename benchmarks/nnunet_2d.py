@@ -23,7 +23,7 @@ DATASET = "Dataset001_frames"
 def main(folder: Path, seconds: float, seed: int) -> None:
     for name in ("raw", "preprocessed", "results"):  # read when nnU-Net is imported
         os.environ[f"nnUNet_{name}"] = str(folder / name)
-    os.environ |= {"nnUNet_n_proc_DA": "0", "nnUNet_compile": "false"}
+    os.environ |= {"nnUNet_n_proc_DA": "1", "nnUNet_compile": "false"}
     import numpy as np
     import torch
     from nnunetv2.experiment_planning import plan_and_preprocess_api as planning
@@ -39,6 +39,7 @@ def main(folder: Path, seconds: float, seed: int) -> None:
     plans["configurations"]["2d"]["batch_size"] = 2
     file.write_text(json.dumps(plans))
 
+    os.environ["nnUNet_n_proc_DA"] = "0"  # noqa: SIM112  (augment in this process, whose time is counted)
     torch.manual_seed(seed)
     np.random.seed(seed)
     device = torch.device("cpu")

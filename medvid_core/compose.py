@@ -311,8 +311,6 @@ def preset_settings(spec: ModelSpec, name: str) -> Settings:
         ConfigError: there is no preset of that name.
     """
     known = dict.fromkeys((*spec.presets, *PRESETS))
-    if spec.candidates:
-        known[AUTO_PRESET] = None
     if name not in known:
         raise ConfigError(
             f"Model {spec.name!r} has no preset {name!r}.{did_you_mean(name, known)} Known: {', '.join(known)}."
@@ -587,7 +585,8 @@ def _suggested(model: ModelSpec, dataset: DatasetSpec, preset: str, on_its_own: 
         preset: the name of the preset.
         on_its_own: whether the data set is the one that the model's recipe names.
     """
-    of_preset = _with_names(preset_settings(model, preset))
+    planned = preset == AUTO_PRESET and model.candidates and preset not in model.presets
+    of_preset = {} if planned else _with_names(preset_settings(model, preset))
     layers = _Layers()
     layers.add(TOP_LEVEL, "default")
     layers.add({"clip.frames": model.clip.frames, "clip.size": model.clip.size}, f"model {model.name}")

@@ -145,7 +145,7 @@ def test_imports_the_model_does_not_know():
     model = create_model("unet", outputs=(BINARY,), preset="tiny")
     with pytest.raises(ConfigError) as info:
         import_weights(model, "x.pth")
-    assert str(info.value) == "Model 'unet' imports no weights of the kind 'upstream'. Known: none."
+    assert str(info.value) == "Model 'unet' imports no weights of the kind 'upstream'. Known: timm."
     with pytest.raises(ConfigError) as info:
         config_from_upstream("unet", {})
     assert str(info.value) == "Model 'unet' has no upstream configuration to translate."

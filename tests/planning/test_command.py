@@ -8,7 +8,7 @@ import timm
 import torch
 from safetensors.torch import save_file
 
-from medvid_core import load_model, plugins, published
+from medvid_core import ConfigError, OutputSpec, create_model, load_model, plugins, published
 from medvid_core.compose import compose
 from medvid_core.errors import CheckpointError
 from medvid_core.plan import Plan
@@ -102,6 +102,11 @@ def test_offline_the_run_says_what_it_could_not_get(medvid, capsys, vtus, offlin
     assert note[1:] in report
     assert "none, and the last weights are kept" in report
     assert json.loads((tmp_path / "run" / "run.json").read_text())["plan"]["weights"] == ""
+
+
+def test_a_model_cannot_be_created_from_a_plan_that_nobody_made():
+    with pytest.raises(ConfigError, match="has no preset 'auto'"):
+        create_model("unet", outputs=(OutputSpec(name="mask", task="segmentation", classes=("a",)),), preset="auto")
 
 
 def test_a_model_without_candidates_refuses_auto(refused):
