@@ -86,7 +86,7 @@ def test_requests_that_cannot_be_met():
     )
     assert text(ConfigError, "unet", outputs=(BINARY,), chanels=(4,)) == (
         "Unknown setting model.chanels. Did you mean 'channels'? Known: in_channels, channels, residual_units, "
-        "dropout, time, neighbours."
+        "dropout, time, neighbours, encoder, coarsest."
     )
     assert text(ConfigError, "unet", outputs=(BINARY,), dropout="much").startswith(
         "model.dropout='much' (given) cannot be used: "
