@@ -38,20 +38,15 @@ nav:
   - How-to:
       - Your own data: how-to/own-data.md
       - The plan: how-to/plan.md
-      - Public echo and surgery data: how-to/public-data.md
-      - A hospital export: how-to/hospital-export.md
-      - Results for the PACS: how-to/dicom-results.md
-      - Crop to the sector: how-to/fan-crop.md
-      - Classes, actions, anomalies, numbers: how-to/tasks.md
-      - Predict while the video is recorded: how-to/stream.md
-      - Explain a prediction: how-to/explain.md
-      - Point at it: how-to/prompts.md
-      - Prepare videos: how-to/preprocess.md
+      - Public data sets: how-to/public-data.md
+      - Hospital exports and DICOM results: how-to/hospital.md
+      - Tasks: how-to/tasks.md
+      - Predict, prompt, stream and explain: how-to/predict.md
+      - Preprocessing: how-to/preprocess.md
       - Evaluate on other data: how-to/evaluate.md
       - Calibrate and choose thresholds: how-to/calibrate.md
-      - One answer per study: how-to/studies.md
       - Cross-validate: how-to/cross-validate.md
-      - Diagnose gait from videos: how-to/gait.md
+      - Gait classification: how-to/gait.md
       - Compare models: how-to/compare.md
       - Fill in a reporting checklist: how-to/checklists.md
       - Follow runs in a tracker: how-to/track.md
@@ -83,8 +78,7 @@ nav:
       - Phantoms: explanation/phantoms.md
       - The scan and its backends: explanation/scan.md
       - "Vivim: paper, code, and here": explanation/vivim.md
-      - Privacy: explanation/privacy.md
-      - Security: explanation/security.md
+      - Privacy and security: explanation/privacy.md
   - Changelog: changelog.md
 
 exclude_docs: |

@@ -11,7 +11,7 @@ import pytest
 from medvid_core.cli.main import main
 from medvid_core.tables import read_rows
 
-GUIDE = Path(__file__).parents[3] / "docs/how-to/hospital-export.md"
+GUIDE = Path(__file__).parents[3] / "docs/how-to/hospital.md"
 
 
 @pytest.mark.slow
