@@ -14,7 +14,7 @@ from typing import Any
 
 from griffe import Docstring, DocstringSectionAttributes
 
-from medvid_core import plugins
+from medvid_core import hookspecs, plugins
 from medvid_core.cli import main
 from medvid_core.cli.new_plugin import TEMPLATE
 from medvid_core.config import SECTIONS
@@ -22,6 +22,27 @@ from medvid_core.specs import ModelSpec, Spec, resolve
 
 MARKER = re.compile(r"^<!-- medvid: (\S+)(.*?) -->$", re.MULTILINE)
 _ADDRESS = re.compile(r"https://\S+")
+
+PLUGIN_TYPES = {
+    "specs": "ModelSpec OutputSpec ClipSpec Card Weights Candidate DatasetSpec LossSpec MetricSpec PreprocessorSpec "
+    "TaskSpec CommandSpec ReaderSpec WriterSpec TrackerSpec PoolingSpec BaselineSpec",
+    "data.cases": "Batch Index Case Source",
+    "losses": "Loss ChecksTraining",
+    "metrics": "Metric ScoredFrames CaseMetric ScoredCase",
+    "tasks": "Task",
+    "weights": "load_strictly ImportReport",
+    "plan": "PlanRequest Plan Choice",
+    "model_info": "ModelInfo",
+    "data.readers.formats": "Format",
+    "data.readers.info": "CineInfo",
+    "engine.record": "Run",
+    "engine.results": "Scored Predicted Request Writer",
+    "engine.inference": "Answers Pointing",
+    "engine.matching": "Matching",
+    "engine.strategy": "Strategy",
+    "engine.devices": "Placeable",
+}
+"""What plugins exchange with the core, by module of ``medvid_core``."""
 
 
 def on_page_markdown(markdown: str, **_: Any) -> str:
@@ -112,6 +133,19 @@ def settings(kind: str, name: str) -> str:
     return table(("key", "type", "default", "meaning"), rows) if rows else "No settings."
 
 
+def all_settings(kind: str) -> str:
+    """Return a section for every installed component of a kind, with its summary and its settings."""
+    specs = [entry.spec for entry in plugins.registry().provided[kind]]
+    return "\n\n".join(f"### {spec.name}\n\n{_summary(spec)}\n\n{settings(kind, spec.name)}" for spec in specs)
+
+
+def plugin_api() -> str:
+    """Return the directives with which mkdocstrings documents every hook, and the types that hooks exchange."""
+    names = [f"{module}.{name}" for module, names in PLUGIN_TYPES.items() for name in names.split()]
+    names += [f"hookspecs.{name}" for name in vars(hookspecs) if name.startswith("medvid_")]
+    return "\n\n".join(f"::: medvid_core.{name}\n    options:\n      show_root_full_path: true" for name in names)
+
+
 def card(kind: str, name: str) -> str:
     """Return where a component comes from, and on what terms."""
     spec = find(kind, name)
@@ -194,15 +228,16 @@ def results(name: str) -> str:
 
 
 def changelog() -> str:
-    """Return the changelog without its title, and without links to files that are no pages."""
-    text = _without_title("CHANGELOG.md")
-    return re.sub(r"\[([^\]]+)\]\((?!https://)[^)]*\)", r"\1", text)
+    """Return the changelog without its title, with its links to pages as they are seen from ``docs``."""
+    return _without_title("CHANGELOG.md").replace("](docs/", "](")
 
 
 RENDERERS: dict[str, Callable[..., str]] = {
     "options": options,
     "keys": keys,
     "settings": settings,
+    "all": all_settings,
+    "plugin-api": plugin_api,
     "card": card,
     "presets": presets,
     "weights": weights,

@@ -220,7 +220,7 @@ def test_a_video_file_is_refused_and_the_recipe_of_the_guide_decodes_it(script):
     for name in ("clip.mp4", "renamed.npy"):
         code, text = script(name)
         assert (code, "no .npy or .npz file" in text, "pickle" in text) == (2, True, False)
-    guide = (Path(__file__).parents[3] / "docs/how-to/export.md").read_text("utf-8")
+    guide = (Path(__file__).parents[3] / "docs/how-to/deploy.md").read_text("utf-8")
     exec(re.findall(r"```python\n(import av.*?)```", guide, re.DOTALL)[0], {})
     assert np.load("frames.npy").mean((0, 1, 2)) == pytest.approx([250, 0, 0], abs=5)
     assert script("frames.npy")[0] == 0
