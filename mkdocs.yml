@@ -33,53 +33,41 @@ theme:
 
 nav:
   - Home: index.md
-  - Tutorial: tutorial.md
+  - Install: install.md
   - Which model?: results.md
-  - How-to:
+  - Data:
       - Your own data: how-to/own-data.md
-      - The plan: how-to/plan.md
       - Public data sets: how-to/public-data.md
-      - Hospital exports and DICOM results: how-to/hospital.md
-      - Tasks: how-to/tasks.md
-      - Predict, prompt, stream and explain: how-to/predict.md
-      - Preprocessing: how-to/preprocess.md
-      - Evaluate on other data: how-to/evaluate.md
-      - Calibrate and choose thresholds: how-to/calibrate.md
-      - Cross-validate: how-to/cross-validate.md
-      - Gait classification: how-to/gait.md
-      - Compare models: how-to/compare.md
-      - Fill in a reporting checklist: how-to/checklists.md
-      - Follow runs in a tracker: how-to/track.md
-      - Several processes, GPUs and hosts: how-to/several-processes.md
-      - Larger models, faster steps: how-to/larger-models.md
+      - Hospital data: how-to/hospital.md
       - Large data: how-to/large-data.md
-      - Use a published encoder: how-to/encoders.md
-      - Weights from elsewhere: how-to/import-weights.md
-      - Export to ONNX: how-to/export.md
-      - Publish a model: how-to/publish.md
-      - Try a model in the browser: how-to/serve.md
-      - From Python: how-to/python.md
-      - Benchmarks: how-to/benchmarks.md
-      - Write your own plugin: write-a-plugin.md
+      - Preprocessing: how-to/preprocess.md
+  - Training:
+      - Train a model: how-to/train.md
+      - Tasks: how-to/tasks.md
+      - Pretrained weights: how-to/pretrained.md
+      - Gait classification: how-to/gait.md
+      - Scale up: how-to/several-processes.md
+  - Evaluation and use:
+      - Evaluate: how-to/evaluate.md
+      - Calibrate: how-to/calibrate.md
+      - Cross-validate and compare: how-to/compare.md
+      - Predict: how-to/predict.md
+      - Deploy: how-to/deploy.md
+  - Programming:
+      - Python: python.md
+      - Write a plugin: write-a-plugin.md
   - Reference:
       - Command line: reference/cli.md
       - Configuration: reference/configuration.md
       - Models: reference/models.md
       - Losses and metrics: reference/losses-and-metrics.md
-      - Data contract: reference/data-contract.md
-      - Hooks and specs: reference/hooks-and-specs.md
-      - Python API: reference/python-api.md
       - Compatibility: reference/compatibility.md
-  - Explanation:
-      - How a video becomes a result: explanation/path-of-a-clip.md
+      - Changelog: changelog.md
+  - Background:
       - Design: explanation/design.md
-      - Reproducibility: explanation/reproducibility.md
-      - Evaluation: explanation/evaluation.md
       - Phantoms: explanation/phantoms.md
-      - The scan and its backends: explanation/scan.md
-      - "Vivim: paper, code, and here": explanation/vivim.md
+      - Benchmarks: explanation/benchmarks.md
       - Privacy and security: explanation/privacy.md
-  - Changelog: changelog.md
 
 exclude_docs: |
   hooks.py
