@@ -1,7 +1,7 @@
 """The items of CLAIM 2024 and TRIPOD+AI, in our own words: their texts are not ours to copy.
 
 A row has the key in ``study.yaml``, the topic, the number in each checklist, and the `facts` that answer it. The rows
-were not compared with the published checklists: see docs/how-to/checklists.md.
+were not compared with the published checklists: see docs/how-to/evaluate.md.
 """
 
 from __future__ import annotations
