@@ -1,4 +1,4 @@
-"""The per-frame U-Net and its earlier form, both trained to memorise four frames.
+"""The per-frame U-Net, trained to memorise four frames.
 
 Run from the repository: ``python benchmarks/learning_curve.py --data FOLDER > benchmarks/results/learning_curve.md``,
 with any data set that has masks; its first case is used. The default for ``--data`` is the echo phantom. It also draws
@@ -14,7 +14,6 @@ from pathlib import Path
 import numpy as np
 import torch
 from measuring import machine, table
-from monai.networks.nets.unet import UNet
 from torch import nn
 
 from medvid_core import create_loss, create_metric, create_model, open_dataset
@@ -26,27 +25,11 @@ from medvid_core.models import describe
 from medvid_core.specs import OutputSpec
 
 FRAMES, SIDE, LR = 4, 96, 2e-3
-EARLIER, NOW = "earlier U-Net", "U-Net"
 
 NOTES = """
 Mean Dice on the four training frames, in evaluation mode, after the given number of steps of Adam (learning rate {lr})
-on Dice and cross-entropy. Both are the preset *small* at {side} x {side} pixels, from one seed.
-
-The earlier U-Net ended with MONAI's decoder, which normalises each of its output channels in each frame: there these
-channels were the classes themselves. Now they are features, from which a 1×1 convolution makes the classes.
+on Dice and cross-entropy. The preset is *small* at {side} x {side} pixels, with one seed.
 """
-
-
-def build(name: str, output: OutputSpec) -> nn.Module:
-    """Build either U-Net, from the same seed."""
-    torch.manual_seed(0)
-    model = create_model("unet", outputs=(output,), preset="small")
-    if name == EARLIER:
-        channels = describe(model).config["channels"]
-        strides = (2,) * (len(channels) - 1)
-        model.net = UNet(2, 3, len(output.classes), channels, strides, num_res_units=2)
-        model.head = nn.Identity()
-    return model
 
 
 def learn(model: nn.Module, batch: Batch, output: OutputSpec, steps: int, every: int) -> list[float]:
@@ -93,12 +76,13 @@ def main(words: Sequence[str] | None = None) -> None:
     case = next(case for case in index.cases if case.knows(output))
     labelled = [frame for frame in range(case.frames) if case.is_labelled(frame)]
     chosen = np.array(labelled)[np.linspace(0, len(labelled) - 1, FRAMES).astype(int)]
-    networks = {name: build(name, output) for name in (EARLIER, NOW)}
+    torch.manual_seed(0)
+    network = create_model("unet", outputs=(output,), preset="small")
     clip = ClipConfig(frames=FRAMES, size=(SIDE, SIDE))
-    batch = collate([load_sample(case, chosen, np.ones(FRAMES, bool), ClipPlan(clip, describe(networks[NOW]).clip))])
+    batch = collate([load_sample(case, chosen, np.ones(FRAMES, bool), ClipPlan(clip, describe(network).clip))])
     every = max(1, arguments.steps // 8)
     steps = range(every, arguments.steps + 1, every)
-    curves = {name: learn(network, batch, output, arguments.steps, every) for name, network in networks.items()}
+    curves = {"U-Net": learn(network, batch, output, arguments.steps, every)}
     print(f"# The U-Net's learning curve\n\n{machine(torch.device('cpu'))}\n")
     print(table(["steps", *map(str, steps)], [[name, *(f"{x:.3f}" for x in found)] for name, found in curves.items()]))
     print(NOTES.format(lr=LR, side=SIDE))

@@ -268,6 +268,7 @@ class ModelSpec:
             or a file given with ``--weights`` stands for. It downloads nothing.
         inherits_clips: if the card lists weights, whether a model file given with ``--weights`` brings its ``clip``
             settings as well as its network. False for a network that works on clips of any shape.
+        needs_weights: whether it is of no use without published weights; ``board`` then trains it only if it is named.
         upstream_config: ``(mapping of upstream constructor arguments) -> config``.
         trainable: named selections of parameters to train, as prefixes or glob patterns of their names; the rest is
             frozen.
@@ -300,6 +301,7 @@ class ModelSpec:
     streaming: bool = False
     prompts: str = ""
     card: Card = Card()
+    needs_weights: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)

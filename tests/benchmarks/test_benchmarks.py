@@ -182,7 +182,6 @@ def test_whole_systems(benchmark_named, capsys, monkeypatch):
 def test_learning_curve(benchmark_named, capsys, tmp_path):
     benchmark_named("learning_curve").main(["--steps", "2", "--plot", str(tmp_path / "curve.svg")])
     text = capsys.readouterr().out
-    assert "| earlier U-Net |" in text
     assert "| U-Net |" in text
     assert (tmp_path / "curve.svg").is_file()
 

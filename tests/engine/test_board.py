@@ -18,6 +18,8 @@ def test_models_take_part_where_they_can_answer():
     assert {"two-stream", "cnn-mamba"} <= set(found["gait"])
     assert "two-stream" not in found["order"], "it prepares videos of walking people"
     assert "vivim" not in found["order"]
+    assert not {"sam2-video", "sam3-video"} & set(found["heart"]), "they cannot start from random weights"
+    assert "sam2-video" in contestants(QUESTIONS["heart"], plugins.registry(), ["sam2-video"])
 
 
 def test_a_model_that_fails_is_named_and_finished_runs_are_kept(tmp_path, monkeypatch, capsys):
@@ -45,7 +47,7 @@ def test_a_question_about_real_patients_stays_open(tmp_path, capsys):
     main(["board", "--questions", "camus", "--models", "unet", "--out", str(tmp_path / "board")])
     text = capsys.readouterr().out
     assert "medvid-run board --questions camus --folder camus=FOLDER" in text
-    assert "| unet |  |  |  |" in text
+    assert "|" not in text, "no table without results"
 
 
 @pytest.mark.parametrize(

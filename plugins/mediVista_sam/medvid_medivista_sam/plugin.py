@@ -5,7 +5,7 @@ from __future__ import annotations
 from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import Candidate, Card, ClipSpec, ModelSpec, Settings, Weights
 
-MEDVID_PLUGIN_API = (2, 1)
+MEDVID_PLUGIN_API = (2, 3)
 
 _SAM = "Kirillov et al., Segment Anything, ICCV 2023"
 
@@ -359,6 +359,7 @@ def medvid_models() -> list[ModelSpec]:
             config="medvid_medivista_sam.sam2_config:SAM2Config",
             clip=ClipSpec(frames=16, size=(1024, 1024)),
             presets=_TRACKER_PRESETS,
+            needs_weights=True,
             recipe={
                 "loss": "dice-ce",
                 "metrics": _METRICS,
@@ -398,6 +399,7 @@ def medvid_models() -> list[ModelSpec]:
             config="medvid_medivista_sam.sam3_config:SAM3Config",
             clip=ClipSpec(frames=16, size=(1008, 1008), mean=(0.5, 0.5, 0.5), std=(0.5, 0.5, 0.5)),
             presets=_TRACKER_PRESETS,
+            needs_weights=True,
             recipe={"loss": "dice-ce", "metrics": _METRICS, "optimizer.lr": 1e-5, "train.epochs": 10},
             unused_parameters=(
                 "*.box_head.*",

@@ -1,13 +1,14 @@
 """The board: every installed model on the same fixed questions.
 
 A model takes part by being installed. Each question has a data set, and each model answers with its own preset
-``small``; a model that prepares its videos answers only on the data set of its recipe.
+``small``; a model that prepares its videos answers only on the data set of its recipe, and one that needs published
+weights only if it is named.
 """
 
 from __future__ import annotations
 
 import statistics
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -85,13 +86,14 @@ QUESTIONS: Mapping[str, Question] = {
 """The questions, by name."""
 
 
-def contestants(question: Question, plugins: Registry) -> list[str]:
-    """Return the names of the installed models that can answer a question."""
+def contestants(question: Question, plugins: Registry, named: Collection[str] = ()) -> list[str]:
+    """Return the names of the installed models that can answer a question; of those that need weights, the named."""
     found = []
     for spec in plugins.specs(ModelSpec):
         prepares = "preprocess" in spec.recipe and spec.recipe.get("dataset") != question.data
-        if question.task in spec.tasks and not prepares:
-            found.append(plugins.name_of("model", spec))
+        name = plugins.name_of("model", spec)
+        if question.task in spec.tasks and not prepares and (name in named or not spec.needs_weights):
+            found.append(name)
     return found
 
 
@@ -115,7 +117,7 @@ def write_board(
         models: names of models; empty: every installed one.
         seeds: number of runs of each model.
         settings: further ``key=value`` words for all models.
-        folders: question → folder of its data, for those that are not built in; without one, its table is left blank.
+        folders: question → folder of its data, for those that are not built in; without one, a note says so.
         out: where to write.
         plugins: the installed plugins.
         say: shows a line of progress.
@@ -124,11 +126,12 @@ def write_board(
         ConfigError: a question or model is unknown, or nothing could be trained. StoppedError: the user stopped a run.
     """
     wanted = _checked(names, models, folders, plugins)
-    tables, reasons, answered = list[Table](), list[str](), dict[str, Comparison]()
+    tables, notes, reasons, answered = list[Table](), list[str](), list[str](), dict[str, Comparison]()
     for name, able in wanted.items():
         question = QUESTIONS[name]
         if question.source and name not in folders:
-            tables.append(_blank(name, question, able))
+            command = f"medvid-run board --questions {name} --folder {name}=FOLDER"
+            notes.append(f"The question {name} needs data from {question.source}. Get them, then run: {command}")
             continue
         data = str(folders[name]) if question.source else question.data
         words = ["preset=small", *question.settings, *settings, f"metrics=[{question.metric}]"]
@@ -137,14 +140,16 @@ def write_board(
             found = compare(runs, out / name, say=say) if runs else None
         except MedvidError as error:
             found, failed["The comparison"] = None, _reason(error)
-        tables.append(_table(question, found, failed))
         reasons += failed.values()
-        if found is not None:
+        if found is None:
+            notes.append(f"No model answered the question {name}. {_failures(failed)}")
+        else:
             answered[name] = found
-            _written(answered, tables, out)  # a board stopped halfway shows what is done
+            tables.append(_table(question, found, failed))
+            _written(answered, tables, notes, out)  # a board stopped halfway shows what is done
     if reasons and not answered:
         raise ConfigError(f"No model could answer. The first reason: {reasons[0]}")
-    return _written(answered, tables, out)
+    return _written(answered, tables, notes, out)
 
 
 def _trained(
@@ -169,9 +174,9 @@ def _trained(
     return runs, failed
 
 
-def _written(answered: Mapping[str, Comparison], tables: Sequence[Table], out: Path) -> str:
+def _written(answered: Mapping[str, Comparison], tables: Sequence[Table], notes: Sequence[str], out: Path) -> str:
     """Write ``board.md``; return its text."""
-    text = as_markdown("The board", [], [_overview(answered), *tables] if len(answered) > 1 else tables)
+    text = as_markdown("The board", notes, [_overview(answered), *tables] if len(answered) > 1 else tables)
     write_text(out / "board.md", text)
     return text
 
@@ -189,7 +194,7 @@ def _checked(
     chosen = {plugins.name_of("model", plugins.find("model", model).spec) for model in models}
     found = {}
     for name in names or QUESTIONS:
-        able = contestants(QUESTIONS[name], plugins)
+        able = contestants(QUESTIONS[name], plugins, chosen)
         found[name] = [model for model in able if not chosen or model in chosen]
         if names and not found[name]:
             raise ConfigError(f"None of these models can answer the question {name!r}. These can: {', '.join(able)}.")
@@ -217,11 +222,12 @@ def _overview(answered: Mapping[str, Comparison]) -> Table:
     return Table("Overview", head, [[row, *(cells[row].get(name, "") for name in columns)] for row in rows])
 
 
-def _table(question: Question, found: Comparison | None, failed: Mapping[str, str]) -> Table:
+def _failures(failed: Mapping[str, str]) -> str:
+    return " ".join(f"{who} failed: {reason}" for who, reason in failed.items())
+
+
+def _table(question: Question, found: Comparison, failed: Mapping[str, str]) -> Table:
     """Return the table of one question, the best model first."""
-    after = " ".join(f"{who} failed: {reason}" for who, reason in failed.items())
-    if found is None:
-        return Table(question.title, _head(question, {question.metric: True}), [], after=after)
     higher = found.metrics[question.metric]
     ranked = sorted(found.entries, key=lambda entry: entry.values[question.metric].value, reverse=higher)
     rows = []
@@ -236,16 +242,5 @@ def _table(question: Question, found: Comparison | None, failed: Mapping[str, st
     seeds = max(len(entry.seeds) for entry in found.entries)
     patients, runs = counted(found.data["patients"], "test patient"), counted(seeds, "run")
     lead = f"{found.data['name']}, {patients}, {runs} of each model. In brackets the 95 % interval over patients."
-    return Table(question.title, _head(question, found.metrics), rows, lead, after)
-
-
-def _head(question: Question, metrics: Mapping[str, bool]) -> list[str]:
-    return ["model", arrow(question.metric, metrics), "minutes", "parameters, M"]
-
-
-def _blank(name: str, question: Question, able: Sequence[str]) -> Table:
-    """Return a table to be filled in by whoever has the data."""
-    lead = f"Get the data from {question.source}, then: medvid-run board --questions {name} --folder {name}=FOLDER"
-    return Table(
-        question.title, _head(question, {question.metric: True}), [[model, "", "", ""] for model in able], lead
-    )
+    head = ["model", arrow(question.metric, found.metrics), "minutes", "parameters, M"]
+    return Table(question.title, head, rows, lead, _failures(failed))
