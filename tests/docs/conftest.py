@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import functools
 import importlib.util
 import re
+import textwrap
 from collections.abc import Iterator
 from pathlib import Path
 from types import ModuleType
@@ -11,7 +13,30 @@ from types import ModuleType
 import pytest
 
 ROOT = Path(__file__).parents[2]
-_FENCE = re.compile(r'^```\w+ title="([^"]+)"\n(.*?)^```$', re.MULTILINE | re.DOTALL)
+_FENCE = re.compile(r"^ *```(\w*)[^\n]*\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)
+MANUAL = sorted(
+    path.relative_to(ROOT).as_posix()
+    for pattern in ("docs/**/*.md", "README.md", "CONTRIBUTING.md", "CHANGELOG.md", "plugins/*/README.md")
+    for path in ROOT.glob(pattern)
+)
+"""All that is written for users."""
+
+
+class Text:
+    """One Markdown file."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.source = path.read_text(encoding="utf-8")
+        self.prose = _FENCE.sub("", self.source)
+
+    def blocks(self, *languages: str) -> list[str]:
+        """Return the code blocks in these languages."""
+        return [textwrap.dedent(code) for language, code in _FENCE.findall(self.source) if language in languages]
+
+    def spans(self) -> list[str]:
+        """Return the code in sentences and tables."""
+        return [" ".join(span.split()) for span in re.findall(r"`([^`]+)`", self.prose)]
 
 
 class Docs:
@@ -26,6 +51,14 @@ class Docs:
         for path in sorted(self.folder.rglob("*.md")):
             yield path.relative_to(self.folder).as_posix()
 
+    def text(self, path: str | Path) -> Text:
+        """Return a file by its path in the repository."""
+        return Text(self.root / path)
+
+    def manual(self) -> list[Text]:
+        """Return the pages, the READMEs and the changelog."""
+        return [self.text(path) for path in MANUAL]
+
     def source(self, page: str) -> str:
         """Return a page as it is written."""
         return (self.folder / page).read_text(encoding="utf-8")
@@ -34,11 +67,7 @@ class Docs:
         """Return a page with its tables filled in."""
         return self.hooks.on_page_markdown(self.source(page))
 
-    def files_on(self, page: str) -> dict[str, str]:
-        """Return path and text of every code block that has a title."""
-        return dict(_FENCE.findall(self.source(page)))
-
-    @property
+    @functools.cached_property
     def hooks(self) -> ModuleType:
         """``docs/hooks.py``, which fills the tables."""
         spec = importlib.util.spec_from_file_location("medvid_docs_hooks", self.folder / "hooks.py")
@@ -52,3 +81,15 @@ class Docs:
 @pytest.fixture(scope="session")
 def docs() -> Docs:
     return Docs(ROOT)
+
+
+@pytest.fixture(params=MANUAL)
+def text(request, docs) -> Text:
+    """Each file of the manual in turn."""
+    return docs.text(request.param)
+
+
+@pytest.fixture(params=[path for path in MANUAL if Text(ROOT / path).blocks("python")])
+def text_with_python(request, docs) -> Text:
+    """Each file that has Python blocks in turn."""
+    return docs.text(request.param)

@@ -1,0 +1,114 @@
+"""The home page's walk-through runs at a tiny size, and every Python block of the manual runs on what it leaves."""
+
+from __future__ import annotations
+
+import contextlib
+import shlex
+import shutil
+from pathlib import Path
+from types import SimpleNamespace
+
+import av
+import numpy as np
+import pytest
+import torch
+from PIL import Image
+
+from medvid_core import OutputSpec, create_model, save_model
+from medvid_core.tables import read_rows
+
+TINY = ["preset=tiny", "train.max_steps=1", "evaluate.overlays=1"]
+SMALL_PHANTOM = ["dataset.cases=5", "dataset.frames=3", "dataset.size=[48,48]"]
+
+
+def write_clips(root: Path, patients: int, seed: int) -> None:
+    """Write frames and masks in the layout that the home page shows; the middle frame has no mask."""
+    rng = np.random.default_rng(seed)
+    mask = np.pad(np.full((16, 16), 255, np.uint8), 8)
+    for patient in range(1, patients + 1):
+        frames, masks = (root / kind / f"patient{patient:02d}" for kind in ("JPEGImages", "Annotations"))
+        frames.mkdir(parents=True)
+        masks.mkdir(parents=True)
+        for number in range(3):
+            Image.fromarray(mask // 2 + rng.integers(0, 99, mask.shape, np.uint8)).save(frames / f"{number:04d}.jpg")
+            if number != 1:
+                Image.fromarray(mask).save(masks / f"{number:04d}.png")
+
+
+def write_video(path: Path) -> None:
+    with av.open(str(path), "w") as container:
+        stream = container.add_stream("mpeg4", rate=25, width=48, height=32)
+        for frame in np.random.default_rng(0).integers(0, 255, (4, 32, 48, 3), np.uint8):
+            container.mux(stream.encode(av.VideoFrame.from_ndarray(frame, "rgb24")))
+        container.mux(stream.encode())
+
+
+@pytest.fixture(scope="module")
+def walked(docs, medvid, tmp_path_factory) -> Path:
+    """The folder of a user who has typed the commands of the home page."""
+    folder = tmp_path_factory.mktemp("home")
+    write_clips(folder / "my_data", patients=5, seed=0)
+    write_clips(folder / "other_data", patients=2, seed=1)
+    write_video(folder / "video.mp4")
+    with contextlib.chdir(folder):
+        for line in "".join(docs.text("docs/index.md").blocks("bash")).splitlines():
+            program, *words = shlex.split(line, comments=True)
+            assert program == "medvid-run"
+            if "--model" in words:
+                words += TINY if "--data" in words else TINY + SMALL_PHANTOM
+            medvid(*words)
+    return folder
+
+
+@pytest.fixture(scope="module")
+def classifier(tmp_path_factory) -> Path:
+    """A model that can stream and be explained, which examples call RUN."""
+    folder = tmp_path_factory.mktemp("classifier")
+    output = OutputSpec(name="label", task="classification", classes=("normal", "abnormal"))
+    save_model(create_model("cnn-mamba", outputs=[output], preset="tiny"), folder / "model.safetensors")
+    return folder
+
+
+@pytest.fixture
+def run_blocks(walked, classifier, tmp_path, monkeypatch):
+    """Run the Python blocks of a file in order, as one script, and return its names."""
+
+    def run(text) -> dict:
+        monkeypatch.chdir(tmp_path)
+        shutil.copytree(walked, tmp_path, dirs_exist_ok=True)
+        shutil.copytree(classifier, "RUN")
+        shutil.copy("video.mp4", "clip.mp4")
+        names = {"__name__": "example"}
+        for number, block in enumerate(text.blocks("python"), 1):
+            exec(compile(block, f"{text.path}, Python block {number}", "exec"), names)
+        return names
+
+    return run
+
+
+def test_the_walk_through_writes_what_the_home_page_says(docs, walked):
+    listed = {line.split()[0].rstrip("/") for line in docs.text("docs/index.md").blocks("text")[0].splitlines()}
+    assert listed == {path.name for path in (walked / "runs/first").iterdir() if not path.name.startswith(".")}
+    assert (walked / "masks/video/overlay.webm").is_file()
+    assert [Image.open(path).size for path in (walked / "masks/video/masks").iterdir()] == [(48, 32)] * 4
+    (table,) = (walked / "runs/mine").glob("evaluation-*/cases.csv")
+    assert [row["case_id"] for row in read_rows(table)] == ["patient01", "patient02"]
+
+
+def test_python_blocks_run(text_with_python, run_blocks):
+    assert len(run_blocks(text_with_python)) > 2  # more than __name__ and __builtins__
+
+
+def test_the_classes_of_the_plugin_guide_work(docs, run_blocks):
+    names = run_blocks(docs.text("docs/write-a-plugin.md"))
+    outputs = (OutputSpec(name="ef", task="regression", classes=("ef",)),)
+    network = names["Regressor"](None, outputs)
+    assert network({"video": torch.zeros(2, 4, 3, 8, 8)})["ef"].shape == (2, 1)
+
+    state = {f"backbone.{key}": value for key, value in network.state_dict().items() if not key.startswith("head.")}
+    assert len(names["load"]({**state, "fc.bias": torch.zeros(1000)}, network).loaded) == 2
+
+    metric = names["RelativeError"](outputs)
+    metric.name = "relative-error"
+    case = SimpleNamespace(predicted={"ef": np.array([55.0])}, true={"ef": np.array([50.0])})
+    assert metric.per_case(case) == {"relative-error": pytest.approx(0.1)}

@@ -1,0 +1,89 @@
+"""Links, files and Python names that the manual mentions exist."""
+
+from __future__ import annotations
+
+import pkgutil
+import re
+
+import pytest
+from markdown.extensions.toc import slugify
+
+import medvid_core
+from medvid_core import hookspecs
+
+_LINK = re.compile(r"\]\(([^)\s]+)\)")
+_HEADING = re.compile(r"^#+ (.+?)(?: \{ #(\S+) \})?$", re.MULTILINE)
+_PATH = re.compile(r"(?<![\w/.-])(?:benchmarks|docs|medvid_core|plugins|scripts|tests)/[\w/.-]*\w")
+_FROM_AN_INDEX = re.compile(
+    r"""(?:pip install|uv add|uv tool install)(?![^`\n]*(?:--find-links| @ ))[^`\n]* ["']?medvid-"""
+)
+
+
+def broken_links(docs, text) -> list[str]:
+    broken = []
+    for target in _LINK.findall(text.prose):
+        path, _, anchor = target.partition("#")
+        linked = text.path.parent / path if path else text.path
+        if "://" in target or (linked.exists() and not anchor):
+            continue
+        page = docs.hooks.on_page_markdown(docs.text(linked).prose) if linked.is_file() else ""
+        if anchor not in {given or slugify(title, "-") for title, given in _HEADING.findall(page)}:
+            broken.append(target)
+    return broken
+
+
+def test_links_resolve(docs, text):
+    assert broken_links(docs, text) == []
+
+
+def test_links_of_the_benchmark_results_resolve(docs):
+    for path in docs.root.glob("benchmarks/results/*.md"):
+        assert broken_links(docs, docs.text(path)) == [], path
+
+
+def test_files_and_python_names_exist(docs, text):
+    paths = [path for path in _PATH.findall(text.source) if not re.search("VERSION|NAME", path)]
+    assert [path for path in paths if not (docs.root / path).exists()] == []
+    for name in re.findall(r"\bmedvid_(?!pulse)\w+(?:\.\w+)+", text.source):
+        pkgutil.resolve_name(name)
+
+
+def test_pages_that_the_code_names_exist(docs):
+    patterns = ("medvid_core/**/*.py", "plugins/**/*.py", "benchmarks/*.py", "benchmarks/results/*.md", ".ci/*")
+    for path in (path for pattern in patterns for path in docs.root.glob(pattern) if path.is_file()):
+        for page in re.findall(r"\bdocs/[\w/-]+\.md", path.read_text("utf-8")):
+            assert (docs.root / page).is_file(), f"{path} names {page}"
+
+
+def test_every_picture_is_shown(docs):
+    shown = "".join(text.source for text in docs.manual())
+    assert [path.name for path in (docs.folder / "images").iterdir() if f"images/{path.name}" not in shown] == []
+
+
+def test_the_api_reference_lists_what_is_exported(docs):
+    def listed(page: str) -> set[str]:
+        return set(re.findall(r"^::: \S+\.(\w+)$", page, re.MULTILINE))
+
+    page, guide = docs.source("python.md"), docs.rendered("write-a-plugin.md")
+    assert listed(page.partition("\n## Errors")[0]) <= set(medvid_core.__all__)
+    assert set(medvid_core.__all__) - listed(page) - listed(guide) == {"hookimpl"}
+
+
+def test_the_plugin_guide_explains_every_hook(docs):
+    guide = docs.rendered("write-a-plugin.md").partition("\n## Reference")[0]
+    hooks = [name for name in vars(hookspecs) if name.startswith("medvid_")]
+    assert [name for name in hooks if not re.search(rf"\b{name}\b", guide)] == []
+
+
+def test_no_package_of_ours_is_installed_from_an_index(text):
+    """The names are not published, so a stranger could own them."""
+    assert not _FROM_AN_INDEX.search(text.source.replace("\\\n", " "))
+
+
+@pytest.mark.parametrize("line", ["pip install medvid-vivim", 'uv pip install -U "medvid-standard[explain]"'])
+def test_an_install_from_an_index_is_noticed(line):
+    assert _FROM_AN_INDEX.search(line)
+
+
+def test_no_machine_path_is_named(text):
+    assert not re.search(r"/(work|home|root|tmp|mnt)/", text.source)
