@@ -87,8 +87,10 @@ def run_blocks(walked, classifier, tmp_path, monkeypatch):
 
 
 def test_the_walk_through_writes_what_the_home_page_says(docs, walked):
-    listed = {line.split()[0].rstrip("/") for line in docs.text("docs/index.md").blocks("text")[0].splitlines()}
-    assert listed == {path.name for path in (walked / "runs/first").iterdir() if not path.name.startswith(".")}
+    run, listing = walked / "runs/first", docs.text("docs/index.md").blocks("text")[0]
+    listed = [list(run.glob(line.split()[0])) for line in listing.splitlines()]
+    assert all(listed)
+    assert {path for paths in listed for path in paths} == set(run.glob("[!.]*"))
     assert (walked / "masks/video/overlay.webm").is_file()
     assert [Image.open(path).size for path in (walked / "masks/video/masks").iterdir()] == [(48, 32)] * 4
     (table,) = (walked / "runs/mine").glob("evaluation-*/cases.csv")

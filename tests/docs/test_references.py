@@ -13,7 +13,7 @@ from medvid_core import hookspecs
 
 _LINK = re.compile(r"\]\(([^)\s]+)\)")
 _HEADING = re.compile(r"^#+ (.+?)(?: \{ #(\S+) \})?$", re.MULTILINE)
-_PATH = re.compile(r"(?<![\w/.-])(?:benchmarks|docs|medvid_core|plugins|scripts|tests)/[\w/.-]*\w")
+_PATH = re.compile(r"(?<![\w/.-])(?:benchmarks|docs|medvid_core|plugins|scripts|tests)/[\w/.*-]*[\w*]")
 _FROM_AN_INDEX = re.compile(
     r"""(?:pip install|uv add|uv tool install)(?![^`\n]*(?:--find-links| @ ))[^`\n]* ["']?medvid-"""
 )
@@ -43,7 +43,7 @@ def test_links_of_the_benchmark_results_resolve(docs):
 
 def test_files_and_python_names_exist(docs, text):
     paths = [path for path in _PATH.findall(text.source) if not re.search("VERSION|NAME", path)]
-    assert [path for path in paths if not (docs.root / path).exists()] == []
+    assert [path for path in paths if not any(docs.root.glob(path))] == []
     for name in re.findall(r"\bmedvid_(?!pulse)\w+(?:\.\w+)+", text.source):
         pkgutil.resolve_name(name)
 
@@ -77,7 +77,7 @@ def test_the_plugin_guide_explains_every_hook(docs):
 
 def test_no_package_of_ours_is_installed_from_an_index(text):
     """The names are not published, so a stranger could own them."""
-    assert not _FROM_AN_INDEX.search(text.source.replace("\\\n", " "))
+    assert _FROM_AN_INDEX.findall(text.source.replace("\\\n", " ")) == []
 
 
 @pytest.mark.parametrize("line", ["pip install medvid-vivim", 'uv pip install -U "medvid-standard[explain]"'])

@@ -8,6 +8,7 @@ import functools
 import re
 import shlex
 from collections.abc import Iterator
+from unittest import mock
 
 import pytest
 
@@ -18,12 +19,12 @@ from medvid_core.config import SECTIONS
 from medvid_core.errors import MedvidError
 from medvid_core.plan import Plan
 from medvid_core.specs import resolve
-from medvid_standard.studies.cv import points_of
+from medvid_standard.studies.grid import points_of
 
 KINDS = {"model": "model", "dataset": "dataset", "loss": "loss", "preprocess": "preprocessor"}
 _START = re.compile(r"(?:^|[\s/\\])(?:medvid-run|-m medvid_core)(?= |$)")
 _KEY = re.compile(rf"(?<![\w./-])({'|'.join([*SECTIONS, *KINDS])})\.([a-z_0-9]+)(?![\w.(])")
-_NO_SETTING = {"safetensors", "onnx", "mp4", "sbatch", "yaml", "py", "medvid"}  # endings of files, and model.medvid
+_NO_SETTING = {"safetensors", "onnx", "mp4", "sbatch", "yaml", "txt", "py", "medvid"}  # file endings, and model.medvid
 
 
 def specs(section: str) -> list:
@@ -54,8 +55,7 @@ def parsed(words: list[str]) -> argparse.Namespace | None:
     def parse(words, real=main.parse):
         raise ParsedError(real(words))
 
-    with pytest.MonkeyPatch.context() as patch, pytest.raises((ParsedError, SystemExit)) as ended:
-        patch.setattr(main, "parse", parse)
+    with mock.patch.object(main, "parse", parse), pytest.raises((ParsedError, SystemExit)) as ended:
         main.main(words)
     if ended.type is ParsedError:
         return ended.value.args[0]
