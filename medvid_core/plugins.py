@@ -25,6 +25,7 @@ import pluggy
 from medvid_core import hookspecs
 from medvid_core import specs as declared
 from medvid_core.errors import MedvidError, PluginError, ReportError, did_you_mean
+from medvid_core.packages import how_to_get
 from medvid_core.specs import (
     PLUGIN_API,
     BaselineSpec,
@@ -149,6 +150,8 @@ class Registry:
         if candidates:
             names = " or ".join(sorted(p.full_name for p in candidates))
             raise PluginError(f"The {kind} {name!r} is offered by several plugins. Say which: {names}.")
+        if advice := how_to_get(kind, wanted):
+            raise PluginError(advice)
         known = sorted({p.spec.name for p in self.provided[kind]})
         lines = [f"No {kind} is called {name!r}.{did_you_mean(wanted, known)} Known: {', '.join(known) or 'none'}."]
         lines += [str(problem) for problem in self.problems]

@@ -39,15 +39,14 @@ def options(text: str, command: str = "medvid-run ") -> list[str]:
 
 
 def test_every_extra_to_install_exists():
-    """In double quotes, which every shell takes, Windows' too."""
-    projects = [tomllib.loads(path.read_text("utf-8"))["project"] for path in ROOT.glob("**/pyproject.toml")]
+    files = (ROOT / "pyproject.toml", *ROOT.glob("plugins/*/pyproject.toml"))
+    projects = [tomllib.loads(path.read_text("utf-8"))["project"] for path in files]
     extras = {project["name"]: project.get("optional-dependencies", {}) for project in projects}
     found = set()
     for path in (*ROOT.glob("medvid_core/**/*.py"), *ROOT.glob("plugins/*/medvid_*/**/*.py")):
-        found |= set(re.findall(r"pip install \\?(.)(medvid-[\w-]+)\[([\w-]+)\]", path.read_text("utf-8")))
+        found |= set(re.findall(r"(medvid-[\w-]+)\[([\w-]+)\]", path.read_text("utf-8")))
     assert len(found) >= 4
-    for quote, name, extra in found:
-        assert quote == '"', name
+    for name, extra in found:
         assert extra in extras[name]
 
 

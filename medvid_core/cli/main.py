@@ -13,6 +13,7 @@ from typing import Any
 import medvid_core
 from medvid_core import plugins
 from medvid_core.errors import MedvidError, StoppedError, did_you_mean, printable, trouble
+from medvid_core.packages import how_to_get
 from medvid_core.specs import CommandSpec, load_module
 
 _OWN = {
@@ -109,6 +110,12 @@ def parse(words: Sequence[str]) -> argparse.Namespace:
     return arguments
 
 
+def _missing_command(words: Sequence[str]) -> str:
+    """Return how to get the command, of one word or two, if it is in a package that is not installed."""
+    names = [name for name in (" ".join(words[:2]), *words[:1]) if name not in commands()]
+    return next(filter(None, (how_to_get("command", name) for name in names)), "")
+
+
 def message_of(error: MedvidError) -> str:
     """Return the error's own text, even if a loading worker wrapped it in its traceback."""
     text = str(error)
@@ -122,6 +129,8 @@ def main(argv: Sequence[str] | None = None) -> None:
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="replace")  # a Windows console knows neither ≤ nor →
+    if advice := _missing_command(words):
+        build_parser().exit(2, f"medvid-run: error: {advice}\n")
     if words and not {words[0], " ".join(words[:2])} & {*(known := commands()), "-h", "--help", "--version"}:
         if words[0].isalpha():  # neither an option nor a setting
             meant = did_you_mean(words[0], known)

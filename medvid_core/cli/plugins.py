@@ -14,6 +14,7 @@ from typing import Any
 from medvid_core import plugins
 from medvid_core.cli.new_plugin import write_plugin
 from medvid_core.errors import ConfigError, quoted
+from medvid_core.packages import install_command
 from medvid_core.plugins import Registry
 from medvid_core.specs import ModelSpec
 
@@ -109,7 +110,7 @@ def _write(name: str | None) -> None:
     home = write_plugin(name, Path())
     model = home.name.removeprefix("medvid-")
     print(f"{home}/ holds a model, a data set, a loss and a metric that work as they are. Go on with:")
-    print(f'  pip install -e "{home}[test]"')
+    print(" ", install_command("-e", f"./{home}[test]"))
     print(f"  medvid-run --model {model}")
     print(f"  pytest --medvid-plugin {home.name}")
     print(f"The network is in {quoted(home / home.name.replace('-', '_') / 'network.py')}.")

@@ -21,6 +21,7 @@ from medvid_core.errors import ConfigError
 from medvid_core.files import safe_names
 from medvid_core.model_info import ModelInfo
 from medvid_core.models import model_spec, run_of
+from medvid_core.packages import install_command
 from medvid_core.plugins import normalise, registry
 from medvid_core.specs import DatasetSpec, resolve
 
@@ -142,7 +143,7 @@ def loose_videos(path: Path) -> Index:
     """
     loose = next((spec.loose for spec in registry().specs(DatasetSpec) if spec.loose), "")
     if not loose:
-        raise ConfigError(f"No installed data set reads {path}. Install medvid-standard, which reads any video.")
+        raise ConfigError(f"No installed data set reads {path}. Type: {install_command('medvid-standard')}")
     found = resolve(loose)(path)
     return found if isinstance(found, Index) else Index(cases=tuple(found[0]), outputs=(), skipped=found[1])
 

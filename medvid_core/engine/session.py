@@ -52,6 +52,7 @@ from medvid_core.errors import CheckpointError, ConfigError, did_you_mean, few
 from medvid_core.losses.base import Loss, build_loss
 from medvid_core.model_info import ModelInfo, model_info
 from medvid_core.models import Base, build_model, describe, import_weights, load_model, model_spec, sha256
+from medvid_core.packages import install_command
 from medvid_core.plain import restored
 from medvid_core.plan import RANDOM
 from medvid_core.plugins import Observers, Registry
@@ -192,7 +193,7 @@ def build_optimizer(config: OptimizerConfig, model: nn.Module) -> torch.optim.Op
         try:
             from timm.optim.madgrad import MADGRAD
         except ImportError as error:
-            raise ConfigError("optimizer.name=madgrad needs the timm library: pip install timm.") from error
+            raise ConfigError(f"optimizer.name=madgrad needs timm. Type: {install_command('timm')}") from error
         madgrad: torch.optim.Optimizer = MADGRAD(described, lr=config.lr, momentum=config.momentum)
         return madgrad
     if config.name == "sgd":

@@ -7,9 +7,12 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from medvid_core.packages import install_command
 from medvid_scan import backends, conv, doctor, scan
 
 CASES, SPEED = doctor.CASES, doctor._speed
+
+MAMBA_SSM = install_command("medvid-scan[mamba-ssm]")
 
 
 @pytest.fixture(autouse=True)
@@ -71,7 +74,7 @@ def test_right_backends_agree(examined):
 def test_an_absent_backend_says_why_and_how_to_install_it(examined):
     _, text = examined()
     assert line(text, "absent", "mamba_ssm:") == "absent   mamba_ssm: it is not installed"
-    assert line(text, "install", "mamba_ssm:") == 'install  mamba_ssm: pip install "medvid-scan[mamba-ssm]"'
+    assert line(text, "install", "mamba_ssm:") == f"install  mamba_ssm: {MAMBA_SSM}"
     assert line(text, "absent", "triton:") == "absent   triton: there is no GPU"
     assert "install  triton" not in text  # installing it would not help
 
@@ -95,7 +98,7 @@ def test_json_holds_the_same(examined):
         "summary": "the CUDA kernel of mamba-ssm",
         "present": False,
         "absence": "it is not installed",
-        "install": 'pip install "medvid-scan[mamba-ssm]"',
+        "install": MAMBA_SSM,
         "checks": [],
     }
 

@@ -652,7 +652,7 @@ def test_a_decoder_that_is_not_installed(tmp_path, monkeypatch):
     monkeypatch.setattr(JPEGLSLosslessDecoder, "_available", {})
     path = write(tmp_path / "a.dcm", ramp(), syntax=uid.JPEGLSLossless, PixelData=encapsulate([b"\0\0"] * 4))
     with pytest.raises(
-        DataError, match=r'no decoder is installed\. Install them with: pip install "medvid-standard\[dicom'
+        DataError, match=r'no decoder is installed\. Install them with: .*pip install .*"medvid-standard\[dicom'
     ):
         dicom.probe(str(path))
 

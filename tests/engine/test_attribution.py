@@ -11,6 +11,7 @@ from torch import nn
 from medvid_core.data.cases import Batch
 from medvid_core.errors import ConfigError
 from medvid_core.model_info import ModelInfo
+from medvid_core.packages import install_command
 from medvid_core.specs import ClipSpec, OutputSpec
 from medvid_standard.explain.attribution import (
     METHODS,
@@ -324,6 +325,6 @@ def test_without_captum(monkeypatch):
         IntegratedGradients(Asked(Net()), info(VIEW))
     assert str(error.value) == (
         "--method integrated-gradients needs Captum, which is not installed. Install it with: "
-        'pip install "medvid-standard[explain]".'
+        f"{install_command('medvid-standard[explain]')}"
     )
     assert GradCam(Asked(Net()), info(VIEW)).settings() == {"layers": {"video": "maps"}}

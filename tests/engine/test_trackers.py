@@ -16,6 +16,7 @@ from medvid_core.engine import train
 from medvid_core.engine.record import Run
 from medvid_core.errors import ConfigError
 from medvid_core.hookspecs import hookimpl
+from medvid_core.packages import install_command
 from medvid_core.plugins import Observers
 from medvid_standard import trackers
 from medvid_standard.trackers import Tracker, hyperparameters
@@ -95,7 +96,7 @@ def test_absent_package_is_refused_before_anything_begins(refused, monkeypatch, 
         monkeypatch.setitem(sys.modules, name, None)
     message = refused(*WORDS, "train.trackers=[wandb,trackio]", "--out", tmp_path / "run")
     assert message == (
-        'train.trackers: wandb is not installed. Install with: pip install "medvid-standard[wandb]"; '
+        f"train.trackers: wandb is not installed. Install with: {install_command('medvid-standard[wandb]')}; "
         "or leave it out of train.trackers."
     )
     assert not (tmp_path / "run").exists()

@@ -25,6 +25,7 @@ PUBLIC = (
     "medvid_core.tasks",
     "medvid_core.weights",
     "medvid_core.plan",
+    "medvid_core.packages",
     "medvid_core.data.cases",
     "medvid_scan",
     "medvid_standard.layers.dinov2",
@@ -40,6 +41,9 @@ PUBLIC = (
 
 LIGHT = ("medvid_core.specs", "medvid_core.hookspecs", "medvid_standard.pretrained")
 """All that a plugin.py may import, besides the standard library."""
+
+AS_PLUGIN = ("plugin.py", "doctor_command.py")
+"""Files that only the core imports."""
 
 FORBIDDEN = {
     "specs.py": ("losses", "metrics", "tasks", "data", "engine", "cli", "testing"),
@@ -119,10 +123,10 @@ def test_arrows_in_core_point_one_way(part):
     assert wrong == []
 
 
-def test_the_scan_knows_medvid_in_its_plugin_module_alone():
+def test_the_scan_knows_medvid_in_its_plugin_and_command_alone():
     """Whoever needs a Mamba scan without a CUDA build can use it by itself."""
     for path in files(SHIPPED["medvid_scan"]):
-        assert ours(path) <= {"medvid_scan"} | ({"medvid_core"} if path.name == "plugin.py" else set()), where(path)
+        assert ours(path) <= {"medvid_scan"} | ({"medvid_core"} if path.name in AS_PLUGIN else set()), where(path)
 
 
 def test_the_standard_wing_knows_no_plugin():
@@ -216,7 +220,7 @@ def test_distribution_is_declared_like_the_others(plugin):
     assert f"{plugin}.plugin" in project["project"]["entry-points"]["medvid.plugins"].values()
     assert project["tool"]["hatch"]["build"]["targets"]["wheel"]["packages"] == [plugin]
     asked = {re.match(r"[\w-]+", text)[0].replace("-", "_") for text in project["project"]["dependencies"]}
-    needed = set().union(*(ours(path) for path in files(SHIPPED[plugin]) if path.name != "plugin.py")) - {plugin}
+    needed = set().union(*(ours(path) for path in files(SHIPPED[plugin]) if path.name not in AS_PLUGIN)) - {plugin}
     named = {name for name in SHIPPED if any(name in path.read_text("utf-8") for path in files(SHIPPED[plugin]))}
     assert needed <= asked
     assert {name for name in asked if name.startswith("medvid_")} <= needed | named | {"medvid_core", "medvid_standard"}

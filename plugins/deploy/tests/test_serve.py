@@ -487,21 +487,8 @@ def test_a_taken_port_gets_advice_that_works():
         Limits(frames=0)
 
 
-@pytest.mark.skipif(sys.platform == "win32", reason="the guide's line is for Linux and macOS")
-def test_without_gradio_the_command_gives_the_line_of_the_guide(monkeypatch, capsys):
-    """Continuous integration builds the page's environment with that line."""
-    monkeypatch.chdir(ROOT)
+def test_without_gradio_the_command_says_how_to_install_it(monkeypatch, capsys):
     monkeypatch.setitem(sys.modules, "gradio", None)
     with pytest.raises(SystemExit, match="2"):
         main(["serve", "runs/mine"])
-    _, line, then = capsys.readouterr().err.splitlines()
-    assert f"\n{line}\n" in (ROOT / "docs/how-to/serve.md").read_text("utf-8")
-    assert then == "Then: .venv-serve/bin/medvid-run serve runs/mine"
-
-
-def test_both_environments_have_the_same_versions_where_they_can():
-    main, own = (
-        dict(re.findall(r"(?m)^(\S+)==(\S+)", (ROOT / name).read_text("utf-8")))
-        for name in ("constraints.txt", "constraints-serve.txt")
-    )
-    assert {name for name in own if main.get(name, own[name]) != own[name]} == {"tomlkit"}
+    assert re.search(r'needs Gradio. Type: .*pip install .*"medvid-deploy\[serve\]"$', capsys.readouterr().err)

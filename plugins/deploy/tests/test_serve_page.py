@@ -1,4 +1,4 @@
-"""The page in headless Chromium. These tests run in the page's own environment: see docs/how-to/serve.md."""
+"""The page in headless Chromium. These tests need the dependency groups serve and dev."""
 
 import base64
 import http.client
@@ -50,7 +50,7 @@ def browser():
     missing = [name for name in ("gradio", "playwright") if not importlib.util.find_spec(name)]
     if missing := missing + ([] if chromium else ["chromium"]):
         end = pytest.fail if os.environ.get("MEDVID_REQUIRE_BROWSER") else pytest.skip
-        end(f"needs {', '.join(missing)}: run it in .venv-serve, see docs/how-to/serve.md")
+        end(f"needs {', '.join(missing)}: uv sync --all-groups installs all but Chromium")
     from playwright.sync_api import expect, sync_playwright
 
     expect.set_options(timeout=1000 * PATIENCE_S)

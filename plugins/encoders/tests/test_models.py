@@ -179,7 +179,7 @@ def test_a_broken_torchaudio_is_named(tmp_path, monkeypatch):
         "raise ImportError('no model') from RuntimeError('TorchAudio: other CUDA')"
     )
     monkeypatch.syspath_prepend(tmp_path)
-    with pytest.raises(ConfigError, match="pip install -U torchaudio"):
+    with pytest.raises(ConfigError, match=r"pip install .*-U torchaudio"):
         library("needs_audio")
 
 

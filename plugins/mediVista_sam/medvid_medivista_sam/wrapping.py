@@ -14,9 +14,10 @@ from torch import Tensor
 
 from medvid_core.data.cases import Batch
 from medvid_core.errors import CheckpointError, ConfigError
+from medvid_core.packages import install_command
 from medvid_core.specs import OutputSpec
 
-INSTALL = 'pip install "medvid-medivista-sam[sam2]"'
+INSTALL = install_command("medvid-medivista-sam[sam2]")
 FILES = ("config.json", "model.safetensors")
 
 ABSENT = -1024.0
@@ -39,7 +40,7 @@ def modeling(name: str) -> Any:
         while cause.__cause__ is not None and "torchaudio" not in str(cause).lower():
             cause = cause.__cause__
         reason = " ".join(str(cause).split()).rstrip(".")
-        advice = "pip install -U torchaudio" if "torchaudio" in reason.lower() else INSTALL
+        advice = install_command("-U", "torchaudio") if "torchaudio" in reason.lower() else INSTALL
         raise ConfigError(
             f"This model needs transformers 5 or later, which cannot be imported ({reason}). Type: {advice}"
         ) from error

@@ -517,7 +517,7 @@ def test_transformers_that_is_not_there_is_asked_for(monkeypatch):
         monkeypatch.delitem(sys.modules, name)
     monkeypatch.setitem(sys.modules, "transformers", None)
     with pytest.raises(
-        ConfigError, match=r'needs transformers 5 or later, .*pip install "medvid-medivista-sam\[sam2\]"'
+        ConfigError, match=r'needs transformers 5 or later, .*pip install .*"medvid-medivista-sam\[sam2\]"'
     ):
         build_sam2_video(SAM2Config(weights="random"), (ONE,))
 
@@ -532,7 +532,7 @@ def test_a_broken_torchaudio_is_named(monkeypatch, wrapped):
 
     with monkeypatch.context() as patch:
         patch.setattr("importlib.import_module", fail)
-        with pytest.raises(ConfigError, match=r"compiled with different CUDA .* pip install -U torchaudio$"):
+        with pytest.raises(ConfigError, match=r"compiled with different CUDA .* pip install .*-U torchaudio$"):
             build_sam2_video(SAM2Config(weights="random"), (ONE,))
 
 

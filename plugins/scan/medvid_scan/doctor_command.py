@@ -47,19 +47,21 @@ def describe(checks: list[Check]) -> dict[str, Any]:
     """Return all findings as plain data."""
     import torch
 
+    from medvid_core.engine.nvidia import unusable_card
+    from medvid_core.packages import install_command
     from medvid_scan import doctor
     from medvid_scan.backends import BACKENDS, absence, choose_backend
 
     listing = []
     for name, backend in BACKENDS.items():
-        missing = absence(name)
+        missing, requirement = absence(name), backend.install.removeprefix("pip install ").strip('"')
         listing.append(
             {
                 "name": name,
                 "summary": backend.summary,
                 "present": missing is None,
                 "absence": missing,
-                "install": backend.install if missing is not None and "installed" in missing else None,
+                "install": install_command(requirement) if missing is not None and "installed" in missing else None,
                 "checks": [_check(check) for check in checks if check.backend == name],
             }
         )
@@ -72,6 +74,7 @@ def describe(checks: list[Check]) -> dict[str, Any]:
             {"device": device, "name": name, "auto": {"backend": choice.name, "reason": choice.reason}}
             for (device, name), choice in zip(doctor.devices().items(), choices.values(), strict=True)
         ],
+        "unusable_card": unusable_card() or None,
         "backends": listing,
     }
 
@@ -102,6 +105,8 @@ def show(found: dict[str, Any]) -> None:
     console.print(f"{versions}; {found['threads']} threads")
     for device in found["devices"]:
         console.print(f"{device['device']:<8} {device['name']}")
+    if found.get("unusable_card"):
+        console.print(f"warning  {found['unusable_card']}")
     console.print()
     console.print(_table(found["backends"]))
     console.print("errors are relative: the worst of all outputs and gradients")

@@ -22,6 +22,7 @@ from medvid_core.config import CHOSEN, RunConfig
 from medvid_core.engine.record import Run
 from medvid_core.errors import ConfigError
 from medvid_core.hookspecs import hookimpl
+from medvid_core.packages import install_command
 from medvid_core.plain import parse_json
 
 PROJECT = "medvid"
@@ -79,7 +80,7 @@ class Tracker:
         if not _installed(self.package):
             raise ConfigError(
                 f"train.trackers: {self.package} is not installed. Install with: "
-                f'pip install "medvid-standard[{self.package}]"; or leave it out of train.trackers.'
+                f"{install_command(f'medvid-standard[{self.package}]')}; or leave it out of train.trackers."
             )
         self.config = config
         self._tracker: Any = None

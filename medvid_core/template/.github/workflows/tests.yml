@@ -7,6 +7,9 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with: {python-version: "3.12"}
-      - run: pip install ".[test]" --extra-index-url https://download.pytorch.org/whl/cpu
+      - run: pip install uv
+      # medvid is not on a package index: set the repository variable MEDVID_URL to its git URL
+      - run: uv pip install --system --torch-backend cpu ".[test]" "git+${MEDVID_URL:?}#subdirectory=plugins/standard"
+        env: {MEDVID_URL: "${{ vars.MEDVID_URL }}"}
       - run: pytest --medvid-plugin medvid-pulse
       - run: pytest

@@ -15,10 +15,11 @@ from torch import Tensor, nn
 
 from medvid_cnn_mamba.config import CNNSNNConfig, SNNConfig
 from medvid_core.errors import ConfigError
+from medvid_core.packages import install_command
 from medvid_core.specs import OutputSpec
 from medvid_standard.layers.heads import Heads, Pool, PoolState
 
-INSTALL = 'pip install "medvid-cnn-mamba[snn]"'
+INSTALL = install_command("medvid-cnn-mamba[snn]")
 
 EXPECTED_RATE = 0.15
 """Share of neurons firing per frame that the initial weights assume; equals the mean square of a layer's input."""

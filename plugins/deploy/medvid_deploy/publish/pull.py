@@ -9,6 +9,7 @@ import argparse
 from pathlib import Path
 
 from medvid_core.errors import CheckpointError, MedvidError, printable, quoted
+from medvid_core.packages import install_command
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -43,9 +44,7 @@ def run(arguments: argparse.Namespace) -> None:
         f"card     {out / bundle.CARD}",
     ]
     if missing:
-        lines.append(
-            f"needs    plugins, which are code. If you trust them: pip install {' '.join(map(quoted, missing))}"
-        )
+        lines.append(f"needs    plugins, which are code. If you trust them: {install_command(*missing)}")
     print(printable("\n".join([*lines, f"use it   medvid-run predict {quoted(out)} VIDEO"])))
 
 

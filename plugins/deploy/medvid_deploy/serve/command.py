@@ -12,19 +12,13 @@ import ipaddress
 import os
 import secrets
 import socket
-import sys
-from pathlib import Path
-from urllib.parse import urlsplit
-from urllib.request import url2pathname
 
 from medvid_core.cli.predict import add_run
-from medvid_core.errors import ConfigError, quoted
-from medvid_core.plain import parse_json
-from medvid_core.plugins import registry
+from medvid_core.errors import ConfigError
+from medvid_core.packages import install_command
 from medvid_deploy.serve.limits import Limits
 
 PASSWORD = "MEDVID_SERVE_PASSWORD"
-ENVIRONMENT, CONSTRAINTS = ".venv-serve", "constraints-serve.txt"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -51,10 +45,7 @@ def run(arguments: argparse.Namespace) -> None:
     """Carry out ``serve``."""
     limits = Limits(arguments.max_megabytes, arguments.max_frames, arguments.max_side)
     if importlib.util.find_spec("gradio") is None:
-        raise ConfigError(
-            f"serve needs Gradio, which has an environment of its own. Type:\n{install_line()}\n"
-            f"Then: {_program('medvid-run')} serve {quoted(arguments.run_or_file)}"
-        )
+        raise ConfigError(f"serve needs Gradio. Type: {install_line()}")
     from medvid_deploy.serve.server import serve
 
     password = os.environ.get(PASSWORD) or (secrets.token_urlsafe(12) if arguments.password else "")
@@ -92,25 +83,5 @@ def listen(host: str, port: int) -> socket.socket:
 
 
 def install_line() -> str:
-    """Return the line that makes the page's environment: Gradio, and medvid with the plugins installed here."""
-    words = []
-    for name in dict.fromkeys(["medvid-core", *sorted(registry().distributions)]):
-        installed, extra = importlib.metadata.distribution(name), "[serve]" if name == "medvid-deploy" else ""
-        origin = parse_json(installed.read_text("direct_url.json") or "{}")
-        if "dir_info" not in origin:
-            words.append(f'"{name}{extra}=={installed.version}"')
-            continue
-        folder = Path(url2pathname(urlsplit(origin["url"]).path))
-        folder = folder.relative_to(Path.cwd()) if folder.is_relative_to(Path.cwd()) else folder
-        words.append(f'-e "{folder}{extra}"' if extra else f"-e {quoted(folder)}")
-        if (folder / CONSTRAINTS).is_file():
-            words.insert(0, f"-c {quoted(folder / CONSTRAINTS)}")
-    python = "py" if sys.platform == "win32" else "python3"
-    return (
-        f"{python} -m venv {ENVIRONMENT} && {_program('python')} -m pip install -q uv && "
-        f"{_program('uv')} pip install -q --compile-bytecode --python {ENVIRONMENT} {' '.join(words)}"
-    )
-
-
-def _program(name: str) -> Path:
-    return Path(ENVIRONMENT, "Scripts" if sys.platform == "win32" else "bin", name)
+    """Return the command that adds the page's libraries to this environment."""
+    return install_command("medvid-deploy[serve]")

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from medvid_core.config import check_setting
 from medvid_core.errors import ConfigError
+from medvid_core.packages import install_command
 from medvid_encoders.catalogue import Design
 
 State = dict[str, Tensor]
@@ -103,9 +104,9 @@ def library(name: str) -> Any:
         cause: BaseException = error
         while cause.__cause__ is not None:
             cause = cause.__cause__
-        broken = "torchaudio" if "torchaudio" in str(cause).lower() else "transformers peft timm"
+        broken = ["torchaudio"] if "torchaudio" in str(cause).lower() else ["transformers", "peft", "timm"]
         raise ConfigError(
-            f"The encoder's library cannot be imported ({cause}). Try: pip install -U {broken}"
+            f"The encoder's library cannot be imported ({cause}). Try: {install_command('-U', *broken)}"
         ) from error
 
 

@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from medvid_core.data.cases import Batch
 from medvid_core.errors import ConfigError, did_you_mean
 from medvid_core.model_info import ModelInfo
+from medvid_core.packages import install_command
 from medvid_core.specs import OutputSpec
 
 EXPLAINED_TASKS = ("classification", "multilabel", "ordinal", "regression")
@@ -337,7 +338,7 @@ class IntegratedGradients:
         except ImportError as error:
             raise ConfigError(
                 "--method integrated-gradients needs Captum, which is not installed. Install it with: "
-                'pip install "medvid-standard[explain]".'
+                f"{install_command('medvid-standard[explain]')}"
             ) from error
         self.asked, self.info, self.captum = asked, info, Captum
 

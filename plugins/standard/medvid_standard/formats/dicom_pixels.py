@@ -16,6 +16,7 @@ import numpy as np
 
 from medvid_core.data.cases import Array
 from medvid_core.errors import DataError
+from medvid_core.packages import install_command
 from medvid_standard.formats import dicom_header as header
 
 if TYPE_CHECKING:
@@ -48,7 +49,7 @@ def decoders_for(dataset: Dataset, which: str) -> list[str]:
     if not decoder.is_available:
         raise DataError(
             f"The DICOM file {which} is compressed as {_name(syntax)}, for which no decoder is installed. "
-            'Install them with: pip install "medvid-standard[dicom]".'
+            f"Install them with: {install_command('medvid-standard[dicom]')}"
         )
     usable = [name for name in _DECODERS if name in decoder.available_plugins]
     if syntax == _JPEG_12_BIT and bits_of(dataset) > 8 and "pillow" in usable:
@@ -56,7 +57,7 @@ def decoders_for(dataset: Dataset, which: str) -> list[str]:
         if not usable:
             raise DataError(
                 f"The DICOM file {which} is a JPEG of {bits_of(dataset)} bits, for which no decoder is installed. "
-                'Install one with: pip install "medvid-standard[dicom]".'
+                f"Install one with: {install_command('medvid-standard[dicom]')}"
             )
     return usable or [""]
 

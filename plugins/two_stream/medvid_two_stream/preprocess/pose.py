@@ -14,6 +14,7 @@ import numpy as np
 
 from medvid_core.data.cases import Array
 from medvid_core.errors import CheckpointError, ConfigError, DataError
+from medvid_core.packages import install_command
 from medvid_core.weights import downloads
 from medvid_standard.prepare import Made, Work
 from medvid_two_stream.config import JOINTS
@@ -76,7 +77,7 @@ class Landmarker:
             import mediapipe  # noqa: F401
         except ImportError as error:
             raise ConfigError(
-                f'preprocess.{self.key}={self.name} needs MediaPipe: pip install "medvid-two-stream[pose]". '
+                f"preprocess.{self.key}={self.name} needs MediaPipe: {install_command('medvid-two-stream[pose]')}. "
                 f"{self.instead}"
             ) from error
         folder = downloads()

@@ -1,0 +1,162 @@
+"""medvid's own packages: what each offers, and the command that installs one into this environment.
+
+Their names are not on a package index, so a missing one is taken from where the core came from.
+"""
+
+from __future__ import annotations
+
+import importlib.metadata
+import os
+import re
+import shutil
+import sys
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from medvid_core.errors import quoted
+from medvid_core.plain import parse_json
+
+CORE, SCAN, STANDARD = "medvid-core", "medvid-scan", "medvid-standard"
+
+
+@dataclass(frozen=True)
+class Package:
+    """A package of this repository.
+
+    Attributes:
+        folder: its folder under ``plugins``.
+        offers: kind → the names it offers, separated by commas. Of medvid-standard, only models and commands.
+        needs: the other plugins that it depends on.
+    """
+
+    folder: str
+    offers: Mapping[str, str]
+    needs: tuple[str, ...] = (SCAN, STANDARD)
+
+
+PACKAGES = {
+    SCAN: Package("scan", {"command": "doctor"}, needs=()),
+    STANDARD: Package(
+        "standard",
+        {
+            "model": "unet, unet-points",
+            "command": "board, calibrate, compare, cv, data, data pack, explain, preprocess, report, stream",
+        },
+        needs=(SCAN,),
+    ),
+    "medvid-vivim": Package("vivim", {"model": "vivim", "loss": "structure"}),
+    "medvid-cnn-mamba": Package(
+        "cnn_mamba", {"model": "cnn-mamba, cnn, cnn-gru, cnn-transformer, cnn-tcn, r2plus1d, snn, cnn-snn"}
+    ),
+    "medvid-medivista-sam": Package("mediVista_sam", {"model": "medivista-sam, sam2-video, sam3-video"}),
+    "medvid-two-stream": Package(
+        "two_stream",
+        {
+            "model": "two-stream, cnn-lstm, attention-branch, cross-attention",
+            "loss": "two-stream",
+            "preprocessor": "gait",
+        },
+    ),
+    "medvid-encoders": Package(
+        "encoders",
+        {
+            "model": "probe, segmenter, masked-autoencoder",
+            "command": "pretrain, features",
+            "dataset": "studies, unlabelled-videos",
+            "task": "reconstruction",
+            "loss": "reconstruction",
+            "metric": "reconstruction-error",
+        },
+    ),
+    "medvid-clinic": Package(
+        "clinic",
+        {
+            "command": "cardiobench, data collect",
+            "dataset": "mimic-iv-echo, echonet-lvh, echonet-pediatric, cholec80, cholect50, autolaparo",
+            "writer": "dicom, dicom-labelmap",
+        },
+    ),
+    "medvid-deploy": Package("deploy", {"command": "export, push, pull, serve"}),
+}
+
+
+def how_to_get(kind: str, name: str) -> str:
+    """Return a sentence that says which missing package offers a name, and how to install it; else an empty string.
+
+    Args:
+        kind: ``model``, ``command``, ``dataset``, …
+        name: as users type it, or ``distribution/name`` as model files store it.
+    """
+    home, _, short = name.rpartition("/")
+    for distribution, package in PACKAGES.items():
+        offered = short in package.offers.get(kind, "").split(", ") and home in ("", CORE, distribution)
+        if short and offered and not _installed(distribution):
+            return f"The {kind} {short!r} is in the package {distribution}. Type: {install_command(distribution)}"
+    if kind not in ("model", "command") and not _installed(STANDARD):
+        return f"The {kind} {short!r} may be in the package {STANDARD}. Type: {install_command(STANDARD)}"
+    return ""
+
+
+def install_command(*requirements: str) -> str:
+    """Return the command that installs into this environment, with the installer that installed medvid.
+
+    Args:
+        requirements: as pip takes them, such as ``medvid-vivim``, ``medvid-standard[dicom]`` or ``timm``; and options.
+    """
+    words: list[str] = []
+    for requirement in requirements:
+        name, extras = re.findall(r"([\w.-]*)(\[.*\])?", requirement)[0]
+        if name in PACKAGES and not _installed(name):
+            for needed in PACKAGES[name].needs:  # pip does not find them by itself
+                words += [] if _installed(needed) else _source(needed)
+            words += _source(name, extras)
+        else:  # an installed package is not looked up, so its name is enough to add an extra
+            words.append(_word(requirement))
+    installer = uv_command() if _about_core("INSTALLER") == "uv" else f"{_path(sys.executable)} -m pip install"
+    return " ".join([installer, *dict.fromkeys(words)])
+
+
+def uv_command() -> str:
+    """Return ``uv pip install`` for this environment; uv is named by its path unless the shell finds it."""
+    elsewhere = os.environ.get("UV") or shutil.which("uv", path=Path(sys.executable).parent)
+    uv = _path(elsewhere) if elsewhere and not shutil.which("uv") else "uv"
+    return f"{uv} pip install --python {_path(sys.prefix)}"
+
+
+def _source(name: str, extras: str = "") -> list[str]:
+    """Return the words that name a missing package: in the core's git repository or checkout, or among wheels."""
+    from urllib.request import url2pathname  # slow to import
+
+    origin, folder = parse_json(_about_core("direct_url.json") or "{}"), f"plugins/{PACKAGES[name].folder}"
+    if "vcs_info" in origin:
+        return [_word(f"{name}{extras} @ git+{origin['url']}@{origin['vcs_info']['commit_id']}#subdirectory={folder}")]
+    if "dir_info" in origin and (place := Path(url2pathname(urlsplit(origin["url"]).path), folder)).is_dir():
+        return [("-e " if origin["dir_info"].get("editable") else "") + _word(f"{_relative(place)}{extras}")]
+    return ["--find-links FOLDER_OF_WHEELS", _word(f"{name}{extras}")]  # installers do not record that folder
+
+
+def _about_core(file: str) -> str:
+    """Return a file that the installer has left in the core's metadata; empty if there is none."""
+    try:
+        return (importlib.metadata.distribution(CORE).read_text(file) or "").strip()
+    except importlib.metadata.PackageNotFoundError:
+        return ""
+
+
+def _installed(name: str) -> bool:
+    return any(importlib.metadata.distributions(name=name))
+
+
+def _relative(path: Path) -> Path:
+    return path.relative_to(Path.cwd()) if Path.cwd() in path.parents else path
+
+
+def _path(path: str) -> str:
+    return quoted(_relative(Path(path)))
+
+
+def _word(text: str) -> str:
+    """Put a requirement with an extra in double quotes too, which every shell takes."""
+    return f'"{text}"' if "[" in text else quoted(text)
