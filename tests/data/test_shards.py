@@ -15,7 +15,6 @@ import fsspec
 import numpy as np
 import pytest
 import webdataset
-from botocore.exceptions import NoCredentialsError
 from fsspec.implementations.local import LocalFileSystem
 from PIL import Image
 
@@ -372,8 +371,9 @@ def test_a_shard_that_is_not_whole_is_no_damaged_case(echo, packed, change, said
     assert files(packed) == files(echo)
 
 
-@pytest.mark.parametrize("fault", [PermissionError("The token has expired"), NoCredentialsError()])
-def test_a_refusal_is_waited_for_only_after_a_success(packed, fault, monkeypatch):
+@pytest.mark.parametrize("of_s3", [False, True])
+def test_a_refusal_is_waited_for_only_after_a_success(packed, of_s3, monkeypatch):
+    fault = pytest.importorskip("botocore.exceptions").NoCredentialsError() if of_s3 else PermissionError("expired")
     source, read, faults = open_dataset(packed).cases[0].streams["video"], LocalFileSystem.cat_file, [fault]
 
     def refusing(*given, **more):

@@ -5,13 +5,13 @@ from types import SimpleNamespace
 
 import fsspec
 import pytest
-from moto.server import DomainDispatcherApplication, create_backend_app
 from safetensors.numpy import load_file
-from werkzeug.serving import make_server
 
 from medvid_standard.shards import layout, store
 
 pytestmark = pytest.mark.slow
+moto_server = pytest.importorskip("moto.server", reason="needs the dependency group dev")
+serving = pytest.importorskip("werkzeug.serving")
 
 URL = "s3://clinic/echo"
 CASES = [*(("Train", name) for name in "abcde"), ("Test", "f")]
@@ -26,7 +26,10 @@ CREDENTIALS = {
 @pytest.fixture
 def s3(tmp_path, monkeypatch):
     """An empty bucket. ``asked`` lists the requests for shards; after ``left`` more of them, the store is down."""
-    state, moto = SimpleNamespace(asked=[], left=10**9), DomainDispatcherApplication(create_backend_app)
+    state, moto = (
+        SimpleNamespace(asked=[], left=10**9),
+        moto_server.DomainDispatcherApplication(moto_server.create_backend_app),
+    )
 
     def serve(request, respond):
         if request["PATH_INFO"].endswith(".tar"):
@@ -38,7 +41,7 @@ def s3(tmp_path, monkeypatch):
         respond("503 Service Unavailable", [("Content-Length", "0")])
         return []
 
-    server = make_server("127.0.0.1", 0, serve, threaded=True)
+    server = serving.make_server("127.0.0.1", 0, serve, threaded=True)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     files = {name: str(tmp_path / "none") for name in ("AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE")}
     where = {"AWS_ENDPOINT_URL": f"http://127.0.0.1:{server.port}", "AWS_DEFAULT_REGION": "us-east-1"}

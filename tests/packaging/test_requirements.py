@@ -1,0 +1,105 @@
+"""Everything imported is declared, and what is declared has wheels for every supported system and Python."""
+
+import re
+import sys
+import tomllib
+from pathlib import Path
+from urllib.parse import unquote
+
+import pytest
+from packaging.requirements import Requirement
+from packaging.tags import compatible_tags, cpython_tags, mac_platforms
+from packaging.utils import canonicalize_name, parse_wheel_filename
+
+from medvid_core.packages import CORE, PACKAGES
+
+ROOT = Path(__file__).parents[2]
+FOLDERS = {CORE: ROOT} | {name: ROOT / "plugins" / package.folder for name, package in PACKAGES.items()}
+PROJECTS = {name: tomllib.loads((folder / "pyproject.toml").read_text("utf-8")) for name, folder in FOLDERS.items()}
+DISTRIBUTIONS = {"PIL": "pillow", "cv2": "opencv-python-headless", "yaml": "pyyaml"}
+"""Import names that differ from the name to install."""
+
+GLIBC = ("2014", *(f"_2_{minor}" for minor in range(5, 29)))
+PYTHONS = (11, 12, 13, 14)
+SYSTEMS = {
+    ("win32", "Windows", "AMD64", "nt"): ["win_amd64"],
+    ("darwin", "Darwin", "arm64", "posix"): list(mac_platforms((14, 0), "arm64")),
+    **{
+        ("linux", "Linux", machine, "posix"): [f"manylinux{glibc}_{machine}" for glibc in GLIBC]
+        for machine in ("x86_64", "aarch64")
+    },
+}
+"""Values of environment markers → the platforms of wheels that install there."""
+
+
+def requirements(name, extras=True):
+    project = PROJECTS[name]["project"]
+    optional = project.get("optional-dependencies", {}) if extras else {}
+    wanted = [texts for extra, texts in optional.items() if extra not in ("dev", "docs")]
+    return [Requirement(text) for texts in (project["dependencies"], *wanted) for text in texts]
+
+
+def declared(name, extras=True):
+    """What a package asks for, also through the packages of ours that it needs, but without their extras."""
+    own = {canonicalize_name(each.name) for each in requirements(name, extras)}
+    return own.union(*(declared(needed, extras=False) for needed in own & {*PROJECTS} - {name}))
+
+
+@pytest.mark.parametrize("name", PROJECTS)
+def test_every_imported_library_is_declared(name):
+    imported = set()
+    for path in (FOLDERS[name] / name.replace("-", "_")).rglob("*.py"):
+        text = path.read_text("utf-8")
+        imported |= {*re.findall(r"(?m)^\s*from (\w+)[\w.]* import ", text)}
+        imported |= {*re.findall(r"(?m)^\s*import (\w+)[\w.]*(?: as \w+)?(?:  #.*)?$", text)}
+    libraries = {module for module in imported - sys.stdlib_module_names if not module.startswith("medvid_")}
+    assert libraries
+    assert {canonicalize_name(DISTRIBUTIONS.get(module, module)) for module in libraries} - declared(name) == set()
+
+
+@pytest.mark.parametrize("name", PROJECTS)
+def test_every_library_has_a_lower_bound(name):
+    """``.ci/lowest`` tries them."""
+    libraries = [each for each in requirements(name) if each.name not in PROJECTS]
+    assert [str(each) for each in libraries if ">=" not in str(each.specifier)] == []
+
+
+def test_a_new_plugin_needs_only_pytest_for_its_tests():
+    project = tomllib.loads((ROOT / "medvid_core/template/pyproject.toml").read_text("utf-8"))["project"]
+    assert project["optional-dependencies"]["test"] == ["pytest"]
+    assert not {"moto", "flask"} & declared(CORE)
+
+
+@pytest.fixture(scope="module")
+def locked(uv, call):
+    """What ``uv run`` installs, with the page: each requirement, and the tags of its wheels."""
+    listing = call(uv, "export", "--group", "serve", "--no-hashes", "--no-emit-workspace", cwd=ROOT)
+    tags = {
+        package["name"]: {
+            tag
+            for wheel in package.get("wheels", ())
+            for tag in parse_wheel_filename(unquote(wheel.get("url") or wheel["path"]).rpartition("/")[2])[3]
+        }
+        for package in tomllib.loads((ROOT / "uv.lock").read_text("utf-8"))["package"]
+    }
+    wanted = [Requirement(line) for line in listing.splitlines() if re.match(r"\w", line)]
+    return [(each, tags[each.name]) for each in wanted]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("python", PYTHONS)
+@pytest.mark.parametrize("system", SYSTEMS, ids="-".join)
+def test_a_clone_installs_without_a_compiler(locked, system, python):
+    markers = dict(zip(("sys_platform", "platform_system", "platform_machine", "os_name"), system, strict=True))
+    markers |= {"python_version": f"3.{python}", "python_full_version": f"3.{python}.2"}
+    platforms = SYSTEMS[system]
+    accepted = {*cpython_tags((3, python), [f"cp3{python}"], platforms), *compatible_tags((3, python), None, platforms)}
+    needed = {each.name: tags for each, tags in locked if not each.marker or each.marker.evaluate(markers)}
+    assert {"torch", "numba", "gradio", "pytest"} <= {*needed}
+    assert [name for name, tags in needed.items() if not tags & accepted] == []
+
+
+@pytest.mark.slow
+def test_every_library_of_a_clone_is_pinned(locked):
+    pins = PROJECTS[CORE]["tool"]["uv"]["constraint-dependencies"]
+    assert {each.name for each, _ in locked} - {Requirement(pin).name for pin in pins} == set()
