@@ -8,15 +8,24 @@ from collections.abc import Iterator, Sequence
 from typing import Any, TypeVar
 
 from rich.console import Console
-from rich.progress import BarColumn, MofNCompleteColumn, TextColumn, TimeElapsedColumn, TimeRemainingColumn
+from rich.progress import BarColumn, MofNCompleteColumn, Task, TextColumn, TimeElapsedColumn, TimeRemainingColumn
 from rich.progress import Progress as Bars
+from rich.text import Text
 
+from medvid_core.engine.estimate import TimeLeft
 from medvid_core.errors import printable
 
 T = TypeVar("T")
 
 SOONEST_S, LATEST_S = 5.0, 30.0
 """Seconds between lines if there are no bars: few at first, more in a long run, whose log would grow too long."""
+
+
+class _Remaining(TimeRemainingColumn):
+    """The time left: a task's own estimate if it has one, else Rich's, which leaves out the first item."""
+
+    def render(self, task: Task) -> Text:
+        return Text(task.fields["left"], "progress.remaining") if "left" in task.fields else super().render(task)
 
 
 class Progress:
@@ -30,7 +39,7 @@ class Progress:
             BarColumn(),
             MofNCompleteColumn(),
             TimeElapsedColumn(),
-            TimeRemainingColumn(),
+            _Remaining(),
             TextColumn("{task.fields[note]}", markup=False),
             console=self.console,
             disable=not enabled or not sys.stderr.isatty(),
@@ -59,17 +68,19 @@ class Progress:
         if self._bars.disable and now - self._said_at > pause:
             self.say(line)
 
-    def start_training(self, total: int, done: int) -> None:
-        """Show the bar of training steps."""
-        self._training = int(self._bars.add_task("training", total=total, completed=done, note=""))
-        self._steps, self._resumed, self._began = total, done, time.monotonic()
+    def start_training(self, total: int, done: int, time_left: TimeLeft | None = None) -> None:
+        """Show the bar of training steps; without ``time_left``, they are taken for one epoch without validation."""
+        self._training = int(self._bars.add_task("training", total=total, completed=done, note="", left=""))
+        self._steps, self._began = total, time.monotonic()
+        self._time_left = time_left or TimeLeft(total, done, total)
 
     def trained(self, step: int, loss: float) -> None:
         """Advance the training bar."""
         if self._training is not None:
-            self._bars.update(self._training, completed=step, note=f"loss {loss:.4f}")  # type: ignore[arg-type]
-            left = (time.monotonic() - self._began) / (step - self._resumed) * (self._steps - step)
-            self._in_a_line(f"training: step {step} of {self._steps}, loss {loss:.4f}, {_duration(left)} left")
+            self._time_left.stepped(step)
+            note, left = f"loss {loss:.4f}", self._time_left.text()
+            self._bars.update(self._training, completed=step, note=note, left=left)  # type: ignore[arg-type]
+            self._in_a_line(f"training: step {step} of {self._steps}, {note}{left and f', {left}'}")
 
     def live(self, line: str) -> None:
         """Show the current state of a stream, replacing the previous one."""
@@ -94,10 +105,3 @@ class Progress:
             task, where = self._tracked
             self._bars.update(task, note=f"frame {done} of {total}")
             self._in_a_line(f"{where}, frame {done} of {total}")
-
-
-def _duration(seconds: float) -> str:
-    """Return ``40 s``, ``12 min`` or ``3.5 h``."""
-    if seconds < 90:
-        return f"{seconds:.0f} s"
-    return f"{seconds / 60:.0f} min" if seconds < 5400 else f"{seconds / 3600:.1f} h"

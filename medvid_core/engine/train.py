@@ -32,6 +32,7 @@ from medvid_core.data.loader import default_workers, started, to_device, trainin
 from medvid_core.data.sampling import steps_per_epoch
 from medvid_core.engine import checkpoint
 from medvid_core.engine.devices import accelerator, check_processes, choose_backends
+from medvid_core.engine.estimate import TimeLeft
 from medvid_core.engine.folder import refuse_run, reserved, run_folder
 from medvid_core.engine.pooling import Pooling, choose_pooling, count_studies, pooling_spec, set_pooling, study_notes
 from medvid_core.engine.record import Clock, Run, now, peak_memory_mib
@@ -245,7 +246,9 @@ def _loop(session: Session, stop: StopRequest) -> None:
     workers = 0 if clips.clips.features else workers  # missing features are computed by the network itself
     micro_batches = started(training_loader(clips, batches, workers, pin=front.device.type == "cuda"))
     clock, before, saved_at = Clock(), state.seconds, state.seconds
-    session.progress.start_training(total, state.step)
+    validate_every = per_epoch * config.train.evaluate_every if session.data.splits["val"] else 0
+    time_left = TimeLeft(total, state.step, per_epoch, validate_every)
+    session.progress.start_training(total, state.step, time_left)
     session.model.train()
     while state.step < total and not _exhausted(session):
         lr = learning_rate(state.step, total, per_epoch, config.optimizer, config.schedule)
@@ -269,7 +272,8 @@ def _loop(session: Session, stop: StopRequest) -> None:
         session.progress.trained(state.step, values["loss"])
         end_of_epoch = state.step % per_epoch == 0 and (epoch + 1) % config.train.evaluate_every == 0
         if end_of_epoch or state.step == total:
-            _evaluate(session)
+            with time_left.validation():
+                _evaluate(session)
         due = session.strategy.save_now(state.seconds - saved_at > config.train.save_every_s)
         if end_of_epoch or state.step == total or asked or due:
             _save(session)

@@ -16,6 +16,8 @@ import psutil
 from cachetools import RRCache, cached
 from cachetools.keys import hashkey
 
+from medvid_core.engine.estimate import filling_a_cache
+
 P = ParamSpec("P")
 T = TypeVar("T", bound=np.ndarray)
 
@@ -36,7 +38,8 @@ def kept(draw: Callable[P, T]) -> Callable[P, T]:
 
     @wraps(draw)
     def frozen(*args: P.args, **kwargs: P.kwargs) -> T:
-        drawn = draw(*args, **kwargs)
+        with filling_a_cache():
+            drawn = draw(*args, **kwargs)
         drawn.setflags(write=False)
         return drawn
 

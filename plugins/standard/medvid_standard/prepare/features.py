@@ -16,6 +16,7 @@ from medvid_core.data.cases import Array, Case, Sample
 from medvid_core.data.fan import fan_box
 from medvid_core.data.loader import ClipPlan, load_sample
 from medvid_core.data.sampling import spread_starts
+from medvid_core.engine.estimate import filling_a_cache
 from medvid_core.errors import ConfigError
 from medvid_core.hashes import hash_of
 from medvid_core.models import weights_hash
@@ -111,8 +112,9 @@ class CachedFeatures:
     def _entry(self, key: str, case: Case, indices: Array, real: Array) -> Sample:
         entry = self.cache.find(key)
         if entry is None:
-            sample = load_sample(case, indices, real, self.clips, masks=False)
-            entry = self.cache.get(key, lambda folder: self._compute(sample, folder))
+            with filling_a_cache():
+                sample = load_sample(case, indices, real, self.clips, masks=False)
+                entry = self.cache.get(key, lambda folder: self._compute(sample, folder))
         found: Sample = load((entry.folder / "features.safetensors").read_bytes())
         return found
 
