@@ -22,6 +22,7 @@ import yaml
 from omegaconf import OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
+from medvid_core import remedies
 from medvid_core.config import (
     AUGMENT_PRESETS,
     AUTO_PRESET,
@@ -131,13 +132,15 @@ def parse_overrides(overrides: Sequence[str]) -> dict[str, Any]:
     for word in overrides:
         key, separator, text = word.partition("=")
         if not separator or not key:
-            raise ConfigError(f"{word!r} is not of the form key=value, e.g. train.epochs=20.")
+            raise ConfigError(f"Write a setting as key=value, e.g. train.epochs=20: {word!r} is not of that form.")
         _refuse_interpolation({key: text}, "command line")
         try:
             line = f"value: {text}"
             parsed = _as_typed(OmegaConf.to_container(OmegaConf.create(line)), yaml.load(line, yaml.BaseLoader))
         except Exception as error:
-            raise ConfigError(f"The value of {word!r} cannot be read as YAML: {error}") from error
+            raise ConfigError(
+                f"Check brackets and quotes in {word!r}: it cannot be read as YAML ({_fault(error)})."
+            ) from error
         value = parsed["value"] if isinstance(parsed, dict) else None
         settings.update(flatten({key: value}))
     _refuse_interpolation(settings, "command line")  # again: a YAML escape such as "\x24" hides a dollar sign
@@ -154,9 +157,15 @@ def read_config_file(path: Path) -> dict[str, Any]:
         typed = yaml.load(path.read_bytes(), yaml.BaseLoader)
         loaded = _as_typed(OmegaConf.to_container(OmegaConf.load(path), resolve=False), typed)
     except FileNotFoundError as error:
-        raise ConfigError(f"The configuration file {path} does not exist.") from error
+        raise ConfigError(
+            f"{remedies.for_path(path, 'Check the path.')} There is no configuration file {path}."
+        ) from error
     except Exception as error:
-        raise ConfigError(f"The configuration file {path} cannot be read as YAML: {error}") from error
+        if path.is_dir():
+            raise ConfigError(f"Give a YAML file, such as a run's config.yaml: {path} is a folder.") from error
+        mark = getattr(error, "context_mark", None) or getattr(error, "problem_mark", None)
+        line = f"line {mark.line + 1} of " if mark else ""
+        raise ConfigError(f"Correct {line}{path}: it cannot be read as YAML ({_fault(error)}).") from error
     if not isinstance(loaded, dict):
         raise ConfigError(f"The configuration file {path} must hold keys and values.")
     settings = flatten({str(key): value for key, value in loaded.items()})
@@ -166,6 +175,11 @@ def read_config_file(path: Path) -> dict[str, Any]:
         settings.setdefault("clip.black_out", False)
         settings.setdefault("study.pool", "none")
     return _with_names(settings)
+
+
+def _fault(error: Exception) -> str:
+    """Return what YAML has found wrong, without its excerpts."""
+    return str(getattr(error, "problem", None) or error).partition("\n")[0]
 
 
 def _as_typed(value: Any, typed: Any) -> Any:
@@ -222,7 +236,8 @@ def _build(config_class: type[C], section: str, values: Mapping[str, tuple[Any, 
         try:
             OmegaConf.update(node, key, with_lists(value))
         except OmegaConfBaseException as error:
-            reason = str(error).strip().splitlines()[0].rstrip(".")
+            kind = remedies.kind_of_value(types[key])
+            reason = f"it must be {kind}" if kind else str(error).strip().splitlines()[0].rstrip(".")
             raise ConfigError(f"{section}.{key}={value!r} ({origin}) cannot be used: {reason}.") from error
         plain = typing.cast("dict[str, Any]", OmegaConf.to_container(node))[key]
         numbers = plain if isinstance(plain, list) else plain.values() if isinstance(plain, dict) else [plain]
@@ -247,9 +262,8 @@ def build_section(reference: str, section: str, values: Settings) -> Any:
     known = [item.name for item in dataclasses.fields(config_class)]
     for key in values:
         if key not in known:
-            raise ConfigError(
-                f"Unknown setting {section}.{key}.{did_you_mean(key, known)} Known: {', '.join(known) or 'none'}."
-            )
+            remedy = remedies.for_key(f"{section}.{key}", values[key], [f"{section}.{name}" for name in known])
+            raise ConfigError(f"{remedy if known else 'Leave it out.'} Unknown setting {section}.{key}.")
     return _build(config_class, section, {key: (value, "given") for key, value in values.items()})
 
 
@@ -296,11 +310,10 @@ def _check_keys(layers: _Layers, classes: Mapping[str, type]) -> None:
     for key, (value, origin) in layers.values.items():
         if key not in known:
             section = key.partition(".")[0]
-            near = [name for name in known if name.startswith(f"{section}.")] or sorted({*classes, *TOP_LEVEL})
             chosen = layers.get(f"{section}.name") if section in CHOSEN else None
             raise ConfigError(
-                f"Unknown key {key!r} (value {value!r}, {origin}).{did_you_mean(key, known)} "
-                f"Known {f'with {section}={chosen}' if chosen else 'here'}: {', '.join(sorted(near))}."
+                f"{remedies.for_key(key, value, known)} Unknown key {key!r} (value {value!r}, {origin})"
+                f"{f' with {section}={chosen}' if chosen else ''}."
             )
 
 
@@ -312,9 +325,8 @@ def preset_settings(spec: ModelSpec, name: str) -> Settings:
     """
     known = dict.fromkeys((*spec.presets, *PRESETS))
     if name not in known:
-        raise ConfigError(
-            f"Model {spec.name!r} has no preset {name!r}.{did_you_mean(name, known)} Known: {', '.join(known)}."
-        )
+        remedy = did_you_mean(name, known).strip() or f"Choose one of {', '.join(known)}."
+        raise ConfigError(f"{remedy} Model {spec.name!r} has no preset {name!r}.")
     return spec.presets.get(name, {})
 
 
@@ -341,26 +353,19 @@ def detect_dataset(registry: Registry, root: Path | str) -> DatasetSpec:
     if isinstance(root, str) and (remote := datasets_for(registry, root)):
         return remote[0]
     if isinstance(root, str) or not root.exists():
-        names = [spec.name for spec in registry.specs(DatasetSpec)]
-        raise ConfigError(
-            f"--data {root}: there is no such folder or file, and no data set of that name."
-            f"{did_you_mean(str(root), names)} Data sets by name: {', '.join(names)}."
-        )
+        names = [spec.name for spec in registry.specs(DatasetSpec) if not spec.can_read]
+        remedy = did_you_mean(str(root), names).strip() or "Check the path, or see the names in: medvid-run plugins."
+        raise ConfigError(f"{remedies.for_path(root, remedy)} There is no folder, file or data set {root}.")
     failed: list[Problem] = []
     able = _able(registry, root, failed)
     if len(able) == 1:
         return able[0]
-    readable = ", ".join(spec.name for spec in registry.specs(DatasetSpec) if spec.can_read)
     if not able:
         hints = [str(hint) for _, hint in registry.asked(DatasetSpec, "hint", root, failed) if hint]
-        what = "The folder is empty" if root.is_dir() and not any(root.iterdir()) else "No data set knows its layout"
-        lines = (
-            f"--data {root} cannot be used. {what}. Layouts that are read: {readable} "
-            "(medvid-run plugins list describes them).",
-            *hints,
-            *map(str, failed),
-        )
-        raise ConfigError("\n".join(lines))
+        empty = root.is_dir() and not any(root.iterdir())
+        what = f"{root} is empty." if empty else f"No data set knows the layout of {root} (see: medvid-run plugins)."
+        said = [*hints, what] if hints else [f"{remedies.for_layout(root)} {what}"]
+        raise ConfigError("\n".join([*said, *map(str, failed)]))
     several = ", ".join(spec.name for spec in able)
     raise ConfigError(f"--data {root} can be read as {several}. Say which: dataset={able[0].name}.")
 
@@ -413,7 +418,7 @@ def chosen_model(
     """Return the model that ``--model``, a ``key=value`` word or the file names; see `compose`."""
     name = model or _of_user(overrides, config_file).get("model.name")
     if not name:
-        raise ConfigError("No model was given. Choose one with --model NAME; medvid-run plugins list shows all models.")
+        raise ConfigError("Choose a model with --model NAME; medvid-run plugins list shows all models.")
     spec = registry.find("model", str(name)).spec
     assert isinstance(spec, ModelSpec)
     return spec
@@ -460,6 +465,7 @@ def compose(
     config_file: Path | None = None,
     weights: Weights | None = None,
     plan: Plan | None = None,
+    command: str = "",
 ) -> Composed:
     """Merge all layers into one validated configuration.
 
@@ -471,6 +477,7 @@ def compose(
         config_file: a YAML file, such as another run's ``config.yaml``.
         weights: the published weights that the run starts from.
         plan: what was chosen from the data; with one, the preset is ``auto``.
+        command: the command whose own defaults apply, see ``ModelSpec.implies``.
 
     Raises:
         ConfigError: an unknown key, a bad value, or a choice that does not exist.
@@ -493,6 +500,7 @@ def compose(
     layers = _suggested(model_spec, original, preset, on_its_own)
     of_weights = weights.settings if weights else {}
     facts = {"dataset.name": dataset_spec.name, "weights": weights is not None, "source": weights and weights.source}
+    facts["command"] = command
     planned = {key: value for choice in (plan or Plan()).choices for key, value in choice.settings.items()}
     follow = implied(model_spec, {**layers.plain(), **of_weights, **planned, **user.plain(), **facts})
     layers.add(follow, f"settings of {model_spec.name}")

@@ -23,6 +23,7 @@ from medvid_core.engine.record import read_json
 from medvid_core.errors import CheckpointError, ConfigError, MedvidError, did_you_mean, quoted
 from medvid_core.model_info import ModelInfo, input_of, terms_of
 from medvid_core.plain import restored
+from medvid_core.remedies import for_run
 from medvid_core.specs import ClipSpec, ModelSpec, OutputSpec, Settings, Weights, check_tasks, resolve
 from medvid_core.weights import ImportReport, downloads, read_state
 
@@ -224,15 +225,24 @@ def model_file(run_or_file: Path | str) -> Path:
     """Return the model file of a run directory, or the file itself.
 
     Raises:
-        CheckpointError: the run holds none.
+        CheckpointError: there is none.
     """
     path = Path(run_or_file)
     if path.is_dir():
         if not (path / MODEL_FILE).is_file():
-            begun = (path / "config.yaml").is_file()
+            if not (path / "config.yaml").is_file():
+                raise CheckpointError(f"{for_run(path)} {path} holds no {MODEL_FILE}.")
             why = f"the run has not finished. Resume with: medvid-run train --resume {quoted(path)}"
-            raise CheckpointError(f"{path} holds no {MODEL_FILE}: {why if begun else 'it is no run directory.'}")
+            raise CheckpointError(f"{path} holds no {MODEL_FILE}: {why}")
         return path / MODEL_FILE
+    if not path.exists():
+        raise CheckpointError(f"{for_run(path)} There is no run or model file {path}.")
+    if path.suffix != ".safetensors" and path.is_file():
+        with path.open("rb") as file:
+            if file.read(9)[8:] != b"{":  # where the header of a safetensors file begins
+                foreign = path.suffix in (".pth", ".pt", ".ckpt", ".bin", ".pyth")
+                remedy = f"Convert it first: medvid-run import {quoted(path)}." if foreign else for_run(path)
+                raise CheckpointError(f"{remedy} {path} is not a model file of medvid.")
     return path
 
 

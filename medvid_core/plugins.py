@@ -26,6 +26,7 @@ from medvid_core import hookspecs
 from medvid_core import specs as declared
 from medvid_core.errors import MedvidError, PluginError, ReportError, did_you_mean
 from medvid_core.packages import how_to_get
+from medvid_core.remedies import MOST_NAMES
 from medvid_core.specs import (
     PLUGIN_API,
     BaselineSpec,
@@ -154,6 +155,9 @@ class Registry:
             raise PluginError(advice)
         known = sorted({p.spec.name for p in self.provided[kind]})
         lines = [f"No {kind} is called {name!r}.{did_you_mean(wanted, known)} Known: {', '.join(known) or 'none'}."]
+        if kind != "model" and len(known) > MOST_NAMES:
+            remedy = did_you_mean(wanted, known).strip() or "See the names in: medvid-run plugins."
+            lines = [f"{remedy} No {kind} is called {name!r}."]
         lines += [str(problem) for problem in self.problems]
         raise PluginError("\n".join(lines))
 

@@ -18,6 +18,7 @@ from medvid_core.errors import CheckpointError, ConfigError, did_you_mean
 from medvid_core.files import locked
 from medvid_core.model_info import ModelInfo
 from medvid_core.models import MODEL_FILE, model_spec, sha256
+from medvid_core.remedies import for_path
 from medvid_core.specs import ModelSpec, Weights, resolve
 from medvid_core.weights import downloads, read_state
 
@@ -147,8 +148,9 @@ def _named(models: Sequence[ModelSpec], listed: Mapping[str, Weights], given: Pa
         raise CheckpointError(f"{given} is a folder. Give the file in it: {given / MODEL_FILE}")
     if weights := _recognised(models, given):
         return pinned.get(weights.repository, weights)
-    names = f"{did_you_mean(str(given), listed)} To see weights by name: medvid-run plugins weights"
-    raise CheckpointError(f"The weights file {given} does not exist.{names if listed else ''}")
+    by_name = ", or see the names in: medvid-run plugins weights" if listed else ""
+    remedy = for_path(given, did_you_mean(str(given), listed).strip() or f"Check the path{by_name}.")
+    raise CheckpointError(f"{remedy} The weights file {given} does not exist.")
 
 
 def _recognised(models: Sequence[ModelSpec], given: Path) -> Weights | None:

@@ -259,7 +259,8 @@ class ModelSpec:
             `medvid_core.data.loader.Framing`.
         implies: ``(settings) -> settings``: defaults that follow from other settings, such as the clip size of the
             chosen encoder. The key ``weights`` says whether the run starts from any, ``source`` names their importer,
-            and ``preset`` is empty unless the user named one. Imports no torch.
+            ``preset`` is empty unless the user named one, and ``command`` is ``train`` for a single new run that no
+            file configures. Imports no torch.
         recipe: default training settings, by dotted key.
         embedded: settings that apply only to the data set that the recipe names; they override recipe and preset.
         importers: source name to ``(state: dict[str, Tensor], model) -> ImportReport``. One named ``encoder`` must

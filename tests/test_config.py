@@ -189,23 +189,20 @@ def test_data_sets_are_recognised_by_their_layout(vtus, tmp_path, monkeypatch):
 
 def test_data_that_cannot_be_used_is_refused_with_what_can(tmp_path):
     """Missing, empty, unknown layout, empty word: each its own text."""
-    names = ", ".join(spec.name for spec in registry().specs(DatasetSpec))
-    readable = ", ".join(spec.name for spec in registry().specs(DatasetSpec) if spec.can_read)
     absent = tmp_path / "absent"
     assert refusal(data=str(absent)) == (
-        f"--data {absent}: there is no such folder or file, and no data set of that name. Data sets by name: {names}."
+        f"Check the path, or see the names in: medvid-run plugins. There is no folder, file or data set {absent}."
     )
     assert "Did you mean 'echo-phantom'?" in refusal(data="echo-phanton")
     (tmp_path / "empty").mkdir()
     assert refusal(data=str(tmp_path / "empty")) == (
-        f"--data {tmp_path / 'empty'} cannot be used. The folder is empty. Layouts that are read: {readable} "
-        "(medvid-run plugins list describes them)."
+        f"Give the folder that holds your videos. {tmp_path / 'empty'} is empty."
     )
     (tmp_path / "odd").mkdir()
     (tmp_path / "odd" / "notes.docx").write_bytes(b"")
-    assert "No data set knows its layout." in refusal(data=str(tmp_path / "odd"))
+    assert "No data set knows the layout" in refusal(data=str(tmp_path / "odd"))
     (tmp_path / "odd" / "labels.csv").write_text("FileName;class\na.avi;1\n")
-    assert refusal(data=str(tmp_path / "odd")).splitlines()[1:] == [
+    assert refusal(data=str(tmp_path / "odd")).splitlines()[:-1] == [
         f"If labels.csv in it lists the clips, call it manifest.csv or give --data {tmp_path / 'odd' / 'labels.csv'}. "
         "It needs a column file, and mask, label, frame_labels, anomaly, points or numbers (dataset.targets); "
         "it has FileName, class."
@@ -238,21 +235,14 @@ def test_a_folder_two_data_sets_can_read_is_not_guessed_at(layered, vtus):
 def test_unknown_keys_are_refused_with_the_close_one(tmp_path):
     """Wherever they stand."""
     text = refusal("optimizer.lrr=1")
-    assert text == (
-        "Unknown key 'optimizer.lrr' (value 1, command line). Did you mean 'optimizer.lr'? Known here: "
-        "optimizer.betas, optimizer.clip_norm, optimizer.decay, optimizer.lr, optimizer.lr_scale, optimizer.momentum, "
-        "optimizer.name, optimizer.weight_decay."
-    )
+    assert text == "Did you mean 'optimizer.lr'? Unknown key 'optimizer.lrr' (value 1, command line)."
     file = tmp_path / "mine.yaml"
     file.write_text("train:\n  epoch: 3\n")
     text = refusal(file=file)
-    assert text.startswith(f"Unknown key 'train.epoch' (value 3, {file}). Did you mean 'train.epochs'? Known here: ")
-    assert refusal("lr=1").endswith(
-        "Known here: augment, cache, clip, dataset, evaluate, loss, metrics, model, optimizer, outputs, preprocess, "
-        "preset, schedule, seed, split, study, train."
-    )
+    assert text == f"Did you mean 'train.epochs'? Unknown key 'train.epoch' (value 3, {file})."
+    assert refusal("lr=1").startswith("Did you mean 'optimizer.lr'? ")
     assert "Unknown key 'loss.class_weights'" in refusal("loss=dice", "loss.class_weights=[1]")
-    assert "Unknown key 'dataset.caeses' (value 3, command line). Did you mean 'dataset.cases'?" in refusal(
+    assert "Did you mean 'dataset.cases'? Unknown key 'dataset.caeses' (value 3, command line)" in refusal(
         "dataset.caeses=3"
     )
 
@@ -375,31 +365,29 @@ def test_interpolations_are_refused_in_files(tmp_path):
 
 def test_files_that_are_no_configuration_are_refused(tmp_path):
     file = tmp_path / "mine.yaml"
-    assert refusal(file=file) == f"The configuration file {file} does not exist."
+    assert refusal(file=file) == f"Check the path. There is no configuration file {file}."
     for content in (b"a: [", b"\xff\xfe\x00", b"a: !!python/object/apply:os.system ['true']"):
         file.write_bytes(content)
-        assert refusal(file=file).startswith(f"The configuration file {file} cannot be read as YAML: ")
+        assert f"{file}: it cannot be read as YAML (" in refusal(file=file)
     file.write_text("- a\n- b\n")
     assert refusal(file=file) == f"The configuration file {file} must hold keys and values."
-    assert refusal(file=tmp_path).startswith(f"The configuration file {tmp_path} cannot be read as YAML: ")
+    assert refusal(file=tmp_path).endswith(f"{tmp_path} is a folder.")
     file.write_text("")
     assert composed(file=file).config == composed().config
 
 
 def test_words_that_are_no_setting_are_refused():
-    assert refusal("fast") == "'fast' is not of the form key=value, e.g. train.epochs=20."
-    assert refusal("=3") == "'=3' is not of the form key=value, e.g. train.epochs=20."
-    assert refusal("metrics=[dice").startswith("The value of 'metrics=[dice' cannot be read as YAML: ")
+    assert refusal("fast") == "Write a setting as key=value, e.g. train.epochs=20: 'fast' is not of that form."
+    assert refusal("=3") == "Write a setting as key=value, e.g. train.epochs=20: '=3' is not of that form."
+    assert refusal("metrics=[dice").startswith("Check brackets and quotes in 'metrics=[dice': ")
 
 
 def test_names_that_do_not_exist():
-    assert refusal(model=None) == (
-        "No model was given. Choose one with --model NAME; medvid-run plugins list shows all models."
-    )
+    assert refusal(model=None) == ("Choose a model with --model NAME; medvid-run plugins list shows all models.")
     text = refusal("preset=smal")
-    assert text == "Model 'unet' has no preset 'smal'. Did you mean 'small'? Known: tiny, small, full."
+    assert text == "Did you mean 'small'? Model 'unet' has no preset 'smal'."
     assert refusal(model="unnet", error=PluginError).startswith("No model is called 'unnet'. Did you mean 'unet'? ")
-    assert refusal("loss=dise", error=PluginError).startswith("No loss is called 'dise'. Did you mean 'dice'? ")
+    assert refusal("loss=dise", error=PluginError).startswith("Did you mean 'dice'? No loss is called 'dise'.")
 
 
 def test_yaml_words_and_numbers():
@@ -566,7 +554,7 @@ def test_a_broken_hint_costs_its_plugin_alone(layered, tmp_path):
     layered.provided["dataset"].insert(0, Provided("acme", "1", broken))
     with pytest.raises(ConfigError) as info:
         compose(layered, "unet", str(tmp_path))
-    _, hint, problem = str(info.value).splitlines()
+    hint, _, problem = str(info.value).splitlines()
     assert hint.startswith("If labels.csv in it lists the clips, call it manifest.csv or give --data ")
     assert problem.startswith("Plugin acme failed at stage 'hint': SystemExit")
 

@@ -82,11 +82,10 @@ def test_requests_that_cannot_be_met():
 
     assert text(PluginError, "vit", outputs=(BINARY,)).startswith("No model is called 'vit'. ")
     assert text(ConfigError, "unet", outputs=(BINARY,), preset="huge") == (
-        "Model 'unet' has no preset 'huge'. Known: tiny, small, full."
+        "Choose one of tiny, small, full. Model 'unet' has no preset 'huge'."
     )
     assert text(ConfigError, "unet", outputs=(BINARY,), chanels=(4,)) == (
-        "Unknown setting model.chanels. Did you mean 'channels'? Known: in_channels, channels, residual_units, "
-        "dropout, time, neighbours, encoder, coarsest."
+        "Did you mean 'model.channels'? Unknown setting model.chanels."
     )
     assert text(ConfigError, "unet", outputs=(BINARY,), dropout="much").startswith(
         "model.dropout='much' (given) cannot be used: "
@@ -156,10 +155,10 @@ def test_data_sets_and_metrics_by_name(vtus, tmp_path):
     assert [case.case_id for case in open_dataset(vtus()).cases] == ["a", "b", "c", "d"]
     with pytest.raises(PluginError) as info:
         open_dataset(tmp_path / "absent")
-    assert str(info.value).startswith(f"No dataset is called '{tmp_path / 'absent'}'. Known: ")
+    assert str(info.value).startswith(f"See the names in: medvid-run plugins. No dataset is called '{tmp_path}")
     with pytest.raises(PluginError) as info:
         create_metric("dise", (BINARY,))
-    assert str(info.value).startswith("No metric is called 'dise'. Did you mean 'dice'? Known: ")
+    assert str(info.value).startswith("Did you mean 'dice'? No metric is called 'dise'.")
 
 
 LABEL = OutputSpec(name="label", task="classification", classes=("benign", "malignant"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
+from medvid_core.cli.device import add_device
 from medvid_core.cli.predict import add_run
 
 
@@ -27,6 +28,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "may be given several times",
     )
     parser.add_argument("--out", metavar="DIR", type=Path, help="where to write (default: beside the model)")
+    add_device(parser)
     parser.add_argument(
         "settings",
         metavar="key=value",

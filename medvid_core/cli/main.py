@@ -12,6 +12,8 @@ from typing import Any
 
 import medvid_core
 from medvid_core import plugins
+from medvid_core.cli.device import on_device
+from medvid_core.cli.usage import Parser, listing
 from medvid_core.errors import MedvidError, StoppedError, did_you_mean, printable, trouble
 from medvid_core.packages import how_to_get
 from medvid_core.specs import CommandSpec, load_module
@@ -27,9 +29,10 @@ _OWN = {
 
 EPILOG = """examples:
   medvid-run --model vivim                               the built-in phantom, small preset
-  medvid-run --model vivim --data FOLDER                 your own clips, full size
+  medvid-run --model vivim --data FOLDER                 your own clips, planned from the data
   medvid-run --model vivim --data FOLDER preset=small train.epochs=20
   medvid-run predict RUN video.mp4 --out masks/
+  medvid-run COMMAND --help                              the options of a command
 """
 
 
@@ -58,7 +61,7 @@ class Once(argparse.Action):
         """Store the value of an option or a positional argument."""
         if option_string and getattr(namespace, self.dest, self.default) != self.default:
             several = " To train on several folders, list their clips in one table." if self.dest == "data" else ""
-            parser.error(f"{option_string} is given twice, and only one can be used.{several}")
+            parser.error(f"Give {option_string} only once.{several}")
         setattr(namespace, self.dest, values)
 
 
@@ -68,16 +71,26 @@ def build_parser(*chosen: str) -> argparse.ArgumentParser:
     Raises:
         PluginError: the module of a chosen command cannot be imported.
     """
-    parser = argparse.ArgumentParser(
+    return _parsers(chosen)[""]
+
+
+def _parsers(chosen: Sequence[str]) -> dict[str, Parser]:
+    """Return the parser of each command, and that of the whole under the empty name."""
+    known = commands()
+    summaries = listing({name: summary for name, (_, summary) in known.items()})
+    parser = Parser(
         prog="medvid-run",
-        description="Train, evaluate and use medical video models.",
+        usage="%(prog)s [-h] [--version] COMMAND ...",
+        description=f"Train, evaluate and use medical video models.\n\n{summaries}",
         epilog=EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--version", action="version", version=f"medvid-core {medvid_core.__version__}")
-    parsers = parser.add_subparsers(dest="command", metavar="COMMAND", required=True)
-    for name, (module, summary) in commands().items():
-        sub = parsers.add_parser(name, help=summary, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parsers = parser.add_subparsers(
+        dest="command", metavar="COMMAND", required=True, prog="medvid-run", help=argparse.SUPPRESS
+    )
+    for name, (module, _) in known.items():
+        sub = parsers.add_parser(name, formatter_class=argparse.RawDescriptionHelpFormatter)
         if name in chosen:
             sub.add_argument("--strict-plugins", action="store_true", help="stop if any plugin failed to load")
             sub.register("action", None, Once)
@@ -85,8 +98,8 @@ def build_parser(*chosen: str) -> argparse.ArgumentParser:
             command.add_arguments(sub)
             sub.set_defaults(run=command.run)
             sub.description = command.__doc__
-            sub.epilog = "\n".join(f"See also: medvid-run {each}" for each in commands() if each.startswith(f"{name} "))
-    return parser
+            sub.epilog = "\n".join(f"See also: medvid-run {each}" for each in known if each.startswith(f"{name} "))
+    return {"": parser, **parsers.choices}
 
 
 def _module(command: str) -> str:
@@ -100,13 +113,14 @@ def parse(words: Sequence[str]) -> argparse.Namespace:
     """
     if (both := " ".join(words[:2])) in commands():
         words = [both, *words[2:]]
-    parser = build_parser(*words[:1])
-    arguments, rest = parser.parse_known_args(words)
+    parsers = _parsers(words[:1])
+    arguments, rest = parsers[""].parse_known_args(words)
     stray = [word for word in rest if word.startswith("-") or not hasattr(arguments, "settings")]
     if stray:
-        parser.error(f"unrecognized arguments: {' '.join(stray)}")
+        parsers[arguments.command].refuse_stray(stray[0], words)
     if rest:
         arguments.settings = [*arguments.settings, *rest]
+    parsers[arguments.command].check_settings(arguments, words)
     return arguments
 
 
@@ -126,6 +140,8 @@ def message_of(error: MedvidError) -> str:
 def main(argv: Sequence[str] | None = None) -> None:
     """Run the command; exits with 0, or with 2 after an error the user can fix."""
     words = list(sys.argv[1:] if argv is None else argv)
+    if words[:1] == ["help"] and "help" not in commands():
+        words = [*words[1:], "--help"]
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="replace")  # a Windows console knows neither ≤ nor →
@@ -142,7 +158,7 @@ def main(argv: Sequence[str] | None = None) -> None:
         arguments = parse(words or ["--help"])
         if arguments.strict_plugins:
             plugins.require_healthy(plugins.registry())
-        with ExitStack() as stack:
+        with on_device(arguments), ExitStack() as stack:
             for context in plugins.registry().manager.hook.medvid_around_command(arguments=arguments):
                 stack.enter_context(context)
             arguments.run(arguments)

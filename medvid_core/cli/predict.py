@@ -8,6 +8,8 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
+from medvid_core.cli.device import add_device
+
 
 def add_run(parser: argparse.ArgumentParser) -> None:
     """Add where the trained model is."""
@@ -31,6 +33,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_run(parser)
     add_path(parser)
     parser.add_argument("--out", metavar="DIR", type=Path, default=Path("predictions"), help="default: predictions")
+    add_device(parser)
     parser.add_argument("--format", metavar="NAME", default="", help="also write this format: see medvid-run plugins")
     parser.add_argument("--no-video", action="store_true", help="write no overlay videos")
     parser.add_argument("--overlap", metavar="N", type=int, default=0, help="frames that neighbouring windows share")

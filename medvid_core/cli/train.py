@@ -14,10 +14,12 @@ import sys
 from pathlib import Path
 
 from medvid_core import plugins
+from medvid_core.cli.device import add_device
 from medvid_core.cli.plan import Outset, settle_outset
 from medvid_core.cli.weights import add_weights
 from medvid_core.compose import compose
 from medvid_core.errors import ConfigError, printable
+from medvid_core.remedies import for_run
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -32,6 +34,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--out", metavar="DIR", type=Path, help="run directory (default: runs/MODEL-DATA-TIME)")
     parser.add_argument("--resume", metavar="RUN", type=Path, help="resume a stopped run")
     add_weights(parser)
+    add_device(parser)
     parser.add_argument("--print-config", action="store_true", help="show every setting and its origin, then stop")
     parser.add_argument("--expect-processes", metavar="N", type=int, help="refuse another number of processes")
     parser.add_argument("settings", metavar="key=value", nargs="*", help="settings over all others")
@@ -51,18 +54,19 @@ def run(arguments: argparse.Namespace) -> None:
             or arguments.source
         ):
             raise ConfigError(
-                "--resume uses the run's own settings; besides it, only --data, cache=DIR and train.workers=N can be "
-                "given."
+                "Give --resume alone, or with --data, --device, cache=DIR or train.workers=N: it uses the run's own "
+                "settings."
             )
         config_file = arguments.resume / "config.yaml"
         if not config_file.is_file():
-            raise ConfigError(f"{arguments.resume} is not a run directory: it holds no config.yaml.")
+            raise ConfigError(f"{for_run(arguments.resume)} There is no {config_file}.")
         if arguments.data:  # moved: the same data set, whatever else might read the folder
             arguments.settings.append(f"dataset.root={json.dumps(arguments.data, ensure_ascii=False)}")
             arguments.data = None
     outset = settle_outset(arguments) if arguments.resume is None else Outset()
+    command = "" if config_file else "train"
     composed = compose(
-        registry, arguments.model, arguments.data, arguments.settings, config_file, outset.listed, outset.plan
+        registry, arguments.model, arguments.data, arguments.settings, config_file, outset.listed, outset.plan, command
     )
     if arguments.print_config:
         print(printable(composed.explain()))

@@ -10,10 +10,11 @@ from typing import Any, Protocol, TypeVar, cast
 
 import torch
 from accelerate import Accelerator
-from accelerate.state import AcceleratorState
+from accelerate.state import AcceleratorState, PartialState
 from torch import distributed, nn
 
-from medvid_core.errors import ConfigError
+from medvid_core.device_choice import wanted_device
+from medvid_core.errors import ConfigError, counted
 
 T = TypeVar("T")
 
@@ -24,22 +25,50 @@ _PATIENCE = datetime.timedelta(days=7)
 def accelerator(precision: str = "no") -> Accelerator:
     """Return the Accelerate interface to the available processes: CPU, one GPU, or all that torchrun started.
 
-    An Apple GPU serves a single process: several would each train separately there, so they share the CPU.
+    ``--device`` or ``MEDVID_DEVICE`` may choose. An Apple GPU serves a single process: several would each train
+    separately there, so they share the CPU.
 
     Raises:
-        ConfigError: fp16 without a GPU, with which Accelerate would silently train in float32.
+        ConfigError: the chosen device is not there; or fp16 without a GPU, with which Accelerate would silently train
+            in float32.
     """
     alone = int(os.environ.get("WORLD_SIZE", "1")) == 1
-    gpu = torch.cuda.is_available() or (torch.backends.mps.is_available() and alone)
+    wanted = wanted_device()
+    require_device(wanted)
+    gpu = wanted != "cpu" and (torch.cuda.is_available() or (torch.backends.mps.is_available() and alone))
+    if wanted.startswith("cuda:"):
+        torch.cuda.set_device(int(wanted.removeprefix("cuda:")))
     if precision == "fp16" and not gpu:
         raise ConfigError("train.precision=fp16 needs a GPU. On a CPU use bf16, or no for float32.")
     state = AcceleratorState._shared_state
     if state and state.get("_mixed_precision") != precision:  # of an earlier run in this process
         AcceleratorState._reset_state()
+    earlier = PartialState._shared_state.get("device")
+    if alone and earlier is not None and (earlier.type != "cpu") != gpu:
+        AcceleratorState._reset_state(reset_partial_state=True)
     front = Accelerator(cpu=not gpu, mixed_precision=precision)
     atexit.unregister(_leave_group)
     atexit.register(_leave_group)
     return front
+
+
+def require_device(name: str) -> None:
+    """Refuse a device that is not there, or that several processes cannot share; ``name`` as `wanted_device` gives it.
+
+    Raises:
+        ConfigError: saying what to choose instead.
+    """
+    kind, _, number = name.partition(":")
+    if (number or kind == "mps") and int(os.environ.get("WORLD_SIZE", "1")) > 1:
+        instead = "cuda, and choose the GPUs with CUDA_VISIBLE_DEVICES" if number else "cpu"
+        raise ConfigError(f"Use --device {instead}: several processes cannot share {name}.")
+    if kind == "mps" and not torch.backends.mps.is_available():
+        raise ConfigError("Use --device auto or cpu: PyTorch finds no Apple GPU (mps) here.")
+    if kind == "cuda" and not torch.cuda.is_available():
+        raise ConfigError("Use --device auto or cpu: PyTorch finds no CUDA GPU here. For the reason: medvid-run doctor")
+    if number and int(number) >= (count := torch.cuda.device_count()):
+        known = "cuda:0" if count == 1 else f"cuda:0 to cuda:{count - 1}"
+        raise ConfigError(f"Use --device {known}: PyTorch finds {counted(count, 'GPU')}, so there is no {name}.")
 
 
 def _leave_group() -> None:

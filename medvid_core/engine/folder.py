@@ -96,9 +96,9 @@ def make_folder(wanted: Path, new: bool = False) -> tuple[Path, bool]:
             if folder.is_dir() and not new:
                 return folder, False
             if os.path.lexists(folder) and not new:  # else a refused command has just removed it
-                raise DataError(f"{folder} is a file; it must be a folder. Choose another --out.") from None
+                raise DataError(f"Choose another --out: {folder} is a file; it must be a folder.") from None
         except OSError as error:
-            raise DataError(f"The folder {folder} cannot be made: {error.strerror}. Choose another --out.") from error
+            raise DataError(f"Choose another --out: the folder {folder} cannot be made: {error.strerror}.") from error
     raise AssertionError
 
 
@@ -119,7 +119,7 @@ def alone(lock: Path) -> Iterator[None]:
                 stacklevel=2,
             )
         except OSError as error:
-            raise DataError(f"{lock.parent} cannot be written to: {error.strerror}. Choose another --out.") from error
+            raise DataError(f"Choose another --out: {lock.parent} cannot be written to: {error.strerror}.") from error
         if not mine:
             raise DataError(
                 f"{lock.parent} is in use: {holder(lock)} is writing there. Wait until it has ended, or choose another "
@@ -147,6 +147,6 @@ def refuse_run(folder: Path) -> None:
     begun = any((folder / name).exists() for name in ("metrics.jsonl", "checkpoints/last.safetensors", MODEL_FILE))
     if record.exists() and (begun or read_json(record).get("status") != "failed"):
         raise DataError(
-            f"{folder} already holds a run. Choose another --out, or resume it: medvid-run train --resume "
+            f"Choose another --out: {folder} already holds a run. To resume it: medvid-run train --resume "
             f"{quoted(folder)}"
         )

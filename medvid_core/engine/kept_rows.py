@@ -54,7 +54,7 @@ class KeptRows(UserDict[str, CaseRow]):
         """Return the rows that can be used again."""
         if read_json(self.folder / "asked.json") != record:
             if (self.folder.parent / "summary.json").exists():
-                raise DataError(f"{self.folder.parent} already holds another evaluation. Choose another --out.")
+                raise DataError(f"Choose another --out: {self.folder.parent} already holds another evaluation.")
             forget(self.folder.parent)
             self.folder.mkdir()
             write_json(self.folder / "asked.json", record)

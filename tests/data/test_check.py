@@ -90,7 +90,7 @@ def test_faults_that_stop_a_training_are_told_together(check, refused, data, tmp
 def test_plain_videos_can_only_be_predicted_on(check, data):
     code, text, page = check(data / "JPEGImages")
     assert code == 1
-    assert "No data set knows its layout" in text
+    assert "No data set knows the layout" in text
     assert "You can predict on these videos." in text
     assert page.count("<img") == 6
 
@@ -132,4 +132,4 @@ def test_names_cannot_steer_the_terminal(check, data):
 
 def test_what_is_no_data_set_is_refused(refused, tmp_path):
     (tmp_path / "note.txt").write_text("?")
-    assert "No data set knows its layout" in refused("data", "check", tmp_path)
+    assert "No data set knows the layout" in refused("data", "check", tmp_path)

@@ -212,12 +212,12 @@ def test_an_evaluation_is_never_written_over(medvid, refused, table_run, tmp_pat
     assert (record["dataset"]["root"], record["evaluate"]["at"]) == (str(table), "model")
     assert (record["metrics"], record["overlap"], record["dataset"]["cases"]) == (["dice"], 1, 2)
     before = (folder / "summary.json").read_bytes()
-    assert refused("evaluate", run) == f"{folder} already holds an evaluation. Choose another --out."
+    assert refused("evaluate", run) == f"Choose another --out: {folder} already holds an evaluation."
     assert (folder / "summary.json").read_bytes() == before
     full = run / "checkpoints"
-    assert refused("evaluate", run, "--out", full) == f"{full} is not empty. Choose another --out."
+    assert refused("evaluate", run, "--out", full) == f"Choose another --out: {full} is not empty."
     text = refused("evaluate", run, "--out", table)
-    assert text == f"{table} is a file; it must be a folder. Choose another --out."
+    assert text == f"Choose another --out: {table} is a file; it must be a folder."
     (tmp_path / "empty").mkdir()
     medvid("evaluate", run, "--out", tmp_path / "empty")
 
@@ -304,7 +304,7 @@ def test_predict_draws_a_phantom_by_its_name(medvid, tiny_run, tmp_path):
 def test_predict_does_not_write_over_another_prediction(refused, medvid, tiny_run, tmp_path, monkeypatch):
     frames = write_frames(tmp_path / "case")
     medvid("predict", tiny_run, frames, "--out", tmp_path / "p", "--no-video")
-    text = f"{tmp_path / 'p' / 'case'} already holds a prediction%s. Choose another --out."
+    text = f"Choose another --out: {tmp_path / 'p' / 'case'} already holds a prediction%s."
     words = (frames, "--out", tmp_path / "p")
     assert refused("predict", tiny_run, *words) == text % " made with other settings"
     other = tmp_path / "other.safetensors"
@@ -328,12 +328,12 @@ def test_predict_refuses_before_it_begins(refused, tiny_run, tmp_path):
     for name in "bc":
         (tmp_path / "p" / name).mkdir(parents=True)
     assert refused("predict", tiny_run, tmp_path / "all", "--out", tmp_path / "p") == (
-        f"{tmp_path / 'p' / 'b'} already holds a prediction. The same is true of 1 more. Choose another --out."
+        f"Choose another --out: {tmp_path / 'p' / 'b'} already holds a prediction. The same is true of 1 more."
     )
     assert sorted(folder.name for folder in (tmp_path / "p").iterdir()) == ["b", "c"]
     (tmp_path / "file").touch()
     assert refused("predict", tiny_run, tmp_path / "all", "--out", tmp_path / "file") == (
-        f"{tmp_path / 'file'} is a file; it must be a folder. Choose another --out."
+        f"Choose another --out: {tmp_path / 'file'} is a file; it must be a folder."
     )
 
 
@@ -386,16 +386,16 @@ def test_predict_names_an_unreadable_video_and_writes_the_others(medvid, refused
 
 def test_predict_refuses_what_it_cannot_segment(refused, tiny_run, tmp_path):
     absent = tmp_path / "absent.mp4"
-    assert refused("predict", tiny_run, absent) == f"There is no file or folder {absent} to predict on."
+    assert refused("predict", tiny_run, absent).endswith(f" There is no file or folder {absent} to predict on.")
     empty = tmp_path / "empty"
     empty.mkdir()
     assert refused("predict", tiny_run, empty).startswith(
-        f"{empty} holds no video and no folder of frames to predict on. Supported endings: .mp4, "
+        f"Give a video (such as MP4, AVI, DICOM or NIfTI), or its folder: {empty} holds no video"
     )
     assert refused("predict", tiny_run, tmp_path, "--overlap", 3) == (
         "overlap=3 cannot be used: it must be from 0 to 2."
     )
-    assert refused("predict", tmp_path / "absent", tmp_path) == f"There is no file {tmp_path / 'absent'}."
+    assert refused("predict", tmp_path / "absent", tmp_path).endswith(f"no run or model file {tmp_path / 'absent'}.")
     broken = tmp_path / "clip.mp4"
     broken.write_bytes(b"not a video at all")
     assert refused("predict", tiny_run, broken).startswith(f"The video {broken} cannot be decoded (")
@@ -407,11 +407,11 @@ def test_predict_refuses_what_it_cannot_segment(refused, tiny_run, tmp_path):
 def test_a_missing_and_an_empty_folder(refused, tmp_path):
     absent = tmp_path / "absent"
     assert refused(*QUICK, "--data", absent).startswith(
-        f"--data {absent}: there is no such folder or file, and no data set of that name. Data sets by name: "
+        f"Check the path, or see the names in: medvid-run plugins. There is no folder, file or data set {absent}."
     )
     (tmp_path / "empty").mkdir()
     assert refused(*QUICK, "--data", tmp_path / "empty").startswith(
-        f"--data {tmp_path / 'empty'} cannot be used. The folder is empty. Layouts that are read: "
+        f"Give the folder that holds your videos. {tmp_path / 'empty'} is empty."
     )
 
 
@@ -555,10 +555,10 @@ def test_settings_may_stand_anywhere(medvid, refused, capsys):
     assert "seed=2 " in shown
     assert "train.epochs=3 " in shown
     assert refused("--model", "unet", "seed=1", "--print-config", "typo") == (
-        "'typo' is not of the form key=value, e.g. train.epochs=20."
+        "Write a setting as key=value, e.g. train.epochs=20: 'typo' is not of that form."
     )
-    for words in (("--model", "unet", "--print-confg"), ("doctor", "seed=1")):
-        assert refused(*words) == f"unrecognized arguments: {words[-1]}"
+    assert refused("--model", "unet", "--print-confg").startswith("Did you mean --print-config? ")
+    assert refused("doctor", "seed=1").startswith("Leave out seed=1: ")
     told = "Settings that can: dataset=NAME and dataset.KEY=VALUE, which say how PATH is read."
     for command in ("predict", "explain"):
         assert refused(command, "RUN", "PATH", "seed=1") == f"seed cannot be set here. {told}"
@@ -603,7 +603,7 @@ def test_unknown_names_through_a_process_of_its_own(command, tmp_path):
     """The installed command: exit code 2, one line on stderr, nothing on stdout."""
     for words, text in (
         (("--model", "unett"), "No model is called 'unett'. Did you mean 'unet'? Known: "),
-        (("--model", "unet", "train.epoch=3"), "Unknown key 'train.epoch' (value 3, command line). Did you mean "),
+        (("--model", "unet", "train.epoch=3"), "Did you mean 'train.epochs'? Unknown key 'train.epoch' "),
     ):
         done = subprocess.run([*command, *words], capture_output=True, text=True, cwd=tmp_path, check=False)
         assert (done.returncode, done.stdout) == (2, "")

@@ -175,5 +175,5 @@ def test_a_process_that_fails_leaves_no_figure(tmp_path, monkeypatch):
 
 
 def test_a_run_whose_configuration_is_gone_is_refused(tmp_path):
-    with pytest.raises(ConfigError, match=r"config\.yaml does not exist"):
+    with pytest.raises(ConfigError, match=r"There is no configuration file .*config\.yaml"):
         own_sample(tmp_path)

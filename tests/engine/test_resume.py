@@ -221,10 +221,12 @@ def test_a_damaged_checkpoint_is_named(refused, whole, tmp_path):
 
 
 def test_resume_is_given_alone(refused, tiny_run, tmp_path):
-    text = "--resume uses the run's own settings; besides it, only --data, cache=DIR and train.workers=N can be given."
+    text = (
+        "Give --resume alone, or with --data, --device, cache=DIR or train.workers=N: it uses the run's own settings."
+    )
     for more in (("--model", "unet"), ("seed=3",), ("--out", tmp_path)):
         assert refused("train", "--resume", tiny_run, *more) == text
-    assert refused("train", "--resume", tmp_path) == f"{tmp_path} is not a run directory: it holds no config.yaml."
+    assert refused("train", "--resume", tmp_path).endswith(f" There is no {tmp_path / 'config.yaml'}.")
 
 
 def test_a_run_whose_data_have_moved_is_told_where_they_are(medvid, refused, tmp_path, capsys):
@@ -263,11 +265,11 @@ def test_a_run_whose_cache_is_full_goes_on_with_another(medvid, whole, tmp_path)
 def test_a_run_is_not_overwritten(refused, tiny_run):
     before = {path: path.stat().st_mtime_ns for path in tiny_run.rglob("*")}
     assert refused("--model", "unet", "preset=tiny", "--out", tiny_run) == (
-        f"{tiny_run} already holds a run. Choose another --out, or resume it: medvid-run train --resume {tiny_run}"
+        f"Choose another --out: {tiny_run} already holds a run. To resume it: medvid-run train --resume {tiny_run}"
     )
     assert {path: path.stat().st_mtime_ns for path in tiny_run.rglob("*")} == before
     file = tiny_run / "cases.csv"
     assert refused("--model", "unet", "preset=tiny", "--out", file) == (
-        f"{file} is a file; it must be a folder. Choose another --out."
+        f"Choose another --out: {file} is a file; it must be a folder."
     )
     assert os.path.getsize(file)

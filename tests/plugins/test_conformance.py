@@ -59,7 +59,7 @@ MUTATIONS = {
         '"model.width": 8, "clip.frames": 3, "clip.size": (16',
         '"model.widht": 8, "clip.frames": 3, "clip.size": (16',
         "plugin.py.test_preset_composes",
-        "Unknown key 'model.widht' (value 8, preset tiny). Did you mean 'model.width'?",
+        "Did you mean 'model.width'? Unknown key 'model.widht' (value 8, preset tiny)",
     ),
     "setting without a default": (
         "config",

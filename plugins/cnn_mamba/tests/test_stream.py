@@ -264,7 +264,7 @@ def test_a_failed_start_leaves_nothing_that_blocks_a_retry(model_file, video, tm
     (tmp_path / "file").write_text("")
     with pytest.raises(SystemExit):
         command(model_file, video, "--stream", "--out", tmp_path / "file")
-    assert "file is a file; it must be a folder. Choose another --out." in capsys.readouterr().err
+    assert "file is a file; it must be a folder." in capsys.readouterr().err
 
 
 def test_a_stream_that_breaks_off_has_its_figures(model_file, images, tmp_path, capsys):

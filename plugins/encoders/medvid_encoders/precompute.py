@@ -12,6 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from medvid_core import plugins
+from medvid_core.cli.device import add_device
 from medvid_core.cli.weights import add_weights, settle_weights
 from medvid_core.compose import compose
 from medvid_core.data.sampling import ClipKey
@@ -30,6 +31,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--data", metavar="NAME|PATH", help="a data set by name, or a folder or file of your own")
     parser.add_argument("--config", metavar="FILE", type=Path, help="settings from a YAML file")
     add_weights(parser)
+    add_device(parser)
     parser.add_argument("settings", metavar="key=value", nargs="*", help="the settings of the training")
 
 

@@ -302,3 +302,12 @@ def from_upstream(arguments: Mapping[str, Any]) -> TwoStreamConfig:
         scratch=not arguments.get("transfor_learning", True) and trunk in SLOW_BLOCKS,
         compat=True,
     )
+
+
+def implies(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Let a trial with ``preset=tiny`` take only the phantom's first patients: drawing one takes most of a second.
+
+    Cross-validations and comparisons keep all patients, as their statistics need them.
+    """
+    trial = [settings.get(key) for key in ("command", "preset", "dataset.name")] == ["train", "tiny", "gait-phantom"]
+    return {"dataset.patients": 16} if trial else {}

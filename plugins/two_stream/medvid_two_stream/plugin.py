@@ -164,6 +164,7 @@ def medvid_models() -> list[ModelSpec]:
             streams=f"{config}:two_stream_needs",
             recipe=_RECIPE,
             embedded=_EMBEDDED,
+            implies=f"{config}:implies",
             importers={**_TRUNK_WEIGHTS, "upstream": "medvid_two_stream.importer:import_upstream"},
             upstream_config=f"{config}:from_upstream",
             trainable={"heads": ("streams.*.head.*", "streams.*.blocks.5.*", "joint", "weights")},
@@ -208,6 +209,7 @@ def medvid_models() -> list[ModelSpec]:
             streams=f"{config}:single_needs",
             recipe=_RECIPE,
             embedded=_EMBEDDED,
+            implies=f"{config}:implies",
             importers={source: _TRUNK_WEIGHTS[source] for source in ("torchvision", "timm")},
             card=Card(
                 summary="An image network on each frame and an LSTM, which answers for every frame: a baseline.",
@@ -231,6 +233,7 @@ def medvid_models() -> list[ModelSpec]:
             streams=f"{config}:single_needs",
             recipe=_RECIPE,
             embedded=_EMBEDDED,
+            implies=f"{config}:implies",
             importers=_TRUNK_WEIGHTS,
             shard_units=("Block",),
             card=Card(
@@ -255,6 +258,7 @@ def medvid_models() -> list[ModelSpec]:
             streams=f"{config}:cross_attention_needs",
             recipe=_RECIPE,
             embedded=_EMBEDDED,
+            implies=f"{config}:implies",
             importers=_TRUNK_WEIGHTS,
             shard_units=("Block",),
             card=Card(

@@ -7,6 +7,9 @@ import sys
 
 import pytest
 
+from medvid_core import plugins
+from medvid_core.cli.main import main
+from medvid_core.compose import compose
 from medvid_core.errors import ConfigError
 from medvid_two_stream.config import (
     CNNLSTMConfig,
@@ -113,3 +116,18 @@ def test_what_the_original_does_not_have(arguments, text):
 def test_settings_need_no_torch():
     code = "import sys, medvid_two_stream.plugin, medvid_two_stream.config; assert 'torch' not in sys.modules"
     subprocess.run([sys.executable, "-c", code], check=True)
+
+
+@pytest.mark.parametrize("model", ["two-stream", "cnn-lstm", "attention-branch", "cross-attention"])
+def test_a_tiny_trial_draws_few_patients_and_nothing_else_changes(model, tmp_path, capsys):
+    def settings(*words):
+        main([*words, "--print-config"])
+        return {line.partition("  #")[0].strip() for line in capsys.readouterr().out.splitlines()}
+
+    trial = settings("--model", model, "preset=tiny")
+    whole = settings("--model", model, "preset=tiny", "dataset.patients=120")
+    assert trial ^ whole == {"dataset.patients=16", "dataset.patients=120"}
+    assert "dataset.patients=120" in settings("--model", model)
+    stored = tmp_path / "config.yaml"
+    stored.write_text(compose(plugins.registry(), model, overrides=["preset=tiny"]).config.to_yaml())
+    assert settings("--config", str(stored)) == whole

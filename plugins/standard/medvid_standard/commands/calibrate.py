@@ -5,6 +5,8 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
+from medvid_core.cli.device import add_device
+
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of ``calibrate``."""
@@ -22,6 +24,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="shift the probabilities to this prevalence, e.g. stenosis=0.05; may be given for several classes",
     )
     parser.add_argument("--name", default="calibrated", help="writes RUN/NAME.safetensors (default: calibrated)")
+    add_device(parser)
     parser.add_argument("settings", metavar="key=value", nargs="*", help="as for evaluate, e.g. study.pool=median")
 
 

@@ -12,6 +12,7 @@ import os
 from pathlib import Path
 
 from medvid_core import plugins
+from medvid_core.cli.device import add_device
 from medvid_core.cli.plan import Outset, settle_outset, wants_plan
 from medvid_core.compose import chosen_model, user_settings
 from medvid_core.errors import ConfigError, printable
@@ -24,6 +25,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--seeds", metavar="N", type=int, default=1, help="with --models: runs of each (default: 1)")
     parser.add_argument("--out", metavar="DIR", type=Path, required=True, help="where to write")
     parser.add_argument("--yes", action="store_true", help="with --models: accept terms and download weights unasked")
+    add_device(parser)
     parser.add_argument("--no-cost", action="store_true", help="do not measure time, memory and energy")
     parser.add_argument(
         "--resamples", metavar="N", type=int, default=2000, help="resamples of patients (default: 2000)"

@@ -12,6 +12,7 @@ import argparse
 from pathlib import Path
 
 from medvid_core import plugins
+from medvid_core.cli.device import add_device
 from medvid_core.cli.plan import Outset, settle_outset
 from medvid_core.cli.weights import add_weights
 from medvid_core.compose import chosen_model, compose_data
@@ -39,6 +40,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--resamples", metavar="N", type=int, default=2000, help="resamples of patients (default: 2000)"
     )
+    add_device(parser)
     parser.add_argument("--print-config", action="store_true", help="show every setting and its origin, then stop")
     parser.add_argument("settings", metavar="key=value[,value…]", nargs="*", help="settings that override all others")
 

@@ -35,7 +35,7 @@ def run(arguments: argparse.Namespace) -> None:
     if data in out.resolve().parents:
         raise DataError(f"{out} would lie among the data. Choose a folder elsewhere with --out.")
     if out.exists() and not (out / "check.html").exists() and (out.is_file() or any(out.iterdir())):
-        raise DataError(f"{out} holds something else. Choose another --out.")  # such as the cases.csv of a run
+        raise DataError(f"Choose another --out: {out} holds something else.")  # such as the cases.csv of a run
     progress = Progress()
     found = check_data(arguments.data, arguments.settings, arguments.quick, progress)
     print(printable("\n".join(lines(found))))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
+from medvid_core.cli.device import add_device
 from medvid_core.cli.predict import add_path
 
 
@@ -25,6 +26,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--method", metavar="NAME", default="grad-cam", help="grad-cam (default) or integrated-gradients"
     )
     parser.add_argument("--out", metavar="DIR", type=Path, default=Path("explanations"), help="default: explanations")
+    add_device(parser)
     parser.add_argument(
         "--overlap", metavar="N", type=int, default=0, help="frames that neighbouring windows share (default: 0)"
     )

@@ -9,13 +9,16 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
+from medvid_core.cli.device import add_device
+
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of ``stream``."""
     parser.add_argument("run_or_file", metavar="RUN|FILE", type=Path, help="a run directory, or a model file")
     parser.add_argument("path", metavar="PATH", help="a video, a folder of frames, or a device")
     parser.add_argument("--out", metavar="DIR", type=Path, default=Path("predictions"), help="default: predictions")
-    parser.add_argument("--device-format", metavar="KIND", help="PATH is a device: v4l2, avfoundation, dshow, lavfi")
+    add_device(parser)
+    parser.add_argument("--device-format", metavar="KIND", help="PATH is a camera: v4l2, avfoundation, dshow, lavfi")
     parser.add_argument("--queue", metavar="N", type=int, default=8, help="frames that may wait (default: 8)")
     parser.add_argument(
         "--drop", action="store_true", help="drop the oldest waiting frame instead of slowing the source"

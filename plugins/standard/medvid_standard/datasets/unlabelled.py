@@ -9,10 +9,11 @@ from pathlib import Path
 from medvid_core.compose import datasets_for
 from medvid_core.data.cases import Case, Index
 from medvid_core.data.readers import frames
-from medvid_core.data.readers.formats import clip_suffixes, stem
+from medvid_core.data.readers.formats import stem
 from medvid_core.errors import DataError
 from medvid_core.plugins import registry
 from medvid_core.pseudonyms import pseudonym
+from medvid_core.remedies import for_path
 from medvid_standard.datasets.folders import list_files, list_folders, require_folder
 from medvid_standard.datasets.media import Media, clip_reader, is_cine, list_clips, locate, require_one_kind
 from medvid_standard.datasets.ovarian import list_frames
@@ -85,7 +86,7 @@ def find_cases(path: Path, nested: bool = False) -> tuple[list[Case], dict[str, 
         DataError: nothing exists there, or nothing readable.
     """
     if not path.exists():
-        raise DataError(f"There is no file or folder {path} to predict on.")
+        raise DataError(f"{for_path(path, 'Check the path.')} There is no file or folder {path} to predict on.")
     disc = _is_disc(path)
     if path.is_file() or is_cine(path) or (not nested and not disc and list_files(path, frames.SUFFIXES)):
         return [_case(path, _name(path))], {}
@@ -93,8 +94,10 @@ def find_cases(path: Path, nested: bool = False) -> tuple[list[Case], dict[str, 
     if not found:
         found = [item for item in _videos(path, nested=True) if _is_dicom(item)]
     if not found:
-        kinds = ", ".join((*clip_suffixes(), *frames.SUFFIXES))
-        raise DataError(f"{path} holds no video and no folder of frames to predict on. Supported endings: {kinds}.")
+        raise DataError(
+            f"Give a video (such as MP4, AVI, DICOM or NIfTI), or its folder: {path} holds no video and no folder of "
+            "frames to predict on."
+        )
     cases, skipped = [], {}
     for item in found:
         inside = item.relative_to(path)

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from medvid_core.errors import DataError
 from medvid_core.palette import palette, to_hex
 from medvid_core.plain import parse_json
+from medvid_core.remedies import for_run
 from medvid_core.specs import OutputSpec
 from medvid_core.tables import read_rows
 from medvid_core.tasks import masks_of, task_of, without_masks
@@ -216,12 +217,17 @@ def read_run(directory: Path) -> RunData:
     return _read_files(directory, _read_record(directory)).with_rows(_read_rows(directory / "cases.csv"))
 
 
+def is_synthetic(data: Mapping[str, Any] | None) -> bool:
+    """Whether the ``dataset`` of a record is generated; older records tell only by the lack of a folder."""
+    return bool(data and data.get("synthetic", data.get("root") == ""))
+
+
 def _read_record(directory: Path) -> dict[str, Any]:
     path = directory / "run.json"
     try:
         record = parse_json(path.read_bytes())
-    except FileNotFoundError as error:
-        raise DataError(f"{directory} is no run directory: it holds no run.json.") from error
+    except (FileNotFoundError, NotADirectoryError) as error:
+        raise DataError(f"{for_run(directory)} {directory} is no run directory: it holds no run.json.") from error
     except (OSError, ValueError) as error:
         raise DataError(f"{path} cannot be read: {error}") from error
     if not isinstance(record, dict):

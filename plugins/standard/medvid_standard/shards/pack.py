@@ -201,7 +201,7 @@ def _require_free(root: str, original: str, shards: Sequence[Shard]) -> bool:
     """
     names = _names(root)
     if others := [name for name in names if not name.startswith(PREFIX)]:
-        raise DataError(f"{root} holds something else, such as {others[0]}. Choose another --out.")
+        raise DataError(f"Choose another --out: {root} holds something else, such as {others[0]}.")
     if (head := read_head(root)) is None or head.original == original:
         return False
     versions = {version for shard in shards for version in shard.versions.values()}

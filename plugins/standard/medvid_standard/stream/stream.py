@@ -294,7 +294,7 @@ def stream(
     if path.exists():
         raise _taken(path)
     if path.parent.exists() and not path.parent.is_dir():
-        raise DataError(f"{path.parent} is a file; it must be a folder. Choose another --out.")
+        raise DataError(f"Choose another --out: {path.parent} is a file; it must be a folder.")
     with contextlib.ExitStack() as opened:
         writer: csv.DictWriter[str] | None = None
         intake.start()
@@ -347,7 +347,7 @@ def _new_file(path: Path) -> IO[str]:
 
 
 def _taken(path: Path) -> DataError:
-    return DataError(f"{path} is there already. Choose another --out.")
+    return DataError(f"Choose another --out: {path} is there already.")
 
 
 def predict_stream(

@@ -25,10 +25,12 @@ from medvid_core.model_info import ModelInfo
 from medvid_core.models import MODEL_FILE
 from medvid_core.plugins import registry
 from medvid_core.pseudonyms import other_key
+from medvid_core.remedies import for_run
 from medvid_core.specs import OutputSpec, resolve
 from medvid_core.tables import read_rows
 from medvid_core.tasks import Cells, read_last, task_of, without_masks
 from medvid_core.tasks.tables import number
+from medvid_standard.report.rundata import is_synthetic
 
 TRACKERS = "train.trackers"
 """A setting that does not change what is learnt: runs that differ only in it are repetitions of each other."""
@@ -132,7 +134,7 @@ def read_finished(directory: Path) -> FinishedRun:
             model file is damaged.
     """
     if not (directory / "run.json").is_file():
-        raise DataError(f"{directory} is no run directory: it holds no run.json.")
+        raise DataError(f"{for_run(directory)} {directory} is no run directory: it holds no run.json.")
     record = read_record(directory)
     if not has_finished(directory):
         missing = "".join(f", no {name}" for name in _LEFT if not (directory / name).is_file())
@@ -244,6 +246,7 @@ def check_comparable(runs: Sequence[FinishedRun]) -> None:
     first = runs[0]
     for run in runs[1:]:
         keys = other_key(first.record.get("key_fingerprint"), run.record.get("key_fingerprint"))
+        keys = "" if is_synthetic(first.data) or is_synthetic(run.data) else keys
         for what, mine, other in _compared(first, run):
             if mine != other:
                 raise DataError(
