@@ -1,7 +1,9 @@
 """The key is made once, kept private and never replaced."""
 
 import hashlib
+import json
 import os
+import re
 import subprocess
 import sys
 
@@ -108,3 +110,17 @@ def test_a_run_from_before_keys_still_knows_its_patients():
     memory = Memory.from_dict({"salt": "01", "cases": {"c0": {"recording": "", "patient": ann}}})
     assert memory.same_patients(cases("bob", "ann"), ["c0"], False) == {"c1"}
     assert memory.key_notes(cases("ann")) == []
+
+
+def test_a_phantom_needs_no_key_and_says_nothing_of_one(home, medvid, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    data = ("dataset.cases=7", "dataset.frames=2", "dataset.size=[32,32]")
+    medvid("--model", "unet", "preset=tiny", *data, "train.max_steps=1", "evaluate.overlays=0", "--out", "run")
+    medvid("evaluate", "run", "--split", "all", "--out", "scored")
+    assert not re.search("key|secret|pseudonym", "".join(capsys.readouterr()))
+    assert not key_file().exists()
+    assert json.loads((tmp_path / "scored/summary.json").read_text())["dataset"]["learnt_by_the_run"]
+    for page in ("run/report.html", "scored/evaluation.html"):
+        assert "The data are synthetic" in (tmp_path / page).read_text("utf-8")
+    assert key_fingerprint()
+    assert "back it up" in capsys.readouterr().err  # whoever later needs a key is still told of it

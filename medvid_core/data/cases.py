@@ -253,6 +253,8 @@ class Index:
         notes: what else the user should know about the data, one line each: also shown in the run header.
         paths: id → path of the cases, skipped ones too, that are named by a pseudonym and that no table of the user's
             lists. They are written to ``paths.csv`` and nowhere else.
+        synthetic: whether the videos are generated and show no real patient. Reports say so, and runs need no
+            pseudonym key.
     """
 
     cases: tuple[Case, ...]
@@ -261,3 +263,4 @@ class Index:
     skipped: Mapping[str, str] = field(default_factory=dict)
     notes: tuple[str, ...] = ()
     paths: Mapping[str, str] = field(default_factory=dict)
+    synthetic: bool = False

@@ -172,6 +172,10 @@ def _pairs(cases: Sequence[Case], shared: str) -> Iterator[tuple[Case, Case]]:
             yield first[value], case
 
 
+SYNTHETIC = "synthetic"
+"""Stands in for the fingerprint of a key in the `Memory` of generated cases."""
+
+
 @dataclass(frozen=True)
 class Remembered:
     """What a run remembers of one of its cases: hashes, of which those of ids can only be made with the key.
@@ -202,7 +206,7 @@ class Memory:
             secret, as nobody can guess one: they are recognised with every key.
         cases: by case id.
         key: fingerprint of the key under which ids were hashed; empty if there was none, so that no id was. None for
-            runs from before keys, which used the salt alone.
+            runs from before keys, which used the salt alone. `SYNTHETIC` if there are no patients to protect.
     """
 
     salt: str
@@ -210,9 +214,9 @@ class Memory:
     key: str | None = None
 
     @classmethod
-    def of(cls, cases: Iterable[Case], clips: Mapping[str, int]) -> Memory:
+    def of(cls, cases: Iterable[Case], clips: Mapping[str, int], synthetic: bool = False) -> Memory:
         """Remember the cases of a run, and how many clips an epoch has of each, by case id."""
-        memory = cls(secrets.token_hex(32), {}, key_fingerprint())
+        memory = cls(secrets.token_hex(32), {}, SYNTHETIC if synthetic else key_fingerprint())
         numbers: dict[str, int] = {}  # without a key, only which cases share a patient is kept
         found = {
             case.case_id: Remembered(
@@ -229,13 +233,13 @@ class Memory:
 
     def _hidden(self, domain: str, name: str) -> str:
         """Return an id as it is remembered."""
-        if self.key is None:
+        if self.key in (None, SYNTHETIC):
             return _salted(self.salt, name)
         return _salted(self.salt, pseudonym(domain, name)) if self.key else ""
 
     @property
     def _locked(self) -> bool:
-        return self.key == "" or self.key not in (None, key_fingerprint())
+        return self.key == "" or (self.key not in (None, SYNTHETIC) and self.key != key_fingerprint())
 
     def key_notes(self, cases: Sequence[Case]) -> list[str]:
         """Return a note if the run's patients cannot be recognised among these cases."""

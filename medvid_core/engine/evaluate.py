@@ -217,6 +217,7 @@ def _record(asked: Asked, loaded: Loaded, scorer: Scorer) -> dict[str, Any]:
         "dataset": {
             "name": config.dataset.name,
             "root": config.data_root,
+            "synthetic": asked.index.synthetic,
             "settings": dataclasses.asdict(config.dataset.config),
             "fingerprint": fingerprint(asked.index),
             "outputs": [dataclasses.asdict(output) for output in asked.outputs],
@@ -228,7 +229,7 @@ def _record(asked: Asked, loaded: Loaded, scorer: Scorer) -> dict[str, Any]:
         "evaluate": dataclasses.asdict(config.evaluate),
         "studies": count_studies(asked.cases, asked.info.pooling),
         "mapping": asked.matching.record() if asked.matching else {},
-        "key_fingerprint": key_fingerprint(),
+        "key_fingerprint": "" if asked.index.synthetic else key_fingerprint(),
         "overlap": clip.overlap,
         "blend": clip.blend,
         "metrics": list(asked.metrics),
@@ -284,6 +285,6 @@ def _require_free(folder: Path) -> None:
     if (folder / UNFINISHED).exists():  # perhaps with its tables, but without its page
         return
     if (folder / "summary.json").exists() or (folder / "cases.csv").exists():
-        raise DataError(f"{folder} already holds an evaluation. Choose another --out.")
+        raise DataError(f"Choose another --out: {folder} already holds an evaluation.")
     if any(entry.name != LOCK for entry in folder.iterdir()):
-        raise DataError(f"{folder} is not empty. Choose another --out.")
+        raise DataError(f"Choose another --out: {folder} is not empty.")

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from medvid_core.data.cases import Array, Case, Index, Source
-from medvid_core.data.identity import MEMORY, Memory
+from medvid_core.data.identity import MEMORY, SYNTHETIC, Memory
 from medvid_core.data.sampling import ClipItem
 from medvid_core.engine.open_data import Data
 from medvid_core.engine.record import FORMAT, fingerprint, read_json, read_splits
@@ -85,7 +85,7 @@ class Past:
 
     @property
     def _other_key(self) -> bool:
-        return self.memory is not None and self.memory.key != key_fingerprint()
+        return self.memory is not None and self.memory.key != SYNTHETIC and self.memory.key != key_fingerprint()
 
     def renamed(self, index: Index) -> Index:
         """Give the run's recordings the ids they had when it began, if another key has changed these."""

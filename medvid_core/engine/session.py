@@ -560,6 +560,7 @@ def _write_start(session: Session, new: bool) -> None:
         dataset={
             "name": config.dataset.name,
             "root": config.data_root,
+            "synthetic": data.index.synthetic,
             "cases": {part: len(cases) for part, cases in data.splits.items()},
             "classes": list(session.info.outputs[0].classes),
             "outputs": [dataclasses.asdict(output) for output in session.info.outputs],
@@ -568,7 +569,7 @@ def _write_start(session: Session, new: bool) -> None:
             "fingerprint": fingerprint(data.index),
             "recordings": recordings(data.index),
         },
-        key_fingerprint=key_fingerprint(),
+        key_fingerprint="" if data.index.synthetic else key_fingerprint(),
         weights=initial_weights(session.info.weights, run.record),
         scan=session.backend,
         preprocess=session.prepared,
@@ -590,5 +591,5 @@ def _remember(session: Session) -> None:
     """Write what the run needs to recognise its cases later."""
     splits = session.data.splits
     clips = Counter(splits["train"][item.case].case_id for item in session.items)
-    memory = Memory.of([case for cases in splits.values() for case in cases], clips)
+    memory = Memory.of([case for cases in splits.values() for case in cases], clips, session.data.index.synthetic)
     write_json(session.run.directory / MEMORY, memory.to_dict())

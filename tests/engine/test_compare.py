@@ -606,6 +606,10 @@ def test_names_cannot_break_the_tables(tmp_path):
     run = finish(tmp_path / "one", cases(0.6), f"lab/{evil.replace('/', '')}")
     shown = compare([run], tmp_path / "out", resamples=RESAMPLES)
     assert "<script" not in page(shown)
+    assert "not a medical device" in page(shown)
+    for synthetic in (True, False):
+        text = page(dataclasses.replace(shown, data={**shown.data, "synthetic": synthetic}))
+        assert ("The data are synthetic" in text) == synthetic
     assert "a|b_&lt;script&gt;" in page(shown)
     assert "a\\|b_&lt;script>" in markdown(shown)
     row = next(line for line in latex(shown).splitlines() if line.startswith("a|b"))

@@ -111,6 +111,8 @@ def test_the_report_says_what_it_shows(validated):
     assert "positive is each class in turn, against all others" in text
     assert "Every patient has one case" in text
     html = (validated / "cv.html").read_text()
+    assert "not a medical device" in html
+    assert "The data are synthetic" in html
     assert "Confusion matrix of mask: pixels" in html
     assert "<script" not in html
     assert "http" not in html.replace("http-equiv", "")

@@ -62,6 +62,7 @@ class Findings:
         remarks: what the user should know, but need not mend.
         paths: see `Index`.
         warnings: columns that predict a label without the video.
+        synthetic: see `Index`.
     """
 
     name: str
@@ -72,6 +73,7 @@ class Findings:
     remarks: Sequence[str] = ()
     paths: Mapping[str, str] = field(default_factory=dict)
     warnings: Sequence[str] = ()
+    synthetic: bool = False
 
 
 def check_data(data: str, settings: Sequence[str], quick: bool, progress: Progress) -> Findings:
@@ -105,7 +107,7 @@ def check_data(data: str, settings: Sequence[str], quick: bool, progress: Progre
     except DataError as error:
         problems.append(str(error))
     warnings = shortcut_warnings(find_shortcuts([each.case for each in usable], index.outputs))
-    return Findings(spec.name, root, index.outputs, seen, problems, notes, warnings=warnings)
+    return Findings(spec.name, root, index.outputs, seen, problems, notes, warnings=warnings, synthetic=index.synthetic)
 
 
 def _check_plain(path: Path, why: str, quick: bool, progress: Progress) -> Findings:

@@ -154,6 +154,7 @@ def write_findings(folder: Path, found: Findings) -> Path:
             [*found.problems, *found.warnings],
             parts,
             f"medvid · {now()}",
+            found.synthetic,
         ),
     )
     return path

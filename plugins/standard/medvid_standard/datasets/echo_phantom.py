@@ -46,7 +46,7 @@ def segments(root: Path | None, config: SegmentPhantomConfig) -> Index:
 def _index(root: Path | None, config: EchoPhantomConfig, name: str, classes: tuple[str, ...]) -> Index:
     refuse_folder(root, name)
     cases = tuple(_case(draw_case(config, number), len(classes)) for number in range(config.cases))
-    return Index(cases=cases, outputs=(OutputSpec(name="mask", task="segmentation", classes=classes),))
+    return Index(cases=cases, outputs=(OutputSpec(name="mask", task="segmentation", classes=classes),), synthetic=True)
 
 
 def landmarks(root: Path | None, config: EchoPhantomConfig) -> Index:
@@ -57,7 +57,7 @@ def landmarks(root: Path | None, config: EchoPhantomConfig) -> Index:
     """
     drawn = index(root, config)
     cases = tuple(replace(case, points={"landmarks": dict(enumerate(_points(case)))}).only(()) for case in drawn.cases)
-    return Index(cases=cases, outputs=(OutputSpec(name="landmarks", task="points", classes=LANDMARKS),))
+    return Index(cases=cases, outputs=(OutputSpec(name="landmarks", task="points", classes=LANDMARKS),), synthetic=True)
 
 
 def _points(case: Case) -> list[tuple[Point, ...]]:

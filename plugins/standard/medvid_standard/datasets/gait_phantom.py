@@ -26,7 +26,8 @@ def index(root: Path | None, config: GaitPhantomConfig) -> Index:
         for number in range(config.patients)
         for video, walk in enumerate(draw_patient(config, number), start=1)
     )
-    return Index(cases=cases, outputs=(OutputSpec(name="diagnosis", task="classification", classes=CLASSES),))
+    output = OutputSpec(name="diagnosis", task="classification", classes=CLASSES)
+    return Index(cases=cases, outputs=(output,), synthetic=True)
 
 
 def _case(patient: str, video: int, walk: Walk) -> Case:

@@ -89,7 +89,7 @@ def index(root: Path | None, config: MotionPhantomConfig) -> Index:
         "progression": _progression,
     }[config.question]
     cases = tuple(case for number in range(config.patients) for case in draw(_Patient(config, number)))
-    return Index(cases=cases, outputs=(OUTPUTS[config.question],))
+    return Index(cases=cases, outputs=(OUTPUTS[config.question],), synthetic=True)
 
 
 def read_film(source: Source, frames: Sequence[int]) -> Array:

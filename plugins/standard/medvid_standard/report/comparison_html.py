@@ -10,6 +10,7 @@ from medvid_core.errors import counted
 from medvid_core.palette import palette, to_hex
 from medvid_standard.report.comparison import Table, tables, title
 from medvid_standard.report.plots import FAINT, INK, plot
+from medvid_standard.report.rundata import is_synthetic
 from medvid_standard.report.text import document, esc, facts, metric_name, section, side_by_side, table, tag
 
 if TYPE_CHECKING:
@@ -26,7 +27,8 @@ def page(comparison: Comparison) -> str:
     subtitle = f"{counted(data['cases'], 'case')} of {counted(data['patients'], 'patient')} · {data['part']} part"
     pictures = section("Metrics", intervals_plot(comparison), accuracy_against_time(comparison))
     first, *rest = [table_section(found) for found in tables(comparison)]
-    return document(title(comparison), subtitle, comparison.notes, [first, pictures, *rest, _runs(comparison)])
+    parts = [first, pictures, *rest, _runs(comparison)]
+    return document(title(comparison), subtitle, comparison.notes, parts, synthetic=is_synthetic(data))
 
 
 def text_table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:

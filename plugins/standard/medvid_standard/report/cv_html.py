@@ -11,6 +11,7 @@ from medvid_standard.report.comparison_html import table_section
 from medvid_standard.report.cv import confusion_picture, tables, title, warnings_of
 from medvid_standard.report.measurements import measurement_tables
 from medvid_standard.report.plots import ACCENT, INK, plot
+from medvid_standard.report.rundata import is_synthetic
 from medvid_standard.report.text import arrow, document, esc, facts, metric_name, section, side_by_side, tag
 
 if TYPE_CHECKING:
@@ -41,7 +42,7 @@ def page(found: CrossValidation) -> str:
         *sections[results:],
         section("Runs", facts([*((f"fold {fold.fold}", fold.run) for fold in found.folds), *_about(found)])),
     ]
-    return document(title(found), subtitle, [*warnings_of(found), *found.notes], parts)
+    return document(title(found), subtitle, [*warnings_of(found), *found.notes], parts, synthetic=is_synthetic(data))
 
 
 def _about(found: CrossValidation) -> list[tuple[str, str]]:

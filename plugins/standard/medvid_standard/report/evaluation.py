@@ -17,7 +17,7 @@ from medvid_standard.report.evidence import evidence_of
 from medvid_standard.report.html import distribution_section, run_title
 from medvid_standard.report.measurements import measurements_section
 from medvid_standard.report.predictions import predictions_section, write_confusions
-from medvid_standard.report.rundata import run_data
+from medvid_standard.report.rundata import is_synthetic, run_data
 from medvid_standard.report.studies import studies_section
 from medvid_standard.report.tables import metrics_section
 from medvid_standard.report.text import document, esc, section, tag
@@ -49,15 +49,15 @@ def write_evaluation(
         measurements_section(run),
         metrics_section(run),
         *(breakdown_section(breakdown) for breakdown in breakdowns),
-        predictions_section(run, evidence),
         overlays_section(run),
+        predictions_section(run, evidence),
         probabilities_section(run.record.get("probabilities", ()), bool(data["learnt_by_the_run"])),
         studies_section(run),
         distribution_section(run),
     ]
     path = scored.folder / "evaluation.html"
     footer = f"medvid · {run.record['finished']}"
-    write_text(path, document(f"{run_title(run)}: evaluation", cases, notices(run), parts, footer))
+    write_text(path, document(f"{run_title(run)}: evaluation", cases, notices(run), parts, footer, is_synthetic(data)))
     return path
 
 

@@ -15,7 +15,7 @@ from medvid_standard.report import plots
 from medvid_standard.report.appendix import environment_section, notices
 from medvid_standard.report.cases import cases_section
 from medvid_standard.report.embed import overlays_section
-from medvid_standard.report.rundata import RunData, as_float, read_run
+from medvid_standard.report.rundata import RunData, as_float, is_synthetic, read_run
 from medvid_standard.report.summary import summary_section
 from medvid_standard.report.tables import metrics_section
 from medvid_standard.report.text import document, duration, section, side_by_side, tag
@@ -64,15 +64,16 @@ def page(run: RunData, predictions: str, merits: Mapping[str, float]) -> str:
     """
     parts = [
         summary_section(run),
-        predictions,
         overlays_section(run),
+        predictions,
         metrics_section(run),
         distribution_section(run),
         cases_section(run, merits),
         curves_section(run),
         environment_section(run),
     ]
-    return document(run_title(run), subtitle(run), notices(run), parts, f"medvid · {run.record.get('started', '')}")
+    footer, synthetic = f"medvid · {run.record.get('started', '')}", is_synthetic(run.record.get("dataset"))
+    return document(run_title(run), subtitle(run), notices(run), parts, footer, synthetic)
 
 
 def run_title(run: RunData) -> str:

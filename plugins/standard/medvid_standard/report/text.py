@@ -193,6 +193,13 @@ def table(head: Sequence[str], rows: Iterable[str], caption: str = "") -> str:
     return tag("div", tag("table", title + body), class_="scroll", tabindex=0)
 
 
+def cautions_of(synthetic: bool) -> list[str]:
+    """Return what every page says under its title."""
+    device = "For research only: this is not a medical device. Do not use it to diagnose or treat anyone."
+    phantom = "The data are synthetic: no patient is shown, and results on them say nothing about real videos."
+    return [phantom, device] if synthetic else [device]
+
+
 def _encodable(text: str) -> str:
     """Return text without lone surrogates, which an id may contain but a file cannot."""
     return text.encode("utf-8", "replace").decode("utf-8")
@@ -201,7 +208,14 @@ def _encodable(text: str) -> str:
 _POLICY = "default-src 'none'; style-src 'unsafe-inline'; img-src data:; media-src data:"
 
 
-def document(title: str, subtitle: str, notes: Iterable[str], parts: Iterable[str], footer: str = "medvid") -> str:
+def document(
+    title: str,
+    subtitle: str,
+    notes: Iterable[str],
+    parts: Iterable[str],
+    footer: str = "medvid",
+    synthetic: bool = False,
+) -> str:
     """Return a complete page that loads no resources and runs no scripts.
 
     Args:
@@ -210,8 +224,10 @@ def document(title: str, subtitle: str, notes: Iterable[str], parts: Iterable[st
         notes: notes that nobody should miss.
         parts: HTML, one after another; empty ones are left out.
         footer: the last line.
+        synthetic: whether the page is about generated data.
     """
-    above = tag("header", tag("h1", esc(title)) + tag("p", esc(subtitle)))
+    cautions = "".join(tag("p", caution, class_="caution") for caution in cautions_of(synthetic))
+    above = tag("header", tag("h1", esc(title)) + tag("p", esc(subtitle)) + cautions)
     if said := "".join(tag("p", esc(note)) for note in notes):
         above += "\n" + tag("div", said, class_="notice", role="note")
     style = (files("medvid_standard.report") / "style.css").read_text("utf-8")

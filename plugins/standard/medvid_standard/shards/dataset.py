@@ -18,6 +18,7 @@ from medvid_core.tasks import masks_of
 from medvid_standard.shards.layout import HEAD, INDEX, PREFIX, Head, case_of, digest, read_head
 from medvid_standard.shards.store import read_file
 
+_PHANTOMS = ("echo-phantom", "echo-landmarks", "segment-phantom", "motion-phantom", "gait-phantom")
 _FOREIGN = (
     "WebDataset shards written by others have no index and name no patients: unpack them (tar -xf), list their clips "
     "in a manifest.csv, and pack that with medvid-run data pack."
@@ -102,4 +103,5 @@ def _listed(root: Path | str | None) -> tuple[Index, dict[str, None]]:
                 remember([Content.from_dict({**row["masks"], "classes": (), "key": masks_key(case, masks)})])
     except (KeyError, TypeError, ValueError, AttributeError, OSError, EOFError, zlib.error) as error:
         raise DataError(f"{url}/{INDEX} cannot be read ({error!r}). {damaged}") from error
-    return Index(cases=tuple(cases), outputs=outputs, skipped=head.skipped, notes=head.notes), bare
+    drawn = head.dataset in _PHANTOMS
+    return Index(cases=tuple(cases), outputs=outputs, skipped=head.skipped, notes=head.notes, synthetic=drawn), bare

@@ -21,6 +21,7 @@ from medvid_core.errors import ConfigError, DataError
 from medvid_core.metrics.base import CaseMetric, Metric
 from medvid_core.plugins import registry
 from medvid_standard.cost.cost import Cost, CostSettings, measure_cost
+from medvid_standard.report.rundata import is_synthetic
 from medvid_standard.studies.contrast import Difference, Metrics, Value, cases_of, correct, differences_of, values_of
 from medvid_standard.studies.finished import FinishedRun, check_comparable, grouped, read_finished, read_scored
 from medvid_standard.studies.statistics import RESAMPLES
@@ -116,7 +117,7 @@ def compare(
     if not runs:
         raise ConfigError("There is nothing to compare. Name finished runs, or models with --models.")
     if out.exists() and not out.is_dir():
-        raise DataError(f"--out {out} is a file; it must be a folder. Choose another --out.")
+        raise DataError(f"Choose another --out: {out} is a file; it must be a folder.")
     finished = [read_finished(path) for path in runs]
     check_comparable(finished)
     groups = grouped(finished)
@@ -171,6 +172,7 @@ def _scored(groups: Mapping[str, Sequence[FinishedRun]], resamples: int, say: Sa
         tasks=tuple(dict.fromkeys(output.task for output in runs[0].info.outputs)),
         data={
             "name": runs[0].data.get("name"),
+            "synthetic": is_synthetic(runs[0].data),
             "fingerprint": runs[0].data.get("fingerprint"),
             "part": runs[0].record.get("split"),
             "cases": len(runs[0].rows),

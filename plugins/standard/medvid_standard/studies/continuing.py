@@ -17,6 +17,7 @@ from medvid_core.engine.resume import read_record
 from medvid_core.errors import ConfigError, DataError, few
 from medvid_core.plugins import Registry
 from medvid_core.pseudonyms import key_fingerprint, other_key
+from medvid_standard.report.rundata import is_synthetic
 from medvid_standard.studies.finished import TRACKERS, read_settings
 
 PLACES = ("dataset.root", "split.file", "cache")
@@ -92,9 +93,12 @@ def check_same_data(directory: Path, fingerprint: str, cases: Sequence[Case]) ->
     """
     record = read_record(directory)
     if (record.get("dataset") or {}).get("fingerprint") != fingerprint:
+        keys = (
+            "" if is_synthetic(record.get("dataset")) else other_key(record.get("key_fingerprint"), key_fingerprint())
+        )
         raise DataError(
             f"{directory} was trained on different data: cases or their annotations have changed since. "
-            f"Restore the data, or choose another --out.{other_key(record.get('key_fingerprint'), key_fingerprint())}"
+            f"Restore the data, or choose another --out.{keys}"
         )
     memory, damaged = read_json(directory / MEMORY), record.get("damaged", ())
     if memory and (other := Memory.from_dict(memory).changed(c for c in cases if c.case_id not in damaged)):

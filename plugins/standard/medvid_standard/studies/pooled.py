@@ -31,7 +31,7 @@ from medvid_core.tasks import task_of, without_masks
 from medvid_standard.metrics.classification import ClassResult, class_results, decide, ranked_results
 from medvid_standard.metrics.frames import known_frames
 from medvid_standard.metrics.gather import together
-from medvid_standard.report.rundata import as_float
+from medvid_standard.report.rundata import as_float, is_synthetic
 from medvid_standard.shortcuts.baselines import Rival, rivals
 from medvid_standard.shortcuts.find import Shortcut, find_shortcuts
 from medvid_standard.studies.compare import common_metrics, is_whole, ordered
@@ -239,6 +239,7 @@ def pool(runs: Sequence[FinishedRun], divided: Divided, out: Path, resamples: in
         weights=initial_weights(first.info.weights, first.record)["name"],
         data={
             "name": first.data.get("name"),
+            "synthetic": is_synthetic(first.data),
             "fingerprint": first.data.get("fingerprint"),
             "cases": len(pooled.cases),
             "patients": len(by_group(pooled.cases)),
