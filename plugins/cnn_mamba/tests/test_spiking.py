@@ -241,8 +241,7 @@ def test_recurrence_and_stem_take_effect():
 
 
 def test_without_spikingjelly(monkeypatch):
-    """Type: pip install "medvid-cnn-mamba[snn]"."""
-    wanted = test_without_spikingjelly.__doc__.rstrip(".")
+    wanted = ' "medvid-cnn-mamba[snn]"'
     monkeypatch.setitem(sys.modules, "spikingjelly.activation_based", None)
     with pytest.raises(ConfigError) as error:
         snn()
