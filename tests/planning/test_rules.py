@@ -72,6 +72,12 @@ def test_the_stride_follows_the_frame_rate(fps, stride):
     assert planned(replace(MASKS, fps=fps))[1].clip.stride == stride
 
 
+@pytest.mark.parametrize(("val", "said"), [(0.15, "15 % of the data"), (0.0, "none")])
+def test_validation_of_less_than_one_patient_is_not_counted_in_patients(val, said):
+    plan, _ = planned(replace(MASKS, videos=1, patients=1, test=0.0, val=val))
+    assert reason(plan, "validation") == f"{said}, as the data or your settings ask"
+
+
 def test_visits_are_never_skipped():
     assert planned(replace(MASKS, even=False))[1].clip.stride == 1
 

@@ -47,7 +47,8 @@ def validation(data: Survey, needed: bool, calibrates: bool = False) -> tuple[fl
     patients = round(data.val * data.patients)
     who = counted(patients, "validation patient")
     if data.val_fixed or needed:
-        return data.val, Choice("validation", f"about {who}, as the data or your settings ask")
+        some = f"about {who}" if patients else f"{100 * data.val:.0f} % of the data" if data.val else "none"
+        return data.val, Choice("validation", f"{some}, as the data or your settings ask")
     if calibrates and 1 < patients < LEAST_VALIDATION and any(map(has_findings, data.outputs)):
         return data.val, Choice("validation", f"about {who} calibrate the last weights: too few to choose among others")
     if patients < LEAST_VALIDATION:
