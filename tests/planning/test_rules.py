@@ -78,6 +78,15 @@ def test_validation_of_less_than_one_patient_is_not_counted_in_patients(val, sai
     assert reason(plan, "validation") == f"{said}, as the data or your settings ask"
 
 
+@pytest.mark.parametrize("model", ["vivim", "unet"])
+def test_frames_are_standardised_if_patients_are_few(model):
+    few = replace(MASKS, patients=30)
+    assert planned(few, model=model)[1].model.config.standardise is True
+    assert planned(MASKS, model=model)[1].model.config.standardise is False
+    assert planned(few, "model.standardise=false", model=model)[1].model.config.standardise is False
+    assert planned(few, "model.encoder=''", model=model)[1].model.config.standardise is False
+
+
 def test_visits_are_never_skipped():
     assert planned(replace(MASKS, even=False))[1].clip.stride == 1
 

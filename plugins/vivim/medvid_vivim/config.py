@@ -68,6 +68,7 @@ class VivimConfig:
             channels (None: 32) at a quarter of the frame's size. SegFormer's sizes and dropouts have no effect.
         coarsest: the last level of ``encoder`` reduces the frame by this factor: 32, or 16, which saves a third of the
             time and suits small frames.
+        standardise: scale each frame to mean 0 and variance 1 before ``encoder``, so that its exposure does not matter.
     """
 
     variant: str = "mit_b3"
@@ -94,10 +95,13 @@ class VivimConfig:
     scan_backend: str = "auto"
     encoder: str = ""
     coarsest: int = 32
+    standardise: bool = False
 
     def __post_init__(self) -> None:
         if self.coarsest not in (16, 32):
             raise ConfigError(f"model.coarsest={self.coarsest} must be 16 or 32.")
+        if self.standardise and not self.encoder:
+            raise ConfigError("Name a timm network with model.encoder, or leave model.standardise out: it needs one.")
         if self.encoder and (self.edge or self.details):
             raise ConfigError(
                 f"model.encoder={self.encoder} has no edge branch and needs no details. Set model.edge=false and "

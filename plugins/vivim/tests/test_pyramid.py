@@ -43,12 +43,22 @@ def test_the_mamba_layers_are_what_joins_the_frames(depths, seen):
     assert not video.grad[1].any()
 
 
+@pytest.mark.parametrize("standardise", [True, False])
+def test_standardised_frames_give_the_same_masks_at_any_exposure(standardise):
+    model, video = vivim("test_resnet", standardise=standardise).eval(), torch.randn(1, 2, 3, 32, 32)
+    exposed = video * torch.tensor([0.5, 2.0]).view(2, 1, 1, 1) - 1
+    usual, other = (model({"video": each})["mask"] for each in (video, exposed))
+    assert bool((usual - other).norm() < 0.01 * (usual - usual.mean((3, 4), keepdim=True)).norm()) == standardise
+    assert model({"video": torch.zeros_like(video)})["mask"].isfinite().all()
+
+
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
         ({"encoder": "resnet8"}, "timm has no such model. Did you mean"),
         ({"encoder": "test_vit"}, "gives no feature pyramid"),
         ({"encoder": "test_resnet", "details": 8}, "needs no details"),
+        ({"encoder": "", "standardise": True}, "leave model.standardise out"),
     ],
 )
 def test_what_cannot_be_built_is_refused(settings, message):

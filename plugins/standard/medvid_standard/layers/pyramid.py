@@ -15,6 +15,9 @@ from medvid_core.weights import ImportReport, load_strictly, normalised_as
 LEAST_LEVELS = 3
 """A network with maps of fewer sizes, such as a plain Vision Transformer, is no pyramid."""
 
+FLAT = 1e-3
+"""Added to the variance of a normalised frame, so that the noise of a blank one is not amplified: two grey levels."""
+
 
 class Pyramid(nn.Module):
     """The feature maps of a timm network, from fine to coarse, each narrowed for the `UpPath`.
@@ -25,6 +28,7 @@ class Pyramid(nn.Module):
         width: channels of the level at a quarter of the frame's size. They double from level to level, up to four
             times as many.
         coarsest: levels that reduce the frame by more than this factor are left out, with their stages.
+        standardise: whether each channel of each frame is first scaled to mean 0 and variance 1.
 
     Attributes:
         net: timm's network, under timm's parameter names.
@@ -34,7 +38,7 @@ class Pyramid(nn.Module):
         ConfigError: timm has no such network, or it gives no pyramid.
     """
 
-    def __init__(self, name: str, channels: int, width: int, coarsest: int = 32) -> None:
+    def __init__(self, name: str, channels: int, width: int, coarsest: int = 32, standardise: bool = False) -> None:
         import timm  # takes seconds, and networks without such an encoder do not need it
 
         super().__init__()
@@ -42,6 +46,7 @@ class Pyramid(nn.Module):
             raise ConfigError(
                 f"model.encoder={name!r}: timm has no such model.{did_you_mean(name, timm.list_models())}"
             )
+        self.standardise = nn.InstanceNorm2d(channels, eps=FLAT) if standardise else nn.Identity()
         self.net = timm.create_model(name, pretrained=False, in_chans=channels)
         whole = set(self.net.state_dict())
         levels = [level for level in _levels(self.net, channels) if level[2] <= coarsest]
@@ -61,7 +66,7 @@ class Pyramid(nn.Module):
 
     def forward(self, frames: Tensor) -> list[Tensor]:
         """[M,C,H,W] -> [M,C_i,h_i,w_i] of each level."""
-        frames = frames.contiguous(memory_format=torch.channels_last)
+        frames = self.standardise(frames).contiguous(memory_format=torch.channels_last)
         maps = self.net.forward_intermediates(frames, indices=self.indices, intermediates_only=True)
         return [narrow(level) for narrow, level in zip(self.narrow, maps, strict=True)]
 

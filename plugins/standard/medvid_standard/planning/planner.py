@@ -15,7 +15,7 @@ from medvid_core.engine.pooling import pooling_spec
 from medvid_core.errors import CheckpointError, ConfigError, counted
 from medvid_core.plan import Choice, Plan, PlanRequest
 from medvid_core.plugins import registry
-from medvid_core.specs import Candidate, LossSpec, Settings, resolve
+from medvid_core.specs import Candidate, LossSpec, ModelSpec, Settings, resolve
 from medvid_core.tasks import task_of
 from medvid_standard.planning import rules
 from medvid_standard.planning.budget import Schedule, fitted
@@ -52,6 +52,7 @@ def plan_for(request: PlanRequest, data: Survey, machine: Machine) -> Plan:
         chosen.validation,
         *_clips(schedule, chosen.why_size),
         rules.augmentation(data, candidate, chosen.patients),
+        rules.exposure(chosen.patients) if _standardises(request, schedule) else None,
         rules.class_weights(data) if _weighs_classes(request, candidate) else None,
         _steps(schedule, patient=request.draft.config.train.patience > 0),
     ]
@@ -223,6 +224,15 @@ def _clips(schedule: Schedule, why_size: str) -> Iterator[Choice]:
         yield Choice("scoring", f"at most {counted(most, 'window')} of each video: {why}", {"clip.windows": most})
 
 
+def _standardises(request: PlanRequest, schedule: Schedule) -> bool:
+    """Whether the network has a timm encoder that can standardise its frames."""
+    return bool(schedule.fixed.get("model.encoder")) and _has_setting(request.draft.model, "standardise")
+
+
+def _has_setting(spec: ModelSpec | LossSpec, name: str) -> bool:
+    return name in {field.name for field in dataclasses.fields(resolve(spec.config))}
+
+
 def _weighs_classes(request: PlanRequest, candidate: Candidate) -> bool:
     """Whether the loss is not one that the user chose, and takes class weights."""
     if "loss.name" in request.given:
@@ -230,7 +240,7 @@ def _weighs_classes(request: PlanRequest, candidate: Candidate) -> bool:
     name = candidate.settings.get("loss") or request.draft.config.loss.name
     loss = registry().find("loss", str(name)).spec
     assert isinstance(loss, LossSpec)
-    return "class_weights" in {field.name for field in dataclasses.fields(resolve(loss.config))}
+    return _has_setting(loss, "class_weights")
 
 
 def _steps(schedule: Schedule, patient: bool) -> Choice:

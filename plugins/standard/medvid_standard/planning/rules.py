@@ -30,7 +30,7 @@ SPARSE = 0.25
 """With a smaller share of labelled frames, a clip holds one labelled frame and its two neighbours."""
 
 FEW_PATIENTS = 50
-"""With fewer training patients, augmentation is twice as strong."""
+"""With fewer training patients, augmentation is twice as strong, and frames are standardised."""
 
 IMBALANCE, MOST_WEIGHT = 1.5, 10.0
 """From this ratio of the largest class to the smallest, classes are weighted; none more than this above another."""
@@ -109,6 +109,14 @@ def augmentation(data: Survey, candidate: Candidate, patients: int) -> Choice:
         settings["augment.horizontal_flip"] = 0.5
         return Choice("augmentation", f"{reason}; mirrored, since a single structure has no sides to confuse", settings)
     return Choice("augmentation", f"{reason}; not mirrored, since a label may depend on left and right", settings)
+
+
+def exposure(patients: int) -> Choice | None:
+    """Take brightness and contrast out of the frames if the training patients are too few to show their range."""
+    if patients >= FEW_PATIENTS:
+        return None
+    reason = f"each frame is standardised: {counted(patients, 'patient')} cannot show the range of brightness"
+    return Choice("exposure", reason, {"model.standardise": True})
 
 
 def class_weights(data: Survey) -> Choice | None:

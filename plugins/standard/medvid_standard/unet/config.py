@@ -25,6 +25,7 @@ class UNetConfig:
             ``residual_units`` and ``dropout`` have no effect.
         coarsest: the last level of ``encoder`` reduces the frame by this factor: 32, or 16, which saves a third of the
             time and suits small frames.
+        standardise: scale each frame to mean 0 and variance 1 before ``encoder``, so that its exposure does not matter.
     """
 
     in_channels: int = 3
@@ -35,9 +36,11 @@ class UNetConfig:
     neighbours: int = 2
     encoder: str = ""
     coarsest: int = 32
+    standardise: bool = False
 
     def __post_init__(self) -> None:
         check_setting(self.coarsest in (16, 32), "model.coarsest", self.coarsest, "16 or 32")
         check_setting(not self.encoder or self.time == "none", "model.time", self.time, "none with model.encoder")
+        check_setting(bool(self.encoder) or not self.standardise, "model.standardise", True, "false without an encoder")
         check_setting(self.time in TIME, "model.time", self.time, f"one of {', '.join(TIME)}")
         check_setting(self.neighbours >= 0, "model.neighbours", self.neighbours, "0 or more")

@@ -67,7 +67,9 @@ class PyramidUNet(nn.Module):
     def __init__(self, config: UNetConfig, output: OutputSpec) -> None:
         super().__init__()
         self.output_name = output.name
-        self.encoder = Pyramid(config.encoder, config.in_channels, config.channels[0], config.coarsest)
+        self.encoder = Pyramid(
+            config.encoder, config.in_channels, config.channels[0], config.coarsest, config.standardise
+        )
         self.decoder = UpPath(self.encoder.widths)
         self.head = nn.Conv2d(self.encoder.widths[0], len(output.classes), 1)
 

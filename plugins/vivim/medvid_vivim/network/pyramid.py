@@ -23,7 +23,9 @@ class PyramidVivim(nn.Module):
     def __init__(self, config: VivimConfig, output: OutputSpec) -> None:
         super().__init__()
         self.output_name = output.name
-        self.encoder = Pyramid(config.encoder, config.in_channels, config.fused_width, config.coarsest)
+        self.encoder = Pyramid(
+            config.encoder, config.in_channels, config.fused_width, config.coarsest, config.standardise
+        )
         self.stages = mamba_stages(config, self.encoder.widths[-len(config.mamba_depths) :])
         self.decoder = UpPath(self.encoder.widths)
         self.out = nn.Conv2d(self.encoder.widths[0], len(output.classes), 1)
