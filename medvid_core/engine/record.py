@@ -148,7 +148,8 @@ def now() -> str:
 
 def command() -> list[str]:
     """Return the command line that started this process."""
-    return [Path(sys.argv[0]).name, *sys.argv[1:]]
+    program = Path(sys.argv[0])
+    return ["medvid-run" if program.match("medvid_core/__main__.py") else program.name, *sys.argv[1:]]
 
 
 def environment(registry: Registry, device: torch.device, processes: int) -> dict[str, Any]:

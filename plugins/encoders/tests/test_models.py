@@ -4,6 +4,7 @@ import copy
 import subprocess
 import sys
 from dataclasses import replace
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -13,6 +14,7 @@ from PIL import Image
 from medvid_core import Case, ConfigError, OutputSpec, Source, create_model
 from medvid_core.data.loader import collate, load_sample
 from medvid_core.data.sampling import window
+from medvid_core.engine import estimate
 from medvid_core.engine.prepare_videos import plan_clips
 from medvid_core.plugins import registry
 from medvid_encoders.attentive import Slots
@@ -94,6 +96,17 @@ def test_cached_features_give_the_same_answers(encoder, output, settings, case, 
         encoded.clear()
         assert torch.equal(answer(model, case, tmp_path, start, stride=stride, frames=32), first)
         assert not encoded
+
+
+def test_computing_features_is_not_taken_for_the_pace_of_training(case, tmp_path, encoded, monkeypatch):
+    """By a clock on which only the encoder takes time."""
+    monkeypatch.setattr(estimate, "time", SimpleNamespace(monotonic=lambda: 10.0 * len(encoded)))
+    model, left = probe("videomae-tiny"), estimate.TimeLeft(steps=600, done=0, per_epoch=6)
+    for step in range(1, 7):
+        answer(model, case, tmp_path, step)
+        left.stepped(step)
+    assert len(encoded) >= 6
+    assert left.text() == "about 1 s left"
 
 
 def test_whatever_changes_the_features_changes_the_key(case, tmp_path, encoded):
