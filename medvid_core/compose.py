@@ -219,7 +219,10 @@ def _build(config_class: type[C], section: str, values: Mapping[str, tuple[Any, 
     if needed:
         where = f"{config_class.__module__}:{config_class.__qualname__}"
         raise PluginError(f"Every setting needs a default, and {', '.join(needed)} of {where} has none.")
-    types = typing.get_type_hints(config_class)
+    if not values:
+        return config_class()
+    types, node = typing.get_type_hints(config_class), OmegaConf.structured(config_class)
+    OmegaConf.set_readonly(node, False)
     arguments: dict[str, Any] = {}
     for key, (value, origin) in values.items():
         if value == "???":  # OmegaConf's marker for a missing value
@@ -231,8 +234,6 @@ def _build(config_class: type[C], section: str, values: Mapping[str, tuple[Any, 
             value = ""
         if types[key] is str or (typing.get_origin(types[key]) is tuple and str in typing.get_args(types[key])):
             value = _texts(value)
-        node = OmegaConf.structured(config_class)
-        OmegaConf.set_readonly(node, False)
         try:
             OmegaConf.update(node, key, with_lists(value))
         except OmegaConfBaseException as error:
