@@ -1,23 +1,99 @@
-"""All tests, and the commands they start, use a pseudonym key of their own: never the user's."""
+"""What holds for all tests: a pseudonym key of their own, one thread each, and what keeps the suite quick."""
 
+import gc
 import importlib.util
+import multiprocessing
 import os
+import runpy
 import subprocess
 import sys
 import sysconfig
 import tempfile
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+os.environ.setdefault("OMP_NUM_THREADS", "1")  # tiny networks gain nothing from more; pytest -n uses the other cores
+os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")  # threads that spin as they wait slow other processes down by half
+# compiled kernels stay where they are when a test moves XDG_CACHE_HOME
+os.environ.setdefault("NUMBA_CACHE_DIR", os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"))
+
+LONGEST = (
+    "tests/engine/test_hosts.py",
+    "tests/integration/test_default_run.py",
+    "tests/benchmarks/",
+    "tests/ops/",
+    "tests/packaging/",
+    "tests/plugins/test_conformance.py",
+    "plugins/two_stream/",
+    "plugins/deploy/",
+    "plugins/encoders/",
+    "plugins/vivim/",
+)
+"""These start first, so that no worker is left alone with one of them at the end."""
+
 
 def pytest_configure(config):
+    """Give all tests, and the commands they start, their own key: never the user's."""
+    config.option.loadscopereorder = False  # xdist would start with the files that have the most tests
+    gc.set_threshold(20_000)
+    config.add_cleanup(gc.unfreeze)  # else Triton reports its objects as leaked
     folder, patch = tempfile.TemporaryDirectory(prefix="medvid-key-"), pytest.MonkeyPatch()
     key = Path(folder.name, "key")
     key.write_text("0b" * 32)
     patch.setenv("MEDVID_KEY_FILE", str(key))
     config.add_cleanup(folder.cleanup)
     config.add_cleanup(patch.undo)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Keep the garbage collector away from the imported libraries: it would walk through them again and again."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+def pytest_collection_modifyitems(config, items):
+    if hasattr(config, "workerinput"):  # under pytest -n
+        items.sort(key=lambda item: [*map(item.nodeid.startswith, LONGEST), True].index(True))
+
+
+@pytest.fixture(scope="module", autouse=True)
+def figure_layout():
+    """Draw figures without fitting their margins, which takes most of a tiny run's report. tests/report fits them."""
+    from matplotlib.figure import Figure
+
+    choose = Figure.set_layout_engine
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Figure, "set_layout_engine", lambda figure, layout=None: choose(figure, "none"))
+        yield
+
+
+def _two_threads():
+    """Compute on two threads, for tests of the kernels' threads and for results that depend on the order of sums."""
+    import torch
+
+    before = torch.get_num_threads()
+    torch.set_num_threads(2)
+    yield
+    torch.set_num_threads(before)
+
+
+two_threads = pytest.fixture(_two_threads, name="two_threads")
+two_threads_in_module = pytest.fixture(_two_threads, name="two_threads_in_module", scope="module")
+
+
+@pytest.fixture(scope="session")
+def forked():
+    """The functions of ``tests/forked.py``, which start Python processes quickly."""
+    yield SimpleNamespace(**runpy.run_path(str(Path(__file__).parent / "tests" / "forked.py")))
+    for left in multiprocessing.active_children():
+        left.kill()
 
 
 @pytest.fixture

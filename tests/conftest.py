@@ -1,10 +1,5 @@
 """What tests across the tree share: small data, and one trained tiny run."""
 
-import os
-
-os.environ.setdefault("OMP_NUM_THREADS", "2")
-os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")  # threads that spin as they wait slow other processes down by half
-
 import sys
 from collections.abc import Callable
 from pathlib import Path

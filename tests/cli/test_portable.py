@@ -30,10 +30,11 @@ del os.getuid, os.getloadavg, os.fork
 """Runs as Python starts, in every process: also in those that load clips."""
 
 
-def posix_only(tree: ast.AST):
+def posix_only(text: str):
     """Yield what only POSIX has and is imported with the module, or used without a question."""
-    asked = set(re.findall(r"hasattr\(os, ['\"](\w+)['\"]\)", ast.unparse(tree)))
-    for node in ast.walk(tree):
+    asked = set(re.findall(r"hasattr\(os, ['\"](\w+)['\"]\)", text))
+    tree = ast.parse(text)
+    for node in ast.walk(tree) if any(f".{name}" in text for name in NAMES) else ():
         if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id in ("os", "signal"):
             yield from {node.attr} & NAMES - asked
     for node in tree.body:
@@ -44,9 +45,9 @@ def posix_only(tree: ast.AST):
 
 def test_nothing_that_only_posix_has_is_taken_for_granted():
     assert len(FILES) > 200
-    found = {str(path.relative_to(ROOT)): [*posix_only(ast.parse(path.read_text("utf-8")))] for path in FILES}
+    found = {str(path.relative_to(ROOT)): [*posix_only(path.read_text("utf-8"))] for path in FILES}
     assert {path: names for path, names in found.items() if names} == {}
-    bad = ast.parse("import resource\nos.getuid()\nhasattr(os, 'fork') and os.fork()")
+    bad = "import resource\nos.getuid()\nhasattr(os, 'fork') and os.fork()"
     assert sorted(posix_only(bad)) == ["getuid", "resource"]
 
 

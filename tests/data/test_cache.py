@@ -5,8 +5,6 @@ import fcntl
 import json
 import os
 import signal
-import subprocess
-import sys
 import textwrap
 import time
 from dataclasses import replace
@@ -333,25 +331,21 @@ WORKER = textwrap.dedent(
 )
 
 
-def start(tmp_path, pause, *keys) -> subprocess.Popen:
-    script = tmp_path / "worker.py"
-    script.write_text(WORKER)
-    return subprocess.Popen(
-        [sys.executable, str(script), str(tmp_path / "cache"), str(tmp_path / "log"), str(pause), *keys],
-        stdout=subprocess.PIPE, text=True,
-    )  # fmt: skip
+@pytest.fixture
+def start(forked, tmp_path):
+    return lambda pause, *keys: forked.Child("-c", WORKER, tmp_path / "cache", tmp_path / "log", pause, *keys)
 
 
-def test_two_processes_never_compute_the_same(tmp_path):
+def test_two_processes_never_compute_the_same(tmp_path, start):
     keys = [f"{number:02d}key" for number in range(6)]
-    workers = [start(tmp_path, 0.2, *keys) for _ in range(2)]
+    workers = [start(0.2, *keys) for _ in range(2)]
     assert [worker.communicate()[0] for worker in workers] == ["done\n", "done\n"]
     assert sorted((tmp_path / "log").read_text().split()) == keys
 
 
-def test_a_kill_in_the_middle_loses_one_at_most(tmp_path):
+def test_a_kill_in_the_middle_loses_one_at_most(tmp_path, start):
     keys = [f"{number:02d}key" for number in range(4)]
-    worker = start(tmp_path, 0.3, *keys)
+    worker = start(0.3, *keys)
     log = tmp_path / "log"
     while not log.exists() or len(log.read_text().split()) < 3:
         assert worker.poll() is None
@@ -360,7 +354,7 @@ def test_a_kill_in_the_middle_loses_one_at_most(tmp_path):
     worker.communicate()
     left = [path.name for path in (tmp_path / "cache" / "unfinished").iterdir()]
     assert left == ["02key"], "it was killed at work on the third"
-    again = start(tmp_path, 0.0, *keys)
+    again = start(0.0, *keys)
     assert again.communicate()[0] == "done\n"
     assert log.read_text().split() == [*keys[:3], *keys[2:]], "the first two were kept, the third begun anew"
     assert list((tmp_path / "cache" / "unfinished").iterdir()) == []

@@ -2,9 +2,6 @@
 
 import http.server
 import json
-import os
-import subprocess
-import sys
 import threading
 import time
 
@@ -92,21 +89,20 @@ def test_every_command_gives_what_it_gives_on_the_original(original, served, med
     assert len((tmp_path / "check" / "cases.csv").read_text().splitlines()) == 8
 
 
-def killed(words, when):
-    """Start a command, and kill it with its workers as soon as something is true."""
-    process = psutil.Popen([str(word) for word in words])
+def kill(process, when):
+    """Kill a process with its workers as soon as something is true."""
     while not when():
         assert process.poll() is None
         time.sleep(0.005)
-    for each in (*process.children(recursive=True), process):
+    for each in (*psutil.Process(process.pid).children(recursive=True), psutil.Process(process.pid)):
         each.kill()
     process.wait()
 
 
-def test_a_kill_and_an_outage_change_nothing(original, served, command, medvid, refused, tmp_path):
+def test_a_kill_and_an_outage_change_nothing(original, served, forked, medvid, refused, tmp_path):
     run = tmp_path / "remote"
-    words = [*command, *WORDS, "--data", served.url, "--out", run, "train.workers=1", "train.save_every_s=0"]
-    killed(words, (run / "checkpoints" / "last.safetensors").exists)
+    words = [*WORDS, "--data", served.url, "--out", run, "train.workers=1", "train.save_every_s=0"]
+    kill(forked.Child("-m", "medvid_core", *words), (run / "checkpoints" / "last.safetensors").exists)
     assert record(run)["status"] == "running"
     served.left = 9
     said = refused("train", "--resume", run, "train.workers=1")
@@ -130,20 +126,13 @@ def test_an_outage_saves_the_run_and_an_altered_case_is_left_out(original, serve
     assert "has been altered" in next(iter(record(tmp_path / "run")["damaged"].values()))
 
 
-def test_two_processes_and_a_killed_one_pack_the_same_bytes(command, medvid, tmp_path):
+def test_two_processes_and_a_killed_one_pack_the_same_bytes(forked, medvid, tmp_path):
     words = ["data", "pack", "echo-phantom", "dataset.cases=12", "dataset.size=[64,64]", "--cases-per-shard", "1"]
     medvid(*words, "--out", tmp_path / "one")
-    killed([*command, *words, "--out", tmp_path / "two"], (tmp_path / "two" / layout.shard_name(2)).exists)
+    command = ("-m", "medvid_core", *words, "--out", tmp_path / "two")
+    kill(forked.Child(*command), (tmp_path / "two" / layout.shard_name(2)).exists)
     assert not (tmp_path / "two" / layout.HEAD).exists()
-    launch = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
-    done = subprocess.run(
-        [*launch, "--nproc-per-node=2", *command[1:], *words, "--out", tmp_path / "two"],
-        capture_output=True,
-        text=True,
-        env={**os.environ, "OMP_NUM_THREADS": "1"},
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr
+    done = forked.run_two(*command)
     assert "12 shards, 2 processes" in done.stderr
     assert "kept " in done.stderr
     one, two = ({path.name: path.read_bytes() for path in (tmp_path / name).iterdir()} for name in ("one", "two"))

@@ -2,8 +2,6 @@
 
 import json
 import shutil
-import subprocess
-import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -206,9 +204,8 @@ def test_only_the_runs_validation_cases_and_nothing_overwritten(model, medvid, r
 
 
 @pytest.mark.slow
-def test_two_processes_write_the_same_file(model):
-    launch = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", "-m", "medvid_core"]
-    subprocess.run([*launch, "calibrate", "run", "--name", "two"], check=True)
+def test_two_processes_write_the_same_file(model, forked):
+    forked.run_two("-m", "medvid_core", "calibrate", "run", "--name", "two")
     one, two = (describe(load_model(file)).calibration[0] for file in (model, "run/two.safetensors"))
     assert (two.cases, two.slope) == (one.cases, pytest.approx(one.slope, rel=1e-4))
 

@@ -5,8 +5,6 @@ import os
 import re
 import signal
 import struct
-import subprocess
-import sys
 import time
 
 import pytest
@@ -137,7 +135,7 @@ def test_a_failure_while_writing_leaves_the_old_file_alone(tmp_path, monkeypatch
     assert os.listdir(tmp_path) == ["x.safetensors"]
 
 
-def test_a_kill_while_writing_leaves_a_whole_file(tmp_path):
+def test_a_kill_while_writing_leaves_a_whole_file(tmp_path, forked):
     """SIGKILL at any moment of endless writing: what is there can be read."""
     path = tmp_path / "x.safetensors"
     code = (
@@ -146,7 +144,7 @@ def test_a_kill_while_writing_leaves_a_whole_file(tmp_path):
         "for n in itertools.count():\n"
         f"    checkpoint.write(pathlib.Path({str(path)!r}), {{'a': torch.full((200_000,), float(n))}}, {{'n': n}})\n"
     )
-    process = subprocess.Popen([sys.executable, "-c", code])
+    process = forked.Child("-c", code)
     try:
         deadline = time.monotonic() + 60
         while not path.exists() and time.monotonic() < deadline:

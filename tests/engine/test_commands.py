@@ -234,8 +234,8 @@ def test_evaluate_refuses_settings_that_training_fixed(refused, tiny_run, word):
 def test_a_folder_of_test_cases_alone_is_scored(medvid, vtus, tmp_path):
     """An external test set has nothing to train on, and need not."""
     root = vtus([("Test", "x"), ("Test", "y")])
-    model = create_model("unet", outputs=(OutputSpec(name="mask", task="segmentation", classes=("nodule",)),))
-    save_model(model, tmp_path / "m.safetensors")
+    output = OutputSpec(name="mask", task="segmentation", classes=("nodule",))
+    save_model(create_model("unet", outputs=(output,), preset="tiny"), tmp_path / "m.safetensors")
     medvid("evaluate", tmp_path / "m.safetensors", "--data", root, "--out", tmp_path / "e")
     assert [row["case_id"] for row in csv.DictReader((tmp_path / "e" / "cases.csv").open())] == ["x", "y"]
 

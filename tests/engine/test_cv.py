@@ -2,11 +2,8 @@
 
 import csv
 import json
-import os
 import shutil
 import signal
-import subprocess
-import sys
 import time
 
 import numpy as np
@@ -44,11 +41,11 @@ def table(path):
 
 
 @pytest.fixture(scope="module")
-def validated(medvid, command, tmp_path_factory):
+def validated(medvid, forked, tmp_path_factory):
     """Three folds, killed in the second and given again."""
     out = tmp_path_factory.mktemp("cv") / "out"
     words = ["cv", *TINY, *SHORT, "--folds", "3", "--out", str(out)]
-    process = subprocess.Popen([*command, *words], stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
+    process = forked.Child("-m", "medvid_core", *words)
     deadline = time.monotonic() + 900
     while time.monotonic() < deadline and process.poll() is None and not (out / "fold1" / "metrics.jsonl").exists():
         time.sleep(0.005)
@@ -349,29 +346,11 @@ def test_patients_with_several_cases_have_results_of_their_own(medvid, tmp_path)
 
 
 @pytest.mark.slow
-def test_two_processes_validate_as_one(validated, tmp_path):
+def test_two_processes_validate_as_one(validated, tmp_path, forked):
     """The same folds, and the same results but for rounding."""
     out = tmp_path / "out"
     words = ["cv", *TINY, *SHORT, "--folds", "3", "--out", str(out)]
-    done = subprocess.run(
-        [
-            sys.executable,
-            "-m",
-            "torch.distributed.run",
-            "--standalone",
-            "--nproc_per_node",
-            "2",
-            "-m",
-            "medvid_core",
-            *words,
-        ],
-        capture_output=True,
-        text=True,
-        timeout=900,
-        env={**os.environ, "CUDA_VISIBLE_DEVICES": ""},
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr
+    done = forked.run_two("-m", "medvid_core", *words)
     assert done.stdout.count("# unet on echo-phantom") == 1  # by one process
     assert record(out / "folds.json") == record(validated / "folds.json")
     one, two = record(validated / "cv.json"), record(out / "cv.json")

@@ -5,8 +5,6 @@ import fcntl
 import json
 import multiprocessing
 import os
-import subprocess
-import sys
 from pathlib import Path
 
 import numpy as np
@@ -133,14 +131,9 @@ main()
 
 
 @pytest.mark.slow
-def test_three_runs_at_once_give_three_results(tmp_path):
+def test_three_runs_at_once_give_three_results(tmp_path, forked):
     """As a job array starts them, without --out."""
-    jobs = [
-        subprocess.Popen(
-            [sys.executable, "-c", ONE_SECOND, *SHORT, f"seed={seed}"], cwd=tmp_path, stderr=subprocess.PIPE, text=True
-        )
-        for seed in range(3)
-    ]
+    jobs = [forked.Child("-c", ONE_SECOND, *SHORT, f"seed={seed}", cwd=tmp_path) for seed in range(3)]
     for job in jobs:
         _, errors = job.communicate(timeout=600)
         assert job.returncode == 0, errors

@@ -36,6 +36,9 @@ DRIVER = """
 import os, sys, time
 from medvid_core.cli.main import main
 from medvid_core.engine import train
+from medvid_standard.scaling import watch
+
+watch.PROBES, watch.GRACE_S = 2, 3.0  # less to wait for
 
 def step(session, *more, real=train._step):
     if session.state.step == 30 and os.path.exists("pause"):  # the test strikes here

@@ -1,8 +1,6 @@
 """Another key changes the pseudonyms, and nothing else."""
 
 import json
-import subprocess
-import sys
 from pathlib import Path
 
 import numpy as np
@@ -107,11 +105,9 @@ medvid_core.predict("run", "export", "out", video=False)
 
 
 @pytest.mark.slow
-def test_processes_must_share_one_key(medvid):
+def test_processes_must_share_one_key(medvid, forked):
     medvid(*WORDS, "--out", "run")
-    Path("two.py").write_text(OWN_KEYS)
-    launch = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", "two.py"]
-    subprocess.run(launch, check=True, timeout=600)
+    forked.run_two("-c", OWN_KEYS)
     assert [Path("out", row["case_id"]).is_dir() for row in read_rows(Path("out/paths.csv"))] == [True] * 24
 
 

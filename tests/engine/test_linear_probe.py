@@ -2,9 +2,6 @@
 
 import csv
 import json
-import os
-import subprocess
-import sys
 from pathlib import Path
 
 import numpy as np
@@ -174,19 +171,8 @@ def test_training_calibrates_the_model_file_and_folds_may_differ(fading, tmp_pat
 
 
 @pytest.mark.slow
-def test_two_processes_fit_the_probe_of_one(fading, tmp_path):
+def test_two_processes_fit_the_probe_of_one(fading, tmp_path, forked):
     more = (*PROBED, "split.val=0.3", "train.max_steps=0", "train.calibrate=true")
     main(words(fading, tmp_path / "one", *more))
-    launch = [
-        sys.executable,
-        "-m",
-        "torch.distributed.run",
-        "--standalone",
-        "--nproc_per_node",
-        "2",
-        "-m",
-        "medvid_core",
-    ]
-    environment = {**os.environ, "CUDA_VISIBLE_DEVICES": ""}
-    subprocess.run([*launch, *words(fading, tmp_path / "two", *more)], check=True, timeout=900, env=environment)
+    forked.run_two("-m", "medvid_core", *words(fading, tmp_path / "two", *more))
     np.testing.assert_allclose(results(tmp_path / "two")[0], results(tmp_path / "one")[0], atol=1e-4)

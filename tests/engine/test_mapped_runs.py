@@ -1,8 +1,6 @@
 """``evaluate`` on data with other classes, through the command."""
 
 import json
-import subprocess
-import sys
 
 import nibabel
 import numpy as np
@@ -157,13 +155,12 @@ def test_other_tasks(medvid, tmp_path, task, columns, words, metric):
 
 
 @pytest.mark.slow
-def test_an_ensemble_in_one_process_and_in_two(medvid, chambers, tmp_path):
+def test_an_ensemble_in_one_process_and_in_two(medvid, chambers, tmp_path, forked):
     small = ("preset=tiny", "dataset.cases=8", "dataset.frames=4", "dataset.size=[32,32]", "train.max_steps=2")
     medvid("cv", "--model", "unet", "--folds", 2, *small, "metrics=[dice,ejection-fraction]", "--out", tmp_path / "cv")
     words = ("evaluate", tmp_path / "cv", *chambers, "evaluate.map=[lv+myo+cavity:heart]", "--out")
     medvid(*words, tmp_path / "one")
-    two = ("-m", "torch.distributed.run", "--standalone", "--nproc_per_node", 2, "-m", "medvid_core")
-    subprocess.run([sys.executable, *map(str, (*two, *words, tmp_path / "two"))], check=True, timeout=600)
+    forked.run_two("-m", "medvid_core", *words, tmp_path / "two")
     one, other = summary(tmp_path / "one"), summary(tmp_path / "two")
     assert (len(one["model"]["mean_of"]), one["metrics"], one["mapping"]) == (2, ["dice"], other["mapping"])
     assert 0 < one["results"]["dice"] == pytest.approx(other["results"]["dice"], abs=1e-3)

@@ -2,8 +2,6 @@
 
 import json
 import shlex
-import subprocess
-import sys
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -197,7 +195,7 @@ def test_attention_does_not_depend_on_the_cache_of_features(words, medvid, monke
 
 @pytest.mark.slow
 @pytest.mark.parametrize("pool", ["views", "attention"])
-def test_folds_comparisons_and_processes(pool, words, medvid, refused):
+def test_folds_comparisons_and_processes(pool, words, medvid, refused, forked):
     medvid(*words, "train.max_steps=10", "--out", "first")
     words = (*words, f"study.pool={pool}", "train.max_steps=0", "--weights", "first/model.safetensors")
     assert "Leave --final out" in refused("cv", *(w for w in words if "split.test" not in w), "--final")
@@ -212,8 +210,7 @@ def test_folds_comparisons_and_processes(pool, words, medvid, refused):
     assert each[1] != each[2]
     assert each[0] == pytest.approx(np.mean(each[1:]))
     medvid(*words, "--out", "one")
-    launch = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", "-m", "medvid_core"]
-    subprocess.run([*launch, *words, "--out", "two"], check=True)
+    forked.run_two("-m", "medvid_core", *words, "--out", "two")
     assert answers("two/cases.csv") == pytest.approx(answers("one/cases.csv"), abs=1e-3)
     medvid(*words, "study.pool=median", "--out", "median")
     medvid("compare", "median", "one", "--no-cost", "--resamples", "100", "--out", "compared")

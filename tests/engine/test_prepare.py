@@ -1,7 +1,5 @@
 """Videos are prepared before they are divided: runs share the work, a bad video costs itself, a bad machine stops."""
 
-import subprocess
-import sys
 import textwrap
 import time
 from dataclasses import replace
@@ -115,18 +113,12 @@ WORKER = textwrap.dedent(
 )
 
 
-def test_two_runs_share_the_work(tmp_path):
+def test_two_runs_share_the_work(tmp_path, forked):
     """Neither goes in lockstep behind the other: both compute some, none is computed twice, both have all."""
-    script, log = tmp_path / "worker.py", tmp_path / "log"
-    script.write_text(WORKER)
+    log = tmp_path / "log"
     log.mkdir()
     here = __file__.rpartition("/")[0]
-    runs = [
-        subprocess.Popen(
-            [sys.executable, str(script), here, str(log), str(tmp_path / "cache")], stdout=subprocess.PIPE, text=True
-        )
-        for _ in range(2)
-    ]
+    runs = [forked.Child("-c", WORKER, here, log, tmp_path / "cache") for _ in range(2)]
     said = [run.communicate()[0].rsplit(" ", 1) for run in runs]
     assert [run.returncode for run in runs] == [0, 0]
     assert {cases for cases, _ in said} == {"['a', 'b', 'c', 'd']"}
@@ -159,7 +151,7 @@ def test_other_processors_fill_the_same_cache(tmp_path):
     assert found.record["from_cache"] == len(cases)
 
 
-def test_helpers_end_with_the_process_that_started_them(tmp_path):
+def test_helpers_end_with_the_process_that_started_them(tmp_path, forked):
     code = """
         import os, sys
         from pathlib import Path
@@ -170,9 +162,7 @@ def test_helpers_end_with_the_process_that_started_them(tmp_path):
         with helpers.helped([], None, Path(sys.argv[1]), 1):
             os.kill(os.getpid(), 9)
     """
-    done = subprocess.run(
-        [sys.executable, "-c", textwrap.dedent(code), str(tmp_path)], capture_output=True, text=True, check=False
-    )
+    done = forked.run("-c", textwrap.dedent(code), tmp_path, check=False)
     assert done.returncode == -9
     deadline = time.monotonic() + 60
     while psutil.pid_exists(int(done.stdout)) and psutil.Process(int(done.stdout)).status() != "zombie":

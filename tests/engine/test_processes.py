@@ -38,6 +38,12 @@ def log(run):
     return [json.loads(line) for line in (run / "metrics.jsonl").read_text().splitlines()]
 
 
+@pytest.fixture
+def by_two(forked, tmp_path):
+    """Run a command in two processes; quicker than `torchrun`."""
+    return lambda *words, check=True: forked.run_two("-m", "medvid_core", *words, cwd=tmp_path, check=check)
+
+
 @pytest.fixture(scope="module")
 def together(tmp_path_factory):
     """A run trained by two processes."""
@@ -61,26 +67,24 @@ def test_two_processes_train_as_one(together, tiny_run):
     assert (together / "splits.json").read_text() == (tiny_run / "splits.json").read_text()
 
 
-def test_two_processes_leave_out_the_same_clips(medvid, vtus, tmp_path):
+def test_two_processes_leave_out_the_same_clips(medvid, vtus, tmp_path, by_two):
     """One finds a frame damaged, the other has clips of the same case in the same step."""
     root = vtus([("Train", name) for name in "abcd"] + [("Test", "t")])
     (root / "Train" / "c" / "003.jpg").write_text("no image")
     words = ("--model", "unet", "--data", root, "preset=tiny", "clip.frames=1", "clip.sampling=all", "split.val=0")
     words = (*words, "train.max_steps=12", "train.batch_size=4", "evaluate.overlays=0")
     medvid(*words, "--out", tmp_path / "one")
-    done = torchrun(*words, "--out", tmp_path / "two", cwd=tmp_path)
-    assert done.returncode == 0, done.stderr
+    by_two(*words, "--out", tmp_path / "two")
     one, two = ([line["loss"] for line in log(tmp_path / at) if line["kind"] == "train"] for at in ("one", "two"))
     assert one == pytest.approx(two, abs=1e-4)
     notes = [json.loads((tmp_path / at / "run.json").read_text())["notes"] for at in ("one", "two")]
     assert [sum("left out c from step" in note for note in each) for each in notes] == [1, 1]
 
 
-def test_evaluation_by_two_processes_gives_the_same_table(medvid, tiny_run, tmp_path):
+def test_evaluation_by_two_processes_gives_the_same_table(medvid, tiny_run, tmp_path, by_two):
     """The same model file on seven cases: ``cases.csv`` is equal byte by byte."""
     medvid("evaluate", tiny_run, "--split", "all", "--out", tmp_path / "one")
-    done = torchrun("evaluate", tiny_run, "--split", "all", "--out", tmp_path / "two", cwd=tmp_path)
-    assert done.returncode == 0, done.stderr
+    done = by_two("evaluate", tiny_run, "--split", "all", "--out", tmp_path / "two")
     one, two = (tmp_path / name / "cases.csv" for name in ("one", "two"))
     assert one.read_bytes() == two.read_bytes()
     assert one.read_text().count("\n") == 8
@@ -106,8 +110,8 @@ def test_processes_part_before_they_end(tmp_path):
     assert [(tmp_path / f"{rank}.txt").read_text() for rank in range(2)] == ["parted", "parted"]
 
 
-def test_another_number_of_processes_than_expected_is_refused(tmp_path):
-    done = torchrun(*WORDS, "--expect-processes", 3, "--out", tmp_path / "run", cwd=tmp_path)
+def test_another_number_of_processes_than_expected_is_refused(tmp_path, by_two):
+    done = by_two(*WORDS, "--expect-processes", 3, "--out", tmp_path / "run", check=False)
     assert done.returncode != 0
     assert (
         "2 process(es) are running, but --expect-processes says 3. On a CPU start them with: "
@@ -116,34 +120,26 @@ def test_another_number_of_processes_than_expected_is_refused(tmp_path):
     assert not (tmp_path / "run").exists()
 
 
-def test_processes_score_the_network_that_is_saved(tmp_path):
+def test_processes_score_the_network_that_is_saved(tmp_path, by_two, forked):
     """Batch statistics differ between processes; validation scores the main one's, which are kept."""
     words = ("--model", "vivim", *WORDS[2:], "train.batch_size=4", "train.max_steps=2", "evaluate.at=model")
-    done = torchrun(*words, "--out", tmp_path / "run", cwd=tmp_path)
-    assert done.returncode == 0, done.stderr
+    done = by_two(*words, "--out", tmp_path / "run")
     assert "find_unused_parameters" not in done.stderr
     logged = [line for line in log(tmp_path / "run") if line["kind"] == "evaluation"]
     best = json.loads((tmp_path / "run" / "run.json").read_text())["best"]
-    check = subprocess.run(
-        [sys.executable, "-m", "medvid_core", "evaluate", str(tmp_path / "run"), "--split", "val", "--out", "val"],
-        cwd=tmp_path,
-        capture_output=True,
-        text=True,
-        check=True,
-    )
+    check = forked.run("-m", "medvid_core", "evaluate", "run", "--split", "val", "--out", "val", cwd=tmp_path)
     assert f"{best['value']:.4f}" in check.stdout.splitlines()[0]
     summary = json.loads((tmp_path / "val" / "summary.json").read_text())["results"]
     chosen = next(line for line in logged if line["step"] == best["step"])
     assert chosen["mae"] == pytest.approx(summary["mae"], abs=1e-7)
 
 
-def test_two_killed_processes_are_replaced_by_two_others(tiny_run, tmp_path):
+def test_two_killed_processes_are_replaced_by_two_others(tiny_run, tmp_path, by_two):
     """What each was writing is removed before any of them writes there again; one table lists the cases of both."""
     out, data = tmp_path / "p", ("echo-phantom", "dataset.cases=4", "dataset.frames=5", "--no-video")
     for name in ("echo-00000", "echo-00001"):
         (out / f".{name}.unfinished" / "masks").mkdir(parents=True)
-    done = torchrun("predict", tiny_run, *data, "--out", out, cwd=tmp_path)
-    assert done.returncode == 0, done.stderr
+    by_two("predict", tiny_run, *data, "--out", out)
     assert [folder.name for folder in sorted(out.glob("*/"))] == [f"echo-0000{number}" for number in range(4)]
     assert len((out / "predictions.csv").read_text().splitlines()) == 5
     assert not list(out.glob(".*"))

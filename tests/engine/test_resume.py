@@ -7,8 +7,6 @@ import multiprocessing
 import os
 import shutil
 import signal
-import subprocess
-import sys
 import time
 
 import numpy as np
@@ -80,10 +78,9 @@ main(sys.argv[2:])
 """A run that waits after a step for as long as there is a file ``waiting``."""
 
 
-def interrupted(out, after: int, number: signal.Signals) -> tuple[int, str]:
+def interrupted(forked, out, after: int, number: signal.Signals) -> tuple[int, str]:
     """Start the same run in a process of its own and send it a signal after a step, however busy the machine is."""
-    words = [sys.executable, "-c", PAUSING, str(after), "--model", "unet", *WORDS, "--out", str(out)]
-    process = subprocess.Popen(words, stderr=subprocess.PIPE, text=True, cwd=out.parent)
+    process = forked.Child("-c", PAUSING, after, "--model", "unet", *WORDS, "--out", out, cwd=out.parent)
     waiting = out.parent / "waiting"
     while not waiting.exists():
         assert process.poll() is None, process.communicate()[1]
@@ -102,10 +99,10 @@ def assert_same_run(run, whole):
     assert json.loads((run / "run.json").read_text())["status"] == "done"
 
 
-def test_a_killed_run_goes_on_to_the_bit(medvid, whole, tmp_path):
+def test_a_killed_run_goes_on_to_the_bit(medvid, whole, tmp_path, forked):
     """SIGKILL in the middle, then --resume: weights, moments, average, every loss and the table are the same."""
     out = tmp_path / "run"
-    code, _ = interrupted(out, 13, signal.SIGKILL)
+    code, _ = interrupted(forked, out, 13, signal.SIGKILL)
     assert code == -signal.SIGKILL
     assert not (out / "model.safetensors").exists()
     with open(out / "metrics.jsonl", "a") as file:
@@ -114,10 +111,10 @@ def test_a_killed_run_goes_on_to_the_bit(medvid, whole, tmp_path):
     assert_same_run(out, whole)
 
 
-def test_sigterm_stops_in_order_and_says_how_to_go_on(medvid, whole, tmp_path):
+def test_sigterm_stops_in_order_and_says_how_to_go_on(medvid, whole, tmp_path, forked):
     """What a cluster's scheduler sends: exit code 2, the state saved, the words to type."""
     out = tmp_path / "run"
-    code, errors = interrupted(out, 5, signal.SIGTERM)
+    code, errors = interrupted(forked, out, 5, signal.SIGTERM)
     assert code == 2, errors
     step = log(out)[-1]["step"]
     assert f"medvid-run: Stopped at step {step}. Resume with: medvid-run train --resume {out}\n" in errors

@@ -2,8 +2,6 @@
 
 import json
 import os
-import subprocess
-import sys
 
 import pytest
 import torch
@@ -55,16 +53,12 @@ for line in sys.argv[1:]:
 """
 
 
-def by_two(folder, *lines, gpus=False):
+def by_two(forked, folder, *lines, gpus=False):
     """Run commands one after the other, in the same two processes."""
-    (folder / "driver.py").write_text(DRIVER)
-    launch = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc_per_node", "2", "driver.py")
-    hidden = {} if gpus else {"CUDA_VISIBLE_DEVICES": ""}
-    environment = {**os.environ, "OMP_NUM_THREADS": "1", "XDG_CACHE_HOME": str(folder), **hidden}
-    done = subprocess.run(
-        [*launch, *lines], cwd=folder, env=environment, capture_output=True, text=True, timeout=1100, check=False
+    devices = os.environ.get("CUDA_VISIBLE_DEVICES", "0,1") if gpus else ""
+    forked.run_two(
+        "-c", DRIVER, *lines, cwd=folder, env={"XDG_CACHE_HOME": str(folder), "CUDA_VISIBLE_DEVICES": devices}
     )
-    assert done.returncode == 0, done.stderr
 
 
 def training(model, more):
@@ -72,10 +66,10 @@ def training(model, more):
 
 
 @pytest.fixture(scope="module")
-def runs(tmp_path_factory):
+def runs(tmp_path_factory, forked):
     folder = tmp_path_factory.mktemp("sharded")
     lines = [training(model, f"train.shard={on} --out {model}-{on}") for model in MODELS for on in ("true", "false")]
-    by_two(folder, *lines, training("vivim", "train.shard=true --out stopped"), "train --resume stopped")
+    by_two(forked, folder, *lines, training("vivim", "train.shard=true --out stopped"), "train --resume stopped")
     return folder
 
 
@@ -127,8 +121,8 @@ def test_a_sharded_run_resumes_to_the_bit(runs):
 
 
 @pytest.mark.skipif(torch.cuda.device_count() < 2, reason="needs two GPUs")
-def test_on_gpus_the_weights_are_dtensors(tmp_path):
-    by_two(tmp_path, training("probe", "train.shard=true train.precision=bf16 --out run"), gpus=True)
+def test_on_gpus_the_weights_are_dtensors(tmp_path, forked):
+    by_two(forked, tmp_path, training("probe", "train.shard=true train.precision=bf16 --out run"), gpus=True)
     for process in held(tmp_path / "run"):
         assert process["weights"]["dtensors"]
         assert process["weights"]["devices"] == ["cuda"]

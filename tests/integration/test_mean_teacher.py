@@ -3,8 +3,6 @@
 import csv
 import json
 import os
-import subprocess
-import sys
 from pathlib import Path
 
 import numpy as np
@@ -45,7 +43,7 @@ def write(folder: Path, rows: list[dict[str, object]]) -> None:
 
 
 @pytest.fixture(scope="module")
-def done(tmp_path_factory) -> Path:
+def done(tmp_path_factory, forked) -> Path:
     """The folder in which the commands have run."""
     home = tmp_path_factory.mktemp("teacher")
     rows = []
@@ -63,14 +61,7 @@ def done(tmp_path_factory) -> Path:
     write(home / "new", [{"file": name, "side": side, "trust": ""} for name, side in (("left", -1), ("right", 1))])
     install(home / "site", "medvid-teacher", {}, {"teacher": "medvid_teacher.plugin"})
     path = os.pathsep.join([str(HERE), str(home / "site"), os.environ.get("PYTHONPATH", "")])
-    ended = subprocess.run(
-        [sys.executable, "-c", COMMANDS],
-        cwd=home,
-        env={**os.environ, "PYTHONPATH": path},
-        capture_output=True,
-        text=True,
-    )
-    assert ended.returncode == 0, ended.stderr
+    forked.run("-c", COMMANDS, cwd=home, env={"PYTHONPATH": path})
     return home
 
 

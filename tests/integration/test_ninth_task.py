@@ -28,24 +28,25 @@ main(["compare", "--models", "meter,deaf-meter", "--no-cost", *short, "train.epo
 
 
 @pytest.fixture(scope="module")
-def done(tmp_path_factory) -> Path:
+def done(tmp_path_factory, forked) -> Path:
     """The folder in which all commands have run, the plugin installed as an installer leaves it."""
     home = tmp_path_factory.mktemp("ninth")
     info = home / "site" / "medvid_level-1.0.dist-info"
     info.mkdir(parents=True)
     (info / "METADATA").write_text("Metadata-Version: 2.1\nName: medvid-level\nVersion: 1.0\n")
     (info / "entry_points.txt").write_text("[medvid.plugins]\nlevel = medvid_level.plugin\n")
-    ended = call(home, "-c", COMMANDS)
-    assert ended.returncode == 0, ended.stderr
+    forked.run("-c", COMMANDS, cwd=home, env=installed(home))
     return home
+
+
+def installed(home: Path) -> dict[str, str]:
+    return {"PYTHONPATH": os.pathsep.join([str(HERE), str(home / "site"), os.environ.get("PYTHONPATH", "")])}
 
 
 def call(home: Path, *words: str) -> subprocess.CompletedProcess[str]:
     """Run Python with the plugin installed."""
-    path = os.pathsep.join([str(HERE), str(home / "site"), os.environ.get("PYTHONPATH", "")])
-    return subprocess.run(
-        [sys.executable, *words], cwd=home, env={**os.environ, "PYTHONPATH": path}, capture_output=True, text=True
-    )
+    environment = {**os.environ, **installed(home)}
+    return subprocess.run([sys.executable, *words], cwd=home, env=environment, capture_output=True, text=True)
 
 
 def table(path: Path) -> list[dict[str, str]]:

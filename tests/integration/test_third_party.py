@@ -50,13 +50,12 @@ def site(wheel, tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def trained(site, tmp_path_factory):
+def trained(site, tmp_path_factory, forked):
     """Train the stranger's model on the stranger's data with the stranger's loss and metric."""
     folder = tmp_path_factory.mktemp("run")
     words = ["--model", "acme-net", "--data", "acme-blobs", "--out", "run", "preset=tiny", "loss=acme-focal"]
     words += ["metrics=[acme-volume,dice]", "train.epochs=2"]
-    done = call([sys.executable, "-c", COMMAND, *words], folder, PYTHONPATH=site)
-    assert done.returncode == 0, done.stdout + done.stderr
+    forked.run("-c", COMMAND, *words, cwd=folder, env={"PYTHONPATH": site})
     return folder / "run"
 
 
@@ -142,15 +141,14 @@ def test_report_shows_its_metric(trained):
     assert "acme-volume" in (trained / "report.html").read_text("utf-8")
 
 
-def test_trained_model_is_evaluated_again(trained, site):
+def test_trained_model_is_evaluated_again(trained, site, forked):
     before = (trained / "cases.csv").read_bytes()
-    done = call([sys.executable, "-c", COMMAND, "evaluate", "run", "--out", "again"], trained.parent, PYTHONPATH=site)
-    assert done.returncode == 0, done.stdout + done.stderr
+    forked.run("-c", COMMAND, "evaluate", "run", "--out", "again", cwd=trained.parent, env={"PYTHONPATH": site})
     assert (trained.parent / "again" / "cases.csv").read_bytes() == before
 
 
-def test_without_the_plugin_the_model_says_what_is_missing(trained, tmp_path):
-    done = call([sys.executable, "-c", COMMAND, "evaluate", str(trained)], tmp_path)
+def test_without_the_plugin_the_model_says_what_is_missing(trained, tmp_path, forked):
+    done = forked.run("-c", COMMAND, "evaluate", trained, cwd=tmp_path, check=False)
     assert done.returncode == 2
     assert "model.safetensors cannot be loaded: No " in done.stderr
     assert "acme" in done.stderr

@@ -85,6 +85,7 @@ class Scans(torch.utils.data.Dataset[str]):
     "method",
     ["fork", pytest.param("spawn", marks=pytest.mark.slow), pytest.param("forkserver", marks=pytest.mark.slow)],
 )
+@pytest.mark.usefixtures("forked")  # there is one fork server, and that fixture says what it imports
 def test_in_loading_workers(method: str) -> None:
     """After threads were used in the parent, too."""
     threads = torch.get_num_threads()

@@ -356,6 +356,7 @@ def compile_all(monkeypatch: pytest.MonkeyPatch, target: tuple[Any, ...], dtype:
         assert compiled.asm["cubin" if target[0] == "cuda" else "hsaco"], kernel
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(interpreted(), reason="the interpreter compiles nothing")
 def test_kernels_compile_for_hopper(monkeypatch: pytest.MonkeyPatch) -> None:
     """No GPU is needed to compile."""

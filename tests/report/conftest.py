@@ -14,6 +14,11 @@ from medvid_core.engine.inference import FrameBlock
 EVIL = "<script>alert('1')</script>\"/../x"
 
 
+@pytest.fixture(scope="module")
+def figure_layout():
+    """Here figures are laid out as they are for users."""
+
+
 @pytest.fixture
 def record():
     return {

@@ -315,7 +315,8 @@ def test_a_report_is_written_anew_from_the_tables(medvid, tmp_path, words):
     """To the letter: what was scored a moment ago, and what was read back, are the same."""
     model, *settings = words
     small = ("preset=tiny", "train.max_steps=2", "evaluate.overlays=1", "dataset.size=[48,48]")
-    medvid("--model", model, *small, *settings, "--out", tmp_path / "run")
+    few = "dataset.patients=10" if model == "cnn" else "dataset.cases=10"
+    medvid("--model", model, *small, few, *settings, "--out", tmp_path / "run")
     before = {
         path.name: path.read_bytes() for path in (tmp_path / "run").glob("*.*") if path.suffix in (".html", ".csv")
     }

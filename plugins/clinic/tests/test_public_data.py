@@ -3,8 +3,6 @@
 import json
 import math
 import shutil
-import subprocess
-import sys
 
 import av
 import numpy as np
@@ -302,8 +300,7 @@ def test_children_are_scored_by_study(made, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", MAKERS)
-def test_conformance(made, tmp_path, name):
+def test_conformance(made, tmp_path, name, forked):
     words = ["-m", "pytest", "--medvid-plugin=medvid-clinic", f"--medvid-data={made / name}", "-k", name]
-    done = subprocess.run([sys.executable, *words], cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout
+    done = forked.run(*words, cwd=tmp_path)
     assert "does not read" not in done.stdout

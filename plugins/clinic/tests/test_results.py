@@ -3,11 +3,9 @@
 import csv
 import json
 import math
-import os
 import re
 import shutil
 import subprocess
-import sys
 import sysconfig
 from dataclasses import replace
 from pathlib import Path
@@ -467,12 +465,10 @@ def test_the_command_on_a_still_and_a_cine_without_times(data, out, unet):
 
 
 @pytest.mark.slow
-def test_two_processes_write_one_report(data, out, unet):
+def test_two_processes_write_one_report(data, out, unet, forked):
     for name in "abc":
         cine(data / f"{name}.dcm")
-    launch = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", "-m", "medvid_core"]
-    words = ["predict", unet, data, "--out", out, "--format", "dicom"]
-    subprocess.run([*launch, *words], check=True, env={**os.environ, "ACCELERATE_USE_CPU": "1"})
+    forked.run_two("-m", "medvid_core", "predict", unet, data, "--out", out, "--format", "dicom")
     assert (len(written(out)), len(groups(out))) == (7, 3)
 
 

@@ -3,15 +3,11 @@
 import csv
 import hashlib
 import json
-import os
-import subprocess
-import sys
 from pathlib import Path
 
 import av
 import numpy as np
 import pytest
-import torch
 from PIL import Image
 
 from medvid_core.cli.main import main
@@ -342,18 +338,13 @@ def test_a_stopped_classification_goes_on_to_the_bit(monkeypatch, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("question", ["order", "phase"])
-def test_two_processes_train_and_score_as_one(question, tmp_path):
+def test_two_processes_train_and_score_as_one(question, tmp_path, forked):
     """Batch statistics apart, which each process has its own (so they are left alone here): losses within 1e-4."""
     words = ("--model", "cnn-mamba", *PHANTOM, "dataset.frames=8", "dataset.beats=1", f"dataset.question={question}")
     words += ("model.frozen_norm=true", "train.batch_size=4", "train.max_steps=3", "--out")
-    # as many threads each as here: torchrun would give each one, and sums are rounded otherwise then
-    environment = {**os.environ, "CUDA_VISIBLE_DEVICES": "", "OMP_NUM_THREADS": str(torch.get_num_threads())}
 
     def two(*rest) -> None:
-        start = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc_per_node", "2")
-        command = [*start, "-m", "medvid_core", *map(str, rest)]
-        done = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, env=environment, check=False)
-        assert done.returncode == 0, done.stderr
+        forked.run_two("-m", "medvid_core", *rest, cwd=tmp_path)
 
     medvid(*words, tmp_path / "one")
     two(*words, tmp_path / "two")

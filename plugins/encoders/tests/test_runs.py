@@ -223,15 +223,14 @@ def test_the_plugin_conforms():
 
 
 @pytest.mark.slow
-def test_folds_and_processes_share_the_cache_and_explanations_bypass_it(echonet):
+def test_folds_and_processes_share_the_cache_and_explanations_bypass_it(echonet, forked):
     def entries():
         return len(list(Path("cache").rglob("features.safetensors")))
 
     run("pretrain", "--data", echonet, "--out", "first", *TINY)
     words = ("--model", "probe", "--weights", "first/encoder.safetensors", *TINY, "dataset.patients=8")
     words += ("dataset.question=ejection_fraction", "dataset.size=[32,32]", "train.max_steps=20")
-    launch = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", "-m", "medvid_core"]
-    subprocess.run([*launch, *words, "--expect-processes", "2", "--out", "two"], check=True)
+    forked.run_two("-m", "medvid_core", *words, "--expect-processes", "2", "--out", "two")
     assert entries() == 8 * 8
     run(*words, "--out", "one")
     assert record("one")["results"]["mae"] == pytest.approx(record("two")["results"]["mae"], abs=0.05)

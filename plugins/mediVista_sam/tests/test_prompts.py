@@ -271,6 +271,7 @@ def test_prompts_work_with_checkpointing():
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("two_threads")
 def test_prompts_can_be_learnt():
     """Two equal squares; the prompt says which of them is meant, and nothing else does."""
     model = medivista(1, "fusion", temporal=False, cross_branch=False, low_rank=0, prompt_rate=1.0)

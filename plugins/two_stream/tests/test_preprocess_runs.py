@@ -2,9 +2,6 @@
 
 import importlib.util
 import json
-import os
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -120,14 +117,9 @@ def test_a_model_that_needs_flow_says_how_to_get_it(tmp_path, capsys):
 
 
 @pytest.mark.slow
-def test_processes_share_the_work(tmp_path):
-    """Two processes of torchrun compute every case once between them."""
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc_per_node", "2", "--master_port", "29641"]
+def test_processes_share_the_work(tmp_path, forked):
+    """Two processes compute every case once between them."""
     words = ["preprocess", "--model", "two-stream", "--data", "gait-phantom", *GAIT, *DATA]
-    done = subprocess.run(
-        [*torchrun, "-m", "medvid_core", *words, "--cache", str(tmp_path)],
-        env={**os.environ, "OMP_NUM_THREADS": "1"}, capture_output=True, text=True, check=False,
-    )  # fmt: skip
-    assert done.returncode == 0, done.stderr
+    done = forked.run_two("-m", "medvid_core", *words, "--cache", tmp_path)
     assert "4 cases, 0 from the cache, 4 computed" in done.stderr
     assert len(list(Cache(tmp_path).root.glob("entries/*/*"))) == 8, "person and flow of each"

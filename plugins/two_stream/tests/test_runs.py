@@ -125,6 +125,7 @@ CHANCE = 0.5 - 0.2, 0.5 + 0.2
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cue", ["static", "dynamic"])
+@pytest.mark.usefixtures("two_threads")
 def test_flow_sees_dynamics_alone_and_shuffled_pictures_posture_alone(cue, tmp_path):
     """The paper's claim, where the classes differ in one cue only, on patients who were not trained on."""
     accuracy = {}
