@@ -1,8 +1,8 @@
 """How far predicted and annotated outlines lie apart, per frame and foreground class.
 
-Outlines are MONAI's (`monai.metrics.utils`): the pixels of a mask that are removed by erosion with a cross, including
-those at the edge of the picture. The distance of an outline pixel is that to the nearest pixel of the other outline,
-from centre to centre.
+Outlines are defined as in MONAI: the pixels of a mask that are removed by erosion with a cross, including those at the
+edge of the picture. The distance of an outline pixel is that to the nearest pixel of the other outline, from centre to
+centre.
 
 Conventions. Class 0 is the background and is not scored; predictions at unlabelled pixels (255) count as none. If
 prediction or annotation is empty, or both, there is no distance: the value is NaN and counted in the part
@@ -20,7 +20,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 import torch
-from monai.metrics.utils import get_mask_edges, get_surface_distance
+from scipy import ndimage, spatial
 from torch import Tensor
 
 from medvid_core.data.cases import Case
@@ -43,11 +43,19 @@ def surface_distances(predicted: Bools, annotated: Bools, spacing: tuple[float, 
     """
     both = predicted | annotated
     box = tuple(slice(hits[0], hits[-1] + 1) for hits in (np.flatnonzero(both.any(axis)) for axis in (1, 0)))
-    edges, other = get_mask_edges(predicted[box], annotated[box])  # it pads the box: its border is outline
-    return (
-        np.asarray(get_surface_distance(edges, other, spacing=spacing), np.float64),
-        np.asarray(get_surface_distance(other, edges, spacing=spacing), np.float64),
-    )
+    one, other = (_outline(mask[box]) * np.asarray(spacing, np.float64) for mask in (predicted, annotated))
+    return _to_nearest(one, other), _to_nearest(other, one)
+
+
+def _outline(mask: Bools) -> npt.NDArray[np.intp]:
+    """Return row and column of each pixel of the outline [P,2]."""
+    return np.argwhere(mask & ~ndimage.binary_erosion(mask))
+
+
+def _to_nearest(points: Floats, others: Floats) -> Floats:
+    """Return the distance from each point to the nearest of the others, rounded to float32 as in MONAI."""
+    distances = spatial.KDTree(others, leafsize=32).query(points)[0]
+    return np.asarray(distances.astype(np.float32), np.float64)
 
 
 def _of_frames(frames: ScoredFrames) -> list[list[Distances | None]]:
