@@ -1,5 +1,6 @@
 """What holds for all tests: a pseudonym key of their own, one thread each, and what keeps the suite quick."""
 
+import functools
 import gc
 import importlib.util
 import multiprocessing
@@ -64,13 +65,16 @@ def pytest_collection_modifyitems(config, items):
 
 
 @pytest.fixture(scope="module", autouse=True)
-def figure_layout():
-    """Draw figures without fitting their margins, which takes most of a tiny run's report. tests/report fits them."""
+def quick_reports():
+    """Leave out learning curves and the fitting of margins, which are slow. tests/report has whole reports."""
     from matplotlib.figure import Figure
+
+    from medvid_standard.report import html
 
     choose = Figure.set_layout_engine
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Figure, "set_layout_engine", lambda figure, layout=None: choose(figure, "none"))
+        patch.setattr(html, "curves_section", functools.wraps(html.curves_section)(lambda run: ""))
         yield
 
 

@@ -15,8 +15,8 @@ EVIL = "<script>alert('1')</script>\"/../x"
 
 
 @pytest.fixture(scope="module")
-def figure_layout():
-    """Here figures are laid out as they are for users."""
+def quick_reports():
+    """Here reports are whole, as they are for users."""
 
 
 @pytest.fixture

@@ -99,6 +99,11 @@ EXEMPT = {
 }
 
 
+@pytest.fixture(scope="module")
+def quick_reports():
+    """Whole reports are searched."""
+
+
 def test_every_command_is_run_or_exempt():
     lines = [COLLECT, *PICTURES, *OTHERS]
     ran = {max((name for name in commands() if line.startswith(f"{name} ")), key=len) for line in lines}
