@@ -14,6 +14,7 @@ from accelerate.state import AcceleratorState, PartialState
 from torch import distributed, nn
 
 from medvid_core.device_choice import wanted_device
+from medvid_core.engine.nvidia import cuda_works, unusable_card
 from medvid_core.errors import ConfigError, counted
 
 T = TypeVar("T")
@@ -35,7 +36,7 @@ def accelerator(precision: str = "no") -> Accelerator:
     alone = int(os.environ.get("WORLD_SIZE", "1")) == 1
     wanted = wanted_device()
     require_device(wanted)
-    gpu = wanted != "cpu" and (torch.cuda.is_available() or (torch.backends.mps.is_available() and alone))
+    gpu = (cuda_works() or (torch.backends.mps.is_available() and alone)) if wanted == "auto" else wanted != "cpu"
     if wanted.startswith("cuda:"):
         torch.cuda.set_device(int(wanted.removeprefix("cuda:")))
     if precision == "fp16" and not gpu:
@@ -69,6 +70,8 @@ def require_device(name: str) -> None:
     if number and int(number) >= (count := torch.cuda.device_count()):
         known = "cuda:0" if count == 1 else f"cuda:0 to cuda:{count - 1}"
         raise ConfigError(f"Use --device {known}: PyTorch finds {counted(count, 'GPU')}, so there is no {name}.")
+    if kind == "cuda" and not cuda_works(int(number or 0)):
+        raise ConfigError(f"Use another --device: this PyTorch has no kernels for {name}. {unusable_card()}".strip())
 
 
 def _leave_group() -> None:

@@ -17,6 +17,7 @@ from medvid_core.engine.folder import LOCK, reserved
 from medvid_core.engine.kept_rows import FOLDER as UNFINISHED
 from medvid_core.engine.kept_rows import KeptRows, forget
 from medvid_core.engine.load import Loaded, described, load
+from medvid_core.engine.nvidia import card_lines
 from medvid_core.engine.open_data import require_same_data
 from medvid_core.engine.pooling import count_studies
 from medvid_core.engine.prepare_videos import PreparedCases, plan_clips
@@ -147,7 +148,8 @@ def _score(asked: Asked, loaded: Loaded, front: Accelerator, folder: Path, scan:
         f"scoring  {len(cases)} of {counted(len(asked.studies(asked.index.cases)), 'case')}, split {asked.part}{before}"
     )
     progress.say(weights_lines(loaded.initial_weights)[0])
-    for line in (*scan_lines(scan), *prepare_lines(prepared.record), *(f"note     {note}" for note in notes)):
+    header = (*card_lines(front.device), *scan_lines(scan), *prepare_lines(prepared.record))
+    for line in (*header, *(f"note     {note}" for note in notes)):
         progress.say(line)
     planned = requested["mapping"].get("said", [])
     _print_mapping(planned, front)

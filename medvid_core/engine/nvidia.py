@@ -12,6 +12,7 @@ from pathlib import Path
 
 import torch
 
+from medvid_core.device_choice import wanted_device
 from medvid_core.packages import uv_command
 
 PCI_DEVICES = Path("/sys/bus/pci/devices")
@@ -32,14 +33,14 @@ class Card:
     capability: int | None
 
 
-def cuda_works() -> bool:
+def cuda_works(index: int = 0) -> bool:
     """Whether PyTorch finds a GPU and has kernels for it; it calls a card available that it has none for."""
     if not torch.cuda.is_available():
         return False
     if torch.version.cuda is None:  # ROCm
         return True
     with warnings.catch_warnings(action="ignore"):  # `unusable_card` says it
-        major, minor = torch.cuda.get_device_capability(0)
+        major, minor = torch.cuda.get_device_capability(index)
     return _has_kernels(10 * major + minor)
 
 
@@ -56,6 +57,12 @@ def unusable_card() -> str:
             "restart; a container or a cluster job must also be given the card."
         )
     return ""
+
+
+def card_lines(device: torch.device) -> list[str]:
+    """Return the header's warning for a command that runs on the CPU only because the card is unusable."""
+    reason = unusable_card() if device.type == "cpu" and wanted_device() == "auto" else ""
+    return [f"warning  {reason}"] if reason else []
 
 
 def _diagnose(card: Card) -> str:

@@ -22,6 +22,7 @@ from medvid_core.engine.case_folders import MADE, CaseFolders, made_by, report_f
 from medvid_core.engine.devices import accelerator, choose_backends, gathered, waiting_group
 from medvid_core.engine.inference import FrameBlock, Pointing, Prompts, Windows, predict_case, segment_case
 from medvid_core.engine.load import load
+from medvid_core.engine.nvidia import card_lines
 from medvid_core.engine.open_videos import Opened, check_words, config_beside, open_videos, prepared
 from medvid_core.engine.pooling import as_studies, other_views, study_notes, use_pooling
 from medvid_core.engine.progress import Progress
@@ -120,7 +121,8 @@ def predict(
     if len(left.cases) < len(opened.cases):
         done = len(opened.cases) - len(left.cases)
         progress.say(f"kept     {done} of {counted(len(opened.cases), 'case')}, predicted earlier with this model")
-    for line in scan_lines(choose_backends(model, front.device, trained=loaded is not None)):
+    scan = choose_backends(model, front.device, trained=loaded is not None)
+    for line in (*card_lines(front.device), *scan_lines(scan)):
         progress.say(line)
     opened = prepared(left, str(cache), front, progress) if left.cases else left
     windows = replace(opened.windows, watch=progress.frames)

@@ -26,6 +26,7 @@ from medvid_core.data.sampling import ClipItem, RankBatches, limited, steps_per_
 from medvid_core.engine import checkpoint
 from medvid_core.engine.advice import on_data, on_training
 from medvid_core.engine.devices import accelerator, choose_backends
+from medvid_core.engine.nvidia import card_lines
 from medvid_core.engine.open_data import Data, index_data, open_data, require_same_data
 from medvid_core.engine.pooling import USUAL, as_studies, choose_pooling, pooling_spec
 from medvid_core.engine.prepare_videos import plan_clips, prepare_index
@@ -581,7 +582,7 @@ def _write_start(session: Session, new: bool) -> None:
         origins=run.record.get("origins", session.composed.origins),
         notes=run.record["notes"] if "notes" in run.record else on_data(session),
     )
-    for line in header_lines(run.record):
+    for line in (*header_lines(run.record), *card_lines(session.accelerator.device)):
         session.progress.say(line)
     if session.state.step:
         session.progress.say(f"resumes  at step {session.state.step}")

@@ -25,6 +25,7 @@ def gpus(monkeypatch):
             monkeypatch.delenv(name, raising=False)
         monkeypatch.setattr(torch.backends.mps, "is_available", lambda: False)
         monkeypatch.setattr(torch.cuda, "is_available", lambda: count > 0)
+        monkeypatch.setattr(torch.cuda, "get_device_capability", lambda card: (8, 0))
         monkeypatch.setattr(torch.cuda, "device_count", lambda: count)
         monkeypatch.setattr(torch.cuda, "set_device", lambda card: setattr(told, "card", card))
         monkeypatch.setattr(devices, "Accelerator", lambda cpu, mixed_precision: setattr(told, "cpu", cpu))

@@ -5,7 +5,8 @@ import sys
 import pytest
 import torch
 
-from medvid_core.engine import nvidia
+from medvid_core.engine import devices, nvidia
+from medvid_scan import doctor
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="the mock of nvidia-smi is a shell script")
 ARCHITECTURES = {"13.2": "sm_75 sm_80 sm_86 sm_90 sm_100 sm_120 compute_120", "12.6": "sm_50 sm_60 sm_70 sm_80 sm_90"}
@@ -20,7 +21,9 @@ def machine(tmp_path, monkeypatch):
         program.write_text("#!/bin/sh\n" + (script or "\n".join(f"echo '{card}'" for card in cards)))
         program.chmod(0o755)
         monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
-        monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+        for name in ("CUDA_VISIBLE_DEVICES", "MEDVID_DEVICE", "ACCELERATE_USE_CPU"):
+            monkeypatch.delenv(name, raising=False)
+        monkeypatch.setattr(torch.backends.mps, "is_available", lambda: False)
         monkeypatch.setattr(nvidia, "PCI_DEVICES", tmp_path / "pci")
         monkeypatch.setattr(torch.version, "cuda", cuda)
         monkeypatch.setattr(torch._C, "_cuda_getArchFlags", lambda: ARCHITECTURES[cuda], raising=False)
@@ -84,3 +87,23 @@ def test_nothing_is_said_of_a_card_hidden_on_purpose(machine, monkeypatch):
     machine("A100, 550.54.15, 8.0")
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     assert nvidia.unusable_card() == ""
+
+
+def test_a_card_without_kernels_is_left_alone_or_refused(machine, monkeypatch, refused):
+    machine("GTX 1080, 580.65.06, 6.1", found=(6, 1))
+    monkeypatch.setattr(devices, "Accelerator", lambda cpu, mixed_precision: cpu)
+    assert devices.accelerator() is True
+    assert "--torch-backend cu126" in refused("--model", "unet", "--device", "cuda")
+
+
+def test_the_header_and_doctor_say_it(machine, medvid, monkeypatch, capsys, tmp_path):
+    machine("A100, 550.54.15, 8.0")
+    warning = "warning  A100 is not used: this PyTorch needs driver 580 or later, not 550."
+    tiny = ("preset=tiny", "dataset.cases=4", "dataset.frames=2", "dataset.size=[32,32]", "evaluate.overlays=0")
+    medvid("--model", "unet", *tiny, "train.max_steps=1", "--out", tmp_path / "run")
+    assert warning in "".join(capsys.readouterr())
+    monkeypatch.setattr(doctor, "pairs", list)
+    medvid("doctor")
+    assert warning in capsys.readouterr().out
+    monkeypatch.setenv("MEDVID_DEVICE", "cpu")
+    assert nvidia.card_lines(torch.device("cpu")) == []
