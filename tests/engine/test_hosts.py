@@ -31,6 +31,7 @@ LONG = f"{UNET} train.epochs=20 train.evaluate_every=4"
 GAIT = "--model two-stream preset=tiny dataset.patients=4"
 PROBE = "--model probe preset=tiny model.tuning=frozen dataset.patients=6 train.max_steps=3 evaluate.overlays=0"
 ENVIRONMENT = {"OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": ""}
+NAMING = "hostname {host} && mount --bind {host}.hosts /etc/hosts"
 
 DRIVER = """
 import os, sys, time
@@ -57,13 +58,28 @@ if __name__ == "__main__":
                 raise
 """
 
+ENTER = """
+import ctypes, os, runpy, subprocess, sys
+
+NETWORK, MOUNTS, NAME = 0x40000000, 0x20000, 0x4000000  # CLONE_NEWNET, CLONE_NEWNS, CLONE_NEWUTS
+_, space, log, script, *sys.argv = sys.argv
+libc = ctypes.CDLL(None)
+if libc.setns(os.open(f"/run/netns/{space}", os.O_RDONLY), NETWORK) or libc.unshare(MOUNTS | NAME):
+    sys.exit("The host cannot be entered.")
+file = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
+os.dup2(file, 1), os.dup2(file, 2)
+subprocess.run(f"mount --make-rslave / && {script}", shell=True, check=True)
+runpy.run_path(os.path.abspath(sys.argv[0]), run_name="__main__")
+"""
+"""What ``ip netns exec`` and ``unshare`` do for a new process, for a forked one."""
+
 
 class Hosts:
     """Two hosts joined by one cable, and to nothing else."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, forked) -> None:
         self.folder, self.spaces = folder, {name: f"medvid-{secrets.token_hex(4)}" for name in ADDRESSES}
-        self.port = 29500
+        self.port, self.forked = 29500, forked
         (folder / "driver.py").write_text(DRIVER)
 
     def ip(self, host, words):
@@ -79,8 +95,8 @@ class Hosts:
             names = f"127.0.0.1 localhost\n127.0.1.1 {host}\n{ADDRESSES[other]} {other}\n"
             (self.folder / f"{host}.hosts").write_text(names)
 
-    def start(self, *lines, each=(1, 1), launcher="torchrun", on_birch="true"):
-        """Start commands on both hosts, with ``each`` processes; ``on_birch`` is a shell command to run there first."""
+    def start(self, *lines, each=(1, 1), launcher="torchrun"):
+        """Start commands on both hosts, with ``each`` processes."""
         self.port += 1
         main, started = ADDRESSES["alder"], {}
         for rank, host in enumerate(ADDRESSES):
@@ -90,13 +106,13 @@ class Hosts:
                 "accelerate": f"accelerate.commands.launch --multi_gpu --num_machines 2 --machine_rank {rank} "
                 f"--num_processes {sum(each)} --main_process_ip {main} --main_process_port {self.port}",
             }[launcher]
-            started[host] = self.on(host, [*launch.split(), "driver.py", *lines], on_birch if rank else "true")
+            started[host] = self.on(host, [*launch.split(), "driver.py", *lines])
         return started
 
-    def on(self, host, words, first="true"):
+    def on(self, host, words):
         """Start a Python module on a host."""
         command = shlex.join([sys.executable, "-m", *words])
-        script = f"hostname {host} && mount --bind {host}.hosts /etc/hosts && {first} && exec {command}"
+        script = f"{NAMING.format(host=host)} && exec {command}"
         inside = ["ip", "netns", "exec", self.spaces[host], "unshare", "--uts", "sh", "-c", script]
         with open(self.folder / f"{host}.log", "w") as log:
             return subprocess.Popen(inside, cwd=self.folder, env={**os.environ, **ENVIRONMENT}, stdout=log, stderr=log)
@@ -109,6 +125,18 @@ class Hosts:
 
     def run(self, *lines, **how):
         return self.wait(self.start(*lines, **how))
+
+    def run_forked(self, *lines, on_birch="true"):
+        """Like `run`, quickly and without a launcher; ``on_birch`` is a shell command to run there first."""
+        self.port += 1
+        group = {"MASTER_ADDR": ADDRESSES["alder"], "MASTER_PORT": str(self.port), "WORLD_SIZE": "2"}
+        group |= {"GROUP_WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "1", "LOCAL_RANK": "0", **ENVIRONMENT}
+        started = {}
+        for rank, (host, first) in enumerate({"alder": "true", "birch": on_birch}.items()):
+            script = f"{NAMING.format(host=host)} && {first}"
+            words = (self.spaces[host], f"{host}.log", script, "driver.py", *lines)
+            started[host] = self.forked.Child("-c", ENTER, *words, cwd=self.folder, env={**group, "RANK": str(rank)})
+        return self.wait(started)
 
     def said(self, host):
         return (self.folder / f"{host}.log").read_text()
@@ -138,8 +166,8 @@ class Hosts:
 
 
 @pytest.fixture(scope="module")
-def network(tmp_path_factory):
-    found = Hosts(tmp_path_factory.mktemp("hosts"))
+def network(tmp_path_factory, forked):
+    found = Hosts(tmp_path_factory.mktemp("hosts"), forked)
     if not (shutil.which("ip") and shutil.which("unshare")):
         pytest.skip("needs iproute2 and unshare")
     for space in found.spaces.values():
@@ -218,7 +246,7 @@ def undisturbed(network):
 
 def assert_resumes(hosts, run, undisturbed):
     (hosts.folder / "pause").unlink(missing_ok=True)
-    said = hosts.run(f"train --resume {run}")
+    said = hosts.run_forked(f"train --resume {run}")
     torch.testing.assert_close(load_file(hosts.folder / run / "model.safetensors"), undisturbed, rtol=0, atol=0)
     return said
 
@@ -270,7 +298,7 @@ def test_hosts_that_differ_are_refused(hosts, vtus):
         f"preprocess {GAIT} --cache local",
         "--model unet --data data preset=tiny --out mixed",
     ]
-    said = hosts.run(*lines, on_birch="mount -t tmpfs none local && mount --bind other data")
+    said = hosts.run_forked(*lines, on_birch="mount -t tmpfs none local && mount --bind other data")
     apart = "is another folder on birch than on the main host. Choose one that all hosts share:"
     assert f"local/run {apart} --out DIR." in said
     assert f"local {apart} cache=DIR" in said
