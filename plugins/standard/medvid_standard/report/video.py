@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 DEFAULT_FPS = 12.0
 LOWEST_FPS = 5.0
 HIGHEST_FPS = 60.0
-_ENCODER = {"crf": "36", "b:v": "0", "deadline": "realtime", "cpu-used": "8", "row-mt": "1"}
+_ENCODER = {"crf": "36", "deadline": "realtime", "cpu-used": "8", "row-mt": "1"}
 
 
 def shown_fps(fps: float | None) -> float:
