@@ -4,6 +4,7 @@ import sys
 
 import pytest
 import torch
+import torch._dynamo  # notes the functions of torch as it is imported, which must not be the mocks
 
 from medvid_core.engine import devices, nvidia
 from medvid_scan import doctor
