@@ -63,7 +63,7 @@ BACKENDS: Mapping[str, Backend] = MappingProxyType(
             devices=("cuda",),
             dtypes=_HALF_AND_SINGLE,
             module="selective_scan_cuda",
-            install='pip install "medvid-scan[mamba-ssm]"',
+            install='pip install "mamba-ssm>=2.3.2.post1,<2.4"',
         ),
     }
 )
