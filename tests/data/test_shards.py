@@ -414,7 +414,7 @@ def test_one_file_of_a_pack_leads_to_its_folder(packed, name):
     for place in (str(packed), "memory://echo"):
         with pytest.raises((ConfigError, DataError)) as error:
             compose(registry(), "unet", f"{place}/{name}")
-        assert str(error.value).endswith(f"give the folder, {place}")
+        assert str(error.value).splitlines()[0].endswith(f"give the folder, {place}")
 
 
 @pytest.mark.parametrize("name", [layout.INDEX, layout.HEAD])
