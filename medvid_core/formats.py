@@ -1,7 +1,7 @@
 """How stored files of an earlier format version are brought up to date as they are read.
 
 Every format has a number, ``FORMAT`` in the module that writes it. A reader opens all versions up to its own, and
-refuses later ones. See ``docs/reference/compatibility.md`` for how to add a version.
+refuses later ones. See ``CONTRIBUTING.md`` for how to add a version.
 """
 
 from __future__ import annotations

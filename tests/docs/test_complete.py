@@ -88,9 +88,10 @@ def test_every_component_and_setting_is_documented(docs, kind, page):
 
 def test_every_metric_of_core_has_its_formula(docs):
     formulas = docs.source("reference/losses-and-metrics.md")
+    first_cells = "".join(re.findall(r"^\| [^|]+\|", formulas, re.MULTILINE))
     for provided in plugins.registry().provided["metric"]:
         if provided.distribution == "medvid-standard":
-            assert f"| `{provided.spec.name}` |" in formulas
+            assert f"`{provided.spec.name}`" in first_cells
 
 
 def test_every_task_is_documented(docs):
