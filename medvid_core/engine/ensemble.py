@@ -36,13 +36,16 @@ class Ensemble(nn.ModuleList):
                     f"These models cannot be averaged: they differ in {key} ({mine[key]} and {theirs[key]}). Name one "
                     "of their runs."
                 )
+        # models that an earlier version trained may not name the weights they started from
+        named = [each.weights for each in (first, *others) if each.weights]
+        first = dataclasses.replace(first, weights=named[0]) if named else first
         alike = all(other.calibration == first.calibration for other in others)
         self.medvid = first if alike else dataclasses.replace(first, calibration=())  # each model applies its own
 
 
 def _shape(info: ModelInfo) -> dict[str, object]:
     """Return what models must share to be averaged: what they predict, and how clips are read."""
-    own = ("name", "version", "config", "fps", "outputs", "calibration")
+    own = ("name", "version", "config", "fps", "outputs", "calibration", "weights")
     clip = {item.name: getattr(info, item.name) for item in dataclasses.fields(info) if item.name not in own}
     clip["pooling"] = {**info.pooling, "fitted": ""}
     return {**clip, "outputs": [(output.name, output.task, output.classes) for output in info.outputs]}

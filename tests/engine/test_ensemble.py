@@ -12,7 +12,7 @@ from medvid_core.data.loader import ClipPlan
 from medvid_core.engine.ensemble import Ensemble
 from medvid_core.engine.inference import Windows, predict_case, segment_case
 from medvid_core.engine.load import load, runs_of
-from medvid_core.engine.record import write_json
+from medvid_core.engine.record import weights_named, write_json
 from medvid_core.errors import CheckpointError
 from medvid_core.model_info import ModelInfo
 from medvid_core.specs import ClipSpec, OutputSpec
@@ -100,6 +100,12 @@ def test_models_that_differ_are_not_averaged():
         Ensemble(unets(outputs=(other,)))
     mean = dataclasses.replace(MASK, center=(1.0,))  # of the training cases: differs between folds
     assert len(Ensemble(unets(outputs=(mean,)))) == 2
+
+
+def test_folds_are_averaged_although_only_the_later_ones_name_their_initial_weights():
+    """As in a cross-validation with --weights FILE that 0.1.0 began."""
+    weights = weights_named("start.safetensors")
+    assert Ensemble(unets(weights=weights)).medvid.weights == weights
 
 
 def test_a_folder_of_folds_is_loaded_as_one(tmp_path):
