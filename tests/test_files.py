@@ -1,7 +1,6 @@
 """Locks between processes, and files that are there whole or not at all."""
 
 import errno
-import fcntl
 import os
 import subprocess
 import sys
@@ -56,7 +55,7 @@ def test_a_file_system_without_locks(tmp_path, monkeypatch, code):
     def refuse(*_):
         raise OSError(code, os.strerror(code))
 
-    monkeypatch.setattr(fcntl, "flock", refuse)
+    monkeypatch.setattr(pytest.importorskip("fcntl"), "flock", refuse)
     with pytest.raises(NoLocksError), locked(tmp_path / ".lock"):
         pass
     monkeypatch.undo()

@@ -1,7 +1,6 @@
 """Prepared videos are kept: computed once, by one process, whole or not at all."""
 
 import errno
-import fcntl
 import json
 import os
 import signal
@@ -258,7 +257,7 @@ def test_a_file_system_without_locks(cache, monkeypatch):
     def refuse(*_):
         raise OSError(errno.ENOLCK, "No locks available")
 
-    monkeypatch.setattr(fcntl, "flock", refuse)
+    monkeypatch.setattr(pytest.importorskip("fcntl"), "flock", refuse)
     with pytest.raises(CacheError, match=r"The file system of the cache .* has no locks: .* cache=DIR"):
         cache.get("key", lambda folder: {})
     (cache.root / "unfinished" / "dead").mkdir(parents=True)

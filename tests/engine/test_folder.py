@@ -1,7 +1,6 @@
 """Two commands never write to one folder."""
 
 import errno
-import fcntl
 import json
 import multiprocessing
 import os
@@ -58,7 +57,7 @@ def test_a_file_system_without_locks_is_named_and_used(tmp_path, monkeypatch):
     def refuse(*_):
         raise OSError(errno.ENOLCK, "No locks available")
 
-    monkeypatch.setattr(fcntl, "flock", refuse)
+    monkeypatch.setattr(pytest.importorskip("fcntl"), "flock", refuse)
     with pytest.warns(UserWarning, match="has no locks"), reserved(accelerator(), tmp_path / "a") as folder:
         assert folder == tmp_path / "a"
 
