@@ -207,13 +207,19 @@ def test_results_say_how_they_were_measured():
     assert "choice of views" in evaluated(top | {"views": []})
 
 
-@pytest.mark.parametrize("root", ["", "data.csv"])
-def test_card_and_page_say_if_the_training_data_were_synthetic(root):
-    amend("run/run.json", dataset=json.loads(Path("run/run.json").read_text())["dataset"] | {"root": root})
+@pytest.mark.parametrize(
+    ("recorded", "synthetic"),
+    [({"root": ""}, True), ({"root": "", "synthetic": False}, False), ({"root": "packed", "synthetic": True}, True)],
+)
+def test_card_and_page_say_if_the_training_data_were_synthetic(recorded, synthetic):
+    """Records of 0.1.0 tell only by the lack of a folder."""
+    dataset = json.loads(Path("run/run.json").read_text())["dataset"]
+    del dataset["synthetic"]
+    amend("run/run.json", dataset=dataset | recorded)
     run("push run shared")
-    assert ("synthetic, no patients" in card()) == (not root)
+    assert ("synthetic, no patients" in card()) == synthetic
     for folder in ("run", "shared"):
-        assert (SYNTHETIC in heading(described(), *purpose(Path(folder)))) == (not root)
+        assert (SYNTHETIC in heading(described(), *purpose(Path(folder)))) == synthetic
     amend("run/run.json", begun_from={"source": None})
     run("push run further")
     assert "no patients" not in card("further")

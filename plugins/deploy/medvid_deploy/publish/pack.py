@@ -22,6 +22,7 @@ from medvid_core.specs import Settings
 from medvid_deploy.publish import header, results
 from medvid_deploy.publish.bundle import CARD, MANIFEST, Manifest
 from medvid_deploy.publish.card import Facts, Statement, card
+from medvid_standard.report.rundata import is_synthetic
 
 
 def pack(run: Path, folder: Path, statement: Statement, evaluations: Sequence[Path], stated: Settings) -> None:
@@ -68,7 +69,7 @@ def pack(run: Path, folder: Path, statement: Statement, evaluations: Sequence[Pa
         statement=statement,
         dataset=data.get("name", ""),
         cases={part: int(count) for part, count in data.get("cases", {}).items()},
-        synthetic=data.get("root") == "",
+        synthetic=is_synthetic(data),
         results=[*results.of_run(loaded.home, record, own), *scored],
         requires=_requires(info),
         needs=needs,

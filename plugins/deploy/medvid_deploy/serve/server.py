@@ -22,6 +22,7 @@ from medvid_deploy.serve.guard import Guard
 from medvid_deploy.serve.limits import Limits
 from medvid_deploy.serve.trial import Trial
 from medvid_deploy.serve.workspace import UPLOADS, workspace
+from medvid_standard.report.rundata import is_synthetic
 
 
 def serve(run: Path, listener: socket.socket, limits: Limits, password: str, announcement: str) -> None:
@@ -60,7 +61,7 @@ def purpose(home: Path) -> tuple[str, bool]:
     if (home / MANIFEST).is_file():
         manifest = read_manifest(home, home)
         return manifest.intended_use, manifest.synthetic
-    return "", read_json(home / "run.json").get("dataset", {}).get("root") == ""
+    return "", is_synthetic(read_json(home / "run.json").get("dataset"))
 
 
 def _on_stop(handler: Any) -> None:
