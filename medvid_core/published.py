@@ -170,6 +170,7 @@ def _own(models: Sequence[ModelSpec], file: Path, source: str | None, header: Ma
     elif ours is not theirs:
         return Found(file, source, replace(weights, settings={}))
     known = {f"model.{item.name}" for item in fields(resolve(ours.config))}
+    known.discard("model.scan_backend")  # it suited the machine that the file was trained on
     clips = ours.card.weights and ours.inherits_clips
     settings = {key: v for key, v in weights.settings.items() if key in known or (clips and key.startswith("clip."))}
     return Found(file, source, replace(weights, settings=settings))

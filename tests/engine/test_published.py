@@ -12,7 +12,7 @@ import torch
 from safetensors.torch import save_file
 
 from medvid_core import Card, CheckpointError, ConfigError, ModelSpec, OutputSpec, Weights, create_model, load_model
-from medvid_core.models import sha256
+from medvid_core.models import model_spec, save_model, sha256
 from medvid_core.published import find
 from medvid_core.weights import MisfitError, downloads, load_strictly
 
@@ -163,3 +163,11 @@ def test_the_catalogue_tells_pages_from_files(theirs):
     assert theirs.download == "file of 1 MB, verified by checksum"
     assert replace(theirs, sha256="", megabytes=0).download == "file, unverified (no checksum)"
     assert replace(theirs, url="", page="https://example.org").download == "none: a web page, get the file by hand"
+
+
+def test_a_model_file_does_not_bring_the_scan_backend_of_its_machine(tmp_path):
+    mask = OutputSpec(name="mask", task="segmentation", classes=("a",))
+    save_model(create_model("vivim", outputs=[mask], preset="tiny", scan_backend="torch"), tmp_path / "a.safetensors")
+    brought = find([model_spec("vivim")], tmp_path / "a.safetensors").listed.settings
+    assert "model.widths" in brought
+    assert "model.scan_backend" not in brought

@@ -6,7 +6,6 @@ Only this machine can open the page, unless --host says otherwise. No clip and n
 from __future__ import annotations
 
 import argparse
-import importlib.metadata
 import importlib.util
 import ipaddress
 import os
