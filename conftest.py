@@ -59,6 +59,11 @@ def pytest_collection():
         gc.enable()
 
 
+def pytest_runtest_setup(item):
+    if os.name == "nt" and item.get_closest_marker("posix"):
+        pytest.skip("needs signals or resource usage, which Windows lacks")
+
+
 def pytest_collection_modifyitems(config, items):
     if hasattr(config, "workerinput"):  # under pytest -n
         items.sort(key=lambda item: [*map(item.nodeid.startswith, LONGEST), True].index(True))

@@ -56,6 +56,9 @@ class Child:
         if self.poll() is None:
             os.kill(self.pid, number)
 
+    def kill(self):
+        self.process.kill()
+
     def wait(self, timeout=PATIENCE_S):
         self.process.join(timeout)
         if self.returncode is None:
@@ -110,6 +113,8 @@ def _become(words, cwd, environment, files):
     os.environ.update(environment)
     for number, file in enumerate(files, 1):
         os.dup2(os.open(file, os.O_WRONLY), number)
+    if os.name == "nt":  # there, the streams of a console do not follow their descriptors
+        sys.stdout, sys.stderr = (os.fdopen(number, "w", 1, "utf-8", closefd=False) for number in (1, 2))
     sys.path[:0] = [cwd, *filter(None, environment.get("PYTHONPATH", "").split(os.pathsep))]
     torch.set_num_threads(int(environment["OMP_NUM_THREADS"]))
     torch.seed()  # else all children would draw the same numbers

@@ -11,6 +11,8 @@ import torch
 
 from medvid_scan import SpatioTemporalMixer
 
+pytestmark = pytest.mark.posix
+
 FOLDER = Path(__file__).parents[2] / "benchmarks"
 CPU = torch.device("cpu")
 

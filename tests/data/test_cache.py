@@ -342,6 +342,7 @@ def test_two_processes_never_compute_the_same(tmp_path, start):
     assert sorted((tmp_path / "log").read_text().split()) == keys
 
 
+@pytest.mark.posix
 def test_a_kill_in_the_middle_loses_one_at_most(tmp_path, start):
     keys = [f"{number:02d}key" for number in range(4)]
     worker = start(0.3, *keys)

@@ -49,9 +49,9 @@ def validated(medvid, forked, tmp_path_factory):
     deadline = time.monotonic() + 900
     while time.monotonic() < deadline and process.poll() is None and not (out / "fold1" / "metrics.jsonl").exists():
         time.sleep(0.005)
-    process.send_signal(signal.SIGKILL)
+    process.kill()
     _, errors = process.communicate(timeout=600)
-    assert process.returncode == -signal.SIGKILL, errors
+    assert process.returncode == -getattr(signal, "SIGKILL", signal.SIGTERM), errors
     assert has_finished(out / "fold0")
     assert not has_finished(out / "fold1")
     assert not (out / "cv.json").exists()

@@ -99,6 +99,7 @@ def assert_same_run(run, whole):
     assert json.loads((run / "run.json").read_text())["status"] == "done"
 
 
+@pytest.mark.posix
 def test_a_killed_run_goes_on_to_the_bit(medvid, whole, tmp_path, forked):
     """SIGKILL in the middle, then --resume: weights, moments, average, every loss and the table are the same."""
     out = tmp_path / "run"
@@ -111,6 +112,7 @@ def test_a_killed_run_goes_on_to_the_bit(medvid, whole, tmp_path, forked):
     assert_same_run(out, whole)
 
 
+@pytest.mark.posix
 def test_sigterm_stops_in_order_and_says_how_to_go_on(medvid, whole, tmp_path, forked):
     """What a cluster's scheduler sends: exit code 2, the state saved, the words to type."""
     out = tmp_path / "run"
