@@ -47,9 +47,9 @@ def surface_distances(predicted: Bools, annotated: Bools, spacing: tuple[float, 
     return _to_nearest(one, other), _to_nearest(other, one)
 
 
-def _outline(mask: Bools) -> npt.NDArray[np.intp]:
+def _outline(mask: Bools) -> Floats:
     """Return row and column of each pixel of the outline [P,2]."""
-    return np.argwhere(mask & ~ndimage.binary_erosion(mask))
+    return np.argwhere(mask & ~ndimage.binary_erosion(mask)).astype(np.float64)
 
 
 def _to_nearest(points: Floats, others: Floats) -> Floats:
