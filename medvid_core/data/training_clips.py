@@ -20,6 +20,7 @@ from medvid_core.data.batches import collate
 from medvid_core.data.cases import Batch, Case, Sample
 from medvid_core.data.loader import Augmentation, ClipPlan, load_sample
 from medvid_core.data.sampling import ClipItem, ClipKey, RankBatches, random_start, sample_rng, window
+from medvid_core.data.sharing import SharedList
 from medvid_core.errors import DataError, MedvidError
 from medvid_core.runtime.stopping import end_with_parent
 
@@ -41,7 +42,7 @@ class TrainingClips(Dataset[Sample]):
         augment: AugmentConfig,
         seed: int,
     ) -> None:
-        self.cases, self.items, self.clips, self.seed = cases, items, clips, seed
+        self.cases, self.items, self.clips, self.seed = SharedList(cases), SharedList(items), clips, seed
         self.augmentation = Augmentation.of(augment)
 
     def __getitem__(self, key: ClipKey) -> Sample:

@@ -22,7 +22,7 @@ from medvid_core.data.fingerprints import fingerprint
 from medvid_core.data.index import index_data, open_data
 from medvid_core.data.loader import ClipPlan
 from medvid_core.data.preparation import prepare_index
-from medvid_core.data.sampling import ClipKey, RankBatches, limited
+from medvid_core.data.sampling import ClipKey, IntArray, epoch_order, limited
 from medvid_core.data.training_clips import TrainingClips
 from medvid_core.errors import CheckpointError, ConfigError
 from medvid_core.io import checkpoint
@@ -55,7 +55,9 @@ class Clips(Dataset[Sample]):
         self._limit = limited(samples.items, self.cases, clip) if clip.max_numerosity and split == "train" else None
         self._unknown = _unknown_targets(self.cases, clip.frames)
         self._epoch: Tensor = torch.zeros((), dtype=torch.long).share_memory_()  # type: ignore[no-untyped-call]
-        self._keys: list[ClipKey] = []
+        self._order: tuple[int, IntArray] | None = None
+        samples.cases.pack()  # the user's loader may fork
+        samples.items.pack()
 
     @property
     def outputs(self) -> tuple[OutputSpec, ...]:
@@ -81,12 +83,17 @@ class Clips(Dataset[Sample]):
         if not -len(self) <= index < len(self):
             raise IndexError(f"There is no clip {index}: there are {len(self)}.")
         epoch, position = int(self._epoch), int(index) % len(self)
-        if self.split == "train" and (not self._keys or self._keys[0].epoch != epoch):
-            # as one batch: the order of an epoch does not depend on the size of its batches
-            seed, count = self._samples.seed, len(self)
-            (self._keys,) = RankBatches(seed, count, count, 1, 0, 1, epoch, epoch + 1, self._limit)
-        sample = self._samples.load(self._keys[position] if self._keys else ClipKey(epoch, position, position))
+        item = self._items_of(epoch)[position] if self.split == "train" else position
+        sample = self._samples.load(ClipKey(epoch, position, int(item)))
         return sample | {key: unknown | sample[key] for key, unknown in self._unknown.items()}
+
+    def _items_of(self, epoch: int) -> IntArray:
+        """Return the item numbers of an epoch, in an order that does not depend on the size of its batches."""
+        if self._order is None or self._order[0] != epoch:
+            seed = self._samples.seed
+            order = epoch_order(seed, epoch, len(self), len(self))[0]
+            self._order = epoch, order if self._limit is None else self._limit.items(seed, epoch)[order]
+        return self._order[1]
 
     def __repr__(self) -> str:
         clip, patients = self.info.trained_clip, len({case.group_id for case in self.cases})

@@ -1,0 +1,125 @@
+"""Hold a million cases: one copy for all loading processes, and no time lost to the garbage collector."""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import os
+import pickle
+from collections.abc import Iterable, Iterator, Sequence
+from multiprocessing import context, heap
+from typing import Any, SupportsIndex, TypeVar, overload
+
+import numpy as np
+
+T = TypeVar("T")
+
+FEWEST = 1000
+"""Shorter lists are copied to each process."""
+
+_BLOCK = 32
+"""Items that are packed together: they share their names and constants, and are unpacked in 0.2 ms."""
+
+_MANY_OBJECTS = 500_000
+
+
+class SharedList(list[T]):
+    """A list that loading processes read from shared memory, an item at a time. It must not change after they start.
+
+    A spawned process gets a read-only sequence instead of a copy. A forked one would copy every page in which it counts
+    a reference, so call `pack` before forking.
+    """
+
+    def __init__(self, items: Iterable[T] = ()) -> None:
+        super().__init__(items)
+        self._owner = os.getpid()
+        self._packed: _Packed[T] | None = None
+
+    def pack(self) -> None:
+        """Put the items into shared memory, unless they are there already or are few."""
+        if self._packed is None and len(self) >= FEWEST:
+            self._packed = _Packed.of(list(self))
+
+    @overload
+    def __getitem__(self, number: SupportsIndex) -> T: ...
+    @overload
+    def __getitem__(self, number: slice) -> list[T]: ...
+    def __getitem__(self, number: Any) -> Any:
+        if self._packed is None or os.getpid() == self._owner:
+            return super().__getitem__(number)
+        return self._packed[number]
+
+    def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[Any, ...]:
+        if context.get_spawning_popen() is not None:  # only then can memory be handed over
+            self.pack()
+            if self._packed is not None:
+                return _Packed, (self._packed.memory, self._packed.length)
+        return SharedList, (list(self),)
+
+
+class _Packed(Sequence[T]):
+    """Items in shared memory: the offsets of all blocks, then the blocks. They are pickled, but never stored.
+
+    The memory has no name in any folder, so nothing remains of a killed run. If ``/dev/shm`` is too small, as in many
+    containers, Python maps a temporary file instead.
+    """
+
+    def __init__(self, memory: heap.Arena, length: int) -> None:
+        self.memory, self.length = memory, length
+        self._bytes = np.frombuffer(memory.buffer, np.uint8)
+        self._offsets = np.frombuffer(memory.buffer, np.int64, -(-length // _BLOCK) + 1)
+        self._latest: tuple[int, list[T]] = -1, []
+
+    @staticmethod
+    def of(items: list[T]) -> _Packed[T]:
+        """Pack some items."""
+        with collector_paused():
+            blocks = [pickle.dumps(items[first : first + _BLOCK], -1) for first in range(0, len(items), _BLOCK)]
+        offsets = np.cumsum([8 * (len(blocks) + 1), *map(len, blocks)], dtype=np.int64)
+        memory = heap.Arena(int(offsets[-1]))  # as behind multiprocessing.RawArray, which cannot be made while spawning
+        for block in (offsets.tobytes(), *blocks):
+            memory.buffer.write(block)
+        return _Packed(memory, len(items))
+
+    def __len__(self) -> int:
+        return self.length
+
+    @overload
+    def __getitem__(self, number: int) -> T: ...
+    @overload
+    def __getitem__(self, number: slice) -> list[T]: ...
+    def __getitem__(self, number: int | slice) -> T | list[T]:
+        if isinstance(number, slice):
+            return [self[each] for each in range(self.length)[number]]
+        block, place = divmod(range(self.length)[number], _BLOCK)
+        latest = self._latest
+        if latest[0] != block:
+            latest = self._latest = (
+                block,
+                pickle.loads(self._bytes[self._offsets[block] : self._offsets[block + 1]].data),
+            )
+        return latest[1][place]
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        if context.get_spawning_popen() is None:
+            return SharedList, (list(self),)
+        return _Packed, (self.memory, self.length)
+
+
+@contextlib.contextmanager
+def collector_paused() -> Iterator[None]:
+    """Make many lasting objects without the collector of cycles, which would walk over all of them again and again.
+
+    If they are very many, it ignores them afterwards, too, as does that of a forked process. They are still freed when
+    nothing refers to them.
+    """
+    if not gc.isenabled():
+        yield
+        return
+    gc.disable()
+    try:
+        yield
+    finally:
+        if gc.get_count()[0] > _MANY_OBJECTS:
+            gc.freeze()
+        gc.enable()

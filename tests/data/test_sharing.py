@@ -1,0 +1,78 @@
+"""Loading processes read long lists of cases from shared memory."""
+
+import copy
+import gc
+import multiprocessing
+import pickle
+from multiprocessing.reduction import ForkingPickler
+
+import pytest
+
+from medvid_core.data.cases import Case, Source, Stamps
+from medvid_core.data.notes import Remark
+from medvid_core.data.sharing import FEWEST, SharedList, collector_paused
+
+PLACES = (0, 31, 32, 777, FEWEST + 4, -1, slice(30, 35))
+
+
+def cases(count=FEWEST + 5):
+    return [
+        Case(
+            case_id=f"clip-{number}",
+            group_id=f"patient-{number // 2}",
+            frames=2,
+            streams={"video": Source(reader="video", paths=(f"{number}.mp4",))},
+            targets={"ef": number / 7},
+            times_s=Stamps((0.0, 0.1), 25.0),
+            notes=(Remark("só"),),
+        )
+        for number in range(count)
+    ]
+
+
+def look(shared, pipe):
+    try:
+        shared[len(shared)]
+    except IndexError:
+        pipe.send((isinstance(shared, list), len(shared), [shared[place] for place in PLACES]))
+
+
+@pytest.mark.parametrize(
+    "method", [each for each in ("spawn", "fork") if each in multiprocessing.get_all_start_methods()]
+)
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_another_process_reads_the_same_cases_from_shared_memory(method):
+    own, context = cases(), multiprocessing.get_context(method)
+    shared = SharedList(own)
+    if method == "fork":
+        shared.pack()
+        shared[0] = None  # what the child finds here cannot have come from its copy of the list
+    ours, theirs = context.Pipe()
+    process = context.Process(target=look, args=(shared, theirs))
+    process.start()
+    theirs.close()
+    is_list, length, found = ours.recv()
+    process.join()
+    assert (is_list, length, found) == (method == "fork", len(own), [own[place] for place in PLACES])
+    assert found[0].times_s.header_fps == 25.0
+    assert type(found[0].notes[0]) is Remark
+
+
+def test_anywhere_else_it_is_a_list():
+    own = cases()
+    shared = SharedList(own)
+    shared.pack()
+    assert shared[5] is own[5]
+    assert pickle.loads(ForkingPickler.dumps(shared)) == copy.deepcopy(shared) == shared == own
+
+
+def test_the_collector_runs_again_after_an_error_unless_it_was_off():
+    @collector_paused()
+    def fail():
+        with collector_paused():
+            pass
+        raise KeyError(gc.isenabled())
+
+    with pytest.raises(KeyError, match="False"):
+        fail()
+    assert gc.isenabled()
