@@ -171,7 +171,9 @@ def resize_stream(stream: tv_tensors.TVTensor, size: Sequence[int]) -> tv_tensor
 
 def resize_frames(frames: Array, size: Sequence[int]) -> tv_tensors.TVTensor:
     """Resize uint8 frames [T,H,W,3] as `resize` does, to a video [T,3,h,w]."""
-    return resize_stream(to_video(np.ascontiguousarray(frames)), size)
+    pixels = torch.from_numpy(np.require(frames, requirements="CW"))
+    # with the channels last, as decoded: separating them first takes longer than resizing
+    return tv_tensors.Video(VF.resize_image(pixels.permute(0, 3, 1, 2), list(size), antialias=True).contiguous())
 
 
 class CropAndResize(torch.nn.Module):

@@ -190,6 +190,11 @@ class _Kept:
     def __init__(self) -> None:
         self.cursors: list[Cursor] = []
 
+    def __del__(self) -> None:
+        """Close them when the thread ends: left to the garbage collector, they could outlive a fork."""
+        for cursor in self.cursors:
+            cursor.close()
+
 
 _thread, _threads, _lock = threading.local(), weakref.WeakSet[_Kept](), threading.RLock()
 

@@ -1,30 +1,50 @@
-"""Keep pydicom from quoting what it reads in warnings and logs."""
+"""Keep pydicom from quoting what it reads in warnings and logs, in the reading thread only and without a lock."""
 
 from __future__ import annotations
 
 import functools
 import importlib
 import logging
+import sys
 import threading
 import warnings
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from typing import Any, cast
 
 
-class _Hush(logging.Filter):
-    """Drops log records of threads that are reading."""
+class _Reading(threading.local):
+    """For each open block of this thread, the lists of warning filters to which it added one."""
 
     def __init__(self) -> None:
-        super().__init__()
-        self.threads: list[int] = []  # once for each nested block
-
-    def filter(self, record: logging.LogRecord) -> bool:
-        return threading.get_ident() not in self.threads
+        self.blocks: list[list[list[Any]]] = []
 
 
-_hush = _Hush()
-_alone = threading.RLock()
-"""Warnings are suppressed for all threads at once, so only one thread may read a header at a time."""
+class _WhileReading:
+    """Takes the place of a warning filter's regular expression: `warnings.catch_warnings` is not thread-safe."""
+
+    pattern = "(?!)"  # for libraries that copy the filters to other processes
+
+    def match(self, text: str) -> bool:
+        return bool(_reading.blocks)
+
+
+_reading = _Reading()
+_IGNORE = ("ignore", _WhileReading(), Warning, None, 0)
+
+
+def _ignore_warnings() -> None:
+    """Put the filter before all others until this thread's innermost block ends."""
+    filters = cast(list[Any], warnings.filters)
+    filters.insert(0, _IGNORE)
+    _reading.blocks[-1].append(filters)
+
+
+def _is_logged(record: logging.LogRecord) -> bool:
+    """Drop the records of a reading thread. pydicom logs before it warns; another thread may have set filters since."""
+    if _reading.blocks and _IGNORE not in warnings.filters[:1]:
+        _ignore_warnings()
+    return not _reading.blocks
 
 
 @functools.cache
@@ -33,17 +53,22 @@ def _hush_pydicom() -> None:
     importlib.import_module("pydicom.pixels.decoders")  # its loggers exist once it is imported
     for name in list(logging.Logger.manager.loggerDict):
         if name.split(".")[0] == "pydicom":
-            logging.getLogger(name).addFilter(_hush)
+            logging.getLogger(name).addFilter(_is_logged)
 
 
 @contextmanager
 def silent() -> Iterator[None]:
     """Suppress pydicom's warnings and log records: they quote values, which may be names."""
     _hush_pydicom()
-    with _alone, warnings.catch_warnings():
-        warnings.simplefilter("ignore")
-        _hush.threads.append(threading.get_ident())
-        try:
+    _reading.blocks.append([])
+    try:
+        if getattr(sys.flags, "context_aware_warnings", False):  # from Python 3.14, each thread may have its filters
+            with warnings.catch_warnings(action="ignore"):
+                yield
+        else:
+            _ignore_warnings()
             yield
-        finally:
-            _hush.threads.remove(threading.get_ident())
+    finally:
+        for filters in _reading.blocks.pop():
+            with suppress(ValueError):  # the filters were reset
+                filters.remove(_IGNORE)

@@ -732,3 +732,23 @@ def test_stress_echo_is_one_patient(column, classes):
     assert len(late.times_s) == late.frames == 15
     assert late.fps == pytest.approx(14 / late.times_s[-1])
     assert "Stress00001" not in repr(found)
+
+
+def test_a_reading_thread_silences_its_own_warnings_only_and_blocks_no_other(tmp_path):
+    from concurrent.futures import ThreadPoolExecutor
+
+    from pydicom.misc import warn_and_log
+
+    path = write(tmp_path / "a.dcm", np.full((2, 8, 8), 7, np.uint8))
+    dicom.probe(str(path))  # imports may add filters
+    before, block = list(warnings.filters), dicom.silent()
+    with ThreadPoolExecutor(1) as other:
+        other.submit(block.__enter__).result()
+        assert (dicom.read(str(path), [1]) == 7).all()
+        with warnings.catch_warnings(record=True) as shown:
+            warnings.simplefilter("always")
+            other.submit(warn_and_log, NAME).result()
+            warnings.warn("of the main thread", stacklevel=1)
+            other.submit(block.__exit__, None, None, None).result()
+    assert [str(each.message) for each in shown] == ["of the main thread"]
+    assert warnings.filters == before
