@@ -145,8 +145,15 @@ class Outputs:
             if output.scale:
                 raw = found[output.name]
                 raw = raw.float() if raw.dtype.itemsize < 4 else raw  # of mixed precision
-                found[output.name] = raw.new_tensor(output.center) + raw.new_tensor(output.scale) * raw
+                found[output.name] = _filled(output.center, raw) + _filled(output.scale, raw) * raw
         return found
+
+
+def _filled(numbers: Sequence[float], like: Tensor) -> Tensor:
+    """Return a few numbers as a vector on a tensor's device. Unlike a copy from the host, this waits for no GPU."""
+    import torch
+
+    return torch.stack([like.new_full((), number) for number in numbers])
 
 
 def output_specs(outputs: Any) -> tuple[OutputSpec, ...]:

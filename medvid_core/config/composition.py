@@ -2,9 +2,9 @@
 
 Precedence, lowest first: core defaults, the model's clip and recipe, preset, the model's settings for its built-in data
 set, data set, the preset's clip size, what the model's settings imply, ``--weights``, the plan of ``preset=auto``,
-``--config file.yaml``, ``key=value``. Each value remembers which of these it came from. Nothing in a configuration is
-ever executed or looked up. Where people write ``${``, they expect an expression, so it is refused unless it is marked
-as text or is part of an existing path; from any other source it is plain text.
+``accelerate launch``, ``--config file.yaml``, ``key=value``. Each value remembers which of these it came from. Nothing
+in a configuration is ever executed or looked up. Where people write ``${``, they expect an expression, so it is refused
+unless it is marked as text or is part of an existing path; from any other source it is plain text.
 """
 
 from __future__ import annotations

@@ -10,6 +10,7 @@ from typing import Any
 from medvid_core.config.parsing import is_complete, parse_overrides, read_config_file
 from medvid_core.config.settings import AUGMENT_PRESETS, AugmentConfig, check_setting
 from medvid_core.errors import ConfigError
+from medvid_core.runtime.launcher import LAUNCHER, launcher_settings
 from medvid_core.specs import Settings
 
 
@@ -59,8 +60,12 @@ def user_settings(overrides: Sequence[str], config_file: Path | None) -> dict[st
 
 
 def user_layers(overrides: Sequence[str], config_file: Path | None) -> Layers:
-    """Return the settings of the file, overridden by ``key=value`` words."""
+    """Return the launcher's settings, overridden by the file, overridden by ``key=value`` words.
+
+    Only training refuses to override the launcher's: see `check_launcher`.
+    """
     user = Layers()
+    user.add(launcher_settings(), LAUNCHER)
     if config_file is not None:
         user.add(read_config_file(config_file), str(config_file))
     words = parse_overrides(overrides)

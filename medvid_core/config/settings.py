@@ -350,6 +350,10 @@ class TrainConfig:
         batch_size: clips per optimiser step, over all processes; ``auto``: as many as fit into memory.
         accumulate: number of parts each process splits its share of the batch into, to fit its memory.
         precision: ``no`` (float32), ``bf16`` or ``fp16``.
+        tf32: whether training steps on a CUDA GPU round the factors of float32 products to TF32; None: as PyTorch has
+            it, which is in convolutions but not in matrix products.
+        cudnn_benchmark: whether training steps let cuDNN time its kernels and take the fastest; None: as PyTorch has
+            it, which is off.
         compile: whether training runs the network through ``torch.compile``.
         checkpointing: gradient checkpointing: saves memory by recomputing activations in the backward pass.
         shard: whether weights, gradients and the optimiser's state are divided among the processes (FSDP2).
@@ -383,6 +387,8 @@ class TrainConfig:
     trackers: tuple[str, ...] = ()
     minutes: float | None = None
     calibrate: bool = False
+    tf32: bool | None = None
+    cudnn_benchmark: bool | None = None
 
     def __post_init__(self) -> None:
         check_setting(self.minutes is None or 0 < self.minutes < math.inf, "train.minutes", self.minutes, "above 0")

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from medvid_core.data.cases import Batch, Sample
+from medvid_core.runtime.transfers import keep_original
 
 
 def collate(samples: Sequence[Sample]) -> Batch:
@@ -46,7 +47,8 @@ def _moved(value: Any, device: torch.device) -> Any:
     if isinstance(value, Tensor):
         if device.type == "mps" and value.dtype == torch.float64:
             value = value.float()
-        return value.to(device, non_blocking=True)
+        moved = value.to(device, non_blocking=True)
+        return keep_original(moved, value) if value.ndim <= 2 or not value.is_floating_point() else moved
     if isinstance(value, dict):
         return to_device(value, device)
     return [_moved(item, device) for item in value] if isinstance(value, list) else value

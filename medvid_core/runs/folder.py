@@ -12,11 +12,12 @@ from pathlib import Path
 from typing import Any, TypeVar, cast
 
 from accelerate import Accelerator
-from accelerate.utils import broadcast_object_list
+from torch import distributed
 
 from medvid_core.errors import DataError, MedvidError, quoted
 from medvid_core.io.files import NoLocksError, holder, locked, remove_torn
 from medvid_core.runs.stored import StoredRun
+from medvid_core.runtime.processes import host_group
 
 T = TypeVar("T")
 
@@ -58,7 +59,7 @@ def from_main(front: Accelerator, find: Callable[[], T]) -> T:
         except MedvidError as error:
             answer[0] = error
     if front.num_processes > 1:
-        broadcast_object_list(answer)
+        distributed.broadcast_object_list(answer, src=0, group=host_group())
     if isinstance(answer[0], MedvidError):
         raise answer[0]
     return cast(T, answer[0])

@@ -20,8 +20,17 @@ def wanted_device() -> str:
     name = os.environ.get(DEVICE, "").strip().lower() or "auto"
     if not re.fullmatch(r"auto|cpu|mps|cuda(:[0-9]+)?", name):
         raise ConfigError(f"Give --device one of auto, cpu, cuda, cuda:N or mps, not {os.environ[DEVICE]!r}.")
-    if os.environ.get("ACCELERATE_USE_CPU", "").lower() not in ("1", "y", "yes", "t", "true", "on"):
+    if not _launched_on_cpu():
         return name
     if name not in ("auto", "cpu"):
         raise ConfigError(f"Unset ACCELERATE_USE_CPU, or leave out --device {name}: they contradict each other.")
     return "cpu"
+
+
+def device_origin() -> str:
+    """Return who has chosen the device, for the record."""
+    return "accelerate launch" if _launched_on_cpu() else "default" if wanted_device() == "auto" else "--device"
+
+
+def _launched_on_cpu() -> bool:
+    return os.environ.get("ACCELERATE_USE_CPU", "").lower() in ("1", "y", "yes", "t", "true", "on")

@@ -3,25 +3,21 @@
 from __future__ import annotations
 
 import atexit
-import datetime
 import os
 from collections.abc import Mapping
 from types import SimpleNamespace
 from typing import Any, Protocol, TypeVar, cast
 
 import torch
-from accelerate import Accelerator
 from accelerate.state import AcceleratorState, PartialState
 from torch import distributed, nn
 
 from medvid_core.errors import ConfigError, counted
 from medvid_core.runtime.device_choice import wanted_device
 from medvid_core.runtime.nvidia import cuda_works, unusable_card
+from medvid_core.runtime.processes import PATIENCE, Accelerator, host_group, leave_groups
 
 T = TypeVar("T")
-
-_PATIENCE = datetime.timedelta(days=7)
-"""How long a process waits for another that is still working on its share: long videos take hours."""
 
 
 def accelerator(precision: str = "no") -> Accelerator:
@@ -49,8 +45,8 @@ def accelerator(precision: str = "no") -> Accelerator:
     if alone and earlier is not None and (earlier.type != "cpu") != gpu:
         AcceleratorState._reset_state(reset_partial_state=True)
     front = Accelerator(cpu=not gpu, mixed_precision=precision)
-    atexit.unregister(_leave_group)
-    atexit.register(_leave_group)
+    atexit.unregister(leave_groups)
+    atexit.register(leave_groups)
     return front
 
 
@@ -89,15 +85,12 @@ def require_device(name: str) -> None:
         raise ConfigError(f"Use another --device: this PyTorch has no kernels for {name}. {unusable_card()}".strip())
 
 
-def _leave_group() -> None:
-    """Leave the group of processes; gloo's threads, if left running, abort the interpreter at exit."""
-    if distributed.is_available() and distributed.is_initialized():
-        distributed.destroy_process_group()
-
-
 def waiting_group(processes: int) -> Any:
     """Return a group of all processes in which one may wait very long for another; None for a single one."""
-    return distributed.new_group(backend="gloo", timeout=_PATIENCE) if processes > 1 else None
+    if processes == 1:
+        return None
+    distributed.all_reduce(torch.zeros(1, device="cpu"), group=host_group())  # making a group has a time limit too
+    return distributed.new_group(backend="gloo", timeout=PATIENCE)
 
 
 def gathered(own: Mapping[str, T], processes: int, group: Any) -> dict[str, T]:

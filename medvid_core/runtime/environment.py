@@ -19,6 +19,7 @@ from typing import Any
 import torch
 
 from medvid_core.plugins import Registry
+from medvid_core.runtime.device_choice import device_origin
 
 LIBRARIES = (
     "torch",
@@ -70,6 +71,7 @@ def environment(registry: Registry, device: torch.device, processes: int) -> dic
         "hardware": {
             "device": torch.cuda.get_device_name(device) if device.type == "cuda" else platform.machine(),
             "device_type": device.type,
+            "device_origin": device_origin(),
             "cpus": os.cpu_count(),
             "threads": torch.get_num_threads(),
             "processes": processes,

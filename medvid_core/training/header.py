@@ -8,6 +8,7 @@ from typing import Any
 from medvid_core.errors import counted
 from medvid_core.plan import plan_lines
 from medvid_core.runs.header import prepare_lines, scan_lines, weights_lines
+from medvid_core.runtime.launcher import LAUNCHER
 
 
 def header_lines(record: Mapping[str, Any]) -> list[str]:
@@ -16,6 +17,7 @@ def header_lines(record: Mapping[str, Any]) -> list[str]:
     parts = ", ".join(f"{count} {part}" for part, count in data["cases"].items())
     precision = "float32" if record["precision"] == "no" else record["precision"]
     trained = "" if model.get("trainable", "all") == "all" else f": {model['trainable']}"
+    launched = [key for key, origin in (record.get("origins") or {}).items() if origin == LAUNCHER]
     return [
         f"model    {model['name']} {model['version']}, preset {record['preset']}, "
         f"{_large(model['parameters'])} parameters ({_large(model['trained_parameters'])} trained{trained})",
@@ -24,6 +26,7 @@ def header_lines(record: Mapping[str, Any]) -> list[str]:
         f"predicts {'; '.join(map(_predicted, data['outputs']))}",
         f"device   {hardware['device']} ({hardware['device_type']}), {counted(hardware['processes'], 'process')}, "
         f"{counted(hardware['threads'], 'thread')}, precision {precision}",
+        *([f"launcher {LAUNCHER} has set {', '.join(launched)}"] if launched else []),
         *scan_lines(record["scan"]),
         *plan_lines(record.get("plan")),
         *prepare_lines(record.get("preprocess")),

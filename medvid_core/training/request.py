@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from medvid_core import plugins
 from medvid_core.config.composition import Composed, chosen_model, compose, typed_for
-from medvid_core.config.layers import user_settings
+from medvid_core.config.layers import user_layers
 from medvid_core.config.parsing import is_complete
 from medvid_core.config.settings import AUTO_PRESET
 from medvid_core.config.yaml_text import as_word
@@ -20,6 +20,7 @@ from medvid_core.data.reuse import indexed_once
 from medvid_core.errors import CheckpointError, ConfigError, printable
 from medvid_core.plan import Choice, Plan, PlanRequest
 from medvid_core.runs.stored import StoredRun, for_run
+from medvid_core.runtime.launcher import check_launcher
 from medvid_core.specs import RANDOM, ModelSpec, Settings, Weights
 
 if TYPE_CHECKING:
@@ -187,7 +188,9 @@ class TrainingRequest:
         return chosen_model(plugins.registry(), self.model, self.settings, self.config)
 
     def _given(self) -> Settings:
-        return typed_for(self._model(), user_settings(self.settings, self.config))
+        user = user_layers(self.settings, self.config)
+        check_launcher(user.plain(), user.origin)
+        return typed_for(self._model(), user.plain())
 
     def _composed(self) -> tuple[Composed, Outset]:
         """Return all settings of the run, and what it starts from."""

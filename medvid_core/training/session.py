@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from accelerate import Accelerator
 from accelerate.utils import DistributedDataParallelKwargs
 from torch import Tensor, distributed, nn
 
@@ -29,6 +28,7 @@ from medvid_core.models.info import ModelInfo
 from medvid_core.plugins import Observers, Registry
 from medvid_core.runs.record import Run
 from medvid_core.runs.stored import StoredRun
+from medvid_core.runtime.processes import Accelerator
 from medvid_core.runtime.progress import Progress
 from medvid_core.runtime.stopping import StopRequest
 from medvid_core.specs import MetricSpec
@@ -90,6 +90,11 @@ class Session:
     def evaluated(self) -> nn.Module:
         """The network that is evaluated and kept: the moving average if there is one."""
         return self.network if self.average is None else self.average
+
+    @cached_property
+    def parameters(self) -> list[nn.Parameter]:
+        """The parameters of ``model``, listed once: walking through a large network takes as long as a small step."""
+        return list(self.model.parameters())
 
     @property
     def training_clips(self) -> ClipPlan:
@@ -200,7 +205,10 @@ class Strategy:
     def whole(self, network: nn.Module) -> nn.Module:
         """Return the network, or its average, for each process to run alone, with the main one's batch statistics."""
         for buffer in network.buffers() if self.accelerator.num_processes > 1 else ():
-            distributed.broadcast(buffer, src=0)
+            shared = buffer.to(self.accelerator.device).contiguous()  # NCCL takes nothing else
+            distributed.broadcast(shared, src=0)
+            if shared is not buffer:
+                buffer.copy_(shared)
         return network
 
     def save_now(self, due: bool) -> bool:

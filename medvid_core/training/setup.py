@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
-from accelerate import Accelerator
 from torch import nn
 
 from medvid_core.config.composition import Composed
@@ -36,6 +35,7 @@ from medvid_core.runs.stored import FORMAT, StoredRun, initial_weights
 from medvid_core.runtime import devices
 from medvid_core.runtime.environment import command, environment, now
 from medvid_core.runtime.nvidia import card_lines
+from medvid_core.runtime.processes import Accelerator
 from medvid_core.runtime.progress import Progress
 from medvid_core.specs import TrackerSpec, check_tasks, resolve
 from medvid_core.training.advice import on_data, on_training
@@ -93,6 +93,7 @@ def open_session(start: Start) -> Session:
         session.run.update(base=dataclasses.asdict(session.base))
     for line in session.notes:
         session.note(line)
+    accelerator.wait_for_everyone()
     session.model = session.strategy.prepare()
     if session.state.scaler and accelerator.scaler is not None:
         accelerator.scaler.load_state_dict(session.state.scaler)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import zlib
 from collections.abc import Mapping, Sequence
 from typing import Any, cast
 
@@ -15,8 +16,10 @@ from torch import Tensor, nn
 from medvid_core.contract import check_logits, check_parts, given, mapping_of
 from medvid_core.data.batches import without
 from medvid_core.data.cases import Batch
-from medvid_core.errors import DataError, MedvidError
-from medvid_core.training.optim import average_decay, update_average
+from medvid_core.errors import DataError, MedvidError, PluginError
+from medvid_core.runtime.kernels import cuda_kernels
+from medvid_core.runtime.transfers import send
+from medvid_core.training.optim import average_decay, total_norm, update_average
 from medvid_core.training.resume import begin_with
 from medvid_core.training.session import Session
 
@@ -37,9 +40,9 @@ def train_step(session: Session, micro_batches: list[Batch], lr: float, stop: bo
     for group in session.optimizer.param_groups:
         group["lr"] = lr * group["lr_scale"]
     usable, counts, stop_requested = _agree(session, micro_batches, stop)
-    values = _add_gradients(session, usable, micro_batches, counts)
-    limit = config.optimizer.clip_norm or math.inf
-    values["grad_norm"] = float(session.accelerator.clip_grad_norm_(session.model.parameters(), limit))
+    with cuda_kernels(config.train.tf32, config.train.cudnn_benchmark):
+        means = _add_gradients(session, usable, micro_batches, counts)
+    values = _read(session, means, list(counts), _gradient_norm(session))
     _require_finite(session, values, micro_batches)
     session.optimizer.step()
     session.optimizer.zero_grad()
@@ -52,23 +55,60 @@ def train_step(session: Session, micro_batches: list[Batch], lr: float, stop: bo
 
 def _add_gradients(
     session: Session, usable: Sequence[Batch | None], loaded: Sequence[Batch], counts: Mapping[str, Tensor]
-) -> dict[str, float]:
-    """Pass each micro-batch forward and backward; return the loss over all processes, with its parts if several."""
+) -> dict[str, Tensor]:
+    """Pass each micro-batch forward and backward; return this process's share of each part of the loss."""
     accelerator, seed = session.accelerator, session.composed.config.seed
     sums: dict[str, Tensor] = {}
     for micro, (batch, whole) in enumerate(zip(usable, loaded, strict=True)):
-        torch.manual_seed(step_seed(seed, session.state.step, micro, accelerator.process_index))
+        _seed(step_seed(seed, session.state.step, micro, accelerator.process_index), accelerator.device)
         with contextlib.nullcontext() if micro == len(loaded) - 1 else accelerator.no_sync(session.model):
             parts = _parts(session, batch, counts) if batch is not None else _nothing(session, whole, counts)
-            means = {name: part / counts[name].clamp(min=1) for name, part in parts.items()}
+            means = {name: part / counts[name] for name, part in parts.items()}
             # processes average their gradients, while the counts already span them all
             session.strategy.backward(torch.stack(list(means.values())).sum() * accelerator.num_processes)
         if batch is None:  # not earlier: the backward pass may repeat parts of the forward one
             session.model.train()
         for name, value in means.items():
-            sums[name] = sums.get(name, torch.zeros_like(value)) + value.detach()
-    totals = {name: float(value) for name, value in accelerator.reduce(sums, "sum").items()}
-    return {"loss": sum(totals.values()), **(totals if len(totals) > 1 else {})}
+            sums[name] = sums[name] + value.detach() if name in sums else value.detach()
+    return sums
+
+
+def _seed(seed: int, device: torch.device) -> None:
+    """Seed the host and the device. `torch.manual_seed` also formats a traceback for each kind of GPU not in use."""
+    torch.default_generator.manual_seed(seed)
+    if device.type == "cuda":
+        torch.cuda.manual_seed_all(seed)
+    elif device.type != "cpu":
+        torch.manual_seed(seed)
+
+
+def _gradient_norm(session: Session) -> Tensor:
+    """Return the norm of all gradients, and clip them if ``optimizer.clip_norm`` asks for that."""
+    config, accelerator = session.composed.config, session.accelerator
+    if config.optimizer.clip_norm or config.train.shard:
+        norm = accelerator.clip_grad_norm_(session.parameters, config.optimizer.clip_norm or math.inf)
+        return cast(Tensor, norm.full_tensor() if hasattr(norm, "full_tensor") else norm)
+    accelerator.unscale_gradients()
+    return total_norm([weight.grad for weight in session.parameters if weight.grad is not None])
+
+
+def _read(session: Session, means: Mapping[str, Tensor], names: Sequence[str], norm: Tensor) -> dict[str, float]:
+    """Return the loss over all processes, its parts if there are several, and the gradient's norm.
+
+    This is the one place where a step waits for the GPU.
+    """
+    zero = torch.zeros((), device=session.accelerator.device)
+    shares = torch.stack([means.get(name, zero) for name in names])
+    *summed, length = torch.cat([_summed(session, shares), send(norm, shares.device)[None]]).tolist()
+    found = dict(zip(names, summed, strict=True))
+    totals = {name: found[name] for name in (*means, *(name for name in names if found[name]))}
+    return {"loss": sum(totals.values()), **(totals if len(totals) > 1 else {}), "grad_norm": length}
+
+
+def _summed(session: Session, numbers: Tensor) -> Tensor:
+    """Return the sums over all processes of numbers on the device."""
+    accelerator = session.accelerator
+    return numbers if accelerator.num_processes == 1 else cast(Tensor, accelerator.reduce(numbers.float(), "sum"))
 
 
 def _require_finite(session: Session, values: Mapping[str, float], micro_batches: Sequence[Batch]) -> None:
@@ -112,8 +152,8 @@ def _agree(
     """Let all processes leave out the clips of the same damaged cases.
 
     Returns:
-        What is left of each micro-batch, None for nothing; the loss counts over all micro-batches and processes; and
-        whether any process was asked to stop.
+        What is left of each micro-batch, None for nothing; the loss counts over all micro-batches and processes, at
+        least 1; and whether any process was asked to stop.
     """
     damaged = session.state.damaged
     usable = [without(batch, damaged) for batch in micro_batches]
@@ -123,29 +163,39 @@ def _agree(
         for name, problem in zip(batch["case_id"], batch["problem"], strict=True)
         if problem and name not in damaged
     }
+    own = _own_counts(session, usable, micro_batches)
+    accelerator, mark = session.accelerator, zlib.crc32(repr(sorted(own)).encode())
     with session.stop.waiting():  # for the slowest process to load its clips
-        counts, flags = _total_counts(session, usable, micro_batches, [stop, bool(found)])
-    if flags[1]:
+        stopping, unreadable, highest, lowest = accelerator.largest([int(stop), len(found), mark, -mark])
+    if unreadable:
         _leave_out(session, found)
         usable = [without(batch, damaged) for batch in micro_batches]
-        counts, _ = _total_counts(session, usable, micro_batches, flags)
-    return usable, counts, flags[0]
+        own = _own_counts(session, usable, micro_batches)
+    # a loss may name a part only in batches that have labels for it
+    same = highest == -lowest and not unreadable
+    names = sorted(own if same else {name for each in accelerator.of_everyone(list(own)) for name in each})
+    zero = torch.zeros((), device=accelerator.device)
+    counts = _summed(session, torch.stack([own.get(name, zero) for name in names] or [zero])).clamp(min=1)
+    return usable, dict(zip(names, counts.unbind(), strict=False)), bool(stopping)
 
 
-def _total_counts(
-    session: Session, usable: Sequence[Batch | None], loaded: Sequence[Batch], flags: Sequence[bool]
-) -> tuple[dict[str, Tensor], list[bool]]:
-    """Sum the loss counts over micro-batches and processes; return for each flag whether any process set it."""
+def _own_counts(session: Session, usable: Sequence[Batch | None], loaded: Sequence[Batch]) -> dict[str, Tensor]:
+    """Sum the loss counts over this process's micro-batches, on the device, wherever the loss has made them.
+
+    Raises:
+        PluginError: they are not a dict of single numbers.
+    """
     total: dict[str, Tensor] = {}
+    whose = f"counts(batch) of the loss {session.composed.config.loss.name!r}"
     for batch, whole in zip(usable, loaded, strict=True):
         given = session.loss.counts(whole if batch is None else batch)
-        whose = f"counts(batch) of the loss {session.composed.config.loss.name!r}"
         for name, count in mapping_of(given, whose, "how many each part is averaged over, {'part': tensor []}").items():
-            counted = torch.zeros_like(count) if batch is None else count
-            total[name] = total.get(name, torch.zeros_like(count, dtype=torch.float32)) + counted
-    raised = torch.tensor([float(flag) for flag in flags], device=session.accelerator.device)
-    counts, raised = session.accelerator.reduce((total, raised), "sum")
-    return counts, [flag > 0 for flag in raised.tolist()]
+            number = send(count, session.accelerator.device, torch.float32)
+            if number.numel() != 1:
+                raise PluginError(f"{whose} returned {name!r} as {list(number.shape)}; it must be a scalar.")
+            number = number.new_zeros(()) if batch is None else number.reshape(())
+            total[name] = total[name] + number if name in total else number
+    return total
 
 
 def _leave_out(session: Session, found: Mapping[str, str]) -> None:
@@ -156,11 +206,7 @@ def _leave_out(session: Session, found: Mapping[str, str]) -> None:
     Raises:
         DataError: no training case is left.
     """
-    shares: list[Mapping[str, str]] = [found]
-    if session.accelerator.num_processes > 1:
-        shares = [{} for _ in range(session.accelerator.num_processes)]
-        torch.distributed.all_gather_object(shares, found)
-    damaged = session.state.damaged
+    shares, damaged = session.accelerator.of_everyone(found), session.state.damaged
     for name, problem in sorted({name: each for share in shares for name, each in share.items()}.items()):
         damaged[name] = problem
         session.note(f"left out {name} from step {session.state.step + 1} on: {problem}")

@@ -14,6 +14,7 @@ from medvid_core.runs.folder import refuse_run, reserved, run_folder
 from medvid_core.runs.record import Run
 from medvid_core.runtime import devices
 from medvid_core.runtime.environment import now
+from medvid_core.runtime.launcher import check_launcher
 from medvid_core.training.finish import finish
 from medvid_core.training.loop import train_loop
 from medvid_core.training.pretrained import start_of
@@ -48,6 +49,7 @@ def train(
     Raises:
         MedvidError: the data, the configuration or a checkpoint cannot be used.
     """
+    check_launcher(composed.settings, composed.origins.__getitem__)
     accelerator = devices.accelerator(composed.config.train.precision)
     wanted = resume or out or run_folder(composed.model.name, composed.dataset.name)
     with reserved(accelerator, wanted, new=not (resume or out), check=None if resume else refuse_run) as directory:

@@ -10,6 +10,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from medvid_core.errors import ConfigError
+from medvid_core.runtime import send
 from medvid_core.specs import OutputSpec
 from medvid_two_stream.config import TwoStreamLossConfig
 from medvid_two_stream.network.inputs import real_steps
@@ -54,7 +55,7 @@ class TwoStreamLoss:
 
     def _each(self, logits: Tensor, target: Tensor, frame_real: Tensor) -> Tensor:
         """Return the loss of every clip [B]."""
-        weights = logits.new_tensor(self.config.class_weights) if self.config.class_weights else None
+        weights = send(self.config.class_weights, logits.device, logits.dtype) if self.config.class_weights else None
         if logits.dim() == 2:
             return F.cross_entropy(logits, target, weights, reduction="none")
         real = real_steps(frame_real, logits.shape[1])

@@ -63,7 +63,7 @@ class ReconstructionLoss:
 
     def counts(self, batch: Batch) -> dict[str, Tensor]:
         """Return the number of clips."""
-        return {"error": batch["video"].new_tensor(len(batch["video"]))}
+        return {"error": batch["video"].new_full((), len(batch["video"]))}
 
     def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
         """Return the sum of their errors."""

@@ -11,6 +11,7 @@ from torch import Tensor
 from medvid_core.data import UNLABELLED, Batch
 from medvid_core.errors import ConfigError
 from medvid_core.losses import segmentation_output
+from medvid_core.runtime import send
 from medvid_core.specs import OutputSpec
 from medvid_standard.losses.config import CrossEntropyConfig, DiceCEConfig, DiceConfig
 
@@ -61,14 +62,13 @@ class CrossEntropy:
     def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
         """Return the summed cross-entropy."""
         logits, valid, mask = at_least_float32(outputs[self.name]), labelled_pixels(batch), batch["mask"]
+        weight = None if self.weights is None else send(self.weights, logits.device, logits.dtype)
         if logits.shape[2] == 1:
-            weight = None if self.weights is None else self.weights.to(logits)
             per_pixel = F.binary_cross_entropy_with_logits(
                 logits[:, :, 0], (mask == 1).to(logits), pos_weight=weight, reduction="none"
             )
             return {"cross_entropy": (per_pixel * valid).sum()}
         target = torch.where(valid, mask, UNLABELLED)
-        weight = None if self.weights is None else self.weights.to(logits)
         total = F.cross_entropy(
             logits.flatten(0, 1), target.flatten(0, 1), weight, ignore_index=UNLABELLED, reduction="sum"
         )

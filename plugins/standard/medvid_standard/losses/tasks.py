@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from medvid_core.data import Batch, Case
 from medvid_core.errors import ConfigError, DataError
+from medvid_core.runtime import send
 from medvid_core.specs import OutputSpec
 from medvid_standard.losses.config import ByTaskConfig
 from medvid_standard.losses.segmentation import at_least_float32
@@ -47,7 +48,8 @@ def standardised(values: Tensor, output: OutputSpec) -> Tensor:
     """Return regression values [B,D] standardised by the mean and standard deviation of the training cases."""
     if not output.scale:
         return values
-    return (values - values.new_tensor(output.center)) / values.new_tensor(output.scale)
+    center, scale = (send(each, values.device, values.dtype) for each in (output.center, output.scale))
+    return (values - center) / scale
 
 
 def top_k_mean(scores: Tensor, real: Tensor) -> Tensor:
@@ -201,7 +203,7 @@ class ByTask:
         return F.mse_loss(predicted, wanted, reduction="none")
 
     def _weights(self, like: Tensor) -> Tensor | None:
-        return like.new_tensor(self.config.class_weights) if self.config.class_weights else None
+        return send(self.config.class_weights, like.device, like.dtype) if self.config.class_weights else None
 
     def _frames(self, output: OutputSpec, predicted: Tensor, batch: Batch) -> dict[str, Tensor]:
         target, known = frame_target(batch, output.name)

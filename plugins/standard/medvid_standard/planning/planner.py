@@ -7,8 +7,6 @@ import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
-from accelerate.utils import broadcast_object_list
-
 from medvid_core.config import implied
 from medvid_core.errors import CheckpointError, ConfigError, counted
 from medvid_core.plan import Choice, Plan, PlanRequest
@@ -33,8 +31,7 @@ def make_plan(request: PlanRequest) -> Plan:
     config = request.draft.config
     front = accelerator(config.train.precision)
     plan = plan_for(request, survey(request.draft, request.folds), Machine.of(front, config.train.minutes))
-    shared: Plan = broadcast_object_list([plan])[0]
-    return shared
+    return front.of_everyone(plan)[0]
 
 
 def plan_for(request: PlanRequest, data: Survey, machine: Machine) -> Plan:
@@ -54,6 +51,7 @@ def plan_for(request: PlanRequest, data: Survey, machine: Machine) -> Plan:
         rules.exposure(chosen.patients) if _standardises(request, schedule) else None,
         rules.class_weights(data) if _weighs_classes(request, candidate) else None,
         _steps(schedule, patient=request.draft.config.train.patience > 0),
+        *(_on_cuda(machine) if machine.device == "cuda" and schedule.steps else ()),
     ]
     made = [_without(choice, schedule.fixed, request.given) for choice in choices if choice is not None]
     network = _network(request, candidate, options[: options.index(chosen)])
@@ -259,6 +257,16 @@ def _steps(schedule: Schedule, patient: bool) -> Choice:
     if not steps:
         what, why = "no training steps", limit
     return Choice("schedule", f"{what}, about {math.ceil(schedule.minutes)} min in all on {on}: {why}", settings)
+
+
+def _on_cuda(machine: Machine) -> Iterator[Choice]:
+    """Choose how a GPU computes. TF32 is left alone: under bf16, what stays in float32 needs all of its digits."""
+    if machine.bf16:
+        yield Choice("precision", "bf16 in training steps: this GPU has it", {"train.precision": "bf16"})
+    else:
+        yield Choice("precision", "float32: this GPU has no bf16", {"train.precision": "no"})
+    reason = "cuDNN times its convolutions and takes the fastest: all clips have one size"
+    yield Choice("kernels", reason, {"train.cudnn_benchmark": True})
 
 
 def _without(choice: Choice, fixed: Settings, given: Settings) -> Choice:

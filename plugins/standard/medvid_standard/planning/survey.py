@@ -85,12 +85,14 @@ class Machine:
         processes: that share each batch.
         cores: CPU threads of all processes together.
         minutes: the time budget.
+        bf16: whether the GPUs of all processes compute in bfloat16 without emulating it.
     """
 
     device: str
     processes: int
     cores: int
     minutes: float
+    bf16: bool = False
 
     @property
     def speed(self) -> float:
@@ -107,7 +109,10 @@ class Machine:
         """Describe the devices of this command."""
         device = front.device.type if front.device.type in MINUTES else "cuda"
         cores = torch.get_num_threads() * front.num_processes
-        return Machine(device=device, processes=front.num_processes, cores=cores, minutes=minutes or MINUTES[device])
+        own = front.device.type == "cuda" and torch.cuda.is_bf16_supported(including_emulation=False)
+        bf16 = own if front.num_processes == 1 else all(front.of_everyone(own))
+        minutes = minutes or MINUTES[device]
+        return Machine(device=device, processes=front.num_processes, cores=cores, minutes=minutes, bf16=bf16)
 
 
 def survey(draft: Composed, folds: int = 0) -> Survey:

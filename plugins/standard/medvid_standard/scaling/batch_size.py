@@ -12,7 +12,7 @@ from typing import Any
 
 import psutil
 import torch
-from accelerate.utils import convert_to_fp32, gather_object
+from accelerate.utils import convert_to_fp32
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
@@ -46,7 +46,7 @@ def largest_batch(session: Session) -> int:
         size *= 2
         if 2 * needed > room:  # not tried: on a CPU, the system would kill the process
             break
-    chosen: int = parts * min(gather_object([size]))
+    chosen: int = parts * min(accelerator.of_everyone(size))
     why = "not fit into memory" if 2 * chosen <= parts * most else f"leave fewer than {FEWEST_STEPS} steps in an epoch"
     session.notes.append(f"train.batch_size=auto chose {chosen}: twice as much would {why}")
     return chosen

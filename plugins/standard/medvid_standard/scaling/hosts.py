@@ -18,7 +18,6 @@ from pathlib import Path
 import psutil
 import torch
 from accelerate import Accelerator
-from accelerate.utils import gather_object
 
 from medvid_core.errors import ConfigError, MedvidError, counted, few, printable, quoted
 from medvid_core.plugins import registry
@@ -63,7 +62,7 @@ def together(arguments: Namespace) -> Iterator[None]:
     front = accelerator()
     asked = {name: str(value) for name, value in vars(arguments).items() if name != "run"}
     versions = {"torch": str(torch.__version__), **registry().distributions}
-    members: list[Member] = gather_object([Member(f"{socket.gethostname()} ({address})", versions | asked)])
+    members: list[Member] = front.of_everyone(Member(f"{socket.gethostname()} ({address})", versions | asked))
     if front.is_main_process:
         print(printable(f"runs on  {_spread(members)}"), file=sys.stderr)
     advice = _how_to_go_on(arguments)
@@ -157,7 +156,7 @@ def require_shared(front: Accelerator, folder: Path, option: str) -> None:
     deadline = time.monotonic() + VISIBLE_S
     while not marker.exists() and time.monotonic() < deadline:
         time.sleep(0.2)
-    apart = sorted(set(gather_object([] if marker.exists() else [socket.gethostname()])))
+    apart = sorted(set(front.of_everyone("" if marker.exists() else socket.gethostname())) - {""})
     if front.is_main_process:
         marker.unlink()
     if apart:

@@ -8,8 +8,10 @@ from argparse import Namespace
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 
-from medvid_core.errors import ConfigError, MedvidError
+from medvid_core.errors import MedvidError
 from medvid_standard.scaling.allocator import reuse_freed_memory
+
+_NO_TRAINING = ("evaluate", "predict", "stream", "explain", "calibrate", "features", "preprocess", "serve")
 
 
 @contextmanager
@@ -17,11 +19,11 @@ def launched(arguments: Namespace) -> Iterator[None]:
     """Run a command with all processes that the launcher started.
 
     Raises:
-        MedvidError: the launcher's settings cannot be used, a GPU's memory is full, or as `hosts.together`.
+        MedvidError: a GPU's memory is full, or as `hosts.together`.
     """
     if not getattr(arguments, "from_python", False):
         reuse_freed_memory()
-    _check_launcher()
+    _check_launcher(getattr(arguments, "command", ""))
     several = int(os.environ.get("WORLD_SIZE", "1")) > 1
     if several:
         from medvid_standard.scaling.hosts import together
@@ -37,14 +39,11 @@ def launched(arguments: Namespace) -> Iterator[None]:
         ) from error
 
 
-def _check_launcher() -> None:
-    """Refuse what ``accelerate launch`` would do behind a run's back, and say if processes were not joined."""
-    for name in ("FSDP", "DEEPSPEED", "MEGATRON_LM"):
-        if os.environ.get(f"ACCELERATE_USE_{name}", "").lower() == "true":
-            raise ConfigError(
-                f"accelerate launch is set to use {name}, which medvid can neither evaluate nor save. Start it with "
-                "--multi_gpu instead, and shard the network with train.shard=true."
-            )
+def _check_launcher(command: str) -> None:
+    """Say if the launcher's precision has no effect on this command, or if processes were not joined."""
+    half = os.environ.get("ACCELERATE_MIXED_PRECISION", "").lower() in ("bf16", "fp16")
+    if half and command in _NO_TRAINING and os.environ.get("RANK", "0") == "0":
+        print(f"note     {command} computes in float32: the launcher's precision is for training", file=sys.stderr)
     if {"WORLD_SIZE", "PMI_SIZE", "OMPI_COMM_WORLD_SIZE"} & os.environ.keys():
         return
     if {"ACCELERATE_DYNAMO_BACKEND", "MASTER_PORT"} <= os.environ.keys():

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from accelerate import FullyShardedDataParallelPlugin
 from accelerate.utils import fsdp2_prepare_model
-from torch import Tensor, distributed, nn
+from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor, distribute_tensor
 from torch.utils._pytree import tree_map_only
@@ -98,10 +98,9 @@ class Sharded(Tuned):
         self.used -= {name for name in self.unused if network.get_parameter(name).grad is None}
         super().backward(loss)
         if self.unused:
-            users = torch.tensor([name in self.used for name in self.unused], device=self.accelerator.device).int()
-            distributed.all_reduce(users)
-            for name, count in zip(self.unused, users.tolist(), strict=True):
-                if not count:
+            users = self.accelerator.largest([int(name in self.used) for name in self.unused])
+            for name, used in zip(self.unused, users, strict=True):
+                if not used:
                     network.get_parameter(name).grad = None
 
     def whole(self, network: nn.Module) -> nn.Module:
@@ -110,11 +109,12 @@ class Sharded(Tuned):
 
     def save_now(self, due: bool) -> bool:
         """Save as soon as any process's clock says so: all of them must take part."""
-        return bool(self.accelerator.reduce(torch.tensor(float(due), device=self.accelerator.device), "sum"))
+        return bool(self.accelerator.largest([int(due)])[0])
 
     def to_save(self) -> tuple[nn.Module, torch.optim.Optimizer, nn.Module | None]:
         """Gather everything, tensor by tensor, in the main process's CPU memory."""
         session = self.session
+        self.accelerator.wait_for_everyone()  # the main process may still be writing the best weights
         place = torch.device("cpu" if session.run.main else "meta")
         network = self._assembled(session.network, place)
         average = None if session.average is None else self._assembled(session.average, place)

@@ -7,6 +7,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from medvid_core.data import UNLABELLED
+from medvid_core.runtime import send
 
 RADIUS = 2
 """Largest distance, in pixels, of an edge pixel from the other side of the edge."""
@@ -32,7 +33,7 @@ def edges_by_sobel(mask: Tensor, classes: int) -> tuple[Tensor, Tensor]:
     A pixel is on an edge if the Sobel filters respond to the area of some class; border pixels are repeated outside the
     image. Near unlabelled pixels edges are unknown.
     """
-    kernel = torch.tensor([[1.0, 0, -1], [2, 0, -2], [1, 0, -1]], device=mask.device)
+    kernel = send([[1.0, 0, -1], [2, 0, -2], [1, 0, -1]], mask.device)
     filters = torch.stack([kernel, kernel.T])[:, None]
     edges = torch.zeros_like(mask, dtype=torch.bool)
     for number in range(classes):

@@ -10,9 +10,10 @@ from torch import Tensor, nn
 
 from medvid_core.data import UNLABELLED, Batch, Case
 from medvid_core.errors import ConfigError
+from medvid_core.runtime import on_host, send
 from medvid_vivim.losses.edges import edges_by_distance, edges_by_sobel
 from medvid_vivim.losses.regressor import Regressor
-from medvid_vivim.losses.structure import StructureLoss, edge_channels
+from medvid_vivim.losses.structure import StructureLoss, edge_channels, of_frames
 from medvid_vivim.network.vivim import EDGE_OUTPUT
 
 EDGE_WEIGHT, AFFINE_WEIGHT, ATTENTION_WEIGHT = 0.3, 0.3, 0.1
@@ -62,17 +63,17 @@ class EdgeLoss:
 
     def counts(self, batch: Batch) -> dict[str, Tensor]:
         """Return the counts of the structure loss, pixels with known edges, and frames."""
-        mask = batch["mask"][self.structure.supervised(batch)]
+        mask = of_frames(batch["mask"], self.structure.supervised_on_host(batch))
         known = self.edges(mask)[1].flatten(1).sum(1)
         found = {**self.structure.counts(batch), "edge": known.sum()}
         return found if self.regressor is None else {**found, "affine": (known > 0).sum()}
 
     def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
         """Return the sums of all parts; this also needs the logits ``edge`` [B,T,C,H,W]."""
-        frames = self.structure.supervised(batch)
-        mask, logits = batch["mask"][frames], outputs[EDGE_OUTPUT][frames].float()
+        frames = self.structure.supervised_on_host(batch)
+        mask, logits = of_frames(batch["mask"], frames), of_frames(outputs[EDGE_OUTPUT], frames).float()
         edges, known = self.edges(mask)
-        clips = frames.nonzero()[:, 0]
+        clips = send(frames.nonzero()[:, 0], mask.device)
         found = self.structure(outputs, batch)
         found["edge"] = EDGE_WEIGHT * balanced_entropy(self.edge_logit(logits), edges, known, clips, len(frames))
         if self.regressor is not None:
@@ -131,9 +132,9 @@ class ReleasedEdgeLoss(EdgeLoss):
 
     def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
         """As in `EdgeLoss`, plus the attention term."""
-        frames = self.structure.supervised(batch)
-        mask = batch["mask"][frames]
-        logits, edge = (outputs[name][frames].float() for name in (self.structure.output_name, EDGE_OUTPUT))
+        frames = self.structure.supervised_on_host(batch)
+        mask = of_frames(batch["mask"], frames)
+        logits, edge = (of_frames(outputs[name], frames).float() for name in (self.structure.output_name, EDGE_OUTPUT))
         target = torch.where(edge.detach() > ATTENTION_THRESHOLD, self.structure.targets(mask), 1.0)
         attention = self.structure.parts(logits, target, (mask != UNLABELLED)[:, None].float())
         weighted = {f"attention/{name}": ATTENTION_WEIGHT * total for name, total in attention.items()}
@@ -183,14 +184,15 @@ class PaperEdgeLoss(EdgeLoss):
         """Return the distance to the frame's own outlines, minus a small share of that to the first frame's."""
         predicted = logits.log_softmax(1)
         own = _distance(regressor, predicted, edges, known)
-        clips, positions = frames.nonzero().unbind(1)
-        first = (batch["frame_real"] & batch["mask_labelled"]).int().argmax(1)[clips]
-        others = positions != first
-        if not others.any():
+        clips, positions = on_host(frames).nonzero().unbind(1)
+        first = (on_host(batch["frame_real"]) & on_host(batch["mask_labelled"])).int().argmax(1)[clips]
+        later = (positions != first).nonzero()[:, 0]
+        if not len(later):
             return own
-        at_first, known_there = self.edges(batch["mask"][clips[others], first[others]])
-        apart = _distance(regressor, predicted[others], at_first, known_there & known[others])
-        return own.index_add(0, others.nonzero()[:, 0], apart, alpha=-FIRST_WEIGHT)
+        others, clips, first = send(torch.stack([later, clips[later], first[later]]), logits.device)
+        at_first, known_there = self.edges(batch["mask"][clips, first])
+        apart = _distance(regressor, predicted.index_select(0, others), at_first, known_there & known[others])
+        return own.index_add(0, others, apart, alpha=-FIRST_WEIGHT)
 
 
 def _distance(regressor: Regressor, predicted: Tensor, edges: Tensor, known: Tensor) -> Tensor:

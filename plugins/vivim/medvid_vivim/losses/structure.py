@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 from medvid_core.data import UNLABELLED, Batch, Case
 from medvid_core.errors import ConfigError
+from medvid_core.runtime import on_host, send
 from medvid_core.specs import OutputSpec
 from medvid_vivim.config import StructureLossConfig
 
@@ -75,16 +76,16 @@ class StructureLoss:
 
     def counts(self, batch: Batch) -> dict[str, Tensor]:
         """Numbers of labelled pixels (``bce``) and of frames with any (``iou``, and ``bce`` if it is weighted)."""
-        pixels = (batch["mask"] != UNLABELLED)[self.supervised(batch)].flatten(1).sum(1)
+        pixels = (of_frames(batch["mask"], self.supervised_on_host(batch)) != UNLABELLED).flatten(1).sum(1)
         frames = (pixels > 0).sum()
         return {"bce": frames if self.weighted else pixels.sum(), "iou": frames}
 
     def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
         """Sums of the two parts over the elements that `counts` counts; logits [B,T,K,H,W], mask [B,T,H,W]."""
-        frames = self.supervised(batch)
-        mask = batch["mask"][frames]
+        frames = self.supervised_on_host(batch)
+        mask = of_frames(batch["mask"], frames)
         # selecting, rather than multiplying by zero, keeps even non-finite values of other frames out
-        logits = self._binary(outputs[self.output_name][frames].float())
+        logits = self._binary(of_frames(outputs[self.output_name], frames).float())
         return self.parts(logits, self.targets(mask), (mask != UNLABELLED)[:, None].float())
 
     def parts(self, logits: Tensor, target: Tensor, valid: Tensor) -> dict[str, Tensor]:
@@ -105,11 +106,14 @@ class StructureLoss:
 
     def supervised(self, batch: Batch) -> Tensor:
         """Supervised frames, bool [B,T]; with ``frames: centre`` only the centre."""
-        real: Tensor = batch["frame_real"]
-        frames: Tensor = real & batch["mask_labelled"]
-        if self.centre_only:
-            frames = frames & _centre(real)
-        return frames
+        return self._supervised(batch["frame_real"], batch["mask_labelled"])
+
+    def supervised_on_host(self, batch: Batch) -> Tensor:
+        """As `supervised`, but on the host, for `of_frames`."""
+        return self._supervised(on_host(batch["frame_real"]), on_host(batch["mask_labelled"]))
+
+    def _supervised(self, real: Tensor, labelled: Tensor) -> Tensor:
+        return real & labelled & _centre(real) if self.centre_only else real & labelled
 
     def targets(self, mask: Tensor) -> Tensor:
         """Mask [M,H,W] -> binary or soft targets [M,F,H,W], one channel for each class that is treated separately."""
@@ -125,6 +129,11 @@ class StructureLoss:
             return logits
         rest = [torch.cat([logits[:, :k], logits[:, k + 1 :]], 1).logsumexp(1) for k in range(1, self.classes)]
         return logits[:, 1:] - torch.stack(rest, 1)
+
+
+def of_frames(values: Tensor, frames: Tensor) -> Tensor:
+    """Return ``values[frames]``, [B,T,...] -> [M,...]. With ``frames`` [B,T] on the host, no GPU is waited for."""
+    return values.flatten(0, 1).index_select(0, send(frames.flatten().nonzero()[:, 0], values.device))
 
 
 def edge_channels(model: nn.Module) -> int:

@@ -1,0 +1,129 @@
+"""The settings of ``accelerate launch``, as settings of medvid. Imports no torch unless that launcher is at work."""
+
+from __future__ import annotations
+
+import functools
+import os
+import re
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+import psutil
+
+from medvid_core.errors import ConfigError
+from medvid_core.specs import Settings
+
+LAUNCHER = "accelerate launch"
+"""The origin of these settings."""
+
+_OPTIONS = {
+    "train.precision": "mixed_precision",
+    "train.accumulate": "gradient_accumulation_steps",
+    "train.compile": "dynamo_backend",
+    "optimizer.clip_norm": "gradient_clipping",
+}
+_SHARDING = ("FSDP", "DEEPSPEED", "MEGATRON_LM", "PARALLELISM_CONFIG")
+_COMPILING = ("MODE", "USE_FULLGRAPH", "USE_DYNAMIC", "USE_REGIONAL_COMPILATION")
+_UNSET = ("", "no", "none", "false", "0", "default")
+_PROGRAM = re.compile(r"accelerate([-_]launch|\.commands\.launch|\.commands\.accelerate_cli)?(\.exe|-script\.py)?")
+
+
+def launcher_settings() -> dict[str, Any]:
+    """Return the settings that the launcher's options, its file or its environment variables stand for.
+
+    Raises:
+        ConfigError: it asks for something that medvid cannot do.
+    """
+    for name in _SHARDING:
+        if _variable(f"USE_{name}"):
+            raise ConfigError(
+                f"{LAUNCHER} is set to use {name}, which medvid can neither evaluate nor save. Start it with "
+                "--multi_gpu instead, and shard the network with train.shard=true."
+            )
+    typed = _typed() if "ACCELERATE_DYNAMO_BACKEND" in os.environ else {}  # the launcher always sets this
+    given = {key: _variable(option.upper()) or typed.get(option) for key, option in _OPTIONS.items()}
+    readers: dict[str, Callable[[str], Any]] = {
+        "train.precision": _precision,
+        "train.accumulate": int,
+        "train.compile": _compiles,
+        "optimizer.clip_norm": float,
+    }
+    found = {}
+    for key, text in given.items():
+        try:
+            found |= {key: readers[key](text)} if text else {}
+        except ValueError as error:
+            raise ConfigError(f"Give {LAUNCHER} a number for --{_OPTIONS[key]}, not {text!r}.") from error
+    return found
+
+
+def check_launcher(settings: Settings, origin: Callable[[str], str]) -> None:
+    """Refuse to train with settings that contradict the launcher's; ``origin`` says where one came from.
+
+    Raises:
+        ConfigError: naming both.
+    """
+    for key, theirs in launcher_settings().items():
+        if (ours := settings.get(key, theirs)) != theirs:
+            raise ConfigError(
+                f"{LAUNCHER} is set to {_as_option(key, theirs)}, which contradicts {key}={str(ours).lower()} "
+                f"({origin(key)}). Give the launcher {_as_option(key, ours)} or, for a new run, set "
+                f"{key}={str(theirs).lower()}."
+            )
+
+
+def _as_option(key: str, value: Any) -> str:
+    return f"--{_OPTIONS[key]} {('inductor' if value else 'no') if key == 'train.compile' else value}"
+
+
+def _variable(name: str) -> str:
+    """Return one of Accelerate's variables; empty for what the launcher also writes when nothing was chosen."""
+    value = os.environ.get(f"ACCELERATE_{name}", "").strip().lower()
+    return "" if value in _UNSET else value
+
+
+def _precision(name: str) -> str:
+    if name not in ("no", "bf16", "fp16"):
+        raise ConfigError(f"Give {LAUNCHER} --mixed_precision bf16, fp16 or no: medvid cannot train in {name}.")
+    return name
+
+
+def _compiles(backend: str) -> bool:
+    if backend == "no":
+        return False
+    others = [f"--dynamo_{name.lower()}" for name in _COMPILING if _variable(f"DYNAMO_{name}")]
+    if backend != "inductor" or others:
+        raise ConfigError(
+            f"Give {LAUNCHER} --dynamo_backend inductor alone, or no: medvid does not compile with "
+            f"{', '.join(others) if backend == 'inductor' else backend}."
+        )
+    return True
+
+
+@functools.cache
+def _typed() -> Mapping[str, str]:
+    """Return the options on the launcher's command line.
+
+    It passes accumulation and clipping on to DeepSpeed only, and its variables do not tell a ``no`` from a default.
+    """
+    with suppress(psutil.Error):
+        for parent in psutil.Process().parents():
+            if (options := options_in(parent.cmdline())) is not None:
+                return options
+    return {}
+
+
+def options_in(command: Sequence[str]) -> dict[str, str] | None:
+    """Return the options of a command line that stand for settings; None if it is not that of the launcher."""
+    names = [re.split(r"[/\\]", word)[-1] for word in command]
+    for place, name in enumerate(names):
+        if not _PROGRAM.fullmatch(name):
+            continue
+        if "launch" in name or names[place + 1 : place + 2] == ["launch"]:
+            from accelerate.commands.launch import launch_command_parser
+
+            words = list(command[place + (1 if "launch" in name else 2) :])
+            parsed = vars(launch_command_parser().parse_known_args(words)[0])
+            return {option: str(parsed[option]).lower() for option in _OPTIONS.values() if parsed[option] is not None}
+    return None

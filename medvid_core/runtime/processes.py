@@ -1,0 +1,80 @@
+"""How the processes of a run wait for one another.
+
+NCCL ends a job when one process has waited ten minutes for another, and it takes only tensors on a GPU. So it carries
+just the numbers of a step, for which all processes are there. All waiting, and whatever the hosts tell each other, goes
+through a group of gloo.
+"""
+
+from __future__ import annotations
+
+import datetime
+import weakref
+from collections.abc import Sequence
+from typing import Any, TypeVar
+
+import accelerate
+import torch
+from accelerate.utils import GradientAccumulationPlugin
+from torch import distributed
+
+from medvid_core.runtime.launcher import launcher_settings
+
+T = TypeVar("T")
+
+PATIENCE = datetime.timedelta(days=7)
+"""How long a process waits for another that is still working on its share: long videos take hours."""
+
+_HOST_GROUPS: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
+
+
+def host_group() -> Any:
+    """Return the lasting, patient group of all processes. They must all make the first call together."""
+    world = distributed.group.WORLD
+    if world not in _HOST_GROUPS:
+        _HOST_GROUPS[world] = distributed.new_group(backend="gloo", timeout=PATIENCE)
+    return _HOST_GROUPS[world]
+
+
+def leave_groups() -> None:
+    """Leave all groups of processes; gloo's threads, if left running, abort the interpreter at exit."""
+    _HOST_GROUPS.clear()
+    if distributed.is_available() and distributed.is_initialized():
+        distributed.destroy_process_group()
+
+
+class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
+    """Accelerate's interface, with patient waiting. It neither accumulates nor compiles: medvid's settings do.
+
+    Raises:
+        ConfigError: see `launcher_settings`.
+    """
+
+    def __init__(self, cpu: bool, mixed_precision: str) -> None:
+        launcher_settings()
+        super().__init__(
+            cpu=cpu,
+            mixed_precision=mixed_precision,
+            dynamo_backend="no",
+            gradient_accumulation_plugin=GradientAccumulationPlugin(num_steps=1),
+        )
+        if self.num_processes > 1:
+            host_group()
+
+    def wait_for_everyone(self) -> None:
+        """Return when all processes have come here, however long that takes."""
+        self.largest([0])
+
+    def largest(self, numbers: Sequence[int]) -> list[int]:
+        """Return, for each place, the largest number that any process has given there. No GPU is waited for."""
+        if self.num_processes == 1:
+            return list(numbers)
+        shared = torch.tensor(numbers, dtype=torch.int64, device="cpu")
+        distributed.all_reduce(shared, distributed.ReduceOp.MAX, group=host_group())
+        return shared.tolist()
+
+    def of_everyone(self, own: T) -> list[T]:
+        """Return the object of each process, in the order of their ranks."""
+        shares = [own] * self.num_processes
+        if self.num_processes > 1:
+            distributed.all_gather_object(shares, own, group=host_group())
+        return shares
