@@ -17,7 +17,7 @@ from medvid_core.data import geometry
 from medvid_core.data.box import Box
 from medvid_core.data.cases import LATEST, UNLABELLED, Array, Case, Sample
 from medvid_core.data.fan import fan_box
-from medvid_core.data.readers import image_size, portions, read_images, read_masks, read_numbers, read_stream
+from medvid_core.data.readers import each_image, image_size, portions, read_masks, read_numbers, read_stream
 from medvid_core.data.sampling import window
 from medvid_core.data.streams import Step
 from medvid_core.errors import DataError
@@ -181,10 +181,9 @@ def _read_pictures(
     parts = []
     for numbers in portions(source, indices.tolist()) if clips.framing is None else [indices.tolist()]:
         if clips.framing is None:
-            images = read_images(source, numbers)
-            source_size = (images.shape[1], images.shape[2])
-            box = fan_box(case, clip.fan_crop) or Box(0, 0, *source_size)
-            video = box.cut(transforms.to_video(images))
+            fan = fan_box(case, clip.fan_crop)
+            video, source_size = transforms.resize_each(each_image(source, numbers), len(numbers), fan, clip.size)
+            box = fan or Box(0, 0, *source_size)
         else:
             images, real, box = clips.framing(case, indices, real, clip)
             video, source_size = transforms.to_video(images), image_size(source)

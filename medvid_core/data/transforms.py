@@ -7,7 +7,7 @@ and the mask and all other streams follow the image, each according to its kind.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import numpy as np
@@ -171,9 +171,32 @@ def resize_stream(stream: tv_tensors.TVTensor, size: Sequence[int]) -> tv_tensor
 
 def resize_frames(frames: Array, size: Sequence[int]) -> tv_tensors.TVTensor:
     """Resize uint8 frames [T,H,W,3] as `resize` does, to a video [T,3,h,w]."""
-    pixels = torch.from_numpy(np.require(frames, requirements="CW"))
-    # with the channels last, as decoded: separating them first takes longer than resizing
-    return tv_tensors.Video(VF.resize_image(pixels.permute(0, 3, 1, 2), list(size), antialias=True).contiguous())
+    return tv_tensors.Video(_resize_as_decoded(frames, size).contiguous())
+
+
+def resize_each(
+    pictures: Iterable[tuple[list[int], Array]], count: int, box: Box | None, size: Sequence[int]
+) -> tuple[tv_tensors.Video, tuple[int, int]]:
+    """Crop and resize ``count`` frames as `resize` does, each as it comes from `medvid_core.data.readers.each_image`.
+
+    Returns:
+        The video, uint8 [T,3,h,w]; and height and width of the source.
+    """
+    video, source_size = torch.empty(count, 3, *size, dtype=torch.uint8), (0, 0)
+    for places, picture in pictures:
+        source_size = (picture.shape[0], picture.shape[1])
+        part = picture if box is None else box.cut(picture.transpose(2, 0, 1)).transpose(1, 2, 0)
+        resized = _resize_as_decoded(part[None], size).numpy()[0]
+        for place in places:
+            video.numpy()[place] = resized
+    return tv_tensors.Video(video), source_size
+
+
+def _resize_as_decoded(frames: Array, size: Sequence[int]) -> Tensor:
+    """Resize [T,H,W,3] to [T,3,h,w] with the channels last in memory: separating them takes longer than resizing."""
+    pixels = torch.from_numpy(np.require(frames, requirements="CW")).permute(0, 3, 1, 2)
+    resized: Tensor = VF.resize_image(pixels, list(size), antialias=True)
+    return resized
 
 
 class CropAndResize(torch.nn.Module):

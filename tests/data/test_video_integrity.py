@@ -303,8 +303,8 @@ def test_no_file_stays_open_after_its_last_frame_or_a_release(sound, decoded, mo
     opened, closed, open_file = [], [], cursors.open_file
 
     class Watched:
-        def __init__(self, path):
-            self.file = open_file(path)
+        def __init__(self, path, trial):
+            self.file = open_file(path, trial)
             opened.append(path)
 
         def __getattr__(self, name):

@@ -55,6 +55,24 @@ def read_images(source: Source, frames: Sequence[int]) -> Array:
     return images if images.ndim == 4 else np.repeat(images[..., None], 3, axis=-1)
 
 
+def each_image(source: Source, frames: Sequence[int]) -> Iterator[tuple[list[int], Array]]:
+    """Yield the frames of `read_images` one by one in any order: their places among ``frames``, and uint8 [H,W,3].
+
+    Videos and folders are decoded as they are consumed, so that only one frame of the source's size is in memory.
+
+    Raises:
+        DataError: see `read_images`.
+    """
+    if source.reader == "frames":
+        _check_range(source, frames)
+        return frame_files.read_each(source.paths, frames)
+    if source.reader == "video":
+        from medvid_core.data.readers import video  # loads FFmpeg
+
+        return video.read_each(_only_path(source), frames)
+    return (([place], image) for place, image in enumerate(read_images(source, frames)))
+
+
 def _at_once(source: Source) -> int:
     """Return how many frames together have the pixels of the largest frame allowed.
 

@@ -25,6 +25,7 @@ from medvid_core import limits
 from medvid_core.data.readers import mp4
 from medvid_core.data.readers.damage import State, state_of
 from medvid_core.data.readers.info import Signature, check_limits, signature
+from medvid_core.data.readers.threads import decoding_threads
 from medvid_core.data.readers.timing import UNKNOWN
 from medvid_core.errors import DataError, quoted
 
@@ -51,6 +52,7 @@ _NO_ZEROS = {"h264": 2048, "hevc": 2048, "vp8": 2048, "vp9": 2048}
 """Codec → length of a run of zero bytes that its data hold only as padding."""
 _NO_ZEROS_IN_STREAMS = dict.fromkeys(("h264", "hevc", "mpeg4", *_ON_DISCS), 128)  # they would look like a start code
 _LARGE = 2**24  # pixels: decoding several such frames at once takes gigabytes
+_PROGRESSIVE = 1  # AV_FIELD_PROGRESSIVE
 _COMPARED = 8  # packets that must agree with the index
 _PLACEHOLDER = 8
 """MPEG-4 packets of up to this many bytes may stand for a dropped frame, and show no picture."""
@@ -68,9 +70,13 @@ def opened(path: str) -> Iterator[tuple[InputContainer, VideoStream]]:
         yield container, stream_of(container, path)
 
 
-def open_file(path: str) -> InputContainer:
-    """Open a file whatever its name, which may look like an address (``12:30.mp4``), and whatever its title."""
-    return av.open(f"file:{path}", metadata_errors="replace", options=decoder_limits())
+def open_file(path: str, trial: bool = True) -> InputContainer:
+    """Open a file whatever its name, which may look like an address (``12:30.mp4``), and whatever its title.
+
+    Without a ``trial``, FFmpeg does not decode the first frames to learn what the header leaves open.
+    """
+    options = decoder_limits() if trial else {"codec_whitelist": "none"}
+    return av.open(f"file:{path}", metadata_errors="replace", options=options)
 
 
 def decoder_limits() -> dict[str, str]:
@@ -92,6 +98,7 @@ def stream_of(container: InputContainer, path: str) -> VideoStream:
     check_limits(f"The video {path}", height, width, len(stream.index_entries))
     stream.codec_context.options = decoder_limits()
     stream.thread_type = "SLICE" if height * width > _LARGE else "AUTO"
+    stream.thread_count = decoding_threads()
     return stream
 
 
@@ -108,7 +115,7 @@ def live_stream(container: InputContainer, what: str) -> VideoStream:
 
 def _stated_size(path: str, index: int) -> tuple[int, int]:
     """Read height and width of a stream without any decoder: one that refuses a size also erases it."""
-    with av.open(f"file:{path}", metadata_errors="replace", options={"codec_whitelist": "none"}) as container:
+    with open_file(path, trial=False) as container:
         return next(((each.height, each.width) for each in container.streams.video if each.index == index), (0, 0))
 
 
@@ -228,6 +235,7 @@ class Listing:
         packets: if the video was decoded, the number of each frame's packet, by which it is found instead.
         entries: with ``packets``, three numbers for each keyframe: the position of the block in which its packet
             begins, and the packet's checksum and time stamp.
+        reordered: for H.264 in MP4 and MOV, which needs no trial decoding, by how many frames the decoder lags.
     """
 
     frames: int
@@ -237,6 +245,7 @@ class Listing:
     size: tuple[int, int] = (0, 0)
     packets: Sequence[int] = ()
     entries: Sequence[int] = ()
+    reordered: int | None = None
 
 
 class _Packet(NamedTuple):
@@ -357,11 +366,13 @@ def list_frames(path: str, size: int, changed: int) -> Listing:
             or _holds_fields(stream, (path, size, changed))
         )
         seeks = container.format.name not in _LAYERED
+        plain = container.format.name.startswith("mov,mp4") and stream.codec_context.name == "h264"
+        reordered = stream.codec_context.reorder_depth if plain and len(container.streams.video) == 1 else None
     if uncertain:
         return list_decoded(path, size, changed)
     clock = array("q", (frame.stamp for frame in frames))
     keyframes = array("q", (n for n, frame in enumerate(frames) if frame.is_keyframe and seeks))
-    return Listing(len(frames), () if unordered else _usable(clock), keyframes, clock, shape)
+    return Listing(len(frames), () if unordered else _usable(clock), keyframes, clock, shape, reordered=reordered)
 
 
 def _packets(container: InputContainer, stream: VideoStream, path: str) -> list[_Packet]:
@@ -434,7 +445,8 @@ def _usable(stamps: Sequence[int]) -> Sequence[int]:
 
 def _holds_fields(stream: VideoStream, file: Signature) -> bool:
     """Whether each packet is one of the two fields of a frame, as in copies of H.264 from interlaced camcorders."""
-    return stream.codec_context.name == "h264" and _two_make_one(*file)
+    context = stream.codec_context
+    return context.name == "h264" and context.field_order != _PROGRESSIVE and _two_make_one(*file)
 
 
 @functools.lru_cache(maxsize=4096)

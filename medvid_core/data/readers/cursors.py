@@ -30,6 +30,7 @@ from medvid_core.data.readers.containers import (
     too_short,
 )
 from medvid_core.data.readers.info import Signature
+from medvid_core.data.readers.timing import UNKNOWN
 from medvid_core.errors import DataError
 
 if TYPE_CHECKING:
@@ -40,6 +41,9 @@ if TYPE_CHECKING:
 
 _SEEK_GAP = 8
 """Up to this many frames are decoded and discarded rather than seeking, which restarts the decoding threads."""
+
+_CHECKED = 8
+"""This many frames before a wanted one are all decoded: their order shows whether the time stamps can be trusted."""
 
 CURSORS, FILES, PIXELS = 4, 2, 2**25
 """Most cursors that a thread keeps; most files that they read; and most pixels of one frame of each, together."""
@@ -69,6 +73,8 @@ class Cursor:
         self._container: InputContainer | None = None
         self._decoder: Iterator[VideoFrame] = iter(())
         self._seeks, self._sought = True, False
+        self._shortcuts = True  # opening without a trial, and skipping frames
+        self._needed, self._skippable = UNKNOWN, set[int]()  # time stamps: the first to decode, and those passed over
         if not self.listing.stamps and not self.listing.packets:
             self._list_again()
 
@@ -105,7 +111,9 @@ class Cursor:
         Some files hold time stamps in another order than their frames, and in some a keyframe is no place to start.
         """
         self.close()
-        if isinstance(error, _LostError) and not self.listing.packets:
+        if self._shortcuts and not self.listing.packets:
+            self._shortcuts = False
+        elif isinstance(error, _LostError) and not self.listing.packets:
             self._list_again()
         elif self.listing.packets and self._sought:
             self._seeks = False
@@ -125,17 +133,18 @@ class Cursor:
 
     def _advance(self, number: int) -> None:
         """Decode up to a frame, from the keyframe before it if that saves work; every frame must be the listed one."""
-        listing, path = self.listing, self.file[0]
-        if self._container is None:
-            self._container = open_file(path)
-            self._stream = stream_of(self._container, path)
-            self._decode(self._container, self._container.demux(self._stream), 0)
+        listing, container = self.listing, self._container or self._open()
         place = bisect.bisect_right(listing.keyframes, number) - 1
         arriving = self._seeks and place >= 0 and listing.keyframes[place] - self.following > _SEEK_GAP
         if arriving:
-            self._seek(self._container, place)
+            self._seek(container, place)
         marks = listing.packets or listing.stamps
+        self._needed = marks[number - _CHECKED] if number - _CHECKED > self.following else UNKNOWN
+        self._skippable.clear()
         for frame in self._decoder:
+            while marks[self.following] in self._skippable and marks[self.following] < (frame.pts or 0):
+                self.following += 1
+                self.recent.clear()
             mark, expected = -1 if frame.pts is None and listing.packets else frame.pts, marks[self.following]
             if mark == expected:
                 arriving = False
@@ -148,6 +157,16 @@ class Cursor:
             elif mark is None or mark > expected:  # else it precedes the keyframe, and its reference was not decoded
                 break
         raise _LostError
+
+    def _open(self) -> InputContainer:
+        """Open the file, to decode from its start."""
+        path, reordered = self.file[0], self.listing.reordered if self._shortcuts else None
+        container = self._container = open_file(path, trial=reordered is None)
+        self._stream = stream_of(container, path)
+        if reordered is not None:
+            self._stream.codec_context.reorder_depth = reordered
+        self._decode(container, container.demux(self._stream), 0)
+        return container
 
     def _keep(self, frame: VideoFrame) -> None:
         self.following += 1
@@ -181,7 +200,23 @@ class Cursor:
 
     def _decode(self, container: InputContainer, packets: Iterator[Packet[VideoStream]], first: int) -> None:
         """Decode these packets from now on; if the listing goes by their numbers, ``first`` is that of the first."""
+        if self._shortcuts and not self.listing.packets and self._stream.codec_context.name == "h264":
+            packets = self._skipping(packets)
         self._decoder = decode(container, self._stream, self.file[0], packets, first if self.listing.packets else None)
+
+    def _skipping(self, packets: Iterator[Packet[VideoStream]]) -> Iterator[Packet[VideoStream]]:
+        """Let the decoder skip B-frames that are not needed, if no other frame refers to them.
+
+        Only H.264 marks these reliably: in HEVC, a higher temporal layer may refer to a frame with that mark.
+        """
+        context, latest = self._stream.codec_context, UNKNOWN
+        for packet in packets:
+            stamp = latest if packet.pts is None else packet.pts
+            if skippable := stamp < min(latest, self._needed):
+                self._skippable.add(stamp)
+            context.skip_frame = "NONREF" if skippable else "DEFAULT"
+            latest = max(latest, stamp)
+            yield packet
 
 
 class _Kept:

@@ -15,13 +15,14 @@ from __future__ import annotations
 import contextlib
 import re
 from collections.abc import Iterator, Sequence
+from functools import reduce
 
 import numpy as np
 from PIL import ExifTags, Image
 
 from medvid_core import limits
 from medvid_core.data.cases import Array
-from medvid_core.data.readers.info import check_limits
+from medvid_core.data.readers.info import check_limits, places_of, stacked
 from medvid_core.data.readers.masks import LEAST_WHITE
 from medvid_core.errors import DataError
 
@@ -146,11 +147,9 @@ def read_image(path: str) -> Array:
                 "you want."
             )
         image = _upright(image)
-        return (
-            _on_black(np.asarray(image.convert("RGBA")))
-            if _has_transparency(image)
-            else np.asarray(image.convert("RGB"))
-        )
+        if _has_transparency(image) and not _is_opaque(image):
+            return _on_black(np.asarray(image.convert("RGBA")))
+        return np.asarray(_as_rgb(image))
 
 
 def read_images(paths: Sequence[str], frames: Sequence[int]) -> Array:
@@ -159,18 +158,21 @@ def read_images(paths: Sequence[str], frames: Sequence[int]) -> Array:
     Raises:
         DataError: if a file cannot be read, or its size differs from that of the first one read.
     """
-    out: Array | None = None
-    for position, frame in enumerate(frames):
+    return stacked(read_each(paths, frames), len(frames))
+
+
+def read_each(paths: Sequence[str], frames: Sequence[int]) -> Iterator[tuple[list[int], Array]]:
+    """Yield each wanted frame once: its places among ``frames``, and uint8 [H,W,3]. DataError: see `read_images`."""
+    first = ""
+    for frame, places in places_of(frames).items():
         image = read_image(paths[frame])
-        if out is None:
-            out = np.empty((len(frames), *image.shape), np.uint8)
-        if image.shape != out.shape[1:]:
+        first = first or _extent(image)
+        if _extent(image) != first:
             raise DataError(
-                f"The frame {paths[frame]} is {_extent(image)} pixels while {paths[frames[0]]} is {_extent(out[0])}: "
+                f"The frame {paths[frame]} is {_extent(image)} pixels while {paths[frames[0]]} is {first}: "
                 "frames of one case must have one size. Resize them, or make two cases of them."
             )
-        out[position] = image
-    return np.empty((0, 0, 0, 3), np.uint8) if out is None else out
+        yield places, image
 
 
 def read_raw_mask(path: str) -> Array:
@@ -197,7 +199,7 @@ def read_raw_mask(path: str) -> Array:
         if _has_transparency(image):
             return grey_if_equal(_mask_on_black(image, path))
         if image.mode not in ("1", "L", "I", "I;16", "I;16B"):
-            image = image.convert("RGB")
+            image = _as_rgb(image)
         if not is_lossy(path):
             return grey_if_equal(np.asarray(image))
         shown = grey_if_equal(np.asarray(image), TINT)
@@ -243,7 +245,7 @@ def _holds_classes(image: Image.Image, colours: Array) -> bool:
     """
     if (colours == colours[:, :1]).all():
         return False
-    used = np.bincount(np.asarray(image).ravel(), minlength=256)[: len(colours)] > 0
+    used = np.array(image.histogram())[: len(colours)] > 0
     used[255:] = False  # unlabelled, in whatever colour
     for ground in (0, 255):
         where = (colours == ground).all(axis=1)
@@ -254,6 +256,15 @@ def _holds_classes(image: Image.Image, colours: Array) -> bool:
 
 def _has_transparency(image: Image.Image) -> bool:
     return image.mode.endswith("A") or ("transparency" in image.info and image.mode in ("1", "L", "P", "RGB"))
+
+
+def _is_opaque(image: Image.Image) -> bool:
+    """Whether a picture has an alpha channel that hides nothing, as screenshots have."""
+    return image.mode in ("RGBA", "LA") and image.getchannel("A").getextrema() == (255, 255)
+
+
+def _as_rgb(image: Image.Image) -> Image.Image:
+    return image if image.mode == "RGB" else image.convert("RGB")  # which would copy it
 
 
 def _on_black(pixels: Array) -> Array:
@@ -283,11 +294,11 @@ def grey_if_equal(mask: Array, tint: int = 0) -> Array:
     """Reduce a mask [...,3] whose channels differ by at most ``tint`` to [...]; leave any other unchanged."""
     if mask.ndim < 3 or mask.shape[-1] != 3:
         return mask
-    red, green, blue = np.moveaxis(mask, -1, 0)
+    red, green, blue = channels = [np.ascontiguousarray(mask[..., channel]) for channel in range(3)]
     equal = np.array_equal(red, green) and np.array_equal(red, blue)
     if not equal and tint:
-        equal = (mask.max(axis=-1) - mask.min(axis=-1)).max(initial=0) <= tint
-    return np.ascontiguousarray(green) if equal else mask
+        equal = (reduce(np.maximum, channels) - reduce(np.minimum, channels)).max(initial=0) <= tint
+    return green if equal else mask
 
 
 def _extent(image: Array) -> str:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import hashlib
 import os
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, BinaryIO, ClassVar
 
+import numpy as np
+
 from medvid_core import limits
-from medvid_core.data.cases import Case, Region
+from medvid_core.data.cases import Array, Case, Region
 from medvid_core.errors import DataError
 
 
@@ -95,6 +98,25 @@ def check_range(path: str, wanted: list[int], count: int) -> None:
     if wanted and (wanted[0] < 0 or wanted[-1] >= count):
         frame = wanted[0] if wanted[0] < 0 else wanted[-1]
         raise DataError(f"Frame {frame} was requested from {path}, which has {count} frames (0 to {count - 1}).")
+
+
+def places_of(frames: Sequence[int]) -> dict[int, list[int]]:
+    """Return where each frame number stands in a sequence that may repeat some."""
+    places: dict[int, list[int]] = {}
+    for place, number in enumerate(frames):
+        places.setdefault(number, []).append(place)
+    return places
+
+
+def stacked(pictures: Iterable[tuple[list[int], Array]], count: int) -> Array:
+    """Put pictures of one shape, each given with its places, into one array of ``count`` of them."""
+    out: Array | None = None
+    for places, picture in pictures:
+        if out is None:
+            out = np.empty((count, *picture.shape), picture.dtype)
+        for place in places:
+            out[place] = picture
+    return np.empty((0, 0, 0, 3), np.uint8) if out is None else out
 
 
 def check_limits(what: str, height: int, width: int, frames: int = 1) -> None:

@@ -20,6 +20,7 @@ __all__ = ["LEAST_WHITE", "colour_error", "fit", "squares", "to_classes", "white
 
 _RAW_LIMIT = 65536
 _BAD = 256  # in a lookup table: a raw value that is no class
+_FEW = 12  # classes
 LEAST_WHITE = 32
 """Values below this are never white objects, but class numbers or nearly black."""
 
@@ -41,7 +42,7 @@ def to_classes(raw: Array, source: Source, name: str) -> Array:
     if raw.ndim == 3:
         if not source.nonzero:
             raise colour_error(name, source.configured)
-        raw = raw.max(axis=-1)
+        raw = np.maximum(np.maximum(raw[..., 0], raw[..., 1]), raw[..., 2])
     if not source.values and not source.nonzero:
         remedy = (
             "Set dataset.mask_values=[…], one for each class" if source.configured else "Its data set must say them"
@@ -52,12 +53,29 @@ def to_classes(raw: Array, source: Source, name: str) -> Array:
         raw = _black_or(white or 255, raw)
     elif source.ignore < 0 and white >= LEAST_WHITE:
         raw = _as_drawn(raw, source, white)
+    if (compared := _by_comparison(raw, source)) is not None:
+        return compared
     if raw.dtype not in (np.uint8, np.uint16):
         raw = raw.astype(np.int64).clip(-1, _RAW_LIMIT)  # -1 also means the last place of the table, which has no class
     classes = _table(source.values, source.nonzero, source.ignore)[raw]
     if not source.nonzero and classes.max(initial=0) == _BAD:
         raise _outside(raw, classes == _BAD, source, name)
     return classes.astype(np.uint8)
+
+
+def _by_comparison(raw: Array, source: Source) -> Array | None:
+    """Map a mask of few classes, several times faster than by a table; None if there are many, or values of none."""
+    if len(source.values) > _FEW or raw.dtype not in (np.uint8, np.uint16):
+        return None
+    numbers = {0: 0} if source.nonzero else {value: number for number, value in enumerate(source.values)}
+    if source.ignore >= 0:
+        numbers[source.ignore] = UNLABELLED
+    classes, known = np.full(raw.shape, source.nonzero, np.uint8), 0
+    for value, number in numbers.items():
+        found = raw == value
+        known += np.count_nonzero(found)
+        classes ^= found.view(np.uint8) * np.uint8(number ^ source.nonzero)
+    return classes if source.nonzero or known == raw.size else None
 
 
 def white_of(values: tuple[int, ...]) -> int:
@@ -71,7 +89,7 @@ def _white(raw: Array, source: Source) -> int:
 
 
 def _black_or(white: int, inside: Array) -> Array:
-    return np.where(inside, np.uint16(white), np.uint16(0))
+    return inside * np.uint16(white)
 
 
 def _as_drawn(raw: Array, source: Source, white: int) -> Array:

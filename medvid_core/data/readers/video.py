@@ -39,8 +39,9 @@ from medvid_core.data.readers.containers import (
 from medvid_core.data.readers.cursors import close_all, cursor_at
 from medvid_core.data.readers.damage import State
 from medvid_core.data.readers.frames import TINT, grey_if_equal
-from medvid_core.data.readers.info import BLOCK, BLOCKS, CineInfo, Signature, check_range, signature
+from medvid_core.data.readers.info import BLOCK, BLOCKS, CineInfo, check_range, places_of, signature, stacked
 from medvid_core.data.readers.masks import LEAST_WHITE
+from medvid_core.data.readers.threads import decoding_threads
 from medvid_core.data.readers.timing import clocked, timing
 from medvid_core.errors import DataError
 
@@ -51,6 +52,9 @@ __all__ = ["frame_times", "iterate", "probe", "read", "upright"]
 
 _MOST_OBLONG = 8
 """No device records pixels whose sides differ by more than this factor."""
+
+_SMALL = 2**20
+"""Frames of up to this many pixels are converted by one thread sooner than by several."""
 
 _SEVERAL = "the file holds several videos, and the first is read. To use another: ffmpeg -i IN -map 0:v:1 -c copy OUT"
 _UNFINISHED = (
@@ -185,16 +189,32 @@ def read(path: str, frames: Sequence[int]) -> Array:
     Raises:
         DataError: if the file is missing, truncated or damaged, or changes its image size.
     """
-    wanted = sorted(set(frames))
-    if not wanted:
-        return np.empty((0, 0, 0, 3), np.uint8)
-    file = signature(path, "video")
+    return stacked(read_each(path, frames), len(frames))
+
+
+def read_each(path: str, frames: Sequence[int]) -> Iterator[tuple[list[int], Array]]:
+    """Yield each wanted frame once, in the order of the file: its places among ``frames``, and uint8 [H,W,3].
+
+    Raises:
+        DataError: see `read`. Each frame must have the size that the header states, or else that of the first frame.
+    """
+    places = places_of(frames)
+    if not places:
+        return
+    wanted, file, reformatter = sorted(places), signature(path, "video"), VideoReformatter()
+    shape: tuple[int, ...] | None = None
     with named(path), cursor_at(file, max(0, wanted[0])) as cursor:
         if not cursor.listing.frames:
             raise _empty(path)
         check_range(path, wanted, cursor.listing.frames)
-        pictures = ((number, cursor.frame(number)) for number in wanted)
-        return _collect(pictures, frames, file, cursor.listing.size)
+        stated = cursor.listing.size
+        for number in wanted:
+            frame = cursor.frame(number)
+            picture, stored = upright(frame, reformatter), (frame.height, frame.width)
+            shape = shape or picture.shape
+            if picture.shape != shape or (stored != stated and stored != _first_frame(*file)[0]):
+                raise _resized(path, number)
+            yield places[number], picture
 
 
 def frame_pixels(path: str) -> int:
@@ -265,9 +285,13 @@ def upright(frame: VideoFrame, reformatter: VideoReformatter) -> Array:
         frame: as decoded.
         reformatter: one for all frames: a new one for each converts five times slower.
     """
-    picture = reformatter.reformat(frame, format="rgb24").to_ndarray()
+    threads = decoding_threads() if frame.height * frame.width > _SMALL else 1
+    picture = reformatter.reformat(frame, format="rgb24", threads=threads).to_ndarray()
     swapped, down, right = _orientation(frame)
-    return (picture.swapaxes(0, 1) if swapped else picture)[::down, ::right]
+    if not swapped and right == 1:
+        return picture[::down]
+    pixels = picture.view("V3")  # moved whole, rather than channel by channel
+    return np.ascontiguousarray((pixels.swapaxes(0, 1) if swapped else pixels)[::down, ::right]).view(np.uint8)
 
 
 def _orientation(frame: VideoFrame) -> tuple[bool, int, int]:
@@ -291,26 +315,3 @@ def _resized(path: str, number: int) -> DataError:
         f"The video {path} changes its image size at frame {number}. "
         "Rescale all frames to one size with 'ffmpeg -i IN -vf scale=WIDTH:HEIGHT OUT.mp4'."
     )
-
-
-def _collect(
-    pictures: Iterator[tuple[int, VideoFrame]], frames: Sequence[int], file: Signature, stated: tuple[int, int]
-) -> Array:
-    """Convert the pictures to RGB and put each at its requested places, uint8 [T,H,W,3].
-
-    Each must have the size that the header has ``stated``, or else that of the video's first frame.
-    """
-    reformatter = VideoReformatter()
-    places: dict[int, list[int]] = {}
-    for position, number in enumerate(frames):
-        places.setdefault(number, []).append(position)
-    out: Array | None = None
-    for number, frame in pictures:
-        picture, stored = upright(frame, reformatter), (frame.height, frame.width)
-        if out is None:
-            out = np.empty((len(frames), *picture.shape), np.uint8)
-        if picture.shape != out.shape[1:] or (stored != stated and stored != _first_frame(*file)[0]):
-            raise _resized(file[0], number)
-        out[places[number]] = picture
-    assert out is not None
-    return out
