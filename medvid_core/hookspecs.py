@@ -7,7 +7,7 @@ report fails, so does the command: the report is what the user is waiting for.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -33,9 +33,12 @@ if TYPE_CHECKING:
     from argparse import Namespace
     from contextlib import AbstractContextManager
 
+    from accelerate import Accelerator
+
     from medvid_core.config.composition import Composed
-    from medvid_core.config.settings import ClipConfig
+    from medvid_core.config.settings import ClipConfig, RunConfig
     from medvid_core.data.cases import Case, Index
+    from medvid_core.data.loader import FrameCache
     from medvid_core.evaluation.matching import Matching
     from medvid_core.evaluation.scored import Scored
     from medvid_core.inference.results import Predicted
@@ -141,6 +144,22 @@ def medvid_plan(request: PlanRequest) -> Plan | None:
 @hookspec(firstresult=True)
 def medvid_strategy(session: Session) -> Strategy | None:
     """Say how the processes train the session's network; None for the usual way. The first answer counts."""
+
+
+@hookspec(firstresult=True)
+def medvid_frame_caches(
+    config: RunConfig,
+    training: Sequence[Case],
+    validation: Sequence[Case],
+    epochs: float,
+    accelerator: Accelerator | None,
+    say: Callable[[str], None],
+) -> AbstractContextManager[tuple[FrameCache, FrameCache] | None] | None:
+    """Return a context in which the decoded frames of training and of validation are kept. The first answer counts.
+
+    ``epochs`` are those yet to come. All processes of the ``accelerator`` enter the context together; without one, this
+    process is alone. The context gives None if nothing is kept.
+    """
 
 
 @hookspec(firstresult=True)

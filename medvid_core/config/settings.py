@@ -361,7 +361,9 @@ class TrainConfig:
         evaluate_every: epochs between evaluations on the validation cases.
         patience: evaluations without improvement after which training stops; 0 for never.
         save_every_s: seconds between checkpoints, besides one at every evaluation.
-        workers: loading processes; None for none on a CPU and up to four on a GPU.
+        workers: loading processes; None for none on a CPU, and on a GPU as many as cores and memory allow.
+        cache_gb: gigabytes of disk on each host for decoded frames, until training ends; 0 for none; None for half of
+            the free space, up to 100.
         trainable: which of the model's named selections of parameters to train.
         save: ``all`` weights, or only the ``trained`` ones; for the rest, the model file names the published file they
             come from, which must be available whenever the model is loaded.
@@ -389,6 +391,7 @@ class TrainConfig:
     calibrate: bool = False
     tf32: bool | None = None
     cudnn_benchmark: bool | None = None
+    cache_gb: float | None = None
 
     def __post_init__(self) -> None:
         check_setting(self.minutes is None or 0 < self.minutes < math.inf, "train.minutes", self.minutes, "above 0")
@@ -403,6 +406,8 @@ class TrainConfig:
         check_setting(self.patience >= 0, "train.patience", self.patience, "0 or more")
         check_setting(self.save_every_s >= 0, "train.save_every_s", self.save_every_s, "0 or more")
         check_setting(self.workers is None or self.workers >= 0, "train.workers", self.workers, "0 or more")
+        finite = self.cache_gb is None or 0 <= self.cache_gb < math.inf
+        check_setting(finite, "train.cache_gb", self.cache_gb, "0 or more")
 
 
 @dataclass
@@ -480,7 +485,8 @@ class RunConfig:
         seed: seed of initialisation, order, augmentation and dropout.
         metrics: names of the metrics; the first decides which checkpoint is best. ``auto``: what is usual for the task.
         outputs: names of the outputs to predict, out of those the data offer; empty: all that the model can predict.
-        cache: folder of prepared videos and cached features; empty: in the user's cache folder.
+        cache: folder of prepared videos, cached features and decoded frames; empty: the user's cache folder, and for
+            decoded frames the temporary folder.
         data_root: the data folder or file, empty for generated data.
         preprocess: the preprocessor applied to whole videos first; ``none`` for none.
     """

@@ -41,6 +41,8 @@ from .index import open_data as open_data
 from .index import require_same_data as require_same_data
 from .index import try_splitting as try_splitting
 from .loader import ClipPlan as ClipPlan
+from .loader import Decoded as Decoded
+from .loader import FrameCache as FrameCache
 from .loader import read_case_masks as read_case_masks
 from .notes import Remark as Remark
 from .notes import case_notes as case_notes

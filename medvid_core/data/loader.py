@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Protocol, cast
+from typing import TYPE_CHECKING, NamedTuple, Protocol, cast
 
 import numpy as np
 import torch
@@ -60,10 +60,42 @@ def read_case_masks(case: Case, indices: Sequence[int], size: tuple[int, int]) -
 
 
 class Framing(Protocol):
-    """Reads, crops and resizes frames the way a model's weights expect."""
+    """Reads, crops and resizes frames the way a model's weights expect.
+
+    If a frame comes out the same in whichever clip it is, and ``real`` is returned as given, set the attribute
+    ``by_frame`` to true: a `FrameCache` then keeps single frames instead of whole clips.
+    """
 
     def __call__(self, case: Case, indices: Array, real: Array, clip: ClipConfig) -> tuple[Array, Array, Box]:
         """Return RGB frames, uint8 [T,H,W,3] of ``clip.size``; which are real [T]; and the part of the source seen."""
+
+
+class Decoded(NamedTuple):
+    """Frames at the clip's size, before anything random is done to them.
+
+    Attributes:
+        video: RGB, uint8 [T,3,H,W].
+        mask: classes, uint8 [T,H,W]; 255 where nothing is annotated.
+        real: false for padding, [T].
+        box: the part of the source that is seen.
+        source_size: height and width of the source.
+    """
+
+    video: Tensor
+    mask: Tensor
+    real: Bools
+    box: Box
+    source_size: tuple[int, int]
+
+
+class FrameCache(Protocol):
+    """Keeps decoded frames. Several threads use it at once, and it is pickled for the loading processes."""
+
+    def decode(self, plan: ClipPlan, case: Case, indices: Integers, real: Bools) -> Decoded:
+        """Return what `ClipPlan.decode` does, bit for bit."""
+
+    def remark(self) -> str:
+        """Return what the user should be told, such as that the cache is full; only once, and otherwise nothing."""
 
 
 @dataclass(frozen=True)
@@ -78,6 +110,7 @@ class ClipPlan:
         cache: folder of cached results; empty: the user's own.
         features: ``(case, indices, real) -> entries of the sample``; its ``str`` says where they are cached. See `of`.
         pixels: whether frames are read at all; without them, ``video`` is empty, [T,C,0,0].
+        frame_cache: keeps decoded frames; None: they are decoded whenever they are read.
     """
 
     config: ClipConfig
@@ -87,6 +120,7 @@ class ClipPlan:
     cache: str = ""
     features: Callable[[Case, Array, Array], Sample] | None = None
     pixels: bool = True
+    frame_cache: FrameCache | None = None
 
     def of(self, network: object) -> ClipPlan:
         """Return the plan for one network, for clips without augmentation.
@@ -104,6 +138,31 @@ class ClipPlan:
     def read(self, case: Case, indices: Integers, real: Bools, masks: bool = True) -> Sample:
         """Read the frames of a `window` as a sample, without augmentation; see `load_sample`."""
         return load_sample(case, indices, real, self, masks=masks)
+
+    def decode(self, case: Case, indices: Integers, real: Bools) -> Decoded:
+        """Read frames and masks from their files, crop and resize them. Raises DataError if that is not possible."""
+        from torchvision import tv_tensors  # takes seconds; by now a run has said what it does
+
+        from medvid_core.data import transforms
+
+        clip, source = self.config, case.streams["video"]
+        videos, masks = [], []
+        for numbers in portions(source, indices.tolist()) if self.framing is None else [indices.tolist()]:
+            if self.framing is None:
+                fan = fan_box(case, clip.fan_crop)
+                video, source_size = transforms.resize_each(each_image(source, numbers), len(numbers), fan, clip.size)
+                box = fan or Box(0, 0, *source_size)
+            else:
+                images, real, box = self.framing(case, indices, real, clip)
+                video, source_size = transforms.to_video(images), image_size(source)
+            if any(map(case.is_labelled, numbers)):
+                annotation = box.cut(torch.from_numpy(read_case_masks(case, numbers, source_size)[0]))
+            else:
+                annotation = torch.full((len(numbers), 1, 1), UNLABELLED, dtype=torch.uint8)
+            video, mask = transforms.resize(video, tv_tensors.Mask(annotation), clip.size)
+            videos.append(video.as_subclass(Tensor))
+            masks.append(mask.as_subclass(Tensor))
+        return Decoded(torch.cat(videos).contiguous(), torch.cat(masks).contiguous(), real, box, source_size)
 
 
 def load_sample(
@@ -177,23 +236,11 @@ def _read_pictures(
     clip = clips.config
     if not clip.black_out:
         case = replace(case, streams={**case.streams, "video": replace(case.streams["video"], as_recorded=True)})
-    source, annotated = case.streams["video"], case if masks else replace(case, labelled=())
-    parts = []
-    for numbers in portions(source, indices.tolist()) if clips.framing is None else [indices.tolist()]:
-        if clips.framing is None:
-            fan = fan_box(case, clip.fan_crop)
-            video, source_size = transforms.resize_each(each_image(source, numbers), len(numbers), fan, clip.size)
-            box = fan or Box(0, 0, *source_size)
-        else:
-            images, real, box = clips.framing(case, indices, real, clip)
-            video, source_size = transforms.to_video(images), image_size(source)
-        annotation, labelled = read_case_masks(annotated, numbers, source_size)
-        video, mask = transforms.resize(video, tv_tensors.Mask(box.cut(torch.from_numpy(annotation))), clip.size)
-        parts.append((video, mask, labelled))
-    if len(parts) > 1:
-        videos, drawn, known = zip(*parts, strict=True)
-        video, mask = tv_tensors.Video(torch.cat(videos)), tv_tensors.Mask(torch.cat(drawn))
-        labelled = np.concatenate(known)
+    annotated, cache = case if masks else replace(case, labelled=()), clips.frame_cache
+    decoded = clips.decode(annotated, indices, real) if cache is None else cache.decode(clips, annotated, indices, real)
+    video, mask = tv_tensors.Video(decoded.video), tv_tensors.Mask(decoded.mask)
+    real, box, source_size = decoded.real, decoded.box, decoded.source_size
+    labelled = np.array([annotated.is_labelled(frame) for frame in indices.tolist()], dtype=bool)
     streams = read_others(case, indices, clip, clips.spec, box, source_size)
     points = {name: transforms.positions(case.positions(name)[indices], box, clip.size) for name in case.points}
     shifted = (0, 0)

@@ -7,6 +7,7 @@ checkpoint, and the result does not depend on the number of loading workers.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from typing import NoReturn
 
@@ -32,10 +33,15 @@ def train_loop(session: Session) -> None:
     Raises:
         KeyboardInterrupt: a process was asked to stop.
     """
-    state, last_step = session.state, session.batches.last_step
-    if not last_step:
+    if not session.batches.last_step:
         keep_best(session, session.strategy.whole(session.evaluated))
         return
+    with _frames_kept(session):
+        _train(session)
+
+
+def _train(session: Session) -> None:
+    state, last_step = session.state, session.batches.last_step
     batches = _Batches(session)
     if state.validation_due:  # the run was stopped in the middle of it
         validate(session)
@@ -53,6 +59,28 @@ def train_loop(session: Session) -> None:
             _stop_together(session)
     if state.step < last_step:
         session.progress.say(f"Early stop: {session.composed.config.train.patience} evaluations without improvement.")
+
+
+@contextmanager
+def _frames_kept(session: Session) -> Iterator[None]:
+    """Let training and validation keep their decoded frames, if a plugin can do that."""
+    clips, scorer, batches = session.clips, session.scorer, session.batches
+    context = session.registry.manager.hook.medvid_frame_caches(
+        config=session.composed.config,
+        training=session.data.splits["train"] if session.training_clips.pixels else (),
+        validation=session.data.splits["val"] if clips.of(session.network).pixels else (),
+        epochs=(batches.last_step - session.state.step) / steps_per_epoch(batches.items, batches.batch_size),
+        accelerator=session.accelerator,
+        say=session.progress.say,
+    )
+    with context or nullcontext() as caches:
+        if caches is not None:
+            session.clips = replace(clips, frame_cache=caches[0])
+            session.scorer = replace(scorer, clips=replace(scorer.clips, frame_cache=caches[1]))
+        try:
+            yield
+        finally:
+            session.clips, session.scorer = clips, scorer
 
 
 def _out_of_patience(session: Session) -> bool:
@@ -135,6 +163,8 @@ class _Batches:
     def next(self) -> list[Batch]:
         """Return the micro-batches of the next step, on the device."""
         stop, count = self.session.stop, self.session.composed.config.train.accumulate
+        if (cache := self.clips.clips.frame_cache) and self.session.run.main and (remark := cache.remark()):
+            self.session.progress.say(f"note     {remark}")
         with stop.waiting():
             try:
                 return _take(self.loading, count, self.device)

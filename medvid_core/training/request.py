@@ -202,11 +202,12 @@ class TrainingRequest:
 
     def _resumed(self, run: Path) -> Composed:
         """Return the settings of a stopped run, with the few that may change."""
-        others = [word for word in self.settings if not word.startswith(("cache=", "train.workers="))]
+        free = ("cache=", "train.cache_gb=", "train.workers=")
+        others = [word for word in self.settings if not word.startswith(free)]
         if self.model or self.config or others or self.out or self.weights or self.source:
             raise ConfigError(
-                "Give --resume alone, or with --data, --device, cache=DIR or train.workers=N: it uses the run's own "
-                "settings."
+                "Give --resume alone, or with --data, --device, cache=DIR, train.cache_gb=N or train.workers=N: it "
+                "uses the run's own settings."
             )
         if not (config_file := run / StoredRun.CONFIG).is_file():
             raise ConfigError(f"{for_run(run)} There is no {config_file}.")

@@ -222,7 +222,8 @@ def test_a_damaged_checkpoint_is_named(refused, whole, tmp_path):
 
 def test_resume_is_given_alone(refused, tiny_run, tmp_path):
     text = (
-        "Give --resume alone, or with --data, --device, cache=DIR or train.workers=N: it uses the run's own settings."
+        "Give --resume alone, or with --data, --device, cache=DIR, train.cache_gb=N or train.workers=N: it uses the "
+        "run's own settings."
     )
     for more in (("--model", "unet"), ("seed=3",), ("--out", tmp_path)):
         assert refused("train", "--resume", tiny_run, *more) == text

@@ -27,6 +27,7 @@ class Framing:
     """Reads the frames of a clip for an encoder; see `medvid_core.data.loader.Framing`."""
 
     design: Design
+    by_frame = True
 
     def __call__(self, case: Case, indices: Array, real: Array, clip: ClipConfig) -> tuple[Array, Array, Box]:
         """Return RGB frames, uint8 [T,H,W,3]; ``real`` as it is; and the part of the source that they show."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from medvid_core.hookspecs import hookimpl
@@ -26,8 +26,10 @@ if TYPE_CHECKING:
     from argparse import Namespace
     from contextlib import AbstractContextManager
 
-    from medvid_core.config import ClipConfig, Composed
-    from medvid_core.data import Case, Index
+    from accelerate import Accelerator
+
+    from medvid_core.config import ClipConfig, Composed, RunConfig
+    from medvid_core.data import Case, FrameCache, Index
     from medvid_core.evaluation import Matching, Scored
     from medvid_core.inference import Predicted
     from medvid_core.metrics import ScoredCase
@@ -190,6 +192,21 @@ def medvid_strategy(session: Session) -> Strategy | None:
     from medvid_standard.scaling.choice import strategy_for
 
     return strategy_for(session)
+
+
+@hookimpl(trylast=True)
+def medvid_frame_caches(
+    config: RunConfig,
+    training: Sequence[Case],
+    validation: Sequence[Case],
+    epochs: float,
+    accelerator: Accelerator | None,
+    say: Callable[[str], None],
+) -> AbstractContextManager[tuple[FrameCache, FrameCache] | None]:
+    """Keep decoded frames in a private folder on each host."""
+    from medvid_standard.feeding.folder import frame_caches
+
+    return frame_caches(config, training, validation, epochs, accelerator, say)
 
 
 @hookimpl(trylast=True)

@@ -111,7 +111,7 @@ class CachedFeatures:
         entry = self.cache.find(key)
         if entry is None:
             with filling_a_cache():
-                sample = self.clips.read(case, indices, real, masks=False)
+                sample = replace(self.clips, frame_cache=None).read(case, indices, real, masks=False)  # needed once
                 entry = self.cache.get(key, lambda folder: self._compute(sample, folder))
         found: Sample = load((entry.folder / "features.safetensors").read_bytes())
         return found

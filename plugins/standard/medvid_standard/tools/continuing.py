@@ -40,7 +40,7 @@ def continued(plans: Mapping[Path, Composed], plugins: Registry, say: Callable[[
         return dict(plans)
     written, asked = read_settings(begun), plans[begun].settings
     then, now = StoredRun(begun).record.get("origins") or {}, plans[begun].origins
-    free = {*PLACES, TRACKERS}
+    free = {*PLACES, TRACKERS, "train.cache_gb"}
     other = sorted(key for key in asked.keys() - free if written.get(key) != asked[key])
     for key in sorted(other, key=lambda key: key not in written):
         if not all(_SUGGESTED.match(origins.get(key, "default")) for origins in (then, now)):
