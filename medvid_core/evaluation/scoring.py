@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass, replace
@@ -11,20 +10,21 @@ from typing import Any, cast
 
 import numpy as np
 import torch
-import torch.nn.functional as F
 from accelerate import Accelerator
 from torch import Tensor, nn
 
 from medvid_core.config.settings import EvaluateConfig
 from medvid_core.contract import mapping_of
-from medvid_core.data.box import Box
-from medvid_core.data.cases import UNLABELLED, Case
+from medvid_core.data.cases import Case
 from medvid_core.data.contents import all_classes, classes_of
-from medvid_core.data.geometry import crop_box, to_source
-from medvid_core.data.loader import ClipPlan, read_case_masks
+from medvid_core.data.loader import ClipPlan
 from medvid_core.errors import ConfigError, DataError
+from medvid_core.evaluation.masks import FrameScorer, Tally
+from medvid_core.evaluation.masks import block_masks as block_masks
+from medvid_core.evaluation.masks import seen as seen
 from medvid_core.evaluation.matching import Matching
 from medvid_core.inference.answers import _identity, case_columns, with_truth
+from medvid_core.inference.threads import in_this_order, map_behind
 from medvid_core.inference.windows import (
     Answers,
     FrameBlock,
@@ -41,11 +41,8 @@ from medvid_core.metrics.base import (
     Integers,
     Metric,
     ScoredCase,
-    ScoredFrames,
     build_metric,
-    confusion,
     mean,
-    values_of_frames,
 )
 from medvid_core.plugins import Registry
 from medvid_core.runtime.devices import gathered, waiting_group
@@ -189,83 +186,18 @@ def build_metrics(
     return tuple(metrics)
 
 
-def block_masks(case: Case, block: FrameBlock, at: str) -> tuple[Tensor, Tensor, Tensor]:
-    """Return probabilities [n,K,H,W], masks [n,H,W] and which frames are annotated [n].
-
-    Args:
-        case: the video.
-        block: predictions in model pixels.
-        at: ``source`` brings the prediction to source pixels, ``model`` the annotation to model pixels.
-    """
-    annotation, labelled = read_case_masks(case, block.frames, block.source_size)
-    masks = torch.from_numpy(annotation)
-    if at == "source":
-        values = to_source(block.probabilities, block.affine, block.source_size)
-    else:
-        values = block.probabilities
-        masks = F.interpolate(seen(block).cut(masks)[:, None], size=values.shape[-2:], mode="nearest-exact")[:, 0]
-    return values, masks.long(), torch.from_numpy(labelled)
-
-
-def seen(block: FrameBlock) -> Box:
-    """Return the part of the source that the model saw."""
-    size = block.probabilities.shape[-2:]
-    return crop_box(block.affine, size, block.source_size) or Box(0, 0, *block.source_size)
-
-
 def score_blocks(case: Case, blocks: Iterable[FrameBlock], scorer: Scorer) -> CaseRow:
     """Return the row of one case: its ids, number of scored frames, and every metric."""
     assert scorer.masks is not None
-    columns: dict[str, list[Tensor]] = {}
     metrics = [metric for metric in scorer.metrics if isinstance(metric, Metric)]
-    classes = len(scorer.masks.mask_classes)
-    scored, pixels, holding = 0, np.zeros((classes, classes), np.int64), np.zeros(classes, np.int64)
-    prompts = scorer.prompts(case)
-    pointed_at = prompts.frames if prompts else ()  # their masks served as prompts
-    scale = functools.cache(functools.partial(_annotated_spacing, case))
-    for block in blocks:
-        values, masks, labelled = block_masks(case, block, scorer.settings.at)
-        labelled &= (masks != UNLABELLED).flatten(1).any(1)
-        labelled &= torch.tensor([frame not in pointed_at for frame in block.frames])
-        scored += int(labelled.sum())
-        whole = seen(block) if scorer.settings.at == "model" else Box(0, 0, *block.source_size)
-        spacing = _spacing(scale(block.source_size), (whole.height, whole.width), (masks.shape[1], masks.shape[2]))
-        for every_frame, chosen in ((False, labelled), (True, torch.ones_like(labelled))):
-            wanted = [metric for metric in metrics if metric.every_frame == every_frame]
-            if not chosen.any() or (every_frame and not wanted):
-                continue
-            indices = [frame for frame, kept in zip(block.frames, chosen.tolist(), strict=True) if kept]
-            frames = ScoredFrames(values[chosen], masks[chosen], labelled[chosen], spacing, indices, case, whole)
-            if not every_frame:
-                pixels += confusion(frames.mask[frames.valid].numpy(), frames.predicted[frames.valid].numpy(), classes)
-                holding += [int((frames.mask == number).flatten(1).any(1).sum()) for number in range(classes)]
-            for metric in wanted:
-                for name, column in values_of_frames(metric, frames).items():
-                    columns.setdefault(name, []).append(column)
-    row = CaseRow({**_identity(case), "scored_frames": scored})
-    row.pixels, row.holding = pixels, holding
-    joined = {name: torch.cat(parts).double().numpy() for name, parts in columns.items()}
+    classes, prompts = len(scorer.masks.mask_classes), scorer.prompts(case)
+    of_frames = FrameScorer(case, metrics, classes, scorer.settings.at, prompts.frames if prompts else ())
+    total = Tally.of(classes, map_behind(of_frames.score, blocks))
+    row = CaseRow({**_identity(case), "scored_frames": total.frames})
+    row.pixels, row.holding = total.pixels, total.holding
     for metric in metrics:
-        row |= metric.per_case({name: v for name, v in joined.items() if name.split("/")[0] == metric.name})
+        row |= metric.per_case({name: v for name, v in total.columns.items() if name.split("/")[0] == metric.name})
     return row
-
-
-def _annotated_spacing(case: Case, size: tuple[int, int]) -> tuple[float, float] | None:
-    """Return mm per source pixel where the masks of a case lie, the same for all its frames; None where unknown."""
-    if not case.regions:
-        return case.spacing
-    drawn, frames = np.zeros(size, bool), [frame for frame in range(case.frames) if case.is_labelled(frame)]
-    for start in range(0, len(frames), 16):
-        masks, _ = read_case_masks(case, frames[start : start + 16], size)
-        drawn |= ((masks > 0) & (masks != UNLABELLED)).any(0)
-    return case.spacing_at(np.argwhere(drawn))
-
-
-def _spacing(
-    spacing: tuple[float, float] | None, source: tuple[int, int], scored: tuple[int, int]
-) -> tuple[float, float] | None:
-    """Return mm per scored pixel (row, column), given mm per source pixel; None where unknown."""
-    return spacing and (spacing[0] * source[0] / scored[0], spacing[1] * source[1] / scored[1])
 
 
 def score_case(model: nn.Module, case: Case, scorer: Scorer) -> CaseRow:
@@ -335,11 +267,12 @@ def score_cases(
     kept = {} if kept is None else kept
     known, group = dict(kept), waiting_group(processes)
     share = [case for case in cases if case.case_id not in known][rank::processes]
-    for case in track(share):
-        try:
-            kept[case.case_id] = score_case(model, case, scorer)
-        except DataError as error:  # a corrupt file costs its case, not the run
-            kept[case.case_id] = CaseRow({**_identity(case), "scored_frames": 0, "problem": str(error)})
+    with in_this_order(share):
+        for case in track(share):
+            try:
+                kept[case.case_id] = score_case(model, case, scorer)
+            except DataError as error:  # a corrupt file costs its case, not the run
+                kept[case.case_id] = CaseRow({**_identity(case), "scored_frames": 0, "problem": str(error)})
     model.train(was_training)
     rows = known | gathered({case.case_id: kept[case.case_id] for case in share}, processes, group)
     ordered = [rows[case.case_id] for case in cases]

@@ -17,6 +17,7 @@ from medvid_core.data.hashes import hash_of
 from medvid_core.data.identity import video_fingerprint
 from medvid_core.data.index import require_same_data
 from medvid_core.errors import DataError, StoppedError, counted
+from medvid_core.inference.threads import in_this_order
 from medvid_core.inference.videos import Opened
 from medvid_core.io.files import remove_abandoned, scratch
 from medvid_core.io.json import read_json, write_json
@@ -123,7 +124,7 @@ class CaseFolders:
         group = waiting_group(front.num_processes)
         share = opened.cases[front.process_index :: front.num_processes]
         try:
-            with progress:
+            with progress, in_this_order([case for case, _ in share]):
                 for case, name in progress.track(share, f"{self.what}s"):
                     with alone(self.out / f".{name}.lock"), self._whole(name) as folder:
                         try:

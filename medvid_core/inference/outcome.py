@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import base64
 import io
-from collections.abc import Iterable, Mapping, Sequence
+import itertools
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from html import escape
 from typing import Any
@@ -17,9 +18,11 @@ from medvid_core.data.geometry import to_source
 from medvid_core.data.readers import read_images
 from medvid_core.inference.answers import case_columns, frame_columns
 from medvid_core.inference.calibration import Decision
+from medvid_core.inference.threads import map_behind
 from medvid_core.inference.windows import FrameBlock
 from medvid_core.io.colours import palette
 from medvid_core.metrics.base import Floats, Integers, ScoredCase
+from medvid_core.metrics.pixels import count_values
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of, without_masks
 
@@ -166,16 +169,21 @@ class Prediction:
 
 
 def gather_masks(
-    blocks: Iterable[FrameBlock], classes: int, probabilities: bool
+    blocks: Iterator[FrameBlock], frames: int, classes: int, probabilities: bool
 ) -> tuple[Array, Integers, Array | None]:
     """Return ``masks``, ``pixels`` and, if they are wanted, ``mask_probabilities`` of a `Prediction`."""
-    masks, soft = [], []
-    for block in blocks:
-        masks += [mask for _, mask in block.masks()]
-        if probabilities:
-            soft.append(to_source(block.probabilities, block.affine, block.source_size).numpy())
-    pixels = np.array([np.bincount(mask.ravel(), minlength=max(2, classes)) for mask in masks])
-    return np.stack(masks), pixels, np.concatenate(soft) if soft else None
+    first = next(blocks)
+    masks = np.empty((frames, *first.source_size), np.uint8)
+    soft = np.empty((frames, first.probabilities.shape[1], *first.source_size), np.float32) if probabilities else None
+
+    def fill(block: FrameBlock) -> None:
+        for place, (frame, mask) in enumerate(block.masks()):
+            masks[frame] = mask
+            if soft is not None:
+                soft[frame] = to_source(block.probabilities[place, None], block.affine, block.source_size)[0].numpy()
+
+    map_behind(fill, itertools.chain([first], blocks))
+    return masks, np.array([count_values(mask, max(2, classes)) for mask in masks]), soft
 
 
 def draw_stills(case: Case, masks: Array, classes: int) -> dict[int, bytes]:

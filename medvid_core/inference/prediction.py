@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -23,12 +24,14 @@ from medvid_core.inference.case_folders import MADE, CaseFolders
 from medvid_core.inference.cautions import unlike_lines
 from medvid_core.inference.predictor import Predictor, Videos
 from medvid_core.inference.results import Predicted, Request, Writer
+from medvid_core.inference.threads import map_behind
 from medvid_core.inference.videos import Opened
 from medvid_core.inference.windows import FrameBlock, Prompts, Windows
 from medvid_core.io.colours import palette
 from medvid_core.io.json import read_json, write_json
 from medvid_core.io.tables import read_rows, write_rows
 from medvid_core.metrics.base import Integers
+from medvid_core.metrics.pixels import count_values
 from medvid_core.models.build import sha256
 from medvid_core.models.info import answers_for
 from medvid_core.plugins import Observers, registry
@@ -262,6 +265,8 @@ def write_masks(
 ) -> tuple[list[Path], Integers]:
     """Write masks as they come, ``<name>.png``: the value of a pixel is its class, shown in that class's colour.
 
+    Another thread enlarges and writes a block while the next is computed.
+
     Args:
         blocks: from `segment_case`.
         folder: where to.
@@ -272,12 +277,16 @@ def write_masks(
         The files, in the order of frames; and how many pixels of each frame belong to which class, [T,K].
     """
     folder.mkdir(parents=True, exist_ok=True)
-    colours, files, pixels = palette(classes).tobytes(), list[Path](), []
-    for block in blocks:
+    colours = palette(classes).tobytes()
+
+    def write(block: FrameBlock) -> list[tuple[Path, Integers]]:
+        written = []
         for frame, mask in block.masks():
-            image = Image.fromarray(mask)  # mode L; with a palette it becomes P, its values unchanged
-            image.putpalette(colours)
-            files.append(folder / f"{names[frame]}.png")
-            image.save(files[-1])
-            pixels.append(np.bincount(mask.ravel(), minlength=max(2, classes)))
-    return files, np.array(pixels)
+            image, file = Image.fromarray(mask), folder / f"{names[frame]}.png"
+            image.putpalette(colours)  # mode L becomes P, its values unchanged
+            image.save(file, compress_type=zlib.Z_RLE)  # masks are runs: faster than the default, and no larger
+            written.append((file, count_values(mask, max(2, classes))))
+        return written
+
+    frames = [frame for block in map_behind(write, blocks) for frame in block]
+    return [file for file, _ in frames], np.array([pixels for _, pixels in frames])

@@ -292,7 +292,7 @@ class Predictor:
         if (output := masks_of(self.info.outputs)) is None:
             return self.conclude(case, windows)
         classes = len(output.classes)
-        masks, pixels, soft = gather_masks(self.masks(case, windows, prompts), classes, mask_probabilities)
+        masks, pixels, soft = gather_masks(self.masks(case, windows, prompts), case.frames, classes, mask_probabilities)
         found = self.conclude(case, windows, pixels)
         return replace(found, masks=masks, mask_probabilities=soft, stills=draw_stills(case, masks, classes))
 

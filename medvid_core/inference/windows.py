@@ -7,11 +7,14 @@ the end (`predict_case`). Evaluation and prediction both use these functions, so
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Protocol, cast
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -19,7 +22,7 @@ from medvid_core.config.settings import ClipConfig
 from medvid_core.contract import Outputs, given
 from medvid_core.data.batches import collate, to_device
 from medvid_core.data.cases import Array, Batch, Case, Sample
-from medvid_core.data.geometry import to_source
+from medvid_core.data.geometry import classes_at_source
 from medvid_core.data.loader import ClipPlan, load_sample
 from medvid_core.data.sampling import centred_starts, covering_starts, spread_starts, window
 from medvid_core.errors import ConfigError
@@ -27,14 +30,15 @@ from medvid_core.inference.calibration import calibrated, uncalibrated
 from medvid_core.inference.ensemble import Ensemble
 from medvid_core.inference.pooling import USUAL, pooling_spec
 from medvid_core.inference.sliding import Sliding, slides
-from medvid_core.limits import FRAME_PIXELS
-from medvid_core.metrics.base import to_classes
+from medvid_core.inference.threads import Reads, read_ahead
 from medvid_core.models.build import describe
 from medvid_core.models.info import ModelInfo
 from medvid_core.specs import OutputSpec, resolve
 from medvid_core.tasks import task_of
 
 Watch = Callable[[int, int], None]
+Chunk = tuple[list[int], list[Sample]]
+"""First frames and samples of the windows that are computed together."""
 
 UNCALIBRATED = ":uncalibrated"
 """After the name of a calibrated output: its probabilities before calibration."""
@@ -83,17 +87,42 @@ class Windows:
             return (torch.arange(self.clip.frames) == (self.clip.frames - 1) // 2).float()
         return blend_weights(self.clip.frames)
 
-    def batches(self, case: Case) -> Iterator[tuple[list[int], list[Sample]]]:
+    def batches(self, case: Case) -> Iterator[Chunk]:
         """Yield first frames and samples of the windows that are computed together, in order.
 
-        If clips contain only the video, windows of neighbouring frames read no frame twice.
+        The next ones are read meanwhile. If clips contain only the video, windows of neighbouring frames read no frame
+        twice.
         """
-        starts = self.starts(case.frames)
-        chunks = [starts[first : first + self.batch_size] for first in range(0, len(starts), self.batch_size)]
+        return self._ahead(case, self._batch_reads)
+
+    def stretches(self, case: Case) -> Iterator[Chunk]:
+        """Yield single windows without overlap or padding, as a stream needs them; with a stride, phase after phase."""
+        return self._ahead(case, self._stretch_reads)
+
+    def _ahead(self, case: Case, reads: Reads[Chunk]) -> Iterator[Chunk]:
+        # features that are not cached yet come from the network, which must stay in its own thread
+        ahead = self.clips.features is None
+        for chunk in read_ahead(case, (self, reads.__name__), reads) if ahead else (read() for read in reads(case)):
+            self.watch(max(0, chunk[0][0]), case.frames)
+            yield chunk
+
+    def _batch_reads(self, case: Case) -> Iterator[Callable[[], Chunk]]:
         sliding = Sliding(case, self.clips) if slides(self.clips) and not self.limited else None
-        for chunk in chunks:
-            self.watch(max(0, chunk[0]), case.frames)
-            yield chunk, [self.read(case, start) for start in chunk] if sliding is None else sliding.read(chunk)
+
+        def read(chunk: list[int]) -> Chunk:
+            return chunk, [self.read(case, start) for start in chunk] if sliding is None else sliding.read(chunk)
+
+        starts = self.starts(case.frames)
+        for first in range(0, len(starts), self.batch_size):
+            yield partial(read, starts[first : first + self.batch_size])
+
+    def _stretch_reads(self, case: Case) -> Iterator[Callable[[], Chunk]]:
+        def read(start: int) -> Chunk:
+            return [start], [self.read(case, start, real_only=True)]
+
+        for phase in range(min(self.clip.stride, case.frames)):
+            for start in range(phase, case.frames, self.clip.stride * self.clip.frames):
+                yield partial(read, start)
 
     def read(self, case: Case, start: int, real_only: bool = False) -> Sample:
         """Return the window that begins at a frame, without annotation; ``real_only``: cut off where the video ends."""
@@ -121,16 +150,15 @@ class FrameBlock:
 
     def classes(self, places: Sequence[int]) -> Array:
         """Return the class of each pixel of some of these frames, uint8 [m,H,W], in source pixels."""
-        values = to_source(self.probabilities[places], self.affine, self.source_size)
-        found: Array = to_classes(values).to(torch.uint8).numpy()
-        return found
+        return np.stack([self._classes(place) for place in places])
 
     def masks(self) -> Iterator[tuple[int, Array]]:
-        """Yield number and `classes` [H,W] of each frame; few are resampled at once, so that large videos fit."""
-        at_once = max(1, min(8, FRAME_PIXELS // (self.source_size[0] * self.source_size[1])))
-        for first in range(0, len(self.frames), at_once):
-            places = range(len(self.frames))[first : first + at_once]
-            yield from zip(self.frames[first : first + at_once], self.classes(places), strict=True)
+        """Yield number and `classes` [H,W] of each frame; one is resampled at a time, so that large videos fit."""
+        for place, frame in enumerate(self.frames):
+            yield frame, self._classes(place)
+
+    def _classes(self, place: int) -> Array:
+        return classes_at_source(self.probabilities[place], self.affine, self.source_size)
 
 
 @dataclass(frozen=True)
@@ -232,16 +260,56 @@ def segment_case(
     """
     if task_of(output).belongs_to != "pixel":
         raise ConfigError(f"Output {output.name!r} is a {output.task}; this is for segmentation.")
-    if isinstance(model, Ensemble):
-        for blocks in zip(*(segment_case(one, output, case, windows, prompts) for one in model), strict=True):
-            yield replace(blocks[0], probabilities=torch.stack([block.probabilities for block in blocks]).mean(0))
+    if not isinstance(model, Ensemble):
+        yield from _segment(model, output, case, windows, prompts)
         return
-    weights, stride = windows.weights, windows.clip.stride
-    blend = Blend()
-    for batch in _batches(model, case, windows) if prompts is None else prompts.batches(model, output, case, windows):
-        values = task_of(output).activate(batch.outputs[output.name].float()).cpu()
-        for start, value in zip(batch.starts, values, strict=True):
-            blend.add_window(start, value, weights, case.frames, stride)
+    alike = prompts is None and all(windows.clips.of(one) == windows.clips for one in model)
+    reads = _shared(windows.batches(case), len(model)) if alike else [None] * len(model)
+    each = (_segment(one, output, case, windows, prompts, chunks) for one, chunks in zip(model, reads, strict=True))
+    for blocks in zip(*each, strict=True):
+        yield replace(blocks[0], probabilities=torch.stack([block.probabilities for block in blocks]).mean(0))
+
+
+def _shared(chunks: Iterator[Chunk], count: int) -> list[Iterator[Chunk]]:
+    """Return several iterators over the same chunks, like ``itertools.tee``, which would keep dozens of them."""
+    queues = [deque[Chunk]() for _ in range(count)]
+
+    def follow(own: deque[Chunk]) -> Iterator[Chunk]:
+        while True:
+            if not own:
+                if (chunk := next(chunks, None)) is None:
+                    return
+                for queue in queues:
+                    queue.append(chunk)
+            yield own.popleft()
+
+    return [follow(queue) for queue in queues]
+
+
+def _segment(
+    model: nn.Module,
+    output: OutputSpec,
+    case: Case,
+    windows: Windows,
+    prompts: Prompts | None,
+    chunks: Iterable[Chunk] | None = None,
+) -> Iterator[FrameBlock]:
+    """Yield the blocks of one model; ``chunks``: its windows, if they are read for other models too."""
+    weights, stride, blend = windows.weights, windows.clip.stride, Blend()
+    counted = weights.nonzero().flatten().tolist()
+    used = slice(counted[0], counted[-1] + 1)  # with clip.blend=centre, one frame of each window
+
+    def activated(raw: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        return {output.name: task_of(output).activate(raw[output.name][:, used].float())}
+
+    if prompts is None:
+        batches = _batches(model, case, windows, activated, chunks)
+    else:
+        followed = prompts.batches(model, output, case, windows)
+        batches = (_on_host(replace(batch, outputs=activated(batch.outputs))) for batch in followed)
+    for batch in batches:
+        for start, value in zip(batch.starts, batch.outputs[output.name], strict=True):
+            blend.add_window(start + used.start * stride, value, weights[used], case.frames, stride)
         frames, done = blend.pop_before(batch.following)
         if done is not None:
             height, width = batch.samples[0]["source_size"].tolist()
@@ -309,10 +377,10 @@ def _windowed(model: nn.Module, outputs: Sequence[OutputSpec], case: Case, windo
     blends = {output.name: Blend() for output in outputs if task_of(output).belongs_to == "frame"}
     sums: dict[str, Tensor] = {}
     count = 0
-    for batch in _batches(model, case, windows):
+    for batch in _batches(model, case, windows, partial(_activated, outputs)):
         count += len(batch.starts)
         for output in outputs:
-            values = task_of(output).activate(batch.outputs[output.name].float()).cpu()
+            values = batch.outputs[output.name]
             if output.name not in blends:
                 sums[output.name] = sums.get(output.name, torch.zeros_like(values[0])) + values.sum(0)
                 continue
@@ -331,30 +399,52 @@ def _streamed(model: nn.Module, outputs: Sequence[OutputSpec], case: Case, windo
     """Return the frame values of one causal pass, window after window; with a stride, of one pass for each phase."""
     clip, windows = windows.clip, replace(windows, clips=replace(windows.clips.of(model), pixels=True))
     found: dict[str, Tensor] = {}
-    for phase in range(min(clip.stride, case.frames)):
-        state = _initial_state(model)
-        for start in range(phase, case.frames, clip.stride * clip.frames):
-            windows.watch(start, case.frames)
-            sample = windows.read(case, start, real_only=True)
-            with torch.inference_mode():
-                raw, state = stream_step(model, to_device(collate([sample]), windows.device), state)
-            for output in outputs:
-                values = task_of(output).to_recording(
-                    task_of(output).activate(raw[output.name].float()).cpu()[0], sample
-                )
-                every = found.setdefault(output.name, values.new_zeros(case.frames, *values.shape[1:]))
-                indices, real = window(start, case.frames, clip)
-                every[torch.from_numpy(indices[real])] = values
+    state = None
+    for (start,), (sample,) in windows.stretches(case):
+        if start < clip.stride:
+            state = _initial_state(model)
+        with torch.inference_mode():
+            raw, state = stream_step(model, to_device(collate([sample]), windows.device), state)
+        for output in outputs:
+            values = task_of(output).to_recording(task_of(output).activate(raw[output.name].float()).cpu()[0], sample)
+            if output.name not in found:
+                found[output.name] = values.new_zeros(case.frames, *values.shape[1:])
+            indices, real = window(start, case.frames, clip)
+            found[output.name][torch.from_numpy(indices[real])] = values
     return found
 
 
-def _batches(model: nn.Module, case: Case, windows: Windows) -> Iterator[WindowBatch]:
-    """Run the model over the windows of a case."""
+def _activated(outputs: Sequence[OutputSpec], raw: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    return {output.name: task_of(output).activate(raw[output.name].float()) for output in outputs}
+
+
+def _batches(
+    model: nn.Module,
+    case: Case,
+    windows: Windows,
+    keep: Callable[[Mapping[str, Tensor]], Mapping[str, Tensor]],
+    chunks: Iterable[Chunk] | None = None,
+) -> Iterator[WindowBatch]:
+    """Run the model over the windows of a case; yield on the CPU what ``keep`` makes of its outputs.
+
+    A GPU is given the next batch before the caller gets one, so that it computes while the caller does.
+    """
     starts = windows.starts(case.frames)
-    done = 0
-    for chunk, samples in replace(windows, clips=windows.clips.of(model)).batches(case):
-        batch = to_device(collate(samples), windows.device)
+    done, running = 0, list[WindowBatch]()
+    for chunk, samples in chunks or replace(windows, clips=windows.clips.of(model)).batches(case):
+        stacked = collate(samples)
+        finished = [_on_host(each) for each in running]
+        batch = to_device(stacked, windows.device)
         with torch.inference_mode(), given(batch):
-            outputs = model(batch)
+            raw = model(batch)
         done += len(chunk)
-        yield WindowBatch(chunk, samples, outputs, starts[done] if done < len(starts) else case.frames)
+        running = [WindowBatch(chunk, samples, keep(raw), starts[done] if done < len(starts) else case.frames)]
+        del stacked, batch, raw
+        if windows.device.type == "cpu":
+            finished, running = running, []
+        yield from finished
+    yield from map(_on_host, running)
+
+
+def _on_host(batch: WindowBatch) -> WindowBatch:
+    return replace(batch, outputs={name: value.cpu() for name, value in batch.outputs.items()})

@@ -13,6 +13,7 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
+from medvid_core.arrays import Array
 from medvid_core.arrays import Floats as Floats
 from medvid_core.arrays import Integers as Integers
 from medvid_core.contract import call, check_arguments, mapping_of, require
@@ -20,6 +21,7 @@ from medvid_core.data.box import Box
 from medvid_core.data.cases import UNLABELLED, Batch, Case
 from medvid_core.errors import ConfigError, PluginError
 from medvid_core.metrics.batches import PredictedClip, clips_of
+from medvid_core.metrics.pixels import likeliest
 from medvid_core.specs import MetricSpec, OutputSpec
 
 Row = Mapping[str, float]
@@ -30,7 +32,7 @@ class ScoredFrames:
 
     Args:
         probabilities: [T,K,H,W]; K = 1: of the foreground.
-        mask: class of each pixel, long [T,H,W]; 255 = unlabelled.
+        mask: class of each pixel, long or uint8 [T,H,W]; 255 = unlabelled.
         labelled: which frames are annotated, bool [T].
         spacing: mm per pixel (row, column) of these arrays; None where unknown.
         indices: number of each frame in its video.
@@ -48,8 +50,23 @@ class ScoredFrames:
         case: Case | None = None,
         window: Box | None = None,
     ) -> None:
-        self.probabilities, self.mask, self.labelled = probabilities, mask, labelled
+        self.probabilities, self._mask, self.labelled = probabilities, mask, labelled
         self.spacing, self.indices, self.case, self.window = spacing, tuple(indices), case, window
+
+    @functools.cached_property
+    def mask(self) -> Tensor:
+        """Annotated class of each pixel, long [T,H,W]; 255 = unlabelled."""
+        return self._mask.long()
+
+    @functools.cached_property
+    def mask_array(self) -> Array:
+        """`mask` as a uint8 array, with which large frames are compared many times faster."""
+        return self._mask.to("cpu", torch.uint8).numpy()
+
+    @functools.cached_property
+    def predicted_array(self) -> Array:
+        """`predicted` as a uint8 array."""
+        return _class_bytes(self.probabilities).cpu().numpy()
 
     @functools.cached_property
     def foreground(self) -> range:
@@ -59,12 +76,12 @@ class ScoredFrames:
     @functools.cached_property
     def predicted(self) -> Tensor:
         """Predicted class of each pixel, long [T,H,W]."""
-        return to_classes(self.probabilities)
+        return torch.from_numpy(self.predicted_array).to(self.probabilities.device).long()
 
     @functools.cached_property
     def valid(self) -> Tensor:
         """Annotated pixels, bool [T,H,W]."""
-        return self.mask != UNLABELLED
+        return torch.from_numpy(self.mask_array != UNLABELLED).to(self._mask.device)
 
     @functools.cached_property
     def confusion(self) -> Tensor:
@@ -72,15 +89,16 @@ class ScoredFrames:
 
         The second axis holds the foreground classes only, each against all others.
         """
-        rows = []
-        for number in self.foreground:
-            predicted, actual = (self.predicted == number) & self.valid, (self.mask == number) & self.valid
-            tp = (predicted & actual).flatten(1).sum(1)
-            fp = predicted.flatten(1).sum(1) - tp
-            fn = actual.flatten(1).sum(1) - tp
-            tn = self.valid.flatten(1).sum(1) - tp - fp - fn
-            rows.append(torch.stack([tp, fp, fn, tn], 1))
-        return torch.stack(rows, 1).double()
+        counts = np.empty((len(self.mask_array), len(self.foreground), 4))
+        for row, mask, classes in zip(counts, self.mask_array, self.predicted_array, strict=True):
+            valid = mask != UNLABELLED
+            total = np.count_nonzero(valid)
+            for place, number in enumerate(self.foreground):
+                predicted, actual = (classes == number) & valid, mask == number
+                tp = np.count_nonzero(predicted & actual)
+                fp, fn = np.count_nonzero(predicted) - tp, np.count_nonzero(actual) - tp
+                row[place] = tp, fp, fn, total - tp - fp - fn
+        return torch.from_numpy(counts).to(self.probabilities.device)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -218,7 +236,14 @@ def to_classes(probabilities: Tensor) -> Tensor:
     """Return the predicted class, long [T,H,W], of probabilities [T,K,H,W]: p > 0.5 for K = 1, else the largest."""
     if probabilities.shape[1] == 1:
         return (probabilities[:, 0] > 0.5).long()
-    return probabilities.argmax(1)
+    return probabilities.max(1).indices  # the same as argmax, which is slow along any axis but the last
+
+
+def _class_bytes(probabilities: Tensor) -> Tensor:
+    """Return `to_classes` as uint8."""
+    if probabilities.is_cpu and probabilities.dtype in (torch.float32, torch.float64):
+        return torch.from_numpy(likeliest(probabilities.detach().numpy().swapaxes(0, 1)))
+    return to_classes(probabilities).to(torch.uint8)
 
 
 class Metric(_OverBatches):
@@ -309,7 +334,7 @@ def values_of_frames(metric: Metric, frames: ScoredFrames) -> Mapping[str, Tenso
     Raises:
         PluginError: the metric does not return a value for each frame.
     """
-    whose, count = f"per_frame of the metric {metric.name!r}", len(frames.mask)
+    whose, count = f"per_frame of the metric {metric.name!r}", len(frames.probabilities)
     found = mapping_of(metric.per_frame(frames), whose, f"{{{metric.name!r}: tensor [T]}}, a value for each frame")
     for name, column in found.items():
         if tuple(column.shape[:1]) != (count,):

@@ -9,10 +9,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from functools import partial
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from medvid_core.arrays import Floats
+from medvid_core.data import UNLABELLED
 from medvid_core.metrics import Metric, ScoredFrames, mean
 from medvid_core.specs import OutputSpec
 
@@ -143,8 +145,16 @@ class MeanAbsoluteError(Metric):
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
         """Return the error of each frame, 0 to 1."""
         first = 0 if frames.probabilities.shape[1] == 1 else 1
-        columns = []
-        for column, number in enumerate(frames.foreground):
-            error = (frames.probabilities[:, column + first] - (frames.mask == number).float()).abs() * frames.valid
-            columns.append(error.flatten(1).double().sum(1) / frames.valid.flatten(1).sum(1).clamp(min=1))
-        return with_classes(self.name, torch.stack(columns, 1), self.outputs)
+        maps = frames.probabilities[:, first:].detach().cpu()
+        maps = maps if maps.dtype == torch.float64 else maps.float()
+        values = np.empty(maps.shape[:2])
+        for row, probabilities, mask in zip(values, maps.numpy(), frames.mask_array, strict=True):
+            valid = mask != UNLABELLED
+            count = np.count_nonzero(valid)
+            for place, number in enumerate(frames.foreground):
+                error = probabilities[place] - (mask == number)
+                np.abs(error, out=error)
+                if count < valid.size:
+                    error *= valid
+                row[place] = error.sum(dtype=np.float64) / max(1, count)
+        return with_classes(self.name, torch.from_numpy(values).to(frames.probabilities.device), self.outputs)

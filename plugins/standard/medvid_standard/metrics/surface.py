@@ -62,7 +62,7 @@ def _of_frames(frames: ScoredFrames) -> list[list[Distances | None]]:
     spacing, valid = frames.spacing or (1.0, 1.0), frames.valid.numpy()
     found: list[list[Distances | None]] = [[] for _ in valid]
     for number in frames.foreground:
-        predicted, annotated = (frames.predicted == number).numpy() & valid, (frames.mask == number).numpy()
+        predicted, annotated = (frames.predicted_array == number) & valid, frames.mask_array == number
         for row, one, other in zip(found, predicted, annotated, strict=True):
             row.append(surface_distances(one, other, spacing) if one.any() and other.any() else None)
     return found

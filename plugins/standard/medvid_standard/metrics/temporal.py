@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from medvid_core.arrays import Floats
@@ -39,7 +40,7 @@ class TemporalConsistency(Metric):
 
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
         """Return the area of each frame in pixels, [T]."""
-        return {self.name: (frames.predicted == self.number).flatten(1).sum(1)}
+        return {self.name: torch.tensor([np.count_nonzero(each == self.number) for each in frames.predicted_array])}
 
     def per_case(self, values: Mapping[str, Floats]) -> dict[str, float]:
         """Return the mean of d_t, and the share of inconsistent frames."""

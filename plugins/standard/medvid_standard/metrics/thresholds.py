@@ -26,8 +26,8 @@ THRESHOLDS = 256
 def of_classes(frames: ScoredFrames) -> tuple[Tensor, Tensor]:
     """Return the probability of each foreground class, and its annotation (bool), both [T,classes,H,W]."""
     first = 0 if frames.probabilities.shape[1] == 1 else 1
-    annotated = torch.stack([frames.mask == number for number in frames.foreground], 1)
-    return frames.probabilities[:, first:], annotated
+    annotated = np.stack([frames.mask_array == number for number in frames.foreground], 1)
+    return frames.probabilities[:, first:], torch.from_numpy(annotated).to(frames.probabilities.device)
 
 
 def stretched(frames: ScoredFrames) -> Tensor:

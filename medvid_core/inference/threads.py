@@ -1,0 +1,201 @@
+"""Read and write in threads beside the network, which stays in the caller's thread.
+
+Decoders, NumPy and PyTorch release the GIL, so threads are enough. Each works through its jobs in order and is at most
+a few jobs away from the network, so results do not depend on timing, and memory is bounded. An error is raised where
+the result of its job is asked for.
+"""
+
+from __future__ import annotations
+
+import contextvars
+import os
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import Future, wait
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from functools import partial
+from queue import SimpleQueue
+from typing import Any, Generic, Self, TypeVar
+
+from medvid_core.data.cases import Case
+from medvid_core.errors import MedvidError
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+_BEHIND = 2
+"""Items that may wait for `map_behind` while the next is made."""
+
+_TICK_S = 0.2  # on Windows, Ctrl-C does not interrupt a wait without a time limit
+_PATIENCE_S = 8.0  # for a job that still computes after Ctrl-C
+_BUSY = 0.05  # share of one core
+
+
+class Job(Generic[T]):
+    """A call that is handed to a `Worker`."""
+
+    def __init__(self, call: Callable[[], T]) -> None:
+        self.call, self.future, self._context = call, Future[T](), contextvars.copy_context()
+        self._context.run(_READER.set, None)  # a call that itself predicts must not wait for its own thread
+
+    def run(self) -> None:
+        """Make the call, unless it was cancelled, and keep its result or error."""
+        if self.future.set_running_or_notify_cancel():
+            try:
+                self.future.set_result(self._context.run(self.call))
+            except BaseException as error:
+                self.future.set_exception(error)
+
+    def result(self) -> T:
+        """Wait for the result, or raise the call's error.
+
+        A call that refuses to run in another thread, as one that uses a connection to SQLite, is made in this one.
+        """
+        while not self.future.done():
+            wait([self.future], _TICK_S)
+        error = self.future.exception()
+        if error and not isinstance(error, MedvidError | OSError) and "thread" in str(error).lower():
+            return self.call()
+        return self.future.result()
+
+
+class Worker:
+    """A context with one thread that runs jobs in order. At its end, those that have not begun are dropped.
+
+    Unlike a ``ThreadPoolExecutor``, it does not keep the process from ending after Ctrl-C if a read never returns.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._jobs: SimpleQueue[Job[Any] | None] = SimpleQueue()
+        self._thread, self._closed = threading.Thread(target=self._work, name=name, daemon=True), False
+
+    def __enter__(self) -> Self:
+        return self
+
+    def submit(self, call: Callable[[], T]) -> Job[T]:
+        """Add a job."""
+        if self._thread.ident is None:
+            self._thread.start()
+        job = Job(call)
+        self._jobs.put(job)
+        return job
+
+    def _work(self) -> None:
+        while (job := self._jobs.get()) is not None and not self._closed:
+            job.run()
+            del job  # it holds its result
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        self._closed = True
+        self._jobs.put(None)
+        interrupted, deadline = not isinstance(error, Exception | None), time.monotonic() + _PATIENCE_S
+        while self._thread.is_alive():
+            used = time.process_time()
+            self._thread.join(_TICK_S)
+            if interrupted and (time.process_time() - used < _BUSY * _TICK_S or time.monotonic() > deadline):
+                return
+
+
+def map_behind(function: Callable[[T], R], items: Iterable[T]) -> list[R]:
+    """Return the results of a function for all items; it runs in another thread while this one makes the next items.
+
+    Of several errors, that which a plain loop would have met first is raised.
+    """
+    results: list[R] = []
+    waiting: deque[Job[R]] = deque()
+    remaining = iter(items)
+    with Worker("medvid-behind") as worker:
+        while True:
+            try:
+                item = next(remaining)
+            except StopIteration:
+                return results + [job.result() for job in waiting]
+            except Exception:
+                for job in waiting:
+                    job.result()
+                raise
+            waiting.append(worker.submit(partial(function, item)))
+            while waiting and (len(waiting) > _BEHIND or waiting[0].future.done()):
+                results.append(waiting.popleft().result())
+
+
+Reads = Callable[[Case], Iterator[Callable[[], T]]]
+"""Gives the calls that read a video part by part. They are made in order, each once the one before has succeeded."""
+
+
+@dataclass(eq=False)
+class _Reading(Generic[T]):
+    """A video that is being read in a certain way: the job that is under way, and the calls after it."""
+
+    video: Case
+    way: object
+    calls: Iterator[Callable[[], T]]
+    job: Job[T] | None = None
+
+
+class _Reader:
+    """Reads one part ahead of the network; after the last part of a video, the first of the next."""
+
+    def __init__(self, worker: Worker, videos: Sequence[Case]) -> None:
+        self.worker, self.videos, self.process = worker, videos, os.getpid()
+        self.places = {id(video): place for place, video in enumerate(videos)}
+        self.begun: list[_Reading[Any]] = []
+
+    def read(self, video: Case, way: object, reads: Reads[T]) -> Iterator[T]:
+        place = self.places.get(id(video))
+        if place is not None:
+            self.begun = [each for each in self.begun if self.places[id(each.video)] >= place]
+        if (reading := self._begun(video, way)) is not None:
+            self.begun.remove(reading)
+        else:
+            reading = self._advance(_Reading(video, way, reads(video)))
+        try:
+            while reading.job is not None:
+                part = reading.job.result()
+                if self._advance(reading).job is None and place is not None and place + 1 < len(self.videos):
+                    following = self.videos[place + 1]
+                    if self._begun(following, way) is None:
+                        self.begun.append(self._advance(_Reading(following, way, reads(following))))
+                yield part
+        finally:
+            if reading.job is not None:
+                reading.job.future.cancel()
+
+    def _begun(self, video: Case, way: object) -> _Reading[Any] | None:
+        return next((each for each in self.begun if each.video is video and each.way == way), None)
+
+    def _advance(self, reading: _Reading[T]) -> _Reading[T]:
+        call = next(reading.calls, None)
+        reading.job = None if call is None else self.worker.submit(call)
+        return reading
+
+
+_READER: contextvars.ContextVar[_Reader | None] = contextvars.ContextVar("reader", default=None)
+
+
+@contextmanager
+def in_this_order(cases: Sequence[Case]) -> Iterator[None]:
+    """Announce the cases that the enclosed code will read, so that `read_ahead` goes on from each video to the next."""
+    with Worker("medvid-ahead") as worker:
+        token = _READER.set(_Reader(worker, [video for case in cases for video in case.clips or (case,)]))
+        try:
+            yield
+        finally:
+            _READER.reset(token)
+
+
+def read_ahead(video: Case, way: object, reads: Reads[T]) -> Iterator[T]:
+    """Yield the parts of a video; another thread reads the next while the caller works on one.
+
+    Args:
+        video: what is read.
+        way: equal for all ``reads`` that read the same parts.
+        reads: how it is read, and how the next video will be.
+    """
+    with ExitStack() as stack:
+        if (reader := _READER.get()) is None or reader.process != os.getpid():  # a forked process lacks the thread
+            reader = _Reader(stack.enter_context(Worker("medvid-ahead")), ())
+        yield from reader.read(video, way, reads)

@@ -1,0 +1,88 @@
+"""Masks and counts that are made frame by frame, in bytes, are those of the plain computation."""
+
+import numpy as np
+import pytest
+import torch
+
+from medvid_core.data.box import Box
+from medvid_core.data.cases import Case, Source
+from medvid_core.data.geometry import crop_affine, to_source
+from medvid_core.evaluation import masks as scored_masks
+from medvid_core.inference.windows import FrameBlock
+from medvid_core.metrics.base import Metric, ScoredFrames, confusion, to_classes
+from medvid_core.metrics.pixels import count_values
+
+
+def plain_classes(values):
+    return (values[:, 0] > 0.5).long() if values.shape[1] == 1 else values.argmax(1)
+
+
+@pytest.mark.parametrize("threads", [1, 2])
+def test_masks_are_those_of_argmax_with_its_ties(threads, request):
+    if threads == 2:
+        request.getfixturevalue("two_threads")
+    rng = np.random.default_rng(0)
+    for trial in range(90):
+        count, size = (1, 2, 3, 4, 13)[trial % 5], tuple(rng.integers(4, 24, 2).tolist())
+        source = tuple(rng.integers(8, 160, 2).tolist())
+        # few levels give exact ties; the last bit, those that rounding decides
+        levels = rng.choice([0.3, 0.5, np.nextafter(np.float32(0.5), 1), 0.7], (2, count, *size)).astype(np.float32)
+        if trial % 7 == 0:
+            levels[rng.random(levels.shape) < 0.05] = np.nan
+        box = Box(0, 0, *source) if trial % 3 else Box(1, 2, source[0] - 3, source[1] - 2)
+        affine = crop_affine(box, size)
+        if trial % 11 == 0:
+            affine[0, 1] = 0.1
+        maps = torch.from_numpy(levels)
+        before = maps.clone()
+        values = to_source(maps, affine, source)
+        wanted = plain_classes(values)
+        found = np.stack([mask for _, mask in FrameBlock([0, 1], maps, affine, source).masks()])
+        assert found.dtype == np.uint8
+        np.testing.assert_array_equal(found, wanted, f"trial {trial}")
+        assert torch.equal(to_classes(values), wanted)
+        assert torch.equal(ScoredFrames(values, wanted, torch.ones(2, dtype=torch.bool)).predicted, wanted)
+        np.testing.assert_array_equal(maps, before)
+
+
+@pytest.mark.parametrize("count", [2, 20, 21, 256])
+def test_counts(count):
+    values = np.random.default_rng(count).integers(256, size=(700, 600), dtype=np.uint8)
+    np.testing.assert_array_equal(count_values(values, count), np.bincount(values.ravel())[:count])
+
+
+def drawn(source, frames):
+    """Masks of 30 x 40 with five classes and unlabelled pixels; frame 3 has only those."""
+    masks = np.stack([np.random.default_rng(frame).choice([0, 1, 2, 4, 255], (30, 40)) for frame in frames])
+    masks[np.equal(frames, 3)] = 255
+    return masks.astype(np.uint8)
+
+
+class Seen(Metric):
+    def __init__(self, name, every_frame):
+        self.name, self.every_frame, self.most = name, every_frame, 0
+
+    def per_frame(self, frames):
+        assert frames.mask.dtype == frames.predicted.dtype == torch.int64
+        self.most = max(self.most, len(frames.mask))
+        return {self.name: torch.tensor(frames.indices), f"{self.name}/tp": frames.confusion[:, 0, 0]}
+
+
+@pytest.mark.parametrize("every_frame", [False, True])
+def test_a_block_is_scored_in_parts(every_frame, monkeypatch):
+    monkeypatch.setattr(scored_masks, "PIXELS", 2 * 30 * 40)
+    source = Source(reader=f"{__name__}:drawn", values=(0, 1, 2, 3, 4), ignore=255)
+    monkeypatch.setattr("medvid_core.data.readers.resolve", lambda name: drawn)
+    case = Case(case_id="a", group_id="a", frames=8, streams={"mask": source}, labelled=(0, 2, 3, 4, 5, 7))
+    maps = torch.randn(8, 5, 8, 8, generator=torch.Generator().manual_seed(0)).softmax(1)
+    block = FrameBlock(list(range(8)), maps, crop_affine(Box(0, 0, 30, 40), (8, 8)), (30, 40))
+    metrics = [Seen("annotated", False), Seen("all", True)][: 1 + every_frame]
+    tally = scored_masks.FrameScorer(case, metrics, 5, "source", pointed_at={0}).score(block)
+    scored = [2, 4, 5, 7]
+    true, predicted = drawn(source, scored), to_source(maps, block.affine, (30, 40)).argmax(1)[scored].numpy()
+    assert (tally.frames, tally.holding.tolist()) == (4, [4, 4, 4, 0, 4])
+    np.testing.assert_array_equal(tally.pixels, confusion(true[true != 255], predicted[true != 255], 5))
+    np.testing.assert_array_equal(tally.columns["annotated/tp"], ((true == 1) & (predicted == 1)).sum((1, 2)))
+    assert tally.columns["annotated"].tolist() == scored
+    assert not every_frame or tally.columns["all"].tolist() == list(range(8))
+    assert max(metric.most for metric in metrics) == 2
