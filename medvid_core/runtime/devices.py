@@ -14,7 +14,7 @@ from torch import distributed, nn
 
 from medvid_core.errors import ConfigError, counted
 from medvid_core.runtime.device_choice import wanted_device
-from medvid_core.runtime.nvidia import cuda_works, unusable_card
+from medvid_core.runtime.nvidia import cuda_works, need_no_compiler, unusable_card
 from medvid_core.runtime.processes import PATIENCE, Accelerator, host_group, leave_groups
 
 T = TypeVar("T")
@@ -135,6 +135,8 @@ def choose_backends(
         ConfigError: a requested backend cannot be used here.
     """
     dtype = {"no": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}[precision]
+    if device.type == "cuda":
+        need_no_compiler()
     # only methods: a submodule may be called `place`
     parts = [cast(Placeable, module) for module in model.modules() if callable(getattr(type(module), "place", None))]
     try:

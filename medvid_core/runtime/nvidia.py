@@ -6,6 +6,7 @@ import os
 import re
 import shutil
 import subprocess
+import sysconfig
 import warnings
 from dataclasses import dataclass
 from pathlib import Path
@@ -42,6 +43,18 @@ def cuda_works(index: int = 0) -> bool:
     with warnings.catch_warnings(action="ignore"):  # `unusable_card` says it
         major, minor = torch.cuda.get_device_capability(index)
     return _has_kernels(10 * major + minor)
+
+
+def need_no_compiler() -> None:
+    """Without a C compiler or Python's headers, let PyTorch use its built-in kernels alone.
+
+    By default it leaves a few operations, such as some ``bmm``, to Triton, which needs both and would fail.
+    """
+    compiler = any(map(shutil.which, [os.environ["CC"]] if os.environ.get("CC") else ["gcc", "clang"]))
+    headers = Path(sysconfig.get_config_var("INCLUDEPY") or "", "Python.h").is_file()
+    triton = getattr(getattr(torch.backends, "python_native", None), "triton", None)
+    if triton is not None and not (compiler and headers):
+        triton.disable()
 
 
 def unusable_card() -> str:

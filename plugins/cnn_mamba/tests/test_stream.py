@@ -232,6 +232,16 @@ def test_models_that_cannot_stream_say_so():
         Streamer(both_ways, torch.device("cpu"))
 
 
+def test_a_missing_scan_backend_is_replaced_only_on_request(images, monkeypatch):
+    monkeypatch.setattr("medvid_scan.backends.absence", dict.fromkeys(["cpu", "triton"], "it is not installed").get)
+    model = create_model("cnn-mamba", outputs=OUTPUTS, preset="tiny", scan_backend="triton")
+    with pytest.raises(ConfigError, match="'triton' cannot be used here"):
+        Streamer(model, torch.device("cpu"))
+    streamer = Streamer(model, torch.device("cpu"), trained=True)
+    assert "trained with triton" in streamer.predictor.scan["reason"]
+    assert streamer.push(images[0])["view"].isfinite().all()
+
+
 def test_models_of_cropped_clips_cannot_stream(model):
     cropped = create_model("cnn-mamba", outputs=OUTPUTS, preset="tiny")
     cropped.medvid = replace(cropped.medvid, fan_crop="estimate")

@@ -63,7 +63,7 @@ BACKENDS: Mapping[str, Backend] = MappingProxyType(
             devices=("cuda",),
             dtypes=_HALF_AND_SINGLE,
             module="selective_scan_cuda",
-            install='pip install "mamba-ssm>=2.3.2.post1,<2.4"',
+            install='pip install --no-build-isolation "mamba-ssm>=2.3.2.post1,<2.4"',
         ),
     }
 )
@@ -100,6 +100,10 @@ def absence(name: str) -> str | None:
             importlib.import_module("mamba_ssm.ops.selective_scan_interface")
     except Exception as error:
         return f"{module} does not load: {error}"
+    if name == "triton" and not interpreted():
+        from medvid_scan import probe_triton
+
+        return probe_triton.failure()
     return None
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import json
 import math
+import shlex
 import sys
 from typing import TYPE_CHECKING, Any
 
@@ -47,21 +48,20 @@ def describe(checks: list[Check]) -> dict[str, Any]:
     """Return all findings as plain data."""
     import torch
 
-    from medvid_core.packages import install_command
     from medvid_core.runtime import unusable_card
     from medvid_scan import doctor
     from medvid_scan.backends import BACKENDS, absence, choose_backend
 
     listing = []
     for name, backend in BACKENDS.items():
-        missing, requirement = absence(name), backend.install.removeprefix("pip install ").strip('"')
+        missing = absence(name)
         listing.append(
             {
                 "name": name,
                 "summary": backend.summary,
                 "present": missing is None,
                 "absence": missing,
-                "install": install_command(requirement) if missing is not None and "installed" in missing else None,
+                "install": _how_to_install(name),
                 "checks": [_check(check) for check in checks if check.backend == name],
             }
         )
@@ -77,6 +77,16 @@ def describe(checks: list[Check]) -> dict[str, Any]:
         "unusable_card": unusable_card() or None,
         "backends": listing,
     }
+
+
+def _how_to_install(name: str) -> str | None:
+    """Return the command that installs a missing backend into this environment."""
+    from medvid_core.packages import install_command
+    from medvid_scan.backends import BACKENDS, absence
+
+    if "installed" not in (absence(name) or ""):
+        return None
+    return install_command(*shlex.split(BACKENDS[name].install.removeprefix("pip install ")))
 
 
 def _check(check: Check) -> dict[str, Any]:

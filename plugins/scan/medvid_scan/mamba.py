@@ -142,6 +142,7 @@ class ScanMixer(nn.Module):
         if real is not None:
             delta = delta.masked_fill(~real[None, ..., None], -math.inf)  # softplus makes it 0
         B, C = (torch.unflatten(x, 1, (batch, length)).permute(1, 0, 3, 2) for x in (B, C))
+        continued = hidden is not None and self.scan_backend == "mamba_ssm"  # see `MambaMixer.place`
         return grouped_scan(
             u,
             delta.permute(1, 0, 3, 2),
@@ -154,7 +155,7 @@ class ScanMixer(nn.Module):
             delta_softplus=True,
             initial_state=hidden,
             order=order,
-            backend=self.scan_backend,
+            backend="torch" if continued else self.scan_backend,
         )
 
     def _split(self, tokens: Tensor, real: Tensor | None = None) -> tuple[Tensor, Tensor]:
@@ -165,6 +166,11 @@ class ScanMixer(nn.Module):
 
 class MambaMixer(ScanMixer):
     """The Mamba block's mixer (Gu and Dao, 2023, section 3.4): one causal scan, whole or as a stream."""
+
+    def place(self, device: torch.device, dtype: torch.dtype, trained: bool = False) -> tuple[str, str]:
+        """As `ScanMixer.place`. mamba-ssm's kernel cannot start from a state, so `step` then uses backend ``torch``."""
+        name, reason = super().place(device, dtype, trained)
+        return name, reason + ("; streams use torch, which can start from a state" if name == "mamba_ssm" else "")
 
     def forward(self, tokens: Tensor) -> Tensor:
         """Tokens [B,L,C] -> [B,L,C]."""

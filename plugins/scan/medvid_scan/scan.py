@@ -148,6 +148,8 @@ def grouped_scan(
     _check_groups(Scan(u, delta, A, B, C, D, z, delta_bias, initial_state, order, delta_softplus))
     dtype = u.dtype
     name = choose_backend(backend, u.device, dtype).name
+    if name == "mamba_ssm" and backend == "auto" and initial_state is not None:
+        name = "torch"  # the next of `PREFERRED`: mamba-ssm's kernel cannot start from a state
     if name != "reference":
         refuse_tangents(u, delta, A, B, C, D, z, delta_bias, initial_state)
     compute = torch.float64 if dtype == torch.float64 else torch.float32

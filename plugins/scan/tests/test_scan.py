@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from torch import Tensor
 from torch.utils.flop_counter import FlopCounterMode
 
-from medvid_scan import choose_backend, scan, scan_torch, selective_scan
+from medvid_scan import MambaMixer, choose_backend, scan, scan_torch, selective_scan
 from medvid_scan.backends import Choice
 from medvid_scan.errors import ScanError
 from medvid_scan.scan import grouped_scan
@@ -554,3 +554,18 @@ def test_what_mamba_ssm_cannot_do_is_refused() -> None:
     _, last = selective_scan(**inputs, return_last_state=True, backend="mamba_ssm")
     with pytest.raises(ScanError, match="'mamba_ssm' gives no gradient through the last state"):
         last.sum().backward()
+
+
+@pytest.mark.usefixtures("mamba_ssm")
+@pytest.mark.parametrize("backend", ["mamba_ssm", "auto"])
+def test_a_mixer_streams_where_mamba_ssm_computes_whole_sequences(
+    backend: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in ("scan", "conv", "mamba"):
+        chosen = lambda name, *_: Choice(name.replace("auto", "mamba_ssm"), "chosen")  # noqa: E731
+        monkeypatch.setattr(f"medvid_scan.{module}.choose_backend", chosen)
+    mixer, tokens = MambaMixer(4, scan_backend=backend), torch.randn(2, 9, 4)
+    assert "streams use torch" in mixer.place(torch.device("cpu"), torch.float32)[1]
+    first, state = mixer.step(tokens[:, :4], mixer.initial_state(2))
+    second, _ = mixer.step(tokens[:, 4:], state)
+    torch.testing.assert_close(torch.cat([first, second], 1), mixer(tokens))

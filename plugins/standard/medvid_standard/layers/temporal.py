@@ -40,7 +40,7 @@ class MambaLayer(nn.Module):
         assert isinstance(self.mixer, MambaMixer)
         try:
             y, after = self.mixer.step(self.norm(x), state)
-        except ScanError as error:  # a backend that cannot continue from a state
+        except ScanError as error:  # the backend cannot be used here
             raise ConfigError(f"{error} Say which with model.scan_backend.") from error
         return x + y, after
 

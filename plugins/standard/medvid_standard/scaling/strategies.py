@@ -80,5 +80,5 @@ def _require_compiler(device: torch.device) -> None:
         reason = str(error).strip().splitlines()[0]
         raise ConfigError(
             f"train.compile cannot be used on this machine: {reason}. It needs a C++ compiler, and on a GPU also "
-            "Triton. Install them, or leave it out."
+            "Triton and a C compiler, with Python's headers. Install them, or leave it out."
         ) from error

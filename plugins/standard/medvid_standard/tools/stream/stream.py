@@ -133,13 +133,14 @@ class Streamer:
     Args:
         model: made by medvid, in evaluation mode.
         device: where it runs.
+        trained: whether the model may change its scan backend if that is missing here; see `Predictor.load`.
 
     Raises:
         ConfigError: the model cannot stream: its architecture does not support it, it looks ahead, or it needs streams
-            that are computed from several frames.
+            that are computed from several frames. Or its scan backend cannot be used here.
     """
 
-    def __init__(self, model: nn.Module, device: torch.device) -> None:
+    def __init__(self, model: nn.Module, device: torch.device, *, trained: bool = False) -> None:
         self.info = describe(model)
         spec = self.info.spec
         if self.info.preprocess:
@@ -156,7 +157,7 @@ class Streamer:
             )
         if self.info.clip.streams != ("video",):
             raise ConfigError(f"Model {spec.name!r} needs {', '.join(self.info.clip.streams)}; only video can stream.")
-        self.predictor = Predictor.load(model, device=device, trained=True)
+        self.predictor = Predictor.load(model, device=device, trained=trained)
         self.model: Any = model
         self.device = device
         self.clip = self.info.clip_config()
