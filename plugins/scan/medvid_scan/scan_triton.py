@@ -50,6 +50,7 @@ from torch import Tensor
 from medvid_scan.scan_op import CHUNK, Gradients, Scan
 
 jit: Callable[[Callable[..., Any]], Any] = triton.jit
+jit_with: Callable[..., Callable[[Callable[..., Any]], Any]] = triton.jit
 
 LENGTH = tl.constexpr(CHUNK)
 STEPS = tl.constexpr(8)
@@ -171,13 +172,25 @@ def write(
 
 @jit
 def weights_of(
-    x: tl.tensor, strides: tl.tuple, batch: tl.tensor, group: tl.tensor, n: tl.tensor, positions: tl.tuple
+    x: tl.tensor,
+    strides: tl.tuple,
+    batch: tl.tensor,
+    group: tl.tensor,
+    n: tl.tensor,
+    positions: tl.tuple,
+    zero: tl.tensor,
 ) -> tl.tuple:
-    """State n of B or C [B,G,N,L], STEPS x float32 [1, SEGMENTS]."""
-    x += batch.to(tl.int64) * strides[0] + group.to(tl.int64) * strides[1] + tl.cast(n, tl.int64) * strides[2]
+    """State n of B or C [B,G,N,L], STEPS x float32 [1, SEGMENTS]; for `zero` see `gradients`.
+
+    An offset in bytes that is a product of two unsigned 32-bit numbers makes each address a single instruction.
+    """
+    x += batch.to(tl.int64) * strides[0] + group.to(tl.int64) * strides[1] + tl.cast(n + zero, tl.int64) * strides[2]
+    start = x.to(tl.pointer_type(tl.int8))
+    step = tl.cast(strides[3] * (x.dtype.element_ty.primitive_bitwidth // 8) + zero, tl.uint32).to(tl.int64)
     tile = ()
     for s in tl.static_range(STEPS):
-        tile = tile + (tl.load(x + positions[s] * strides[3]).to(tl.float32),)
+        place = start + positions[s].to(tl.uint32).to(tl.int64) * step
+        tile = tile + (tl.load(place.to(x.dtype)).to(tl.float32),)
     return tile
 
 
@@ -370,7 +383,7 @@ def chunk_ends(
     is_last = tl.arange(0, SEGMENTS)[None, :] == SEGMENTS - 1
     for n in range(states):
         rate = LOG2_E * tl.load(A + (group * channels + rows) * states + n, mask=here, other=0.0)[:, None]
-        weights = weights_of(B, B_strides, batch, group, n, positions)
+        weights = weights_of(B, B_strides, batch, group, n, positions, 0)
         h = drive[0] * weights[0]
         for s in tl.static_range(1, STEPS):
             h = tl.fma(tl.exp2(steps[s] * rate), h, drive[s] * weights[s])
@@ -419,7 +432,7 @@ def chunk_starts(
     is_first = tl.arange(0, SEGMENTS)[None, :] == 0
     for n in range(states):
         rate = LOG2_E * tl.load(A + (group * channels + rows) * states + n, mask=here, other=0.0)[:, None]
-        weights = weights_of(C, C_strides, batch, group, n, positions)
+        weights = weights_of(C, C_strides, batch, group, n, positions, 0)
         e = tl.zeros([ROWS, SEGMENTS], tl.float32)
         for s in tl.static_range(STEPS - 1, -1, -1):
             e = tl.exp2(steps[s] * rate) * tl.fma(weights[s], dy[s], e)
@@ -537,8 +550,8 @@ def outputs(
     for n in range(states):
         rate = LOG2_E * tl.load(A + (group * channels + rows) * states + n, mask=here, other=0.0)[:, None]
         first = tl.load(enter + (index * states + n) * padded + rows, mask=here, other=0.0)
-        B_n = weights_of(B, B_strides, batch, group, n, positions)
-        C_n = weights_of(C, C_strides, batch, group, n, positions)
+        B_n = weights_of(B, B_strides, batch, group, n, positions, 0)
+        C_n = weights_of(C, C_strides, batch, group, n, positions, 0)
         decay, push = (), ()
         h = tl.zeros([ROWS, SEGMENTS], tl.float32)
         for s in tl.static_range(STEPS):
@@ -560,7 +573,7 @@ def outputs(
     write(y, y_strides, batch, group, rows, positions, inside, out)
 
 
-@jit
+@jit_with(do_not_specialize=["groups", "length", "chunks", "blocks", "per_program", "shares", "zero"])
 def gradients(
     grad: tl.tensor,
     grad_strides: tl.tuple,
@@ -600,6 +613,7 @@ def gradients(
     per_program: tl.tensor,
     shares: tl.tensor,
     padded: tl.tensor,
+    zero: tl.tensor,
     SOFTPLUS: tl.constexpr,
     ROWS: tl.constexpr,
 ) -> None:
@@ -607,15 +621,19 @@ def gradients(
 
     Each program takes `per_program` of the `blocks` of channels, and with them its share of the sums over channels, dB
     and dC [B,G,K,shares,N,STEPS,SEGMENTS]. dA [B,G,K,N,padded], dD and dbias [B,G,K,padded] are sums over the chunk.
+
+    `zero` is 0, which the compiler does not know, so that an address that depends on it is computed where it is used.
+    Otherwise those of nine tiles are computed once and held through both loops, and registers spill to memory.
     """
     batch, group, chunk, share = parts(tl.program_id(0), groups, chunks, shares)
-    positions = positions_of(order, group, chunk, chunks, length)
-    index = kept(batch, group, chunk, groups, chunks)
     columns = tl.arange(0, SEGMENTS)[None, :]
     first_block = share * per_program
     for block in range(first_block, tl.minimum(first_block + per_program, blocks)):
+        batch, group, chunk = batch + zero, group + zero, chunk + zero
+        index = kept(batch, group, chunk, groups, chunks)
         rows = block * ROWS + tl.arange(0, ROWS)
         here = rows < channels
+        positions = positions_of(order, group, chunk, chunks, length)
         inside = inside_of(chunk, chunks, length, here)
         steps, _ = steps_of(delta, delta_strides, bias, batch, group, channels, rows, positions, inside, SOFTPLUS)
         dy = gated(grad, grad_strides, z, z_strides, batch, group, rows, positions, inside)
@@ -628,10 +646,10 @@ def gradients(
         for n in range(states):
             rate = LOG2_E * tl.load(A + (group * channels + rows) * states + n, mask=here, other=0.0)[:, None]
             own = (index * states + n) * padded + rows
-            B_n = weights_of(B, B_strides, batch, group, n, positions)
-            C_n = weights_of(C, C_strides, batch, group, n, positions)
+            B_n = weights_of(B, B_strides, batch, group, n, positions, zero & n)
+            C_n = weights_of(C, C_strides, batch, group, n, positions, zero & n)
             shared = (((index * shares + share) * states + n) * STEPS) * SEGMENTS + columns
-            more = tl.full([1, SEGMENTS], block, tl.int32) > first_block
+            more = columns < (block - first_block) * SEGMENTS  # all or none: whether earlier blocks have left sums
 
             # recompute the states
             decay = ()
@@ -672,6 +690,12 @@ def gradients(
             tl.store(dA + own, tl.sum(grad_rate, 1), mask=rows < padded)
 
         # parts that depend on no state; inputs are read again rather than held
+        batch, group, chunk = batch + zero, group + zero, chunk + zero
+        index = kept(batch, group, chunk, groups, chunks)
+        rows = (block + zero) * ROWS + tl.arange(0, ROWS)
+        here = rows < channels
+        positions = positions_of(order, group, chunk, chunks, length)
+        inside = inside_of(chunk, chunks, length, here)
         _, slope = steps_of(delta, delta_strides, bias, batch, group, channels, rows, positions, inside, SOFTPLUS)
         x = read(u, u_strides, batch, group, rows, positions, inside)
         skip = tl.zeros([ROWS], tl.float32)
@@ -743,6 +767,7 @@ def forward(given: Scan, y: Tensor, last: Tensor, states: Tensor) -> None:
     padded = states.shape[-1]
     sums = states.new_empty(batch, groups, chunks, padded)
     A, D, bias, order = _packed(A), _packed(D), _packed(delta_bias), _packed(order)
+    B, C = _near(B), _near(C)
     blocks = -(-channels // WIDE)
     sizes = (groups, channels, count, length, chunks, blocks, padded, softplus, WIDE)
     grid = (batch * groups * chunks * blocks,)
@@ -761,6 +786,7 @@ def backward(grad_y: Tensor, grad_last: Tensor | None, states: Tensor, given: Sc
     sums = states.new_empty(batch, groups, chunks, padded)
     adjoint = torch.empty_like(states)
     A, D, bias, order = _packed(A), _packed(D), _packed(delta_bias), _packed(order)
+    B, C = _near(B), _near(C)
     blocks = -(-channels // NARROW)
     tiles = batch * groups * chunks
     per_program = max(1, min(16, tiles * blocks // PROGRAMS))
@@ -800,7 +826,7 @@ def backward(grad_y: Tensor, grad_last: Tensor | None, states: Tensor, given: Sc
             states,
             adjoint,
             *(of_rates, of_B, of_C, of_skips, of_biases),
-            *(groups, channels, count, length, chunks, blocks, per_program, shares, padded, softplus, NARROW),
+            *(groups, channels, count, length, chunks, blocks, per_program, shares, padded, 0, softplus, NARROW),
             **OPTIONS,
         )
         for share, grad in ((of_B, grads.B), (of_C, grads.C)):
@@ -828,6 +854,11 @@ def _across_chunks(
 
 def _packed(x: Tensor | None) -> Any:
     return None if x is None else x.contiguous()
+
+
+def _near(x: Tensor) -> Tensor:
+    """B or C, with positions whose distance in bytes fits 32 bits, as `weights_of` needs."""
+    return x if x.stride(3) * x.element_size() < 2**31 else x.contiguous()
 
 
 def _strided(*tensors: Tensor | None) -> tuple[Any, ...]:
