@@ -319,10 +319,35 @@ class Case:
 
     def only(self, outputs: Sequence[OutputSpec]) -> Case:
         """Return the case with only what these outputs need: masks are not read to predict a class."""
-        if masks_of(outputs) is not None:
-            return self
-        streams = {name: source for name, source in self.streams.items() if name != "mask"}
-        return replace(self, streams=streams, labelled=None)
+        return self if masks_of(outputs) is not None else without_mask(self)
+
+
+def known_each(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> list[bool]:
+    """Return for each case whether it `Case.knows` any of the outputs."""
+    known = [False] * len(cases)
+    for output in outputs:
+        is_known = task_of(output).is_known
+        known = [before or is_known(case, output) for before, case in zip(known, cases, strict=True)]
+    return known
+
+
+def without_mask(case: Case) -> Case:
+    """Return a case as if none of its frames had a mask."""
+    if "mask" not in case.streams and case.labelled is None:
+        return case
+    streams = dict(case.streams)
+    streams.pop("mask", None)
+    return altered(case, streams=streams, labelled=None)
+
+
+def altered(case: Case, **changes: Any) -> Case:
+    """Return what ``dataclasses.replace`` does, in a tenth of its time."""
+    if type(case) is not Case:
+        return replace(case, **changes)
+    fields, made = vars(case) | changes, object.__new__(Case)
+    fields.pop("annotated", None)  # cached
+    object.__setattr__(made, "__dict__", fields)
+    return made
 
 
 @dataclass(frozen=True, kw_only=True)

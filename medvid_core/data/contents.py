@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
+import itertools
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
@@ -17,7 +19,7 @@ from medvid_core.data.loader import read_case_masks
 from medvid_core.data.readers import frame_size
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import masks_of, task_of
+from medvid_core.tasks import Task, masks_of, task_of
 
 T = TypeVar("T")
 
@@ -37,7 +39,7 @@ class Content:
         presence: for masks, share of the annotated frames that contain each foreground class.
         annotated: number of frames with masks; 1 if no masks are predicted.
         digest: hash of the masks themselves; empty if there are none, or one cannot be read.
-        key: see `Content.key_of`.
+        key: see `Content.key_of`; empty if the index of the data set tells the content.
         problem: why a mask cannot be used; empty if all can.
     """
 
@@ -66,20 +68,12 @@ class Content:
     @staticmethod
     def of(case: Case, outputs: Sequence[OutputSpec]) -> Content:
         """Return the content of a case, from its targets and from up to `MOST_MASKS` of its masks."""
-        classes, masks = classes_of(case, outputs), masks_of(outputs)
-        if masks is None:
-            return Content(classes)
-        key = Content.key_of(case, masks)
-        if key not in _SEEN:
-            _SEEN[key] = replace(_look(case, task_of(masks).classes(masks)), key=key)
-        held = {name for name, share in zip(task_of(masks).classes(masks), _SEEN[key].presence, strict=True) if share}
-        return replace(_SEEN[key], classes=classes | {f"{masks.name}: {name}" for name in held})
+        return next(Content.of_each([case], outputs))
 
     @staticmethod
     def of_each(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> Iterator[Content]:
         """Yield what each case holds, in order."""
-        each = map if all(is_known(case, outputs) for case in cases) else read_each
-        return each(lambda case: Content.of(case, outputs), cases)
+        return Looking(cases, outputs).contents()
 
     @staticmethod
     def key_of(case: Case, output: OutputSpec) -> str:
@@ -96,9 +90,89 @@ class Content:
         """Take over earlier results: masks whose files have not changed are not read again."""
         _SEEN.update((content.key, content) for content in contents if content.key)
 
+    @staticmethod
+    def listed(output: OutputSpec) -> Callable[[Case, Mapping[str, Any]], None]:
+        """Return a function that takes over what an index says of a case's masks, so that they are never read.
 
-_SEEN: dict[str, Content] = {}
-"""Content of masks, by `Content.key_of`: a command reads them only once, however often it asks."""
+        It takes a case and its ``shares``, ``presence``, ``annotated`` and ``digest``, and raises KeyError, TypeError
+        or ValueError for anything else.
+        """
+        joined, none = _joiner(output), frozenset[str]()
+
+        def take(case: Case, data: Mapping[str, Any]) -> None:
+            shares, presence = tuple(data["shares"]), tuple(data["presence"])
+            content = Content(joined(none, *map(bool, presence)), shares, presence, data["annotated"], data["digest"])
+            _SEEN[_key(case, output)] = content
+
+        return take
+
+
+_SEEN: dict[Hashable, Content] = {}
+"""Content of masks, by `_key`: a command reads them only once, however often it asks."""
+
+
+def _key(case: Case, output: OutputSpec) -> Hashable:
+    """Return `Content.key_of` or, for packed masks, what it is the hash of: a million hashes take seconds."""
+    masks = case.streams.get("mask")
+    if masks and masks.url and isinstance(masks.options, tuple):
+        key = output.classes, case.labelled, masks.options
+        try:
+            hash(key)
+        except TypeError:  # a plugin has put a list there
+            return Content.key_of(case, output)
+        return key
+    return Content.key_of(case, output)
+
+
+def _joiner(masks: OutputSpec) -> Callable[..., frozenset[str]]:
+    """Return a function that adds to some classes those of the masks, given for each whether it occurs."""
+    labels = all_classes([masks])
+
+    @functools.cache
+    def joined(classes: frozenset[str], *held: bool) -> frozenset[str]:
+        return classes.union(label for label, there in zip(labels, held, strict=True) if there)
+
+    return joined
+
+
+class Looking:
+    """Finds what cases hold, and reads only the masks that are not known yet.
+
+    Attributes:
+        unread: the cases whose masks have to be read, by `Content.key_of`.
+    """
+
+    def __init__(self, cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> None:
+        self.cases, self.outputs, self.masks = cases, outputs, masks_of(outputs)
+        self.unread: dict[str, Case] = {}
+        self._found: list[Content | str] = []  # of each case, the content or its key
+        if self.masks is not None:
+            for case in cases:
+                if (content := _SEEN.get(key := _key(case, self.masks))) is None:
+                    key = key if isinstance(key, str) else Content.key_of(case, self.masks)
+                    if key not in _SEEN:
+                        self.unread.setdefault(key, case)
+                    self._found.append(key)
+                else:
+                    self._found.append(content)
+
+    def contents(self) -> Iterator[Content]:
+        """Yield the content of each case, in order."""
+        of_targets = _classes_of_each(self.cases, self.outputs)
+        if self.masks is None:
+            yield from map(functools.cache(Content), of_targets)
+            return
+        names, joined, unread = task_of(self.masks).classes(self.masks), _joiner(self.masks), set(self.unread)
+        each = read_each if len(unread) > 1 else map
+        read = each(lambda case: _look(case, names), list(self.unread.values()))
+        for found, targets in zip(self._found, of_targets, strict=True):
+            if isinstance(found, str) and found in unread:
+                unread.remove(found)
+                _SEEN[found] = replace(next(read), key=found)
+            seen = _SEEN[found] if isinstance(found, str) else found
+            if (classes := joined(targets, *map(bool, seen.presence))) != seen.classes:
+                seen = Content(classes, seen.shares, seen.presence, seen.annotated, seen.digest, seen.key, seen.problem)
+            yield seen
 
 
 def changed(path: str) -> tuple[int, int]:
@@ -125,8 +199,7 @@ def _takes_threads(source: Source) -> bool:
 
 def is_known(case: Case, outputs: Sequence[OutputSpec]) -> bool:
     """Whether `Content.of` need not read a file."""
-    masks = masks_of(outputs)
-    return masks is None or Content.key_of(case, masks) in _SEEN
+    return not Looking([case], outputs).unread
 
 
 def _look(case: Case, names: Sequence[str]) -> Content:
@@ -181,6 +254,21 @@ def classes_of(case: Case, outputs: Sequence[OutputSpec]) -> frozenset[str]:
     return frozenset(
         f"{output.name}: {name}" for output in outputs for name in task_of(output).classes_in(case, output)
     )
+
+
+def _classes_of_each(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> Iterator[frozenset[str]]:
+    """Yield `classes_of` each case; equal sets are the same object."""
+    asked = [(output, task) for output in outputs if type(task := task_of(output)).classes_in is not Task.classes_in]
+    if not asked:
+        return itertools.repeat(frozenset(), len(cases))
+
+    @functools.cache
+    def named(*held: tuple[str, ...]) -> frozenset[str]:
+        return frozenset(
+            f"{output.name}: {name}" for (output, _), names in zip(asked, held, strict=True) for name in names
+        )
+
+    return map(named, *(map(tuple, map(task.classes_in, cases, itertools.repeat(output))) for output, task in asked))
 
 
 def all_classes(outputs: Sequence[OutputSpec]) -> list[str]:

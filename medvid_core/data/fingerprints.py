@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import hashlib
 import os
+import struct
+from collections.abc import Mapping
+from json.encoder import encode_basestring_ascii as quote
 from typing import Any
 
 import numpy as np
 
 from medvid_core.data.cases import Case, Index
-from medvid_core.data.hashes import hash_of
+from medvid_core.data.hashes import hash_of_texts, text_of
 from medvid_core.data.identity import is_keyed
+
+_FLOAT64 = struct.Struct("d").pack
+_NO_NUMBERS = text_of(np.empty(0))
 
 
 def fingerprint(index: Index) -> str:
@@ -20,26 +26,42 @@ def fingerprint(index: Index) -> str:
     data remain the same. Of files beside the videos, the sizes count.
     """
     first = {case.group_id: case.case_id for case in reversed(index.cases) if is_keyed(case)}  # whatever the key
-    return hash_of(_known(case, first.get(case.group_id, case.group_id)) for case in index.cases)
+    return hash_of_texts(_known(case, first.get(case.group_id, case.group_id)) for case in index.cases)
 
 
-def _known(case: Case, patient: str) -> dict[str, Any]:
-    """Return what is known about a case; numbers as arrays, because as text they would take seconds."""
-    values = {"targets": case.targets, "frame_targets": case.frame_targets, "history": case.history}
-    arrays = {kind: {name: np.asarray(value, np.float64) for name, value in of.items()} for kind, of in values.items()}
-    streams = {name: source for name, source in case.streams.items() if name != "video" or not source.paths}
-    return {
-        "case": [case.case_id, patient, case.frames, case.labelled],
-        "times_s": np.asarray(case.stated_timing[1], np.float64),
-        "streams": streams,
-        **({"points": case.points} if case.points else {}),
-        "sizes": {name: [_size(path) for path in source.paths] for name, source in streams.items()},
-        **arrays,
-    }
+def _known(case: Case, patient: str) -> str:
+    """Return the `text_of` what is known about a case; numbers as arrays, because as text they would take seconds."""
+    streams, sizes = [], []
+    for name in sorted(case.streams):
+        source = case.streams[name]
+        if name != "video" or not source.paths:
+            streams.append(f"{quote(name)}: {text_of(source)}")
+            sizes.append(f"{quote(name)}: {list(map(_size, source.paths)) if source.paths else '[]'}")
+    points, times_s = f'"points": {text_of(case.points)}, ' if case.points else "", case.stated_timing[1]
+    return (
+        f'{{"case": {text_of((case.case_id, patient, case.frames, case.labelled))}, '
+        f'"frame_targets": {{{_arrays(case.frame_targets)}}}, "history": {{{_arrays(case.history)}}}, {points}'
+        f'"sizes": {{{", ".join(sizes)}}}, "streams": {{{", ".join(streams)}}}, '
+        f'"targets": {{{_arrays(case.targets)}}}, "times_s": {_array(times_s) if len(times_s) else _NO_NUMBERS}}}'
+    )
+
+
+def _arrays(named: Mapping[str, Any]) -> str:
+    return ", ".join([f"{quote(name)}: {_array(named[name])}" for name in sorted(named)]) if named else ""
+
+
+def _array(value: Any) -> str:
+    """Return the `text_of` a value as an array of float64."""
+    if type(value) is float or type(value) is int:
+        return f'["float64", [], "{hashlib.sha256(_FLOAT64(value)).hexdigest()}"]'
+    return text_of(np.asarray(value, np.float64))
 
 
 def _size(path: str) -> int:
-    return os.path.getsize(path) if path and os.path.exists(path) else 0
+    try:
+        return os.path.getsize(path)
+    except (OSError, ValueError):
+        return 0
 
 
 def recordings(index: Index) -> str:

@@ -160,7 +160,8 @@ def _check_validation(
         _check_known(name, known, f"the validation part of fold {number}", where)
         if name in test or name in held_out:
             raise DataError(f"{where}: case {name!r} is in the validation part of fold {number} and is tested there.")
-    train = {group: name for name, group in known.items() if name not in val | test | held_out}
+    apart = val | test | held_out
+    train = {group: name for name, group in known.items() if name not in apart}
     for name in sorted(val):
         if known[name] in train:
             raise DataError(

@@ -9,10 +9,13 @@ change a default, or its meaning, the hash stays the same: change the version, t
 from __future__ import annotations
 
 import dataclasses
+import functools
 import hashlib
+import itertools
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from enum import Enum
+from json.encoder import encode_basestring_ascii as quote
 from pathlib import Path
 from typing import Any
 
@@ -23,19 +26,58 @@ from medvid_core.errors import ConfigError
 
 _json = json.JSONEncoder(sort_keys=True).encode
 _ATOMS = frozenset((str, int, float, bool, type(None)))
+_TEXTS: dict[type, Callable[[Any], str]] = {
+    str: quote,
+    int: repr,
+    bool: {True: "true", False: "false"}.__getitem__,
+    type(None): {None: "null"}.__getitem__,
+}
+_type_name = functools.cache(str)  # NumPy takes microseconds to name a type
 _OURS = ("medvid_core", "medvid_standard")
 """Packages between which files may move: they were once one."""
 
 
 def hash_of(value: Any) -> str:
     """Return a hash of plain data (see `plain`): equal data have equal hashes, whatever the order of mappings."""
-    if not isinstance(value, Iterator):
-        return hashlib.sha256(_json(plain(value)).encode()).hexdigest()
-    digest = hashlib.sha256(b"[")  # that of a list of the items, which are never all in memory
-    for number, item in enumerate(value):
-        digest.update(f"{', ' if number else ''}{_json(plain(item))}".encode())
+    if isinstance(value, Iterator):
+        return hash_of_texts(map(text_of, value))
+    return hashlib.sha256(_json(plain(value)).encode()).hexdigest()
+
+
+def hash_of_texts(texts: Iterable[str]) -> str:
+    """Return the `hash_of` a list, given the `text_of` each item. They are never all in memory."""
+    digest, rest, separator = hashlib.sha256(b"["), iter(texts), b""
+    while some := list(itertools.islice(rest, 100)):
+        digest.update(separator + ", ".join(some).encode())
+        separator = b", "
     digest.update(b"]")
     return digest.hexdigest()
+
+
+def text_of(value: Any) -> str:
+    """Return the JSON of `plain` data, with sorted keys. What a data set has millions of is written directly."""
+    if type(value) is Source:
+        return _source_text(value)
+    if isinstance(value, tuple):
+        return f"[{', '.join([_TEXTS.get(type(item), text_of)(item) for item in value])}]"
+    return _TEXTS[type(value)](value) if type(value) in _TEXTS else _json(plain(value))
+
+
+def _source_text(source: Source) -> str:
+    """Return the `text_of` a source: those of its fields that count and that differ from their default."""
+    text = f'"as_recorded": {text_of(source.as_recorded)}, ' if source.as_recorded else ""
+    if source.ignore != -1:
+        text += f'"ignore": {text_of(source.ignore)}, '
+    if source.kind != "image":
+        text += f'"kind": {text_of(source.kind)}, '
+    if source.nonzero:
+        text += f'"nonzero": {text_of(source.nonzero)}, '
+    if source.options is not None:
+        text += f'"options": {text_of(source.options)}, '
+    text += f'"reader": {quote(reader_name(source.reader))}'
+    if source.values is not Source.values and (values := text_of(source.values)) != "[]":
+        text += f', "values": {values}'
+    return f"{{{text}}}"
 
 
 def plain(value: Any) -> Any:
@@ -67,7 +109,11 @@ def plain(value: Any) -> Any:
     if isinstance(value, np.generic):
         return plain(value.item())
     if isinstance(value, np.ndarray) and value.dtype.kind in "biufc":
-        return [str(value.dtype), list(value.shape), hashlib.sha256(np.ascontiguousarray(value).tobytes()).hexdigest()]
+        return [
+            _type_name(value.dtype),
+            list(value.shape),
+            hashlib.sha256(np.ascontiguousarray(value).tobytes()).hexdigest(),
+        ]
     raise ConfigError(
         f"A {type(value).__name__} cannot be used in the settings of a stage or the options of a source, as its "
         "content cannot be compared. Use plain data there: numbers, text, lists, mappings, dataclasses and NumPy "
@@ -88,6 +134,7 @@ def _options(value: Any) -> dict[str, Any]:
     return found
 
 
+@functools.cache
 def reader_name(reader: str) -> str:
     """Return a reader's name, which does not depend on its module: ``"package:function"``.
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import hashlib
+import operator
 import os
 import secrets
 from collections import Counter
@@ -17,10 +18,10 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any
 
-from medvid_core.data.cases import Array, Case, Index
+from medvid_core.data.cases import Array, Case, Index, altered
 from medvid_core.data.hashes import hash_of, reader_name
 from medvid_core.data.notes import Remark
-from medvid_core.data.pseudonyms import KEY_FILE, is_pseudonym, key_fingerprint, pseudonym
+from medvid_core.data.pseudonyms import KEY_FILE, is_pseudonym, key_fingerprint, pseudonyms
 from medvid_core.data.readers import read_images
 from medvid_core.data.readers.formats import format_named, formats
 from medvid_core.data.readers.info import CineInfo, spread
@@ -61,10 +62,10 @@ def identify(index: Index) -> Index:
         # as one patient, they would leave too few patients to divide, as in data made up for trials
         count[commonest] = 0
         notes = (*notes, f"{most} of {len(found)} cases hold the same recording: the result says nothing about others")
-    cases = []
+    cases, doubtful = [], {key: number for key, number in count.items() if number != 1}
     for case, key in zip(index.cases, found, strict=True):
-        recording = "" if not count[key] or (count[key] > 1 and is_blank(case)) else key
-        cases.append(case if case.recording == recording else dataclasses.replace(case, recording=recording))
+        recording = "" if key in doubtful and (not doubtful[key] or is_blank(case)) else key
+        cases.append(case if case.recording == recording else altered(case, recording=recording))
     index = dataclasses.replace(index, cases=tuple(cases), notes=notes)
     return _joined(_without_false_patients(_without_false_studies(index)))
 
@@ -150,7 +151,7 @@ def _without_false_studies(index: Index) -> Index:
     false = {study: len(groups) for study, groups in patients.items() if len(groups) > MOST_SPELLINGS}
     if not false:
         return index
-    cases = tuple(dataclasses.replace(case, study_uid="") if case.study_uid in false else case for case in index.cases)
+    cases = tuple(altered(case, study_uid="") if case.study_uid in false else case for case in index.cases)
     told = f"{max(false.values())} patients have the same StudyInstanceUID, which is not taken for one study"
     return dataclasses.replace(index, cases=cases, notes=(*index.notes, Remark(told)))
 
@@ -160,8 +161,11 @@ def _without_false_patients(index: Index) -> Index:
 
     Otherwise all who have the placeholder stay one patient, which keeps every one of them on one side of a split.
     """
-    if len({case.group_id for case in index.cases}) >= _FEWEST_PATIENTS:
-        return index
+    patients: set[str] = set()
+    for case in index.cases:
+        patients.add(case.group_id)
+        if len(patients) >= _FEWEST_PATIENTS:
+            return index
     cases, firsts = [], dict[object, str]()
     for case in index.cases:
         if CineInfo.PLACEHOLDER in case.notes:
@@ -196,15 +200,14 @@ def _joined(index: Index) -> Index:
             notes.append(Remark(f"{joined[0]}{more} are {what}: they count as one patient"))
     if not groups:
         return index
-    cases = tuple(dataclasses.replace(case, group_id=of(case.group_id)) for case in index.cases)
+    cases = tuple(altered(case, group_id=of(case.group_id)) for case in index.cases)
     return dataclasses.replace(index, cases=cases, notes=(*index.notes, *notes))
 
 
 def _pairs(cases: Sequence[Case], shared: str) -> Iterator[tuple[Case, Case]]:
     """Yield pairs: the first case with a value, and each later case that shares it."""
     first: dict[str, Case] = {}
-    for case in cases:
-        value = getattr(case, shared)
+    for case, value in zip(cases, map(operator.attrgetter(shared), cases), strict=True):
         if value and first.setdefault(value, case) is not case:
             yield first[value], case
 
@@ -231,6 +234,19 @@ class Remembered:
     clips: int = 0
     public_name: str = ""
 
+    def to_dict(self) -> dict[str, Any]:
+        """Return plain data."""
+        return {
+            "recording": self.recording,
+            "patient": self.patient,
+            "study": self.study,
+            "clips": self.clips,
+            "public_name": self.public_name,
+        }
+
+
+_USUAL = tuple((name, type(value)) for name, value in Remembered("", "").to_dict().items())
+
 
 @dataclass(frozen=True)
 class Memory:
@@ -254,25 +270,35 @@ class Memory:
     def of(cls, cases: Iterable[Case], clips: Mapping[str, int], synthetic: bool = False) -> Memory:
         """Remember the cases of a run, and how many clips an epoch has of each, by case id."""
         memory = cls(secrets.token_hex(32), {}, SYNTHETIC if synthetic else key_fingerprint())
+        cases = list(cases)
+        recordings = _salted(memory.salt, [case.recording for case in cases])
+        patients = memory._hidden("patient", [case.group_id for case in cases])
+        studies = memory._hidden("study", [case.study_uid for case in cases])
         numbers: dict[str, int] = {}  # without a key, only which cases share a patient is kept
         found = {
             case.case_id: Remembered(
-                recording=_salted(memory.salt, case.recording),
-                patient=memory._hidden("patient", case.group_id)
-                or f"#{numbers.setdefault(case.group_id, len(numbers))}",
-                study=memory._hidden("study", case.study_uid),
-                clips=clips.get(case.case_id, 0),
-                public_name=case.public_name,
+                recording,
+                patient or f"#{numbers.setdefault(case.group_id, len(numbers))}",
+                study,
+                clips.get(case.case_id, 0),
+                case.public_name,
             )
-            for case in cases
+            for case, recording, patient, study in zip(cases, recordings, patients, studies, strict=True)
         }
         return dataclasses.replace(memory, cases=found)
 
-    def _hidden(self, domain: str, name: str) -> str:
-        """Return an id as it is remembered."""
-        if self.key in (None, SYNTHETIC):
-            return _salted(self.salt, name)
-        return _salted(self.salt, pseudonym(domain, name)) if self.key else ""
+    def _hidden(self, domain: str, names: Sequence[str]) -> list[str]:
+        """Return ids as they are remembered."""
+        if self.key == "":
+            return [""] * len(names)
+        distinct = list(dict.fromkeys(names))
+        hashes = _salted(self.salt, distinct if self.key in (None, SYNTHETIC) else pseudonyms(domain, distinct))
+        return list(map(dict(zip(distinct, hashes, strict=True)).__getitem__, names))
+
+    def _with_recordings(self, cases: Iterable[Case]) -> Iterator[tuple[Case, str]]:
+        """Yield each case with its recording as it is remembered."""
+        cases = list(cases)
+        return zip(cases, _salted(self.salt, [case.recording for case in cases]), strict=True)
 
     @property
     def _locked(self) -> bool:
@@ -292,7 +318,7 @@ class Memory:
 
     def to_dict(self) -> dict[str, Any]:
         """Return plain data."""
-        return {**vars(self), "cases": {name: dict(vars(each)) for name, each in self.cases.items()}}
+        return {**vars(self), "cases": {name: each.to_dict() for name, each in self.cases.items()}}
 
     @classmethod
     def from_dict(cls, data: Mapping[str, Any]) -> Memory:
@@ -303,7 +329,7 @@ class Memory:
         """
         try:
             bytes.fromhex(data["salt"])
-            cases = {name: restored(Remembered, each) for name, each in data["cases"].items()}
+            cases = {name: _remembered(each) for name, each in data["cases"].items()}
             return cls(data["salt"], cases, data.get("key"))
         except (KeyError, TypeError, ValueError, AttributeError) as error:
             raise DataError(f"The run's {StoredRun.IDENTITIES} is damaged ({error!r}): restore it.") from error
@@ -312,10 +338,10 @@ class Memory:
         """Return the ids of the run's own cases whose recording has changed since it began, except damaged ones."""
         return [
             case.case_id
-            for case in cases
-            if case.recording
+            for case, recording in self._with_recordings(cases)
+            if recording
             and case.case_id in self.cases
-            and self.cases[case.case_id].recording not in ("", _salted(self.salt, case.recording))
+            and self.cases[case.case_id].recording not in ("", recording)
             and _some_frames(case) is not None
         ]
 
@@ -323,8 +349,7 @@ class Memory:
         """Map each case that holds a recording of the run to the run's own case with that recording."""
         known = {each.recording: name for name, each in self.cases.items() if each.recording}
         found = {}
-        for case in cases:
-            recording = _salted(self.salt, case.recording)
+        for case, recording in self._with_recordings(cases):
             if recording in known:
                 own = case.case_id in self.cases and self.cases[case.case_id].recording == recording
                 if own or not is_blank(case):
@@ -339,8 +364,8 @@ class Memory:
                 missing.setdefault(each.recording, []).append(name)
         return {
             case.case_id: names.pop(0)
-            for case in cases
-            if case.case_id not in self.cases and (names := missing.get(_salted(self.salt, case.recording)))
+            for case, recording in self._with_recordings(cases)
+            if case.case_id not in self.cases and (names := missing.get(recording))
         }
 
     def same_patients(self, cases: Sequence[Case], learnt: Iterable[str], named: bool) -> set[str]:
@@ -357,21 +382,34 @@ class Memory:
         known = [self.cases[name] for name in learnt if name in self.cases]
         patients, studies = {each.patient for each in known}, {each.study for each in known if each.study}
         names = set() if named else {case.case_id for case in cases}
+        their_studies = self._hidden("study", [case.study_uid for case in cases])
+        their_patients = self._hidden("patient", [case.group_id for case in cases])
         return {
             case.case_id
-            for case in cases
-            if self._hidden("study", case.study_uid) in studies
+            for case, study, patient in zip(cases, their_studies, their_patients, strict=True)
+            if study in studies
             or (
                 (named or case.streams["video"].paths or case.streams["video"].url)  # drawn patients do not exist
                 and case.group_id not in names
-                and self._hidden("patient", case.group_id) in patients
+                and patient in patients
             )
         }
 
 
-def _salted(salt: str, text: str) -> str:
-    """Return the keyed hash of a text; empty for an empty text."""
-    return hashlib.blake2b(text.encode(), key=bytes.fromhex(salt), digest_size=16).hexdigest() if text else ""
+def _remembered(data: Any) -> Remembered:
+    """Return `restored` for one of perhaps millions of cases."""
+    usual = type(data) is dict and tuple(zip(data, map(type, data.values()), strict=True)) == _USUAL
+    return Remembered(*data.values()) if usual else restored(Remembered, data)
+
+
+def _salted(salt: str, texts: Iterable[str]) -> list[str]:
+    """Return the keyed hash of each text; empty for an empty text."""
+    keyed, found = hashlib.blake2b(key=bytes.fromhex(salt), digest_size=16), []
+    for text in texts:
+        if text:
+            (digest := keyed.copy()).update(text.encode())
+        found.append(digest.hexdigest() if text else "")
+    return found
 
 
 def patient_notes(cases: Sequence[Case], settable: bool) -> list[str]:

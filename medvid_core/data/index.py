@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -16,13 +16,14 @@ from medvid_core.config.composition import Composed
 from medvid_core.config.datasets import located
 from medvid_core.config.settings import SplitConfig
 from medvid_core.contract import call, require
-from medvid_core.data.cases import Case, Index
-from medvid_core.data.contents import MOST_MASKS, Content, empty_masks, is_known
-from medvid_core.data.hashes import hash_of
+from medvid_core.data.cases import Case, Index, without_mask
+from medvid_core.data.contents import MOST_MASKS, Content, Looking, empty_masks
+from medvid_core.data.hashes import hash_of_texts
 from medvid_core.data.identity import identify, is_keyed
 from medvid_core.data.notes import case_notes
 from medvid_core.data.pseudonyms import KEY_FILE, key_fingerprint
 from medvid_core.data.reuse import reused
+from medvid_core.data.sharing import collector_paused
 from medvid_core.data.splits import Splits, divide, few_reasons, fixes_parts, remarks, split_cases
 from medvid_core.errors import ConfigError, DataError, counted, few, together
 from medvid_core.packages import install_command
@@ -43,6 +44,7 @@ class Data:
         fallen: ids of cases that cannot be used but belong to a part of the resumed run or of the file of folds.
         notes: what the parts lack, see `medvid_core.data.splits.remarks`.
         absent: id of each training case of a resumed run that is missing now → its number of clips per epoch.
+        fingerprint: of the index, if it has been computed already.
     """
 
     index: Index
@@ -50,6 +52,7 @@ class Data:
     fallen: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
     absent: Mapping[str, int] = field(default_factory=dict)
+    fingerprint: str = ""
 
 
 def index_data(composed: Composed) -> Index:
@@ -59,6 +62,7 @@ def index_data(composed: Composed) -> Index:
     return reused(asked, lambda: index_dataset(*asked))
 
 
+@collector_paused()
 def index_dataset(spec: DatasetSpec, root: Path | str | None, settings: Any, unlabelled: bool = False) -> Index:
     """Index a data set, and join the clips of one recording into one group.
 
@@ -77,14 +81,9 @@ def index_dataset(spec: DatasetSpec, root: Path | str | None, settings: Any, unl
     if not index.cases:
         reasons = "; ".join(f"{case}: {reason}" for case, reason in list(index.skipped.items())[:3])
         raise DataError(f"Data set {spec.name!r} at {root or '(generated)'} holds no usable case. {reasons}")
-    seen: set[str] = set()
-    with together() as checked:
-        for case in index.cases:
-            with checked():
-                if case.case_id in seen:
-                    raise DataError(f"Case id {case.case_id!r} occurs twice in the data set; ids must be unique.")
-                seen.add(case.case_id)
-                check_targets(case, index.outputs)
+    seen = {case.case_id for case in index.cases}
+    sound = len(seen) == len(index.cases) and all(_valid_targets(index.cases, output) for output in index.outputs)
+    _check_each([case for case in index.cases if not sound or case.frame_targets or case.points], index.outputs)
     _check_points(index)
     index = replace(index, notes=(*index.notes, *case_notes(index.cases)))
     if not unlabelled or not spec.unlabelled:
@@ -102,11 +101,38 @@ def index_dataset(spec: DatasetSpec, root: Path | str | None, settings: Any, unl
     return replace(joined, cases=joined.cases[: len(seen)], unlabelled=joined.cases[len(seen) :])
 
 
+def _valid_targets(cases: Sequence[Case], output: OutputSpec) -> bool:
+    """Whether `check_targets` accepts the targets of whole cases, found for all at once."""
+    task, name = task_of(output), output.name
+    if not (targets := [case.targets[name] for case in cases if name in case.targets]):
+        return True
+    try:
+        values = np.array(targets, np.float64).reshape(len(targets), len(output.classes) if task.several else 1)
+    except (TypeError, ValueError):
+        return False
+    known = ~np.isnan(values)
+    return bool(known.any(1).all()) and not len(task.wrong_values(output, values[known])[0])
+
+
+def _check_each(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> None:
+    """Refuse, with one `DataError` for all, ids that occur twice and invalid targets."""
+    seen: set[str] = set()
+    with together() as checked:
+        for case in cases:
+            with checked():
+                if case.case_id in seen:
+                    raise DataError(f"Case id {case.case_id!r} occurs twice in the data set; ids must be unique.")
+                seen.add(case.case_id)
+                check_targets(case, outputs)
+
+
 def require_same_data(front: Accelerator, cases: Sequence[Case]) -> None:
     """Refuse, with a `ConfigError`, processes whose cases or pseudonym keys differ: they would mix up their shares."""
     if front.num_processes > 1:
         key = key_fingerprint() if any(map(is_keyed, cases)) else ""
-        data = hash_of([(case.case_id, case.frames, case.recording, case.targets) for case in cases])
+        data = hash_of_texts(
+            f"{case.case_id!a} {case.frames} {case.recording} {sorted(case.targets.items())!a}" for case in cases
+        )
         found = gathered({data + key: key}, front.num_processes, waiting_group(front.num_processes))
         if len(set(found.values())) > 1:
             raise ConfigError(f"The processes have different pseudonym keys. Set {KEY_FILE} to a file that all share.")
@@ -120,7 +146,9 @@ def _check_points(index: Index) -> None:
     Raises:
         DataError: all lie within one pixel of the corner.
     """
-    frames = (frame for case in index.cases for named in case.points.values() for frame in named.values())
+    frames = (
+        frame for case in index.cases if case.points for named in case.points.values() for frame in named.values()
+    )
     known = [each for frame in frames for point in frame for each in point if not math.isnan(each)]
     if known and min(known) >= 0 and max(known) <= 1:
         raise DataError(
@@ -168,6 +196,7 @@ def _strange(case: Case, output: OutputSpec, value: object, allowed: str) -> Dat
     )
 
 
+@collector_paused()
 def open_data(
     composed: Composed,
     index: Index | None = None,
@@ -205,7 +234,8 @@ def open_data(
         drawn_on, frames = sum(case.mask_count for case in index.cases), sum(case.frames for case in index.cases)
         notes += [f"{drawn_on:,} of {frames:,} frames have masks; the others are unlabelled"] * (drawn_on < frames)
         notes += empty_masks(index.cases, contents, composed.config.dataset.config)
-    splits = {part: [case.only(outputs) for case in cases] for part, cases in splits.items()}
+    else:
+        splits = {part: list(map(without_mask, cases)) for part, cases in splits.items()}
     splits["train"] += _unlabelled(index, splits, prepared, recorded or {})
     return Data(index, splits, fallen, tuple(notes))
 
@@ -228,11 +258,13 @@ def check_parts(
                 f"{f' (only for {few(others)})' if others else ''}. Annotate some, or divide the cases differently: "
                 "change their split or, if they have none, split.seed, split.val or split.test."
             )
-    masks = [contents[case.case_id] for case in splits["train"] if contents and masks_of(outputs) is not None]
-    if masks and learns and not any(any(content.presence) or content.annotated > MOST_MASKS for content in masks):
+    if not (learns and contents and splits["train"]) or masks_of(outputs) is None:
+        return
+    masks = (contents[case.case_id] for case in splits["train"])
+    if not any(any(content.presence) or content.annotated > MOST_MASKS for content in masks):
         raise DataError(
-            f"The masks of all {len(masks)} training cases are empty: a model would learn to find nothing. Train on "
-            "some that contain what it should find."
+            f"The masks of all {len(splits['train'])} training cases are empty: a model would learn to find nothing. "
+            "Train on some that contain what it should find."
         )
 
 
@@ -251,29 +283,37 @@ def _unlabelled(
     index: Index, splits: Splits, prepared: Mapping[str, Case] | None, recorded: Mapping[str, Sequence[str]]
 ) -> list[Case]:
     """Return the videos without annotation to train on: none of patients in the validation or test part."""
+    if not index.unlabelled:
+        return []
     held_out = {case.group_id for part in ("val", "test") for case in splits[part]}
+    trained = set(recorded.get("train", ()))
     return [
         case if prepared is None else prepared[case.case_id]
         for case in index.unlabelled
         if case.group_id not in held_out
         and (prepared is None or case.case_id in prepared)
-        and (not recorded or case.case_id in recorded["train"])
+        and (not recorded or case.case_id in trained)
     ]
 
 
+@collector_paused()
 def look_at(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> dict[str, Content]:
     """Return, by id, what cases hold. Each process reads a share of the masks, and gets the rest."""
     if masks_of(outputs) is None:
-        return {case.case_id: Content.of(case, outputs) for case in cases}
+        return dict(zip([case.case_id for case in cases], Content.of_each(cases, outputs), strict=True))
     together = distributed.is_available() and distributed.is_initialized()
     processes = distributed.get_world_size() if together else 1
     rank = distributed.get_rank() if processes > 1 else 0
     group, mine = waiting_group(processes), cases[rank::processes]
+    looking = Looking(mine, outputs)
     with Progress(enabled=rank == 0) as progress:
-        if not all(is_known(case, outputs) for case in mine):
+        names: Iterable[str] = [case.case_id for case in mine]
+        if looking.unread:
             progress.say(f"looking  at the masks of {counted(len(cases), 'case')}")
-        each = zip(progress.track(mine, "masks"), Content.of_each(mine, outputs), strict=True)
-        own = {case.case_id: content for case, content in each}
+            names = (case.case_id for case in progress.track(mine, "masks"))
+        own = dict(zip(names, looking.contents(), strict=True))
+    if processes == 1:
+        return own
     contents = gathered(own, processes, group)
     Content.remember(contents.values())
     return contents

@@ -18,6 +18,8 @@ def case_notes(cases: Iterable[Case]) -> list[str]:
     """Return one line for each distinct text in `Case.notes`, with the number of its cases and the first of them."""
     found: dict[str, list[str]] = {}
     for case in cases:
+        if not case.notes and not case.clips:
+            continue
         for note in dict.fromkeys(note for video in (case, *case.clips) for note in video.notes):
             found.setdefault(note, []).append(case.case_id)
     return [type(note)(f"{note} ({counted(len(names), 'case')}: {few(names)})") for note, names in found.items()]

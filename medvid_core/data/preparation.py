@@ -86,10 +86,11 @@ def plan_preparation(registry: Registry, chosen: Chosen, streams: Sequence[str])
 
 def streams_at_hand(preparation: Preparation | None, cases: Iterable[Case]) -> set[str]:
     """Return the streams that all cases have once they are prepared."""
-    found = [
-        {name for name, source in case.streams.items() if preparation is None or source.kind == "numbers"}
-        for case in cases
-    ]
+    if preparation is None:
+        kinds = {tuple(case.streams) for case in cases}
+    else:
+        kinds = {tuple(name for name, source in case.streams.items() if source.kind == "numbers") for case in cases}
+    found = list(map(set, kinds))
     return (set.intersection(*found) if found else set()).union(() if preparation is None else preparation.provides)
 
 

@@ -13,6 +13,7 @@ import re
 import secrets
 import sys
 import time
+from collections.abc import Iterable
 from pathlib import Path
 
 from medvid_core.errors import ConfigError
@@ -37,8 +38,14 @@ def pseudonym(domain: str, text: str) -> str:
     Raises:
         ConfigError: the key is damaged, or can be neither read nor made.
     """
-    text = text.strip()
-    return _keyed(f"{domain}\0{text}")[:16] if text else ""
+    return pseudonyms(domain, [text])[0]
+
+
+def pseudonyms(domain: str, texts: Iterable[str]) -> list[str]:
+    """Return the `pseudonym` of each text; the key is looked up once."""
+    ids = [text.strip() for text in texts]
+    key = _key(key_file()) if any(ids) else b""
+    return [_keyed(key, f"{domain}\0{text}")[:16] if text else "" for text in ids]
 
 
 def is_pseudonym(name: str) -> bool:
@@ -53,7 +60,7 @@ def key_fingerprint() -> str:
         ConfigError: the key is damaged or cannot be read.
     """
     try:
-        return _keyed("fingerprint")[:8]
+        return _keyed(_key(key_file()), "fingerprint")[:8]
     except NoKeyError:
         return ""
 
@@ -86,8 +93,8 @@ def key_file() -> Path:
     raise _no_key("there is no home folder")
 
 
-def _keyed(text: str) -> str:
-    return hmac.new(_key(key_file()), text.encode("utf-8", "surrogatepass"), "sha256").hexdigest()
+def _keyed(key: bytes, text: str) -> str:
+    return hmac.digest(key, text.encode("utf-8", "surrogatepass"), "sha256").hex()
 
 
 @functools.cache

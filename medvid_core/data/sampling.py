@@ -5,6 +5,7 @@ So the order is the same for any number of workers and processes, and a resumed 
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from types import MappingProxyType
@@ -13,7 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from medvid_core.config.settings import ClipConfig
-from medvid_core.data.cases import Case
+from medvid_core.data.cases import Case, known_each
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
@@ -128,25 +129,22 @@ def training_items(
     """
     items: list[ClipItem] = []
     spread = clip.windows > 0 and all(task_of(output).belongs_to == "clip" for output in outputs)
-    for number, case in enumerate(cases):
-        items += [ClipItem(number, 0)] * absent.get(case.case_id, 0)
-        if not unlabelled and not any(case.knows(output) for output in outputs):
+    for number, (case, known) in enumerate(zip(cases, known_each(cases, outputs), strict=True)):
+        if case.case_id in absent:
+            items += [ClipItem(number, 0)] * absent[case.case_id]
+        if not unlabelled and not known:
             continue
-        last = last_start(case.frames, clip)
         if clip.sampling == "random":
-            starts: list[int | None] = [None] * clip.per_case
-        elif clip.sampling == "equispaced":
-            starts = [int(start) for start in np.linspace(0, last, clip.per_case)]
+            items += [ClipItem(number, None)] * clip.per_case
+            continue
+        if clip.sampling == "equispaced":
+            starts = _equispaced(last_start(case.frames, clip), clip.per_case)
         elif clip.sampling == "dense":
             centred = enumerate(centred_starts(case.frames, clip))
             starts = [start for frame, start in centred if _supervised(case, frame)]
         else:
             starts = [*(spread_starts if spread else covering_starts)(case.frames, clip)]
-        items += [
-            ClipItem(number, start)
-            for start in starts
-            if start is None or unlabelled or _holds_label(case, start, clip)
-        ]
+        items += [ClipItem(number, start) for start in starts if unlabelled or _holds_label(case, start, clip)]
     if not items:
         raise DataError(
             f"No training clip can be cut from the {len(cases)} training cases: they have no annotation of what is "
@@ -155,13 +153,18 @@ def training_items(
     return items
 
 
+@functools.lru_cache(maxsize=4096)
+def _equispaced(last: int, count: int) -> list[int]:
+    return [int(start) for start in np.linspace(0, last, count)]
+
+
 def _supervised(case: Case, frame: int) -> bool:
     return case.annotated is None or frame in case.annotated
 
 
 def _holds_label(case: Case, start: int, clip: ClipConfig) -> bool:
-    indices, real = window(start, case.frames, clip)
-    return any(_supervised(case, int(frame)) for frame in indices[real])
+    frames = range(start, start + clip.stride * clip.frames, clip.stride)
+    return any(0 <= frame < case.frames and _supervised(case, frame) for frame in frames)
 
 
 @dataclass(frozen=True)
@@ -196,7 +199,7 @@ class Numerosity:
             if self.drawn:
                 places = np.sort(rng.choice(len(items), count, replace=False))
             else:
-                places = np.linspace(0, len(items) - 1, count).astype(np.int64)
+                places = np.array(_equispaced(len(items) - 1, count), np.int64)
             chosen.append(np.array(items, np.int64)[places])
         return np.concatenate(chosen)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -50,22 +51,25 @@ def split_cases(
     """
     if config.file:
         return split_by_file(cases, config)
-    ordered = sorted(cases, key=lambda case: case.case_id)
+    ordered = sorted(cases, key=operator.attrgetter("case_id"))
     known = [contents[case.case_id] if contents else Content(classes_of(case, outputs)) for case in ordered]
     fixed = fixes_parts(cases)
-    parts = np.array([case.split or "train" for case in ordered], dtype="<U5")
+    parts = np.array([PARTS.index(case.split or "train") for case in ordered] if fixed else [0] * len(ordered), np.int8)
     fractions = {"test": config.test, "val": config.val / (1 - config.test)}
     if fixed:
-        fractions = {} if "val" in parts else {"val": config.val}
+        fractions = {} if PARTS.index("val") in parts else {"val": config.val}
     cohort = Cohort.of(ordered, outputs, known, config) if any(fractions.values()) else None
     for number, (part, fraction) in enumerate(fractions.items()):
         if cohort is not None:
-            drawn = cohort.draw_part(parts == "train", fraction, [config.seed, number], max(1, config.attempts))
-            parts[drawn] = part
-    if training and config.test and not fixed and len(cases) > 1 and "test" not in parts:
+            drawn = cohort.draw_part(parts == 0, fraction, [config.seed, number], max(1, config.attempts))
+            parts[drawn] = PARTS.index(part)
+    if training and config.test and not fixed and len(cases) > 1 and PARTS.index("test") not in parts:
         raise _no_test(ordered, known, config)
     part_of = {case.case_id: part for case, part in zip(ordered, parts.tolist(), strict=True)}
-    splits = {part: [case for case in cases if part_of[case.case_id] == part] for part in PARTS}
+    members: tuple[list[Case], ...] = ([], [], [])
+    for case in cases:
+        members[part_of[case.case_id]].append(case)
+    splits = dict(zip(PARTS, members, strict=True))
     _check_splits(splits, config, training)
     return splits
 
@@ -95,6 +99,8 @@ def divide(
     if recorded:  # a resumed run keeps its parts
         left = cases if prepared is None else [prepared[c.case_id] for c in cases if c.case_id in prepared]
         return recorded_splits(left, recorded), ()
+    if prepared is None and not config.file and not any(case.case_id in index.skipped for case in cases):
+        return split_cases(cases, config, True, index.outputs, contents), ()
     later = prepared is None and composed.config.preprocess.name != NO_PREPROCESSOR
     at_hand = {case.case_id: case for case in cases} if prepared is None else prepared
     usable = {name: case for name, case in at_hand.items() if name not in index.skipped}
@@ -154,14 +160,14 @@ def fixes_parts(cases: Sequence[Case]) -> bool:
     Raises:
         DataError: it assigns only some of them, or names an unknown part.
     """
-    fixed = [case.split is not None for case in cases]
-    if any(fixed) and not all(fixed):
+    named = {case.split for case in cases}
+    if None in named and len(named) > 1:
         example = next(case.case_id for case in cases if case.split is None)
         raise DataError(f"Some cases name a split and some do not (e.g. {example!r}). Give every case one, or none.")
-    for case in cases:
-        if case.split is not None and case.split not in PARTS:
-            raise DataError(f"Case {case.case_id!r} has split {case.split!r}; it must be one of train, val, test.")
-    return any(fixed)
+    if unknown := named - {None, *PARTS}:
+        case = next(case for case in cases if case.split in unknown)
+        raise DataError(f"Case {case.case_id!r} has split {case.split!r}; it must be one of train, val, test.")
+    return bool(named - {None})
 
 
 def recorded_splits(cases: Sequence[Case], recorded: Mapping[str, Sequence[str]]) -> Splits:
@@ -242,6 +248,9 @@ def remarks(splits: Splits, outputs: Sequence[OutputSpec], contents: Mapping[str
         contents: by case id, what the cases hold.
         drawn: whether the parts were drawn here, not given by the data or a file.
     """
+    wanted = set(all_classes(outputs))
+    if all(not cases or _holds_all(cases, contents, wanted) for cases in splits.values()):
+        return []
     held = {part: _patients(cases, contents) for part, cases in splits.items()}
     some = any(content.annotated > MOST_MASKS for content in contents.values())
     seen = f" in the {MOST_MASKS} masks of each video that were looked at" if some else ""
@@ -258,6 +267,11 @@ def remarks(splits: Splits, outputs: Sequence[OutputSpec], contents: Mapping[str
             remedy = lack.remedy if drawn else f"Put some who have it into the {lack.part} part"
         found.append(f"no {lack.part} case holds {few(lacked)}{seen}: {lack.meaning}. {remedy}")
     return found
+
+
+def _holds_all(cases: Sequence[Case], contents: Mapping[str, Content], classes: set[str]) -> bool:
+    """Whether each of the classes occurs; the first few cases usually decide it."""
+    return any(not (classes := classes - contents[case.case_id].classes) for case in cases)
 
 
 def _patients(cases: Sequence[Case], contents: Mapping[str, Content]) -> dict[str, set[str]]:
@@ -283,7 +297,7 @@ def check_classes_left(
     Raises:
         DataError: naming class, cases and reasons.
     """
-    for output in outputs:
+    for output in outputs if lost else ():
         learnt = {name for case in training for name in task_of(output).classes_in(case, output)}
         for name in output.classes:
             ids = [case.case_id for case in lost if name in task_of(output).classes_in(case, output)]

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import Any, TypeVar
 
 import numpy as np
 
@@ -14,6 +16,8 @@ from medvid_core.data.contents import Content
 from medvid_core.data.identity import stable_groups
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -47,14 +51,15 @@ class Cohort:
             config: what stays together, and what is stratified by.
         """
         words = strata(cases, outputs, contents, config.stratify)
-        names = sorted({name for content in contents for name in content.classes})
+        kinds, kind_of = _numbered([content.classes for content in contents], key=sorted)
+        names = sorted(frozenset[str]().union(*kinds))
         groups = groups_of(cases, config) if config.group == "none" else stable_groups(cases)
         return cls(
-            groups=np.unique(np.array(groups), return_inverse=True)[1],
-            labels=["_".join(each) for each in words],
-            holds=np.array([[name in content.classes for name in names] for content in contents], bool),
+            groups=_numbered(groups)[1],
+            labels=list(map("_".join, words)),
+            holds=np.array([[name in classes for name in names] for classes in kinds], bool)[kind_of],
             shares=_even(words, contents),
-            weights=np.array([max(1, content.annotated) for content in contents], np.float64),
+            weights=np.array([content.annotated for content in contents], np.float64).clip(1),
         )
 
     def draw_part(self, rest: Bools, fraction: float, seed: Sequence[int], draws: int) -> Bools:
@@ -69,19 +74,20 @@ class Cohort:
             seed: of the draws.
             draws: how many, at least 1.
         """
-        groups, holds = self.groups[rest], self.holds[rest]
+        groups, holds, shares, weights = self.groups[rest], self.holds[rest], self.shares[rest], self.weights[rest]
         names, of_name = np.unique(groups, return_inverse=True)
         held = np.zeros((len(names), holds.shape[1]), bool)
-        np.logical_or.at(held, of_name, holds)
+        cases, classes = np.nonzero(holds)
+        held[of_name[cases], classes] = True
         count = min(max(round(fraction * len(names)), 1), len(names) - 1) if fraction > 0 else 0
         best, least = np.zeros(len(names), bool), (np.inf, np.inf, np.inf)
         rng = np.random.default_rng(seed)
         for _ in range(draws if count > 0 else 0):
             drawn = np.zeros(len(names), bool)
             drawn[_classes_first(rng.permutation(len(names)), held)[:count]] = True
-            uneven = imbalance_of(drawn[of_name].astype(np.int64), self.shares[rest], self.weights[rest])
+            uneven = imbalance_of(drawn[of_name].astype(np.int64), shares, weights)
             # rounded, so that differences in the last bit do not change the choice on another machine
-            found = ((~held[~drawn].any(0)).sum(), (~held[drawn].any(0)).sum(), round(uneven, 9))
+            found = ((~(~drawn @ held)).sum(), (~(drawn @ held)).sum(), round(uneven, 9))
             if found < least:
                 best, least = drawn, found
         learnt = held[~best].any(0)
@@ -95,6 +101,13 @@ class Cohort:
         return imbalance_of(fold, self.shares, self.weights)
 
 
+def _numbered(values: Sequence[T], key: Callable[[T], Any] | None = None) -> tuple[list[T], Integers]:
+    """Return the distinct values in rising order, and the number of each value among them."""
+    distinct = sorted(dict.fromkeys(values), key=key)  # type: ignore[arg-type, type-var, unused-ignore]
+    numbers = dict(zip(distinct, range(len(distinct)), strict=True))
+    return distinct, np.fromiter(map(numbers.__getitem__, values), np.int64, len(values))
+
+
 def _classes_first(order: Integers, held: Bools) -> Integers:
     """Return groups in the order in which they are drawn: first one for each class, last those that other parts need.
 
@@ -102,8 +115,8 @@ def _classes_first(order: Integers, held: Bools) -> Integers:
         order: of the groups, [G].
         held: which classes occur in each, [G,K].
     """
-    turn = np.ones(len(order), np.int64)
-    holders = [np.flatnonzero(column) for column in held[order].T if column.any()]
+    turn = np.ones(len(order), np.int8)
+    holders = [np.flatnonzero(column) for column in held.take(order, 0).T if column.any()]
     for places in holders:
         turn[places[0]] = 0
     for places in holders:
@@ -124,12 +137,16 @@ def imbalance_of(fold: Integers, shares: Floats, weights: Floats) -> float:
         weights: how much each case counts, [N].
     """
     whole = weights @ shares / weights.sum()
-    found = []
-    for number in np.unique(fold):
-        for part in (fold == number, fold != number):
-            if part.any():
-                found.append(np.abs(weights[part] @ shares[part] / weights[part].sum() - whole).sum())
-    return float(np.sum(found) / len(np.unique(fold)))
+
+    def distance(part: Bools) -> float:
+        theirs = weights[part]
+        return float(np.abs(theirs @ shares.compress(part, 0) / theirs.sum() - whole).sum())
+
+    parts = [fold == number for number in np.unique(fold)]
+    own = [distance(part) for part in parts]
+    others = own[::-1] if len(parts) == 2 else [distance(~part) for part in parts if len(parts) > 1]
+    found = [each for pair in zip(own, others, strict=True) for each in pair] if others else own
+    return float(np.sum(found) / len(parts))
 
 
 def strata(
@@ -153,9 +170,8 @@ def strata(
     columns.append(
         _quarters([content.annotated if masks else case.frames for case, content in zip(cases, contents, strict=True)])
     )
-    for share in zip(*(content.shares for content in contents), strict=True) if masks else ():
-        median = np.median(share)
-        columns.append(["high" if value > median else "low" for value in share])
+    for share in np.array([content.shares for content in contents]).T if masks else ():
+        columns.append(["high" if above else "low" for above in (share > np.median(share)).tolist()])
     return list(zip(*columns, strict=True))
 
 
@@ -166,28 +182,30 @@ def _has_target(cases: Sequence[Case], output: OutputSpec) -> bool:
 def _target_words(cases: Sequence[Case], output: OutputSpec) -> list[str]:
     """Return one word per case for its target; ``unknown`` if it has none."""
     if task_of(output).numeric:
-        values = [np.asarray(case.targets.get(output.name, np.nan), np.float64).reshape(-1)[0] for case in cases]
-        words = iter(_quarters([value for value in values if not np.isnan(value)]))
-        return ["unknown" if np.isnan(value) else next(words) for value in values]
-    return [task_of(output).stratum(case, output) for case in cases]
+        targets = (case.targets.get(output.name, np.nan) for case in cases)
+        values = [each if type(each) is float else float(np.asarray(each, np.float64).flat[0]) for each in targets]
+        words = iter(_quarters([value for value in values if not math.isnan(value)]))
+        return ["unknown" if math.isnan(value) else next(words) for value in values]
+    stratum = task_of(output).stratum
+    return [stratum(case, output) for case in cases]
 
 
 def _quarters(values: Sequence[float]) -> list[str]:
     """Return the quarter each value lies in; equal values lie in the same."""
     if not len(values):
         return []
-    ends = np.quantile(np.asarray(values, np.float64), (0.25, 0.5, 0.75))
-    return [f"quarter {int((value > ends).sum()) + 1}" for value in values]
+    numbers, words = np.asarray(values, np.float64), [f"quarter {number}" for number in (1, 2, 3, 4)]
+    passed = (numbers > np.quantile(numbers, (0.25, 0.5, 0.75))[:, None]).sum(0)
+    return list(map(words.__getitem__, passed.tolist()))
 
 
 def _even(words: Sequence[tuple[str, ...]], contents: Sequence[Content]) -> Floats:
     """Return what evenness is measured by, [N,J]: the words of the strata, and the share of frames with each class."""
-    columns = [
-        [float(word == value) for word in column]
-        for column in zip(*words, strict=True)
-        for value in sorted(set(column))
-    ]
-    presence = [list(column) for column in zip(*(content.presence for content in contents), strict=True)]
+    columns = []
+    for place in range(len(words[0])):
+        distinct, numbers = _numbered([each[place] for each in words])
+        columns += [numbers == number for number in range(len(distinct))]
+    presence = np.array([content.presence for content in contents], np.float64).T
     return np.array([*columns, *presence], np.float64).reshape(-1, len(words)).T
 
 

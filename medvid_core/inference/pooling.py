@@ -41,8 +41,10 @@ def choose_pooling(config: StudyConfig, cases: Sequence[Case], outputs: Sequence
     """
     if config.pool == "none" and config.views:
         raise ConfigError("study.views needs one answer per study. Set study.views=[], or study.pool=mean.")
-    studies = _by_study(cases)
     asked = config.pool != "auto" or bool(config.views)
+    if not asked and not any(case.study_id for case in cases):
+        return {}
+    studies = _by_study(cases)
     if config.pool == "none" or (not asked and len(studies) == len(cases)):
         return {}
     if why := _obstacle(list(studies.values()), outputs):
@@ -73,6 +75,8 @@ def _obstacle(studies: Sequence[Sequence[Case]], outputs: Sequence[OutputSpec]) 
 
 def choice_notes(config: StudyConfig, cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> list[str]:
     """Say what may be a typo: ground truth that keeps studies from being pooled, and views that no video has."""
+    if not config.views and not any(case.study_id for case in cases):
+        return []
     studies, notes = list(_by_study(cases).values()), []
     expected = config.pool == "auto" and len(studies) < len(cases)
     if expected and all(task_of(o).belongs_to == "clip" for o in outputs) and (why := _obstacle(studies, outputs)):

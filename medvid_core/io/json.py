@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import gc
 import json
 import math
 import typing
@@ -30,12 +31,12 @@ def parse_json(text: str | bytes, *, unique: bool = False) -> Any:
         found = json.loads(text, object_pairs_hook=_unique if unique else None)  # noqa: TID251
     except RecursionError:
         raise ValueError(too_deep) from None
-    level = [found] if type(found) in _NESTED else []
+    level = [found]
     for _ in range(limits.NESTING):
-        inner = (each.values() if isinstance(each, dict) else each for each in level)
-        if not (level := [item for items in inner for item in items if type(item) in _NESTED]):
-            return found
-    raise ValueError(too_deep)
+        level = gc.get_referents(*level)  # all that the lists and dicts hold, without a loop in Python
+    if any(type(item) in _NESTED for item in level):
+        raise ValueError(too_deep)
+    return found
 
 
 def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
@@ -65,7 +66,7 @@ def restored(kind: type[T], data: Mapping[str, Any]) -> T:
 
 def _is(value: Any, kind: Any) -> bool:
     """Whether a value has a type, as dataclasses name it; what mappings hold is not looked at."""
-    if kind is Any:
+    if kind is Any or type(value) is kind:
         return True
     if kind is float:
         return type(value) in (int, float)
@@ -78,6 +79,8 @@ def _is(value: Any, kind: Any) -> bool:
 
 def _plain(value: Any) -> Any:
     """Turn NaN into null at every level: JSON has no NaN."""
+    if type(value) is str:
+        return value
     if isinstance(value, Mapping):
         return {str(key): _plain(item) for key, item in value.items()}
     if isinstance(value, list | tuple):

@@ -53,9 +53,10 @@ class Run:
             return
         self.checkpoints.mkdir(parents=True, exist_ok=True)
         write_text(self.directory / StoredRun.CONFIG, config)
-        for name, content in ((StoredRun.SPLITS, lambda: splits), (StoredRun.IDENTITIES, identities)):
-            if new or not (self.directory / name).is_file():
-                write_json(self.directory / name, content())
+        if new or not (self.directory / StoredRun.SPLITS).is_file():
+            write_json(self.directory / StoredRun.SPLITS, splits)
+        if new or not (self.directory / StoredRun.IDENTITIES).is_file():  # nobody reads it, and indenting is slow
+            write_text(self.directory / StoredRun.IDENTITIES, json.dumps(identities(), default=str) + "\n")
 
     def update(self, **values: Any) -> None:
         """Add to the record, and write all of it."""

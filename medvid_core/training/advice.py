@@ -8,7 +8,7 @@ from pathlib import Path
 
 from torch import nn
 
-from medvid_core.data.cases import Case
+from medvid_core.data.cases import Case, known_each
 from medvid_core.data.folds import Folds
 from medvid_core.data.identity import Memory, patient_notes
 from medvid_core.data.readers.formats import format_notes
@@ -35,8 +35,8 @@ def on_training(session: Session, start: Start) -> list[str]:
             f"{len(data.fallen)} case(s) of the given parts cannot be used and are skipped; the parts are otherwise "
             f"unchanged: {few(data.fallen)}"
         )
-    there = [case for case in data.splits["train"] if case.case_id not in data.absent]
-    if bare := [case.case_id for case in there if not any(case.knows(output) for output in session.info.outputs)]:
+    known = zip(data.splits["train"], known_each(data.splits["train"], session.info.outputs), strict=True)
+    if bare := [case.case_id for case, knows in known if not knows and case.case_id not in data.absent]:
         learns = session.composed.loss.unlabelled
         what = "are used for training anyway" if learns else "are not used for training"
         notes.append(f"{len(bare)} training case(s) without annotation {what}: {few(bare)}")

@@ -12,6 +12,7 @@ from medvid_core.data.index import Data
 from medvid_core.data.loader import ClipPlan
 from medvid_core.data.preparation import Preparation
 from medvid_core.data.sampling import ClipItem, training_items
+from medvid_core.data.sharing import collector_paused
 from medvid_core.errors import ConfigError
 from medvid_core.inference.pooling import USUAL, as_studies, choose_pooling, pooling_spec
 from medvid_core.models.clips import plan_clips
@@ -43,10 +44,13 @@ def plan_reading(
     return plan_clips(reading, config.clip, registry, data.index.cases, config.cache)
 
 
+@collector_paused()
 def epoch_items(
     composed: Composed, cases: Sequence[Case], info: ModelInfo, absent: Mapping[str, int]
 ) -> list[ClipItem]:
     """Return the clips of an epoch, from the views that are used; ``absent``: as for `training_items`."""
     config = composed.config
     items = training_items(cases, config.clip, info.outputs, absent, composed.loss.unlabelled)
+    if not config.study.views:
+        return items
     return [item for item in items if config.study.takes(cases[item.case].view) or cases[item.case].case_id in absent]

@@ -14,6 +14,7 @@ from medvid_core.data.identity import SYNTHETIC, Memory
 from medvid_core.data.index import Data
 from medvid_core.data.pseudonyms import key_fingerprint
 from medvid_core.data.sampling import ClipItem
+from medvid_core.data.sharing import collector_paused
 from medvid_core.errors import DataError, few, quoted
 from medvid_core.models.info import ModelInfo, outputs_from
 from medvid_core.runs.stored import StoredRun
@@ -43,6 +44,7 @@ class ResumeState:
     fingerprint: str
 
     @classmethod
+    @collector_paused()
     def read(cls, directory: Path) -> ResumeState:
         """Read the record of a run.
 
@@ -96,6 +98,7 @@ class ResumeState:
         )
         return dataclasses.replace(index, cases=cases, unlabelled=unlabelled)
 
+    @collector_paused()
     def restored(self, data: Data) -> tuple[Data, list[str]]:
         """Return the data with a placeholder for every missing training case, and notes on what has changed.
 
@@ -133,7 +136,8 @@ class ResumeState:
         if new:
             notes.append(f"{len(new)} case(s) came after the run began and are in no part of it: {few(new)}")
         same_cases = not gone and not new and self.left_out.isdisjoint(present)
-        if same_cases and self.fingerprint not in ("", fingerprint(data.index)):
+        data = dataclasses.replace(data, fingerprint=fingerprint(data.index))
+        if same_cases and self.fingerprint not in ("", data.fingerprint):
             notes.append(
                 "annotations, patients or frame times have changed since the run began; it continues with these"
             )

@@ -23,6 +23,7 @@ from medvid_core.data.loader import ClipPlan
 from medvid_core.data.preparation import prepare_index
 from medvid_core.data.pseudonyms import key_fingerprint
 from medvid_core.data.sampling import ClipItem
+from medvid_core.data.sharing import collector_paused
 from medvid_core.errors import CheckpointError, ConfigError, did_you_mean
 from medvid_core.evaluation.scoring import Scorer, build_metrics, pointing_of
 from medvid_core.io.json import restored
@@ -232,6 +233,7 @@ def _load_state(session: Session) -> None:
     run.forget_after(session.state.step)
 
 
+@collector_paused()
 def _write_start(session: Session, new: bool) -> None:
     """Write configuration, splits and the record, and show the header."""
     run, config, data = session.run, session.composed.config, session.data
@@ -263,7 +265,7 @@ def _write_start(session: Session, new: bool) -> None:
             "outputs": [dataclasses.asdict(output) for output in session.info.outputs],
             # a resumed run does not look at masks again
             "skipped": {**(run.record.get("dataset") or {}).get("skipped", {}), **data.index.skipped},
-            "fingerprint": fingerprint(data.index),
+            "fingerprint": data.fingerprint or fingerprint(data.index),
             "recordings": recordings(data.index),
         },
         key_fingerprint="" if data.index.synthetic else key_fingerprint(),

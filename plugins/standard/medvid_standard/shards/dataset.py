@@ -6,8 +6,10 @@ import gzip
 import io
 import re
 import zlib
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from medvid_core.data import Case, Index
 from medvid_core.errors import DataError
@@ -61,7 +63,7 @@ def index(root: Path | str | None, config: object) -> Index:
         DataError: nothing is packed there, or head or index are damaged. StoreError: the store fails.
     """
     found, bare = _listed(root)
-    cases = tuple(case for case in found.cases if case.case_id not in bare)
+    cases = tuple(case for case in found.cases if case.case_id not in bare) if bare else found.cases
     return replace(found, cases=cases, skipped={**found.skipped, **dict.fromkeys(bare, "it has no annotation")})
 
 
@@ -83,6 +85,13 @@ def _head(root: Path | str | None) -> Head:
     return head
 
 
+def _rows(content: bytes) -> Iterator[Any]:
+    """Yield the lines of an index. Many are parsed at once, which is faster and lets them share their keys."""
+    with gzip.GzipFile(fileobj=io.BytesIO(content)) as file:
+        while lines := file.read(2**17) + file.readline():
+            yield from parse_json(b"[%b]" % lines.rstrip().replace(b"\n", b","))
+
+
 def _listed(root: Path | str | None) -> tuple[Index, dict[str, None]]:
     """Return all cases, and the ids of those without annotation. What their masks hold need not be read again."""
     from medvid_core.data import Content  # imports torch, which can_read must not
@@ -96,16 +105,14 @@ def _listed(root: Path | str | None) -> tuple[Index, dict[str, None]]:
     drawn = head.dataset in _PHANTOMS
     try:
         outputs = tuple(map(OutputSpec.from_dict, head.outputs))
-        masks = masks_of(outputs)
-        for row in map(parse_json, gzip.GzipFile(fileobj=io.BytesIO(content))):
+        take_masks = Content.listed(masks) if (masks := masks_of(outputs)) else None
+        for row in _rows(content):
             cases.append(case := case_of(row, url))
             drawn = drawn or row.get("synthetic") is True
             if row.get("unlabelled"):
                 bare[case.case_id] = None
-            elif masks is not None:
-                Content.remember(
-                    [Content.from_dict({**row["masks"], "classes": (), "key": Content.key_of(case, masks)})]
-                )
+            elif take_masks is not None:
+                take_masks(case, row["masks"])
     except (KeyError, TypeError, ValueError, AttributeError, OSError, EOFError, zlib.error) as error:
         raise DataError(f"{url}/{INDEX} cannot be read ({error!r}). {damaged}") from error
     notes = with_remarks(head.notes, head.remarks)

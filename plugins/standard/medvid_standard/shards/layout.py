@@ -13,17 +13,21 @@ The head holds the hash of the index, and the index that of each table.
 
 from __future__ import annotations
 
+import dataclasses
+import functools
 import hashlib
 import re
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from medvid_core.data import UNLABELLED, Case, Remark, Source, plain
 from medvid_core.errors import DataError
 from medvid_core.io import parse_json, restored, upgraded
 from medvid_standard.shards.store import read_file
+
+T = TypeVar("T")
 
 FORMAT = 2
 """Cases in format 1 have no pixel aspect, regions, modality, view shown, notes or time stamps, and may have dates."""
@@ -35,6 +39,8 @@ INDEX = f"{PREFIX}index.jsonl.gz"
 READER = "medvid_standard.shards.reader:read_packed"
 """The reader named in the `Source` of a packed stream."""
 
+_SHORT = 10  # texts with fewer letters, such as views and vendors, recur: cases share them
+_NESTED = frozenset((list, dict))
 _FORMAT_1 = (
     *("case_id", "group_id", "frames", "labelled", "split", "study_id", "stratum", "fps", "spacing", "view"),
     *("visit_time", "targets", "frame_targets", "points", "times_s", "history", "metadata", "source_frames"),
@@ -152,14 +158,15 @@ def case_of(row: Mapping[str, Any], root: str) -> Case:
     Raises:
         KeyError, TypeError, ValueError, AttributeError: the line holds something else.
     """
-    streams = {}
+    streams, place = {}, (*row["shard"], *row["table"])
     for name, kind in row["streams"].items():
-        where = Packed(name, name == "video" and row.get("dicom", False), *row["shard"], *row["table"])
+        where = Packed(name, name == "video" and row.get("dicom", False), *place)
         if name == "mask":
-            values = tuple(range(row["classes"]))
-            streams[name] = Source(reader=READER, url=root, options=where, values=values, ignore=UNLABELLED)
+            source = {"reader": READER, "url": root, "options": where, "values": _values(row["classes"])}
+            source["ignore"] = UNLABELLED
         else:
-            streams[name] = Source(reader=READER, url=root, options=where, kind=kind)
+            source = {"reader": READER, "url": root, "options": where, "kind": sys.intern(kind)}
+        streams[name] = _made(Source, source)
     for name, numbers in row.get("numbers", {}).items():
         streams[name] = Source(reader="", kind="numbers", options=_frozen(numbers))
     fields = _frozen(row["case"])
@@ -167,11 +174,43 @@ def case_of(row: Mapping[str, Any], root: str) -> Case:
         fields["notes"] = with_remarks(fields["notes"], fields.pop("remarks"))
     if "points" in fields:
         fields["points"] = {name: {int(k): v for k, v in frames.items()} for name, frames in fields["points"].items()}
-    return Case(streams=streams, **fields)
+    if not _REQUIRED <= fields.keys() <= _STORED:
+        return Case(streams=streams, **fields)  # which says what is wrong
+    fields["streams"] = streams
+    for name in _MAPPINGS:
+        if name not in fields:
+            fields[name] = {}
+    return _made(Case, fields)
+
+
+_STORED = frozenset(field.name for field in dataclasses.fields(Case)) - {"streams"}
+_MAPPINGS = tuple(field.name for field in dataclasses.fields(Case) if field.default_factory is dict)
+_REQUIRED = frozenset(name for name in _STORED if not hasattr(Case, name)).difference(_MAPPINGS)
+
+
+def _made(kind: type[T], fields: dict[str, Any]) -> T:
+    """Return a dataclass with these fields, in a tenth of the time of its constructor; the class holds the defaults."""
+    made = object.__new__(kind)
+    object.__setattr__(made, "__dict__", fields)
+    return made
+
+
+@functools.cache
+def _values(classes: int) -> tuple[int, ...]:
+    return tuple(range(classes))
 
 
 def _frozen(value: Any) -> Any:
-    """Return what JSON holds with tuples instead of lists; a million cases share their keys."""
-    if isinstance(value, list):
-        return tuple(map(_frozen, value))
-    return {sys.intern(key): _frozen(item) for key, item in value.items()} if isinstance(value, dict) else value
+    """Return what JSON holds with tuples instead of lists."""
+    if type(value) is list:
+        return tuple(value if _NESTED.isdisjoint(map(type, value)) else map(_frozen, value))
+    if type(value) is not dict:
+        return value
+    value = value.copy()
+    for key, item in value.items():
+        if type(item) is str:
+            if len(item) < _SHORT:
+                value[key] = sys.intern(item)
+        elif type(item) in _NESTED:
+            value[key] = _frozen(item)
+    return value
