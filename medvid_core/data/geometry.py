@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
-import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from medvid_core.arrays import Array
 from medvid_core.data.box import Box
-from medvid_core.metrics.pixels import likeliest
 
 
 def resize_affine(source: tuple[int, int], size: Sequence[int]) -> Tensor:
@@ -68,29 +65,3 @@ def to_source(maps: Tensor, affine: Tensor, source_size: tuple[int, int]) -> Ten
     return F.grid_sample(
         maps, grid.expand(len(maps), -1, -1, -1), mode="bilinear", padding_mode="border", align_corners=False
     )
-
-
-def classes_at_source(maps: Tensor, affine: Tensor, source_size: tuple[int, int]) -> Array:
-    """Return the classes uint8 [H,W] that `to_source` and then ``to_classes`` give for one frame's maps [K,h,w].
-
-    Only a few maps exist at the source's size at a time, however many classes there are.
-    """
-    box = crop_box(affine, maps.shape[-2:], source_size)
-    if box is None:
-        return likeliest(to_source(maps[None], affine, source_size)[0].numpy())
-    inside = likeliest(_enlarged(maps, (box.height, box.width)))
-    if inside.shape == source_size:
-        return inside
-    whole = np.zeros(source_size, np.uint8)
-    box.cut(whole)[:] = inside
-    return whole
-
-
-def _enlarged(maps: Tensor, size: tuple[int, int]) -> Iterator[Array]:
-    """Yield each of the maps [K,h,w] at another size, to the last bit as if all were resized together.
-
-    For three maps, for small sizes and for other memory layouts, PyTorch has a kernel that rounds differently.
-    """
-    singly = len(maps) != 3 and sum(size) > 128 and maps.is_contiguous()
-    for some in maps.split(1 if singly else len(maps)):
-        yield from F.interpolate(some[None], size=size, mode="bilinear", align_corners=False)[0].numpy()

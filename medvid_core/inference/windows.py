@@ -22,11 +22,11 @@ from medvid_core.config.settings import ClipConfig
 from medvid_core.contract import Outputs, given
 from medvid_core.data.batches import collate, to_device
 from medvid_core.data.cases import Array, Batch, Case, Sample
-from medvid_core.data.geometry import classes_at_source
 from medvid_core.data.loader import ClipPlan, load_sample
 from medvid_core.data.sampling import centred_starts, covering_starts, spread_starts, window
 from medvid_core.errors import ConfigError
 from medvid_core.inference.calibration import calibrated, uncalibrated
+from medvid_core.inference.enlarging import classes_at_source
 from medvid_core.inference.ensemble import Ensemble
 from medvid_core.inference.pooling import USUAL, pooling_spec
 from medvid_core.inference.sliding import Sliding, slides

@@ -8,6 +8,7 @@ from medvid_core.data.box import Box
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.geometry import crop_affine, to_source
 from medvid_core.evaluation import masks as scored_masks
+from medvid_core.inference import enlarging
 from medvid_core.inference.windows import FrameBlock
 from medvid_core.metrics.base import Metric, ScoredFrames, confusion, to_classes
 from medvid_core.metrics.pixels import count_values
@@ -43,6 +44,27 @@ def test_masks_are_those_of_argmax_with_its_ties(threads, request):
         assert torch.equal(to_classes(values), wanted)
         assert torch.equal(ScoredFrames(values, wanted, torch.ones(2, dtype=torch.bool)).predicted, wanted)
         np.testing.assert_array_equal(maps, before)
+
+
+@pytest.mark.parametrize("threads", [1, 2])
+def test_masks_computed_along_outlines_are_the_same(threads, request, monkeypatch):
+    if threads == 2:
+        request.getfixturevalue("two_threads")
+    monkeypatch.setattr(enlarging, "_MOST_OPEN", 1)
+    rng, along_outlines = np.random.default_rng(1), 0
+    for trial in range(60):
+        count, size = (1, 2, 3, 4, 7)[trial % 5], tuple(rng.integers(2, 44, 2).tolist())
+        source = tuple(rng.integers(135, 330, 2).tolist())
+        blobs = torch.from_numpy(rng.normal(size=(1, count, 4, 4)).astype(np.float32))
+        # from sharp outlines to maps so flat that rounding decides nearly everywhere
+        logits = torch.nn.functional.interpolate(blobs, size, mode="bicubic") * (30, 2, 1e-3, 1e-6)[trial % 4]
+        logits = logits.round() if trial % 3 == 0 else logits
+        maps = logits.sigmoid() if count == 1 else logits.softmax(1)
+        affine = crop_affine(Box(0, 0, *source), size)
+        wanted = plain_classes(to_source(maps, affine, source))
+        np.testing.assert_array_equal(FrameBlock([0], maps, affine, source).classes([0]), wanted, f"trial {trial}")
+        along_outlines += enlarging._along_outlines(maps[0], source) is not None
+    assert along_outlines > 45
 
 
 @pytest.mark.parametrize("count", [2, 20, 21, 256])
