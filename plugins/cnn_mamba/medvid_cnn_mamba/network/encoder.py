@@ -19,6 +19,19 @@ def _freeze_norms(net: nn.Module) -> None:
             module.eval()
 
 
+def average_pooled(images: Tensor, side: int) -> Tensor:
+    """Adaptive average pooling, [N,C,H,W] -> [N,C,side,side], on any device.
+
+    Apple's GPU has the operation only for sizes that divide; for others, rows and columns are multiplied by weights.
+    """
+    height, width = images.shape[2:]
+    if images.device.type != "mps" or height % side == width % side == 0:
+        return F.adaptive_avg_pool2d(images, side)
+    rows, columns = (F.adaptive_avg_pool1d(torch.eye(size, device="cpu"), side).to(images) for size in (height, width))
+    with torch.autocast("mps", enabled=False):
+        return rows.T @ images @ columns
+
+
 class FrameEncoder(nn.Module):
     """A timm image network applied to each frame separately.
 
@@ -130,6 +143,6 @@ class MotionBranch(nn.Module):
             [B,T,D].
         """
         previous = torch.cat([(video[:, 0] if before is None else before)[:, None], video[:, :-1]], 1)
-        change = F.adaptive_avg_pool2d((video - previous).flatten(0, 1), self.SIDE)
-        plain = F.adaptive_avg_pool2d(change, self.FIELDS).flatten(1)
+        change = average_pooled((video - previous).flatten(0, 1), self.SIDE)
+        plain = average_pooled(change, self.FIELDS).flatten(1)
         return torch.unflatten(torch.cat([plain, self.net(change).flatten(1)], 1), 0, video.shape[:2])

@@ -6,11 +6,10 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, cast
 
 import torch
-import torch.nn.functional as F
 from torch import Tensor, nn
 
 from medvid_cnn_mamba.config import CNNTCNConfig, VideoNetConfig
-from medvid_cnn_mamba.network.encoder import FrameEncoder, MotionBranch
+from medvid_cnn_mamba.network.encoder import FrameEncoder, MotionBranch, average_pooled
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
@@ -165,7 +164,7 @@ class Frames(nn.Module):
         seen: Tensor = self.encoder(video)
         if self.motion is None:
             return seen
-        small = F.adaptive_avg_pool2d(video.flatten(0, 1), MotionBranch.SIDE)
+        small = average_pooled(video.flatten(0, 1), MotionBranch.SIDE)
         return torch.cat([seen, small.reshape(*video.shape[:2], -1)], 2)
 
     def _pictures(self, batch: Mapping[str, Any]) -> Tensor:

@@ -79,4 +79,6 @@ def _grid(matrix: Tensor, size: torch.Size) -> Tensor:
 
 
 def _sampled(x: Tensor, grid: Tensor) -> Tensor:
-    return F.grid_sample(x.float(), grid, padding_mode="border", align_corners=False)
+    # on Apple's GPU, older versions of PyTorch have neither this padding nor the gradient
+    device = torch.device("cpu") if x.device.type == "mps" else x.device
+    return F.grid_sample(x.to(device).float(), grid.to(device), padding_mode="border", align_corners=False).to(x.device)
