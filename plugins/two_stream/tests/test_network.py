@@ -17,6 +17,7 @@ from medvid_two_stream.config import (
     AttentionBranchConfig,
     CNNLSTMConfig,
     CrossAttentionConfig,
+    TrunkConfig,
     TwoStreamConfig,
 )
 from medvid_two_stream.network import (
@@ -28,8 +29,9 @@ from medvid_two_stream.network import (
 from medvid_two_stream.network.attention import CrossAttentionFusion
 from medvid_two_stream.network.decision import log_probability
 from medvid_two_stream.network.inputs import as_pictures, look, real_steps, shuffled
-from medvid_two_stream.network.slow import SlowResNet
+from medvid_two_stream.network.slow import PlanarConv, SlowResNet
 from medvid_two_stream.network.stream import Head
+from medvid_two_stream.network.trunks import make_stream
 
 GAIT = (OutputSpec(name="gait", task="classification", classes=("ASD", "DHS", "other")),)
 TWO = (OutputSpec(name="gait", task="classification", classes=("ASD", "non-ASD")),)
@@ -450,3 +452,24 @@ def test_the_lstm_answers_for_every_frame_what_it_has_seen_so_far():
     torch.testing.assert_close(outputs["gait"].exp(), outputs["gait/frames"].softmax(2).mean(1))
     shorter = net({key: value[:, :3] for key, value in batch.items()})
     torch.testing.assert_close(shorter["gait/frames"], outputs["gait/frames"][:, :3])
+
+
+@pytest.mark.parametrize(
+    ("kernel", "stride"), [((1, 1, 1), 1), ((1, 1, 1), 2), ((1, 3, 3), 2), ((3, 1, 1), 1), ((3, 7, 7), 2)]
+)
+@pytest.mark.parametrize("layout", [torch.contiguous_format, torch.channels_last_3d])
+def test_planar_convolution_equals_the_three_dimensional_one(kernel, stride, layout):
+    layer = PlanarConv(4, 6, kernel, (1, stride, stride), tuple(side // 2 for side in kernel)).to(memory_format=layout)
+    x = torch.randn(2, 4, 3, 7, 5).contiguous(memory_format=layout).requires_grad_()
+    found, expected = (
+        (y, *torch.autograd.grad(y.sin().sum(), (x, *layer.parameters())))
+        for y in (layer(x), torch.nn.Conv3d.forward(layer, x))
+    )
+    torch.testing.assert_close(found, expected, rtol=1e-4, atol=1e-4)
+
+
+def test_gradients_lie_in_memory_as_their_weights_do():
+    """Otherwise distributed training warns, and copies them."""
+    stream = make_stream(TrunkConfig(width=4, blocks=(1, 1, 1, 1)), "slow_r50", "rgb", 2)
+    stream(torch.randn(2, 3, 2, 64, 64)).sum().backward()
+    assert [name for name, weight in stream.named_parameters() if weight.grad.stride() != weight.stride()] == []

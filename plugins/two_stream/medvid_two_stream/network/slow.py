@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import cast
 
+import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
@@ -14,6 +15,24 @@ TEMPORAL_KERNELS = (1, 1, 3, 3)
 
 SLOW_MEAN, SLOW_STD = (0.45, 0.45, 0.45), (0.225, 0.225, 0.225)
 """Mean and standard deviation, for images in [0, 1], that PyTorchVideo's Kinetics weights were trained with."""
+
+
+class PlanarConv(nn.Conv3d):
+    """A convolution over space alone or over time alone, computed as the two-dimensional one that it is.
+
+    Libraries have faster kernels for these on every device. With the channels last in memory, nothing is copied.
+    """
+
+    def forward(self, x: Tensor) -> Tensor:
+        """[B,C,T,H,W] -> [B,C',T,H',W']."""
+        if self.kernel_size[0] == 1:
+            images = x.transpose(1, 2).flatten(0, 1)
+            y = F.conv2d(images, self.weight.squeeze(2), self.bias, self.stride[1:], self.padding[1:])
+            return torch.unflatten(y, 0, (x.shape[0], x.shape[2])).transpose(1, 2)
+        if self.kernel_size[1:] == (1, 1):
+            y = F.conv2d(x.flatten(3), self.weight.squeeze(3), self.bias, padding=(cast(int, self.padding[0]), 0))
+            return torch.unflatten(y, 3, x.shape[3:])
+        return super().forward(x)
 
 
 class Stem(nn.Module):
@@ -27,12 +46,14 @@ class Stem(nn.Module):
 
     def __init__(self, channels: int, width: int, frames: int = 1) -> None:
         super().__init__()
-        self.conv = nn.Conv3d(channels, width, (frames, 7, 7), (1, 2, 2), (frames // 2, 3, 3), bias=False)
+        self.conv = PlanarConv(channels, width, (frames, 7, 7), (1, 2, 2), (frames // 2, 3, 3), bias=False)
         self.norm = nn.BatchNorm3d(width)
 
     def forward(self, x: Tensor) -> Tensor:
         """Convolve, normalise and pool."""
-        return F.max_pool3d(F.relu(self.norm(self.conv(x))), (1, 3, 3), (1, 2, 2), (0, 1, 1))
+        x = x.contiguous(memory_format=torch.channels_last_3d)
+        images = F.relu(self.norm(self.conv(x)), inplace=True).transpose(1, 2).flatten(0, 1)
+        return torch.unflatten(F.max_pool2d(images, 3, 2, 1), 0, (x.shape[0], x.shape[2])).transpose(1, 2)
 
 
 class Branch(nn.Module):
@@ -40,17 +61,17 @@ class Branch(nn.Module):
 
     def __init__(self, source: int, inner: int, target: int, frames: int, stride: int) -> None:
         super().__init__()
-        self.conv_a = nn.Conv3d(source, inner, (frames, 1, 1), padding=(frames // 2, 0, 0), bias=False)
+        self.conv_a = PlanarConv(source, inner, (frames, 1, 1), padding=(frames // 2, 0, 0), bias=False)
         self.norm_a = nn.BatchNorm3d(inner)
-        self.conv_b = nn.Conv3d(inner, inner, (1, 3, 3), (1, stride, stride), (0, 1, 1), bias=False)
+        self.conv_b = PlanarConv(inner, inner, (1, 3, 3), (1, stride, stride), (0, 1, 1), bias=False)
         self.norm_b = nn.BatchNorm3d(inner)
-        self.conv_c = nn.Conv3d(inner, target, 1, bias=False)
+        self.conv_c = PlanarConv(inner, target, 1, bias=False)
         self.norm_c = nn.BatchNorm3d(target)
 
     def forward(self, x: Tensor) -> Tensor:
         """[B,source,T,H,W] -> [B,target,T,H/stride,W/stride]."""
-        x = F.relu(self.norm_a(self.conv_a(x)))
-        x = F.relu(self.norm_b(self.conv_b(x)))
+        x = F.relu(self.norm_a(self.conv_a(x)), inplace=True)
+        x = F.relu(self.norm_b(self.conv_b(x)), inplace=True)
         return cast(Tensor, self.norm_c(self.conv_c(x)))
 
 
@@ -60,7 +81,7 @@ class Block(nn.Module):
     def __init__(self, source: int, target: int, frames: int, stride: int, first: bool) -> None:
         super().__init__()
         if first:
-            self.branch1_conv = nn.Conv3d(source, target, 1, (1, stride, stride), bias=False)
+            self.branch1_conv = PlanarConv(source, target, 1, (1, stride, stride), bias=False)
             self.branch1_norm = nn.BatchNorm3d(target)
         self.first = first
         self.branch2 = Branch(source, target // 4, target, frames, stride)
@@ -68,7 +89,7 @@ class Block(nn.Module):
     def forward(self, x: Tensor) -> Tensor:
         """[B,source,T,H,W] -> [B,target,T,H/stride,W/stride]."""
         shortcut = self.branch1_norm(self.branch1_conv(x)) if self.first else x
-        return F.relu(shortcut + self.branch2(x))
+        return F.relu(shortcut + self.branch2(x), inplace=True)
 
 
 class Stage(nn.Module):
@@ -115,6 +136,7 @@ class SlowResNet(Stream):
         for module in self.modules():
             if isinstance(module, nn.Conv3d):
                 nn.init.kaiming_normal_(module.weight, mode="fan_out", nonlinearity="relu")
+        self.to(memory_format=torch.channels_last_3d)
 
     def look(self, x: Tensor) -> Tensor:
         """[B,C,T,H,W] -> [B,D,T,H/32,W/32]."""

@@ -70,7 +70,7 @@ def image_net(trunk: str, channels: int) -> Any:
     """Return torchvision's image network for inputs of any number of channels, freshly initialised."""
     net = {"resnet18": resnet18, "resnet50": resnet50}[trunk](weights=None)
     _with_channels(net, "conv1", channels)
-    return net
+    return net.to(memory_format=torch.channels_last)
 
 
 def _layers(net: nn.Module, without: tuple[str, ...]) -> nn.Sequential:
@@ -108,7 +108,9 @@ def make_stream(config: TrunkConfig, trunk: str, name: str, classes: int) -> Str
         head = Head(32 * config.width, classes, config.dropout, window, one_logit=config.compat)
         net = SlowResNet(channels, head, config.blocks or SLOW_BLOCKS[trunk], config.width, config.scratch)
         if config.compat:  # the original replaces the stem by one with torch's initialisation
-            cast(Stem, net.blocks[0]).conv.reset_parameters()
+            stem = cast(Stem, net.blocks[0]).conv
+            stem.to(memory_format=torch.contiguous_format).reset_parameters()  # random values follow the layout
+            stem.to(memory_format=torch.channels_last_3d)
         return net
     if trunk in TORCHVISION_IMAGE:
         net = image_net(trunk, channels)
