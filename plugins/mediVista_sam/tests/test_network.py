@@ -10,14 +10,20 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from timm.models.vision_transformer_sam import Attention, VisionTransformerSAM
+from timm.models.vision_transformer_sam import Attention, VisionTransformerSAM, window_partition, window_unpartition
 from torch import nn
 
 from medvid_core.errors import ConfigError
 from medvid_core.specs import OutputSpec
 from medvid_medivista_sam.config import VARIANTS, WIRINGS, MediViSTAConfig, Variant
 from medvid_medivista_sam.network import build
-from medvid_medivista_sam.network.attention import Clip, CrossFrameAttention, FrameAttention, temporal_kernel
+from medvid_medivista_sam.network.attention import (
+    Clip,
+    CrossFrameAttention,
+    FrameAttention,
+    TemporalFusionAttention,
+    temporal_kernel,
+)
 from medvid_medivista_sam.network.encoder import SamEncoder
 from medvid_medivista_sam.network.fusion import DetailGate, stretched, wavelet_detail
 from medvid_medivista_sam.network.layers import resized_positions
@@ -453,3 +459,39 @@ def test_refused_videos(video, text):
 def test_refused_outputs(outputs):
     with pytest.raises(ConfigError, match="predicts exactly one segmentation; asked for: "):
         build(MediViSTAConfig(variant="tiny"), outputs)
+
+
+def with_gradients(output, *inputs):
+    weights = torch.randn(output.shape, generator=torch.Generator().manual_seed(0), dtype=output.dtype)
+    return output, *torch.autograd.grad(output, inputs, weights)
+
+
+@pytest.mark.parametrize("grid", [(3, 3), (6, 3), (4, 7), (2, 2)])
+def test_windows_equal_those_of_padded_tokens(grid):
+    attention = FrameAttention(16, 2, use_rel_pos=True, input_size=(3, 3)).double()
+    for parameter in attention.parameters():
+        torch.nn.init.normal_(parameter, std=0.3)
+    x = torch.randn(2, *grid, 16, dtype=torch.float64, requires_grad=True)
+
+    def change(tokens):
+        return tokens.flip(-1), 2 * tokens
+
+    windows, padded = window_partition(x, 3)
+    expected = window_unpartition(attention(windows, change), 3, grid, padded)
+    inputs = (x, *attention.parameters())
+    torch.testing.assert_close(with_gradients(attention(x, change, 3), *inputs), with_gradients(expected, *inputs))
+
+
+@pytest.mark.parametrize(("normalised", "scale"), [(True, None), (False, 8.0)])
+@pytest.mark.parametrize("real", [None, torch.tensor([[True, True, False], [True, True, True]])])
+def test_temporal_fusion_of_many_tokens_equals_its_definition(normalised, scale, real):
+    attention = TemporalFusionAttention(8).double()
+    x = torch.randn(6, 5, 8, dtype=torch.float64, requires_grad=True)
+    kernel = temporal_kernel(Clip(2, 3, real), x, normalised)
+    k, v = (
+        torch.einsum("bts,bsnd->btnd", kernel.expand(2, 3, 3), layer(x).view(2, 3, 5, 8)).flatten(0, 1)
+        for layer in (attention.k, attention.v)
+    )
+    expected = attention.proj((attention.q(x) @ k.mT * (scale or 8**-0.5)).softmax(-1) @ v)
+    inputs = (x, *attention.parameters())
+    torch.testing.assert_close(with_gradients(attention(x, kernel, scale), *inputs), with_gradients(expected, *inputs))

@@ -7,7 +7,7 @@ from typing import NamedTuple, cast
 
 import torch
 import torch.nn.functional as F
-from timm.models.vision_transformer_sam import Attention, get_rel_pos
+from timm.models.vision_transformer_sam import Attention, get_rel_pos, window_partition, window_unpartition
 from torch import Tensor, nn
 
 Change = Callable[[Tensor], tuple[Tensor, Tensor]]
@@ -151,7 +151,22 @@ class TemporalFusionAttention(CrossAttention):
             clips = torch.unflatten(part, 0, (-1, frames)).flatten(2)  # [B,T,N*D]
             return torch.matmul(kernel.to(part.dtype), clips).view_as(part)
 
-        return self.attend(self.q(x), mixed(self.k(x)), mixed(self.v(x)), scale)
+        # multiplying the weights costs as much as projecting D tokens; a traced graph must not depend on their number
+        if torch.compiler.is_compiling() or x.shape[0] * x.shape[1] <= x.shape[2]:
+            return self.attend(self.q(x), mixed(self.k(x)), mixed(self.v(x)), scale)
+        return self._folded(x, mixed(x), kernel.sum(-1), scale)
+
+    def _folded(self, x: Tensor, context: Tensor, totals: Tensor, scale: float | None) -> Tensor:
+        """The same with two projections of the tokens instead of four, which a single head allows.
+
+        With the mixed tokens c as ``context``, q . (Wk c) = (Wk^T q) . c, and Wv joins the projection that follows it.
+        The mix multiplies the biases of keys and values by ``totals`` [B or 1,T], the sums of its weights.
+        """
+        # the keys' bias cancels in the softmax, but distributed training waits for its gradient
+        q = F.linear(x, self.k.weight.T @ self.q.weight, self.q.bias @ self.k.weight + 0 * self.k.bias)
+        y = F.scaled_dot_product_attention(q[:, None], context[:, None], context[:, None], scale=scale)[:, 0]
+        y = torch.unflatten(F.linear(y, self.proj.weight @ self.v.weight, self.proj.bias), 0, (-1, totals.shape[1]))
+        return (y + totals.to(y.dtype)[..., None, None] * F.linear(self.v.bias, self.proj.weight)).flatten(0, 1)
 
 
 class FrameAttention(Attention):  # type: ignore[misc]  # timm is not annotated for mypy
@@ -162,30 +177,53 @@ class FrameAttention(Attention):  # type: ignore[misc]  # timm is not annotated 
     q_i R^h over all rows with a one-hot code of j's row. Appended to queries and keys they need no matrix of logits.
     """
 
-    def forward(self, x: Tensor, change: Change | None = None) -> Tensor:
-        """[M,h,w,D] -> [M,h,w,D]; `change` maps tokens [M,h*w,D] to terms added to queries and values."""
+    def forward(self, x: Tensor, change: Change | None = None, window: int = 0) -> Tensor:
+        """[M,h,w,D] -> [M,h,w,D].
+
+        Args:
+            x: tokens.
+            change: maps tokens [M,h*w,D] to terms added to queries and values; it must map 0 to 0.
+            window: side of the windows; 0: the whole frame. A frame that does not fill its windows is padded with
+                zeros, which take part in the attention, as in SAM. They are all alike, so only one is projected.
+        """
         height, width = x.shape[1:3]
-        x = x.flatten(1, 2)
         q, k, v = self.qkv(x).chunk(3, -1)
         if change is not None:
-            more_q, more_v = change(x)
-            q, v = q + more_q, v + more_v
-        q, k, v = (by_head(part, self.num_heads) for part in (q, k, v))
+            more_q, more_v = change(x.flatten(1, 2))
+            q, v = q + more_q.view_as(q), v + more_v.view_as(v)
+        if not window or height == width == window:
+            return cast(Tensor, self.proj(self._attend(q, k, v)))
+        if height % window or width % window:
+            blanks = self.qkv(x.new_zeros(1, x.shape[3])).chunk(3, -1)
+            q, k, v = (_filled(part, blank, window) for part, blank in zip((q, k, v), blanks, strict=True))
+        y = self._attend(*(window_partition(part, window)[0] for part in (q, k, v)))
+        return cast(Tensor, self.proj(window_unpartition(y, window, (height, width), q.shape[1:3])))
+
+    def _attend(self, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
+        """Three times [M,h,w,D] -> [M,h,w,D]."""
+        height, width = q.shape[1:3]
+        q, k, v = (by_head(part.flatten(1, 2), self.num_heads) for part in (q, k, v))
         if not self.use_rel_pos:
-            y = F.scaled_dot_product_attention(q, k, v)
-        else:
-            places = torch.unflatten(q, 2, (height, width))
-            rows = torch.einsum("mnhwc,hrc->mnhwr", places, get_rel_pos(height, height, self.rel_pos_h))
-            columns = torch.einsum("mnhwc,wsc->mnhws", places, get_rel_pos(width, width, self.rel_pos_w))
-            codes = self._codes(height, width, k).expand(*k.shape[:2], -1, -1)
-            q = torch.cat([q * self.scale, rows.flatten(2, 3), columns.flatten(2, 3)], -1)
-            k = torch.cat([k, codes], -1)
-            # the fused kernels need values as wide as keys
-            y = F.scaled_dot_product_attention(q, k, F.pad(v, (0, height + width)), scale=1.0)[..., : v.shape[-1]]
-        return torch.unflatten(self.proj(joined(y)), 1, (height, width))
+            return torch.unflatten(joined(F.scaled_dot_product_attention(q, k, v)), 1, (height, width))
+        places = torch.unflatten(q, 2, (height, width))
+        rows = torch.einsum("mnhwc,hrc->mnhwr", places, get_rel_pos(height, height, self.rel_pos_h))
+        columns = torch.einsum("mnhwc,wsc->mnhws", places, get_rel_pos(width, width, self.rel_pos_w))
+        codes = self._codes(height, width, k).expand(*k.shape[:2], -1, -1)
+        q = torch.cat([q * self.scale, rows.flatten(2, 3), columns.flatten(2, 3)], -1)
+        k = torch.cat([k, codes], -1)
+        # the fused kernels need values as wide as keys
+        y = F.scaled_dot_product_attention(q, k, F.pad(v, (0, height + width)), scale=1.0)[..., : v.shape[-1]]
+        return torch.unflatten(joined(y), 1, (height, width))
 
     @staticmethod
     def _codes(height: int, width: int, like: Tensor) -> Tensor:
         """One-hot codes of each place's row and column, [h*w,h+w]."""
         rows = torch.eye(height, dtype=like.dtype, device=like.device).repeat_interleave(width, 0)
         return torch.cat([rows, torch.eye(width, dtype=like.dtype, device=like.device).repeat(height, 1)], 1)
+
+
+def _filled(x: Tensor, blank: Tensor, window: int) -> Tensor:
+    """Extend tokens [M,h,w,D] to whole windows with copies of one token [1,D]."""
+    frames, height, width, dim = x.shape
+    x = torch.cat([x, blank.expand(frames, height, -width % window, dim)], 2)
+    return torch.cat([x, blank.expand(frames, -height % window, x.shape[2], dim)], 1)

@@ -6,7 +6,6 @@ from typing import cast
 
 import torch.nn.functional as F
 from timm.layers import Mlp
-from timm.models.vision_transformer_sam import window_partition, window_unpartition
 from torch import Tensor, nn
 
 from medvid_medivista_sam.network.attention import Change, Clip, CrossFrameAttention, FrameAttention, TemporalAttention
@@ -39,13 +38,9 @@ class SamBlock(nn.Module):
     def attention(self, x: Tensor, change: Change | None = None) -> Tensor:
         """Attention of normalised tokens [M,h,w,D] -> [M,h,w,D], in windows if the block has them.
 
-        A frame that does not fill its windows is padded with zeros, which take part in the attention, as in SAM.
         `change` is that of `FrameAttention`.
         """
-        if not self.window:
-            return cast(Tensor, self.attn(x, change))
-        windows, padded = window_partition(x, self.window)
-        return cast(Tensor, window_unpartition(self.attn(windows, change), self.window, x.shape[1:3], padded))
+        return cast(Tensor, self.attn(x, change, self.window))
 
 
 class Adapter(nn.Module):
