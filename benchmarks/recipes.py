@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+import math
+import sys
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 import torch
 from accelerate.utils import convert_to_fp32
 from torch import Tensor, nn
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils.flop_counter import flop_registry
 
 from medvid_core import plugins
 from medvid_core.config.composition import Composed, compose
@@ -60,6 +64,9 @@ class Recipe:
         torch.manual_seed(0)
         network = create_model(self.model, outputs=(self.output,), **asdict(composed.config.model.config))
         freeze(network, composed.model, composed.config.train.trainable)
+        for parameter in network.parameters():
+            if parameter.ndim > 1 and not parameter.any():  # it would hide all that comes before it
+                nn.init.normal_(parameter, std=0.02)
         return network
 
 
@@ -70,10 +77,41 @@ RECIPES = {
     "MediViSTA-SAM, frozen": Recipe("medivista-sam", "SAM ViT-B, its encoder frozen, with", MASKS, 2, 2, (224, 224)),
     "MediViSTA-SAM, adapters": Recipe("medivista-sam", "SAM ViT-B with adapters", MASKS, 1, 2, (224, 224)),
     "two-stream, ResNet-18": Recipe("two-stream", "ImageNet's ResNet-18", CLASSES, 2, 8, (96, 96)),
-    "two-stream, slow ResNet-50": Recipe("two-stream", "ImageNet's ResNet-50", CLASSES, 1, 4, (160, 160)),
+    "two-stream, slow ResNet-50": Recipe("two-stream", "ImageNet's ResNet-50", CLASSES, 2, 3, (160, 160)),
     "CNN-Mamba, ResNet-18": Recipe("cnn-mamba", "ResNet-18, fine-tuned", CLASSES, 2, 16, (112, 112)),
     "CNN-Mamba, DINOv2-S": Recipe("cnn-mamba", "DINOv2-S, frozen, with a linear probe and", CLASSES, 1, 8, (224, 224)),
 }
+
+
+class _Counter(TorchDispatchMode):
+    """Adds up operations. PyTorch's own counter misses attention on a CPU, and overcounts grouped convolutions."""
+
+    total = 0
+
+    def __torch_dispatch__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        found, operator = function(*args, **(kwargs or {})), function.overloadpacket
+        name = operator.__name__
+        if name == "convolution_backward":
+            gradient, given, weight, transposed, wanted = *args[:3], args[7], args[10]
+            self.total += (
+                2 * (given if transposed else gradient).numel() * math.prod(weight.shape[1:]) * sum(wanted[:2])
+            )
+        elif name.startswith("_scaled_dot_product"):
+            backward = name.endswith("backward")
+            q, k, v = args[backward : backward + 3]
+            self.total += (4 if backward else 2) * math.prod(q.shape[:-1]) * k.shape[-2] * (q.shape[-1] + v.shape[-1])
+        elif operator in flop_registry:
+            self.total += flop_registry[operator](*args, **(kwargs or {}), out_val=found)
+        elif function.namespace == "medvid":
+            print(f"{name} has no formula for its operations, which are left out.", file=sys.stderr)
+        return found
+
+
+def operations(run: Callable[[], object]) -> int:
+    """Return the floating-point operations of a call: products, convolutions, attention and our own kernels."""
+    with _Counter() as counter:
+        run()
+    return counter.total
 
 
 class Workload:
@@ -117,3 +155,14 @@ class Workload:
         total(self.loss, self._outputs(self.training_batch, training=True), self.batch).backward()
         self.optimizer.step()
         self.optimizer.zero_grad()
+
+    def step_operations(self) -> int:
+        """Do a step and return its operations, without those that checkpointing repeats."""
+        config: Any = getattr(self.network, "config", None)
+        if not getattr(config, "checkpointing", False):
+            return operations(self.step)
+        config.checkpointing = False
+        try:
+            return operations(self.step)
+        finally:
+            config.checkpointing = True

@@ -172,13 +172,21 @@ def test_interval_of_accuracy_is_over_patients(benchmark_named):
 
 
 @pytest.mark.slow
-def test_whole_systems(benchmark_named, capsys, monkeypatch):
-    systems, words = benchmark_named("systems"), ["--preset", "tiny", "--no-compile", "--rounds", "1"]
-    assert systems.main(words) == 0
+def test_whole_systems(benchmark_named, capsys):
+    words = ["--quick", "--rounds", "1", "--threads", "1", "--models", "vivim", "--precision", "bf16"]
+    assert benchmark_named("systems").main(words) == 0
     text = capsys.readouterr().out
-    assert all(f"| {model} | bf16 |" in text for model in systems.SYSTEMS)
-    monkeypatch.setitem(systems.TOLERANCE, "bf16", 1e-6)
-    assert systems.main([*words, "--models", "vivim"]) == 1
+    assert text.count("| Vivim, ResNet-18 |") == text.count("| MONAI ") == 2
+    assert "agree with those in plain float32: **yes**" in text
+
+
+def test_operations_of_attention_and_grouped_convolutions(benchmark_named):
+    """The gradient of each operand costs as much as the product itself."""
+    operations = benchmark_named("recipes").operations
+    x, conv = torch.randn(2, 4, 6, 8, requires_grad=True), torch.nn.Conv2d(4, 4, 3, padding=1, groups=4)
+    assert operations(lambda: conv(x).sum().backward()) == 3 * 2 * x.numel() * 9
+    attention = torch.nn.functional.scaled_dot_product_attention
+    assert operations(lambda: attention(x, x, x).sum().backward()) == 3 * 2 * 2 * x.numel() * 6
 
 
 def test_learning_curve(benchmark_named, capsys, tmp_path):
