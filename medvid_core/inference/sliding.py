@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -18,10 +19,27 @@ _OF_FRAMES = ("video", "frame_real", "mask", "mask_labelled", "frame_index", "ti
 """Entries of a sample whose first axis is time, beside those of ``frame_targets``."""
 
 
-def slides(clips: ClipPlan) -> bool:
-    """Whether windows belong to neighbouring frames and hold only the video: other streams depend on the window."""
+def of_single_frames(clips: ClipPlan) -> bool:
+    """Whether windows can be put together from frames: they hold only the video; other streams depend on the window."""
     alone = all(name in LOADED_STREAMS for name in clips.spec.streams)
-    return clips.config.blend == "centre" and not (clips.steps or clips.framing or clips.features) and alone
+    return alone and not (clips.steps or clips.framing or clips.features)
+
+
+def slides(clips: ClipPlan) -> bool:
+    """Whether windows belong to neighbouring frames, and can be put together from frames."""
+    return clips.config.blend == "centre" and of_single_frames(clips)
+
+
+def read_interleaved(case: Case, clips: ClipPlan, starts: Sequence[int]) -> list[Sample]:
+    """Return windows that overlap or interleave, without annotation, in one pass: a decoder cannot go back.
+
+    Raises:
+        DataError: a frame cannot be read.
+    """
+    keys = [2 * indices + real for indices, real in (clips.window(case, start) for start in starts)]
+    once, places = np.unique(np.concatenate(keys), return_inverse=True)
+    whole = load_sample(case, once // 2, once % 2 == 1, clips, masks=False)
+    return [_cut(whole, part) for part in torch.from_numpy(places).chunk(len(starts))]
 
 
 class Sliding:
@@ -52,12 +70,12 @@ class Sliding:
         return [_cut(whole, slice(i, i + self.length, self.clip.stride)) for i in range(len(starts))]
 
 
-def _cut(sample: Sample, part: slice) -> Sample:
+def _cut(sample: Sample, part: slice | Tensor) -> Sample:
     """Some frames of a sample."""
     return {key: _cut_value(key, value, part) for key, value in sample.items()}
 
 
-def _cut_value(key: str, value: Any, part: slice) -> Any:
+def _cut_value(key: str, value: Any, part: slice | Tensor) -> Any:
     if key.startswith("frame_targets"):
         return {name: values[part] for name, values in value.items()}
     return value[part] if key in _OF_FRAMES else value

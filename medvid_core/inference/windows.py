@@ -29,7 +29,7 @@ from medvid_core.inference.calibration import calibrated, uncalibrated
 from medvid_core.inference.enlarging import classes_at_source
 from medvid_core.inference.ensemble import Ensemble
 from medvid_core.inference.pooling import USUAL, pooling_spec
-from medvid_core.inference.sliding import Sliding, slides
+from medvid_core.inference.sliding import Sliding, of_single_frames, read_interleaved, slides
 from medvid_core.inference.threads import Reads, read_ahead
 from medvid_core.models.build import describe
 from medvid_core.models.info import ModelInfo
@@ -90,8 +90,8 @@ class Windows:
     def batches(self, case: Case) -> Iterator[Chunk]:
         """Yield first frames and samples of the windows that are computed together, in order.
 
-        The next ones are read meanwhile. If clips contain only the video, windows of neighbouring frames read no frame
-        twice.
+        The next ones are read meanwhile. If clips contain only the video, a batch reads no frame twice, nor do the
+        batches of windows of neighbouring frames.
         """
         return self._ahead(case, self._batch_reads)
 
@@ -110,7 +110,12 @@ class Windows:
         sliding = Sliding(case, self.clips) if slides(self.clips) and not self.limited else None
 
         def read(chunk: list[int]) -> Chunk:
-            return chunk, [self.read(case, start) for start in chunk] if sliding is None else sliding.read(chunk)
+            if sliding is not None:
+                return chunk, sliding.read(chunk)
+            span = self.clip.stride * (self.clip.frames - 1)
+            if of_single_frames(self.clips) and any(b - a <= span for a, b in itertools.pairwise(chunk)):
+                return chunk, read_interleaved(case, self.clips, chunk)
+            return chunk, [self.read(case, start) for start in chunk]
 
         starts = self.starts(case.frames)
         for first in range(0, len(starts), self.batch_size):

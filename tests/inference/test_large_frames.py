@@ -4,14 +4,17 @@ import numpy as np
 import pytest
 import torch
 
+from medvid_core.config.settings import ClipConfig
 from medvid_core.data.box import Box
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.geometry import crop_affine, to_source
+from medvid_core.data.loader import ClipPlan
 from medvid_core.evaluation import masks as scored_masks
 from medvid_core.inference import enlarging
-from medvid_core.inference.windows import FrameBlock
+from medvid_core.inference.windows import FrameBlock, Windows
 from medvid_core.metrics.base import Metric, ScoredFrames, confusion, to_classes
 from medvid_core.metrics.pixels import count_values
+from medvid_core.specs import ClipSpec
 
 
 def plain_classes(values):
@@ -108,3 +111,25 @@ def test_a_block_is_scored_in_parts(every_frame, monkeypatch):
     assert tally.columns["annotated"].tolist() == scored
     assert not every_frame or tally.columns["all"].tolist() == list(range(8))
     assert max(metric.most for metric in metrics) == 2
+
+
+@pytest.mark.parametrize("padding", ["zero", "repeat"])
+@pytest.mark.parametrize(("frames", "stride", "overlap"), [(13, 2, 0), (7, 3, 0), (10, 1, 2)])
+def test_a_batch_reads_each_frame_once(frames, stride, overlap, padding, monkeypatch):
+    asked = []
+
+    def read(source, numbers):
+        asked.append(list(numbers))
+        return drawn(source, numbers)
+
+    monkeypatch.setattr("medvid_core.data.readers.resolve", lambda name: read)
+    streams, targets = {"video": Source(reader="frames_of:test")}, {"phase": tuple(range(frames))}
+    case = Case(case_id="a", group_id="a", frames=frames, streams=streams, frame_targets=targets)
+    clip = ClipConfig(frames=4, stride=stride, overlap=overlap, size=(8, 8), padding=padding)
+    windows = Windows(ClipPlan(clip, ClipSpec(frames=4, size=(8, 8))), 4, torch.device("cpu"))
+    ((starts, samples),) = windows.batches(case)
+    assert [sorted(set(numbers)) for numbers in asked] == [list(range(frames))]
+    for start, sample in zip(starts, samples, strict=True):
+        alone = windows.read(case, start)
+        assert [sample.pop(key) for key in ("case_id", "group_id")] == [alone.pop("case_id"), alone.pop("group_id")]
+        torch.testing.assert_close(sample, alone, rtol=0, atol=0, equal_nan=True)

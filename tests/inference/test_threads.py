@@ -4,9 +4,11 @@ import sqlite3
 import threading
 from functools import partial
 
+import numpy as np
 import pytest
 
-from medvid_core.data.cases import Case
+from medvid_core.data.cases import Case, Source
+from medvid_core.data.readers import read_images
 from medvid_core.errors import DataError
 from medvid_core.inference.threads import in_this_order, map_behind, read_ahead
 
@@ -134,3 +136,21 @@ def test_the_earlier_of_two_errors_is_raised():
 
     with pytest.raises(DataError, match="the first mask"):
         map_behind(work, items())
+
+
+def test_the_readers_of_a_plugin_take_turns(monkeypatch):
+    inside, together = threading.Barrier(2), []
+
+    def read(source, frames):
+        try:
+            together.append(inside.wait(0.2))
+        except threading.BrokenBarrierError:
+            together.append(None)
+        return np.zeros((1, 2, 2), np.uint8)
+
+    monkeypatch.setattr("medvid_core.data.readers.resolve", lambda name: read)
+    other = threading.Thread(target=read_images, args=(Source(reader="plugin.masks:read"), [0]))
+    other.start()
+    read_images(Source(reader="plugin.frames:read"), [0])
+    other.join()
+    assert together == [None, None]

@@ -20,7 +20,7 @@ from medvid_core import limits
 from medvid_core.data.cases import UNLABELLED, Array, Case, Reader, Source
 from medvid_core.data.readers import frames as frame_files
 from medvid_core.data.readers import masks
-from medvid_core.data.readers.formats import format_named, format_spec
+from medvid_core.data.readers.formats import format_named, format_spec, in_turn
 from medvid_core.errors import DataError
 from medvid_core.specs import resolve
 
@@ -50,7 +50,8 @@ def read_images(source: Source, frames: Sequence[int]) -> Array:
     if _is_file(source):
         module = format_named(source.reader)
         read = getattr(module, "read_as_recorded", module.read) if source.as_recorded else module.read
-        return read(_only_path(source), frames)
+        with in_turn(source.reader):
+            return read(_only_path(source), frames)
     images = _generated(source, frames)
     return images if images.ndim == 4 else np.repeat(images[..., None], 3, axis=-1)
 
@@ -136,7 +137,8 @@ def _raw_masks(source: Source, frames: Sequence[int]) -> Iterator[tuple[int, str
         return
     if _is_file(source):  # a second path is that of the clip, see `Format`
         origin, *clip = source.paths if format_spec(source.reader).located else (_only_path(source),)
-        stored = format_named(source.reader).read_raw(origin, frames, *clip)
+        with in_turn(source.reader):
+            stored = format_named(source.reader).read_raw(origin, frames, *clip)
     else:
         origin, stored = source.reader, _generated(source, frames)
     for frame, raw in zip(frames, stored, strict=True):
@@ -163,7 +165,7 @@ def read_stream(source: Source, frames: Sequence[int]) -> Array:
         return np.ascontiguousarray((images if images.ndim == 3 else images[..., 0])[:, None])
     if source.kind not in _SHAPES:
         raise DataError(f"A stream is of the kind image, mask, vector, points or numbers, not {source.kind!r}.")
-    found: Array = np.asarray(resolve(source.reader)(source, frames))
+    found: Array = np.asarray(_call_reader(source, frames))
     axes, pair, shape = _SHAPES[source.kind]
     fits = found.ndim == axes and found.shape[pair] == 2 and len(found) == len(frames)
     if not fits or found.dtype != np.float32:
@@ -180,7 +182,7 @@ def read_numbers(source: Source, frames: Sequence[int]) -> Array:
     Raises:
         DataError: the source holds something else; the text names its reader.
     """
-    given = resolve(source.reader)(source, frames) if source.reader else source.options
+    given = _call_reader(source, frames) if source.reader else source.options
     try:
         return np.asarray(given, np.float32)
     except (TypeError, ValueError) as error:
@@ -199,7 +201,8 @@ def image_size(source: Source) -> tuple[int, int]:
             raise DataError("A source without any file has no image size.")
         return frame_files.size(first)
     if _is_file(source):
-        return format_named(source.reader).size(_only_path(source))
+        with in_turn(source.reader):
+            return format_named(source.reader).size(_only_path(source))
     shape = _generated(source, [0]).shape
     return shape[1], shape[2]
 
@@ -217,10 +220,15 @@ def frame_size(case: Case) -> tuple[int, int]:
     return shape[1], shape[2]
 
 
+def _call_reader(source: Source, frames: Sequence[int]) -> Array:
+    reader: Reader = resolve(source.reader)
+    with in_turn(source.reader):
+        return reader(source, frames)
+
+
 def _generated(source: Source, frames: Sequence[int]) -> Array:
     """Call the source's own reader and check what it gives: uint8 [T,H,W] or [T,H,W,3]."""
-    reader: Reader = resolve(source.reader)
-    array = reader(source, frames)
+    array = _call_reader(source, frames)
     shape: tuple[int, ...] = getattr(array, "shape", ())
     valid = len(shape) == 3 or (len(shape) == 4 and shape[-1] == 3)
     if not valid or shape[0] != len(frames) or array.dtype != np.uint8:
