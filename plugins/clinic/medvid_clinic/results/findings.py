@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
+from PIL import Image
 
 from medvid_clinic.results.cines import Cine
 from medvid_clinic.results.segmentation import read_mask
@@ -69,7 +70,7 @@ def findings_of(predicted: Predicted, cines: Sequence[Cine], names: list[str]) -
                 found.comments += [f"{output.name}, {each}." for each in made]
     if masks := masks_of(predicted.outputs):
         classes = foreground(masks.classes)
-        pixels = np.array([np.bincount(read_mask(path).ravel(), minlength=256) for path in predicted.masks])
+        pixels = np.array([Image.fromarray(read_mask(path)).histogram() for path in predicted.masks])
         shown = np.count_nonzero(pixels, 0)
         found.comments += [f"{name}: in {shown[n]} of {len(predicted.masks)} frames." for n, name in classes.items()]
         ventricle = [number for number, name in classes.items() if term(name) == term("lv")]

@@ -21,6 +21,7 @@ wrong. All settings come from the metadata of model.onnx.
 from __future__ import annotations
 
 import argparse
+import functools
 import json
 import os
 import sys
@@ -37,6 +38,7 @@ FORMAT = 1
 """Version of the metadata. This script reads all versions up to it."""
 
 
+@functools.lru_cache(maxsize=16)
 def taps(old: int, new: int, antialias: bool) -> Array:
     """Return the weights [new,old] of bilinear resizing along one axis."""
     scale = old / new
@@ -252,8 +254,19 @@ class Model:
 
 def classes(probabilities: Array, size: tuple[int, ...]) -> Array:
     """Return the class of every pixel, uint8 [N,H,W], for probabilities [N,K,h,w] and a height and width."""
-    frames = (resize(frame, size, antialias=False) for frame in probabilities)
-    return np.stack([(frame[0] > 0.5 if len(frame) == 1 else frame.argmax(0)).astype(np.uint8) for frame in frames])
+    down, across = (
+        taps(old, new, False).astype(np.float32) for old, new in zip(probabilities.shape[2:], size, strict=True)
+    )
+    found = np.zeros((len(probabilities), *size), np.uint8)
+    for mask, maps in zip(found, probabilities, strict=True):  # class by class: argmax is slow on large frames
+        best = down @ (maps[0] @ across.T)
+        if len(maps) == 1:
+            mask[:] = best > 0.5
+        for number in range(1, len(maps)):
+            values = down @ (maps[number] @ across.T)
+            mask[values > best] = number
+            np.maximum(best, values, out=best)
+    return found
 
 
 def upright(frame: Any, reformatter: Any) -> Array:
@@ -287,7 +300,7 @@ def read_video(file: Path) -> dict[str, Array]:
         from av.video.reformatter import VideoReformatter
     except ImportError:
         raise ValueError("This is no .npy or .npz file. To read video files, install PyAV: pip install av") from None
-    frames, stamps, reformatter = [], list[float | None](), VideoReformatter()
+    pixels, shapes, stamps, reformatter = bytearray(), set(), list[float | None](), VideoReformatter()
     try:
         with av.open(f"file:{file}", metadata_errors="replace") as container:
             streams = [each for each in container.streams.video if each.codec_context]
@@ -300,14 +313,16 @@ def read_video(file: Path) -> dict[str, Array]:
             for frame in container.decode(stream):
                 if frame.is_corrupt:
                     raise ValueError("It contains damaged frames. Copy or export it again.")
-                frames.append(upright(frame, reformatter))
+                picture = upright(frame, reformatter)
+                pixels += picture.tobytes()  # stacking a list would take twice the memory
+                shapes.add(picture.shape)
                 stamps.append(frame.time)
             rate = float(stream.average_rate or 0)
     except av.FFmpegError as error:
         raise ValueError(f"This is no .npy or .npz file, and no video that can be read ({error.strerror}).") from error
-    if len({frame.shape for frame in frames}) != 1:
+    if len(shapes) != 1:
         raise ValueError("It holds no frames, or frames of several sizes.")
-    return {"video": np.stack(frames), **frame_times(stamps, rate)}
+    return {"video": np.frombuffer(pixels, np.uint8).reshape(-1, *shapes.pop()), **frame_times(stamps, rate)}
 
 
 def load(file: Path) -> dict[str, Array]:

@@ -85,7 +85,7 @@ def _course(output: OutputSpec, scored: ScoredCase, case: Case) -> str:
 def _areas(predicted: Predicted, masks: OutputSpec) -> str:
     """Return the area of each class over time, and its extremes in the frames that show the class."""
     case, classes = predicted.case, foreground(masks.classes)
-    pixels = np.array([np.bincount(read_mask(path).ravel(), minlength=256) for path in predicted.masks])
+    pixels = np.array([Image.fromarray(read_mask(path)).histogram() for path in predicted.masks])
     spacing, unscaled = gate.scale_of(case, (read_mask(path) > 0 for path in predicted.masks))
     scale, unit, digits = (spacing[0] * spacing[1] / 100, "cm²", 1) if spacing else (1.0, "pixels", 0)
     curves = {name: (pixels[:, value] * scale, _colour(value - 1)) for value, name in classes.items()}

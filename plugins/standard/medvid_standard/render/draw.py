@@ -13,7 +13,7 @@ import numpy as np
 import numpy.typing as npt
 from PIL import Image, ImageDraw, ImageFont
 
-from medvid_core.arrays import Bools
+from medvid_core.arrays import Bools, Integers
 from medvid_core.data import UNLABELLED
 from medvid_core.io import palette
 
@@ -45,11 +45,21 @@ def contour(mask: Bytes) -> Bools:
     return known
 
 
-def _dashes(shape: tuple[int, int]) -> Bools:
-    """Return a fixed pattern of stripes: a line through it is dashed in (nearly) any direction."""
-    rows, columns = np.indices(shape)
-    dashed: Bools = (columns + 2 * rows) // _DASH % 2 == 0
-    return dashed
+def _fill(image: Bytes, inside: Bools, colour: Bytes) -> None:
+    """Tint the pixels of an image [H,W,3] that are ``inside`` [H,W], in place."""
+    rows = np.flatnonzero(inside.any(1))
+    if len(rows):
+        columns = np.flatnonzero(inside.any(0))
+        box = slice(rows[0], rows[-1] + 1), slice(columns[0], columns[-1] + 1)
+        table = np.rint((1 - FILL) * np.arange(256) + FILL * colour[:, None]).astype(np.uint8)
+        part = Image.fromarray(image[box])
+        part.paste(part.point(table.ravel().tolist()), mask=Image.fromarray(inside[box]))
+        image[box] = np.asarray(part)
+
+
+def _places(chosen: Bools) -> tuple[Integers, Integers]:
+    """Return rows and columns of the true pixels of [H,W], faster than ``np.nonzero`` in two dimensions."""
+    return np.divmod(np.flatnonzero(chosen), chosen.shape[1])
 
 
 def draw(image: Bytes, predicted: Bytes, truth: Bytes | None, palette: Bytes) -> Bytes:
@@ -69,14 +79,14 @@ def draw(image: Bytes, predicted: Bytes, truth: Bytes | None, palette: Bytes) ->
         uint8 [H,W,3].
     """
     out = image.copy()
-    inside = predicted > 0
-    colours = palette[predicted[inside]]
-    out[inside] = np.rint((1 - FILL) * image[inside] + FILL * colours).astype(np.uint8)
-    edge = contour(predicted)
+    for number in range(1, int(predicted.max(initial=0)) + 1):
+        _fill(out, predicted == number, palette[number])
+    edge = _places(contour(predicted))
     out[edge] = palette[predicted[edge]]
     if truth is not None:
-        line = contour(truth)
-        out[line] = np.where(_dashes(truth.shape)[line, None], np.uint8(255), np.uint8(0))
+        rows, columns = _places(contour(truth))
+        white = (columns + 2 * rows) // _DASH % 2 == 0  # stripes: a line through them is dashed in nearly any direction
+        out[rows, columns] = 255 * white[:, None]
     return out
 
 

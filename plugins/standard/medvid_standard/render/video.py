@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
 from fractions import Fraction
 from pathlib import Path
@@ -19,7 +20,7 @@ from typing import TYPE_CHECKING, Self
 import av
 import numpy as np
 
-from medvid_core.data import Source, portions
+from medvid_core.data import Source, image_size, portions
 from medvid_core.errors import DataError
 from medvid_core.io import palette, scratch
 from medvid_standard.render.draw import Bytes, draw, fitted_size, resize_image, resize_mask
@@ -32,6 +33,7 @@ DEFAULT_FPS = 12.0
 LOWEST_FPS = 5.0
 HIGHEST_FPS = 60.0
 _PAUSE_S = 60.0  # a longer one lies between recordings, and is not shown
+_TOGETHER = 2**23  # pixels
 _TICK = Fraction(1, 1000)  # of WebM
 _ENCODER = {"crf": "36", "deadline": "realtime", "cpu-used": "8", "row-mt": "1"}
 
@@ -54,20 +56,25 @@ def shown_times(times_s: Sequence[float], fps: float | None) -> list[int]:
 
 def read_together(frames: range, source: Source | None = None) -> Iterator[range]:
     """Yield frames in groups that are read together, so that large videos fit into memory."""
-    count = 8 if source is None else len(next(portions(source, range(8))))
+    count = 8
+    if source is not None:
+        count = len(next(portions(source, range(count))))
+        if source.reader == "video":  # its decoder goes on where it was, so small groups cost nothing
+            count = max(1, min(count, _TOGETHER // math.prod(image_size(source))))
     return (frames[first : first + count] for first in range(0, len(frames), count))
 
 
 def _even(image: Bytes) -> Bytes:
     """Return the image with its last row and column repeated if a side is odd: 4:2:0 video needs even sides."""
     height, width = image.shape[:2]
-    return np.pad(image, ((0, height % 2), (0, width % 2), (0, 0)), mode="edge")
+    return np.pad(image, ((0, height % 2), (0, width % 2), (0, 0)), mode="edge") if height % 2 or width % 2 else image
 
 
 class VideoWriter:
     """Writes pictures as a video for browsers, with memory that does not grow with its length.
 
     The file appears under its name only when it is complete; after an exception inside ``with`` it does not appear.
+    Another thread encodes a picture while the caller draws the next.
 
     Args:
         path: the file to write, ending in ``.webm``.
@@ -82,6 +89,8 @@ class VideoWriter:
         self._held = ExitStack()
         self._container: OutputContainer | None = None
         self._stream: VideoStream | None = None
+        self._encoder = ThreadPoolExecutor(1, "medvid-encoder")
+        self._encoding: Future[None] | None = None
 
     def __enter__(self) -> Self:
         self.path.parent.mkdir(parents=True, exist_ok=True)
@@ -92,12 +101,17 @@ class VideoWriter:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         try:
+            self._encoder.shutdown()
+            failed = self._encoding.exception() if self._encoding and kind is None else None
+            kind = type(failed) if failed else kind
             if self._container is not None and self._stream is not None:
                 if kind is None:
                     self._container.mux(self._stream.encode(None))
                 self._container.close()
                 if kind is None:
                     os.replace(self._temporary, self.path)
+            if failed:
+                raise failed
         finally:
             self._held.close()
 
@@ -113,10 +127,13 @@ class VideoWriter:
             self._stream.pix_fmt = "yuv420p"
             if self._stamps:
                 self._stream.codec_context.time_base = _TICK
-        frame = av.VideoFrame.from_ndarray(np.ascontiguousarray(picture), format="rgb24")
+        frame = av.VideoFrame.from_ndarray(picture.copy(), format="rgb24")  # the caller may draw on it again
         if self._stamps:
             frame.pts, frame.time_base = self._stamps[self.frames], _TICK
-        self._container.mux(self._stream.encode(frame))
+        if self._encoding:
+            self._encoding.result()
+        container, stream = self._container, self._stream
+        self._encoding = self._encoder.submit(lambda: container.mux(stream.encode(frame)))
         self.frames += 1
 
 

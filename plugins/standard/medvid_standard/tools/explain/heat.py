@@ -75,9 +75,12 @@ class Heat:
 
     def at(self, numbers: Sequence[int], size: tuple[int, int]) -> Floats:
         """Return the values to draw on some frames at a given height and width, [n,H,W], in [-1, 1]."""
-        values = to_source(self.smooth[list(numbers), None], self.affine, self.source_size)
-        values = F.interpolate(values, size=size, mode="bilinear", align_corners=False)[:, 0]
-        found: Floats = (values / (self.full or 1.0)).clamp(-1, 1).numpy()
+        found = np.empty((len(numbers), *size), np.float32)
+        for drawn, number in zip(found, numbers, strict=True):  # one at a time at the source's size
+            values = to_source(self.smooth[number, None, None], self.affine, self.source_size)
+            if size != self.source_size:
+                values = F.interpolate(values, size=size, mode="bilinear", align_corners=False)
+            drawn[:] = (values[0, 0] / (self.full or 1.0)).clamp_(-1, 1).numpy()
         return found
 
 
@@ -92,9 +95,10 @@ def draw_heat(image: Bytes, heat: Floats) -> Bytes:
         uint8 [H,W,3].
     """
     strength = np.abs(heat)
-    opacity = _OPACITY * (np.maximum(0, strength - _FAINTEST) / (1 - _FAINTEST))[..., None] ** 0.7
-    colours = np.where((heat > 0)[..., None], FOR, AGAINST)
-    drawn: Bytes = np.rint((1 - opacity) * image + opacity * colours).astype(np.uint8)
+    opacity = _OPACITY * (np.maximum(0, strength - _FAINTEST) / (1 - _FAINTEST)) ** 0.7
+    clear, positive, drawn = 1 - opacity, heat > 0, np.empty_like(image)
+    for channel, colours in enumerate(np.array([FOR, AGAINST], np.float32).T):
+        drawn[..., channel] = np.rint(clear * image[..., channel] + opacity * np.where(positive, *colours))
     return drawn
 
 
