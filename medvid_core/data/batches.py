@@ -2,15 +2,74 @@
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Container, Mapping, Sequence
 from typing import Any, cast
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from medvid_core.data.cases import Batch, Sample
-from medvid_core.runtime.transfers import keep_original
+from medvid_core.runtime.transfers import keep_original, on_host, send
+from medvid_core.specs import ClipSpec
+
+_LARGE = 2**22
+_ALIGNMENT = 64
+
+
+def empty(shape: Sequence[int], dtype: torch.dtype) -> Tensor:
+    """Return an uninitialised tensor on the CPU.
+
+    A large one comes from NumPy, which asks Linux for huge pages: faults of small ones take longer than filling it.
+    """
+    if (size := math.prod(shape) * dtype.itemsize) < _LARGE:
+        return torch.empty(shape, dtype=dtype, device="cpu")
+    room = np.empty(size + _ALIGNMENT, np.uint8)
+    first = -room.ctypes.data % _ALIGNMENT  # as PyTorch aligns: kernels may round differently otherwise
+    return torch.from_numpy(room[first : first + size]).view(dtype).view(*shape)
+
+
+def _stacked(tensors: Sequence[Tensor]) -> Tensor:
+    first = tensors[0]
+    plain = all(type(each) is Tensor and each.dtype == first.dtype and not each.requires_grad for each in tensors)
+    out = empty((len(tensors), *first.shape), first.dtype) if plain and first.is_cpu else None
+    return torch.stack(list(tensors), out=out)
+
+
+def normalised(video: Tensor, spec: ClipSpec) -> Tensor:
+    """Return uint8 frames [...,3,H,W] scaled to [0, 1] and normalised, with the same bits on every device."""
+    if not video.is_cpu:  # a GPU may divide by multiplying with the reciprocal, so it looks the values up
+        table, offsets = _table(tuple(spec.mean), tuple(spec.std), video.device)
+        return table.index_select(0, (video + offsets).flatten()).view(video.shape)
+    found = empty(video.shape, torch.float32)
+    mean, std = (found.new_tensor(values).view(-1, 1, 1) for values in (spec.mean, spec.std))
+    frames = torch.get_num_threads() * max(1, 2**18 // max(1, video.shape[-3:].numel()))  # stay in the cache
+    for part, out in zip(video.flatten(0, -4).split(frames), found.flatten(0, -4).split(frames), strict=True):
+        out.copy_(part).div_(255).sub_(mean).div_(std)
+    return found
+
+
+@functools.lru_cache(maxsize=8)
+def _table(mean: tuple[float, ...], std: tuple[float, ...], device: torch.device) -> tuple[Tensor, Tensor]:
+    """Return the normalised values of three channels [768], and where each channel begins, int32 [3,1,1]."""
+    levels = torch.arange(256, dtype=torch.uint8, device="cpu").expand(1, 3, 1, 256)
+    table = normalised(levels, ClipSpec(mean=mean, std=std)).flatten()
+    return send(table, device), send([0, 256, 512], device, torch.int32).view(3, 1, 1)
+
+
+def expanded(batch: Batch, spec: ClipSpec, padding: str) -> Batch:
+    """Return a batch of compact samples (see `load_sample`) as models get it, on the device where it is."""
+    found = batch.copy()
+    if batch["video"].dtype == torch.uint8:
+        found["video"] = normalised(batch["video"], spec)
+        if padding == "zero":
+            found["video"].masked_fill_(~batch["frame_real"][..., None, None, None], 0)
+    if (mask := batch.get("mask")) is not None and mask.dtype == torch.uint8:
+        wide = empty(mask.shape, torch.long).copy_(mask) if mask.is_cpu else mask.long()
+        found["mask"] = keep_original(wide, on_host(mask))
+    return found
 
 
 def collate(samples: Sequence[Sample]) -> Batch:
@@ -21,7 +80,7 @@ def collate(samples: Sequence[Sample]) -> Batch:
     batch: dict[str, Any] = {}
     for key, first in samples[0].items():
         if isinstance(first, Tensor):
-            batch[key] = torch.stack([sample[key] for sample in samples])
+            batch[key] = _stacked([sample[key] for sample in samples])
         elif not isinstance(first, dict):
             batch[key] = [sample[key] for sample in samples]
     for key in ("targets", "targets_present", "frame_targets", "frame_targets_present", "history"):

@@ -172,6 +172,7 @@ def load_sample(
     clips: ClipPlan,
     augment: tuple[Augmentation, int] | None = None,
     masks: bool = True,
+    compact: bool = False,
 ) -> Sample:
     """Read one clip as a sample (see `medvid_core.data.cases`).
 
@@ -182,12 +183,13 @@ def load_sample(
         clips: how the clip is made; the streams that the model reads are included if the case has them.
         augment: the random changes and the seed to draw them from.
         masks: whether to read the annotation; without it every pixel is unlabelled.
+        compact: leave video and mask as uint8 where possible, a fifth of the bytes; `batches.expanded` does the rest.
 
     Raises:
         DataError: a file cannot be read; the text names it.
     """
     if clips.pixels:
-        pictures, points = _read_pictures(case, indices, real, clips, augment, masks)
+        pictures, points = _read_pictures(case, indices, real, clips, augment, masks, compact and not clips.steps)
     else:
         empty = torch.empty(len(indices), clips.spec.channels, 0, 0)
         pictures, points = {"video": empty, "frame_real": torch.from_numpy(real)}, {}
@@ -222,6 +224,7 @@ def _read_pictures(
     clips: ClipPlan,
     augment: tuple[Augmentation, int] | None,
     masks: bool,
+    compact: bool,
 ) -> tuple[Sample, dict[str, Tensor]]:
     """Read everything that is cropped, resized and augmented together.
 
@@ -249,10 +252,12 @@ def _read_pictures(
         video, mask, *changed = transforms.augment(video, mask, augment[0].changes, augment[1], *moving)
         streams = dict(zip(streams, changed[: len(streams)], strict=True))
         points = dict(zip(points, changed[len(streams) :], strict=True))
-    pictures = {"video": transforms.normalise(video, clips.spec)}
+    padded = augment is not None and augment[0].pad  # with what is 0 after normalisation
+    later = compact and video.dtype == torch.uint8 and clips.spec.channels == 3 and not padded
+    pictures = {"video": video.as_subclass(Tensor) if later else transforms.normalise(video, clips.spec)}
     followed = {name: streams.pop(name) for name in list(streams) if isinstance(streams[name], transforms.Positions)}
     pictures |= {name: finished_stream(stream) for name, stream in streams.items()}
-    classes = mask.as_subclass(Tensor).long()
+    classes = mask.as_subclass(Tensor).to(torch.uint8 if compact else torch.long)
     if augment is not None and augment[0].pad:
         # as EchoNet-Dynamic draws it: the corner of the window in [0, 2 pad)
         dy, dx = augment[0].pad - np.random.default_rng(augment[1]).integers(2 * augment[0].pad, size=2)

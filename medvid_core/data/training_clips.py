@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import os
+import math
 import signal
 import threading
 from collections.abc import Iterator, Sequence
@@ -21,17 +21,21 @@ from medvid_core.data.cases import Batch, Case, Sample
 from medvid_core.data.loader import Augmentation, ClipPlan, load_sample
 from medvid_core.data.sampling import ClipItem, ClipKey, RankBatches, random_start, sample_rng, window
 from medvid_core.data.sharing import SharedList
+from medvid_core.data.workers import PREFETCH, Share
 from medvid_core.errors import DataError, MedvidError
 from medvid_core.runtime.stopping import end_with_parent
 
 _OTHERS = 20
 """Number of other clips to try before concluding that the fault does not lie with a single case."""
+_PIXEL_BYTES = 13
+"""Of a batch at most, without further streams: three floats and a class."""
 
 
 class TrainingClips(Dataset[Sample]):
     """Makes the training sample of a `ClipKey`: a pure function of (seed, epoch, position).
 
     An unreadable clip is replaced by another, with the reason under ``problem``; `without` removes it from the batch.
+    With ``compact``, samples are smaller, and their batches need `expanded`.
     """
 
     def __init__(
@@ -41,9 +45,10 @@ class TrainingClips(Dataset[Sample]):
         clips: ClipPlan,
         augment: AugmentConfig,
         seed: int,
+        compact: bool = False,
     ) -> None:
         self.cases, self.items, self.clips, self.seed = SharedList(cases), SharedList(items), clips, seed
-        self.augmentation = Augmentation.of(augment)
+        self.augmentation, self.compact = Augmentation.of(augment), compact
 
     def __getitem__(self, key: ClipKey) -> Sample:
         try:
@@ -66,7 +71,7 @@ class TrainingClips(Dataset[Sample]):
         indices, real = window(start, case.frames, self.clips.config)
         drawn = (self.augmentation, int(rng.integers(2**31))) if self.augmentation is not None else None
         try:
-            return load_sample(case, indices, real, self.clips, drawn)
+            return load_sample(case, indices, real, self.clips, drawn, compact=self.compact)
         except MedvidError:
             raise
         except Exception as error:
@@ -107,9 +112,9 @@ def _collate_to_hand_over(samples: Sequence[Sample]) -> Batch:
     return batch
 
 
-def default_workers(device: torch.device) -> int:
-    """Return how many loading processes to use: on a CPU they would only compete with the training."""
-    return 0 if device.type == "cpu" else min(4, max(1, (os.cpu_count() or 1) - 1))
+def default_workers(device: torch.device, batch_pixels: int = 0, batches: float = math.inf) -> int:
+    """Return how many loading processes to use for so many micro-batches: on a CPU, training takes all the cores."""
+    return 0 if device.type == "cpu" else Share.here().workers(_PIXEL_BYTES * batch_pixels, batches)
 
 
 def training_loader(dataset: TrainingClips, batches: RankBatches, workers: int, pin: bool) -> DataLoader[Sample]:
@@ -123,6 +128,7 @@ def training_loader(dataset: TrainingClips, batches: RankBatches, workers: int, 
         collate_fn=_collate_to_hand_over if workers else collate,
         num_workers=workers,
         multiprocessing_context="spawn" if workers else None,
+        prefetch_factor=max(PREFETCH, -(-batches.accumulate // workers)) if workers else None,  # at least a whole step
         persistent_workers=workers > 0,
         worker_init_fn=end_with_parent,
         pin_memory=pin,

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -19,6 +20,8 @@ from torchvision.transforms import v2
 from torchvision.transforms.v2 import functional as VF
 
 from medvid_core.config.settings import AugmentConfig
+from medvid_core.data import kernels
+from medvid_core.data.batches import normalised
 from medvid_core.data.box import Box
 from medvid_core.data.cases import UNLABELLED, Array
 from medvid_core.specs import ClipSpec
@@ -289,7 +292,7 @@ def augmentation(config: AugmentConfig) -> v2.Compose | None:
     if config.crop:
         steps.append(CropAndResize(config.crop, config.crop_side))
     if config.affine and (config.rotation_deg or config.scale or config.translate):
-        affine = v2.RandomAffine(
+        affine = kernels.RandomAffine(
             degrees=config.rotation_deg,
             scale=(1 - config.scale, 1 + config.scale) if config.scale else None,
             translate=(config.translate, config.translate) if config.translate else None,
@@ -300,7 +303,7 @@ def augmentation(config: AugmentConfig) -> v2.Compose | None:
         steps.append(affine if config.affine == 1 else v2.RandomApply([affine], config.affine))
     steps += [EveryFrame(step) if config.colour_per_frame else step for step in _colours(config)]
     if config.gamma:
-        steps.append(Photometric(VF.adjust_gamma, config.gamma_range, config.gamma))
+        steps.append(Photometric(partial(kernels.by_table, VF.adjust_gamma), config.gamma_range, config.gamma))
     if config.blur:
         width = 2 * math.ceil(3 * config.blur_sigma[1]) + 1
         steps.append(v2.RandomApply([v2.GaussianBlur(width, config.blur_sigma)], config.blur))
@@ -316,7 +319,7 @@ def _colours(config: AugmentConfig) -> list[torch.nn.Module]:
     """Brightness, contrast and saturation, in random order, then sharpness."""
     steps: list[torch.nn.Module] = []
     if config.brightness or config.contrast or config.saturation:
-        steps.append(v2.ColorJitter(config.brightness, config.contrast, config.saturation))
+        steps.append(kernels.ColorJitter(config.brightness, config.contrast, config.saturation))
     if config.sharpness:
         steps.append(Photometric(VF.adjust_sharpness, (max(0.0, 1 - config.sharpness), 1 + config.sharpness)))
     return steps
@@ -339,6 +342,8 @@ def augment(
 def normalise(video: Tensor, spec: ClipSpec) -> Tensor:
     """Return a float video [T,C,H,W] scaled to [0, 1], then normalised with the model's mean and std."""
     scaled = video.as_subclass(Tensor)
+    if scaled.dtype == torch.uint8 and scaled.shape[1] == spec.channels == 3 and scaled.is_cpu:
+        return normalised(scaled, spec)
     if not scaled.is_floating_point():
         scaled = scaled.float() / 255
     if spec.channels == 1:

@@ -37,5 +37,5 @@ def on_host(tensor: Tensor) -> Tensor:
     if not torch.compiler.is_compiling() and (noted := getattr(tensor, _ORIGINAL, None)):
         original: Tensor = noted[0]
         if (original._version, tensor._version) == noted[1:]:
-            return original
+            return original.to(tensor.dtype)
     return tensor.cpu()

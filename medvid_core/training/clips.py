@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import math
+import os
+import warnings
+import weakref
 from collections.abc import Sequence
+from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from os import PathLike
 from pathlib import Path
@@ -15,7 +19,7 @@ from torch.utils.data import Dataset
 
 from medvid_core import plugins
 from medvid_core.config.composition import Composed, compose
-from medvid_core.config.settings import NO_PREPROCESSOR, AugmentConfig
+from medvid_core.config.settings import NO_PREPROCESSOR, AugmentConfig, RunConfig
 from medvid_core.config.yaml_text import as_word
 from medvid_core.data.cases import LATEST, Case, Index, Sample
 from medvid_core.data.fingerprints import fingerprint
@@ -41,7 +45,8 @@ class Clips(Dataset[Sample]):
     """The clips of one part of the data, for a plain ``DataLoader``. `medvid_core.clips` makes it.
 
     A sample is a `Batch` without its first axis. It depends only on the seed, the epoch and its index, so it is the
-    same for any number of workers. A clip that cannot be read raises a `DataError` that names the file.
+    same for any number of workers. A clip that cannot be read raises a `DataError` that names the file. Decoded frames
+    are kept on disk for as long as this object lives; see ``train.cache_gb``.
 
     Attributes:
         info: the model that the clips are made for.
@@ -85,6 +90,8 @@ class Clips(Dataset[Sample]):
         epoch, position = int(self._epoch), int(index) % len(self)
         item = self._items_of(epoch)[position] if self.split == "train" else position
         sample = self._samples.load(ClipKey(epoch, position, int(item)))
+        if (cache := self._samples.clips.frame_cache) is not None and (remark := cache.remark()):
+            warnings.warn(remark, stacklevel=2)
         return sample | {key: unknown | sample[key] for key, unknown in self._unknown.items()}
 
     def _items_of(self, epoch: int) -> IntArray:
@@ -143,7 +150,25 @@ def _samples(
     if split != "train":
         composed = replace(composed, config=replace(config, clip=replace(config.clip, sampling="all")))
     items = epoch_items(composed, cases, info, {})
-    return TrainingClips(cases, items, plan, config.augment if augment else AugmentConfig(), config.seed)
+    samples = TrainingClips(cases, items, plan, config.augment if augment else AugmentConfig(), config.seed)
+    _keep_frames(samples, composed.config)
+    return samples
+
+
+def _keep_frames(samples: TrainingClips, config: RunConfig) -> None:
+    """Keep decoded frames until the samples are dropped or Python ends, if a plugin can do that."""
+    context = plugins.registry().manager.hook.medvid_frame_caches(
+        config=config,
+        training=samples.cases,
+        validation=(),
+        epochs=config.train.epochs,
+        accelerator=None,
+        say=Progress().say,
+    )
+    held, owner = ExitStack(), os.getpid()
+    if (caches := held.enter_context(context or nullcontext())) is not None:
+        samples.clips = replace(samples.clips, frame_cache=caches[0])
+    weakref.finalize(samples, lambda: held.close() if os.getpid() == owner else None)  # not in a forked worker
 
 
 def _configuration(

@@ -14,7 +14,7 @@ from typing import NoReturn
 import torch
 from torch.utils.data import DataLoader
 
-from medvid_core.data.batches import to_device
+from medvid_core.data.batches import expanded, to_device
 from medvid_core.data.cases import Batch, Sample
 from medvid_core.data.sampling import steps_per_epoch
 from medvid_core.data.training_clips import default_workers, started, training_loader
@@ -149,6 +149,7 @@ class _Batches:
     def __init__(self, session: Session) -> None:
         self.session, self.device = session, session.accelerator.device
         self.clips = session.training_set()
+        self.clips.compact = True
 
     def start(self) -> None:
         """Start the loading processes."""
@@ -156,12 +157,18 @@ class _Batches:
         if self.clips.clips.features:  # missing features are computed by the network itself
             workers = 0
         elif workers is None:
-            workers = default_workers(self.device)
+            batches, clip = replace(self.session.batches, first_step=self.session.state.step), self.clips.clips.config
+            clips = batches.batch_size // (batches.processes * batches.accumulate)
+            workers = default_workers(self.device, clips * clip.frames * clip.size[0] * clip.size[1], len(batches))
         with self.session.stop.waiting():
             self.loading = started(self._loader(workers, pin=self.device.type == "cuda"))
 
     def next(self) -> list[Batch]:
         """Return the micro-batches of the next step, on the device."""
+        plan = self.clips.clips
+        return [expanded(batch, plan.spec, plan.config.padding) for batch in self._compact()]
+
+    def _compact(self) -> list[Batch]:
         stop, count = self.session.stop, self.session.composed.config.train.accumulate
         if (cache := self.clips.clips.frame_cache) and self.session.run.main and (remark := cache.remark()):
             self.session.progress.say(f"note     {remark}")

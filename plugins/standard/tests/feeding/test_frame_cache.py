@@ -1,6 +1,7 @@
 """Kept frames give the same numbers as decoded ones, whatever happens to the cache or to the sources."""
 
 import errno
+import gc
 import json
 import os
 import pickle
@@ -17,6 +18,7 @@ import pytest
 import torch
 from PIL import Image
 
+import medvid_core
 from medvid_core.config.settings import AUGMENT_PRESETS, AugmentConfig, ClipConfig, TrainConfig
 from medvid_core.data import Box, Case, ClipPlan, Source, read_images
 from medvid_core.data.loader import Augmentation, load_sample
@@ -77,6 +79,13 @@ def film(path, frames, seed=0):
         file.mux(stream.encode())
     video = Source(reader="video", paths=(str(path),))
     return Case(case_id=path.stem, group_id="a", frames=frames, streams={"video": video})
+
+
+def classes(place):
+    for number in range(6):
+        (place / "data" / "ab"[number % 2]).mkdir(parents=True, exist_ok=True)
+        film(place / "data" / "ab"[number % 2] / f"{number}.mp4", 8, number)
+    return place / "data"
 
 
 def same(one, other):
@@ -282,10 +291,7 @@ def test_a_temporary_folder_in_memory_is_not_used(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("workers", [0, pytest.param(2, marks=pytest.mark.slow)])
 def test_a_run_decodes_less_and_ends_as_without_the_cache(medvid, tmp_path, decoded, capsys, workers):
-    for number in range(6):
-        (tmp_path / "data" / "ab"[number % 2]).mkdir(parents=True, exist_ok=True)
-        film(tmp_path / "data" / "ab"[number % 2] / f"{number}.mp4", 8, number)
-    words = ("--model", "cnn", "--data", tmp_path / "data", "preset=tiny", "clip.frames=4", "augment.preset=light")
+    words = ("--model", "cnn", "--data", classes(tmp_path), "preset=tiny", "clip.frames=4", "augment.preset=light")
     words += ("train.epochs=3", "train.max_steps=null", "split.val=0.3", "split.test=0.3", "evaluate.overlays=0")
     logs, counts = [], []
     for name, setting in (("on", f"train.workers={workers}"), ("off", "train.cache_gb=0")):
@@ -297,4 +303,14 @@ def test_a_run_decodes_less_and_ends_as_without_the_cache(medvid, tmp_path, deco
     assert logs[0] == logs[1]
     assert counts[1] - counts[0] >= 2 * (3 * 4 - 8) + 2 * 2 * 8  # of two training and two validation videos
     assert capsys.readouterr().err.count("until training ends") == 1
+    assert not list((tmp_path / "cache").iterdir())
+
+
+def test_the_clips_of_ones_own_loop_are_kept_while_they_live(tmp_path, decoded):
+    clips = medvid_core.clips(classes(tmp_path), "cnn", settings=["preset=tiny", f"cache={tmp_path / 'cache'}"])
+    first, count = clips[0], len(decoded)
+    assert same(clips[0], first)
+    assert len(decoded) == count > 0
+    del clips
+    gc.collect()
     assert not list((tmp_path / "cache").iterdir())

@@ -1,0 +1,98 @@
+"""How many processes load clips, from what the machine, its container or its cluster's job may use."""
+
+from __future__ import annotations
+
+import math
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+import psutil
+
+MOST = 16
+"""Loading processes for one GPU. More would take longer to start than they are likely to save."""
+WORKER_BYTES = 2**30
+"""Memory of a loading process: PyTorch, decoders and a clip at the source's size."""
+PREFETCH = 2
+"""Batches that each loading process makes ahead."""
+_WORTH_STARTING = 25
+"""Batches for each process beyond the fourth: each is spawned, and imports PyTorch for seconds."""
+
+
+@dataclass(frozen=True)
+class Share:
+    """What one training process may use of its host.
+
+    Attributes:
+        cores: logical cores.
+        memory: bytes that are still free.
+        shared_memory: bytes free in ``/dev/shm``; infinite on Windows and macOS, where it is ordinary memory.
+    """
+
+    cores: float
+    memory: float
+    shared_memory: float = math.inf
+
+    @staticmethod
+    def here(root: Path = Path("/")) -> Share:
+        """Return the share of this process; ``root`` holds ``proc``, ``sys`` and ``dev``."""
+        cores = [float(len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1)]
+        memory, shared = [float(psutil.virtual_memory().available)], math.inf
+        if (allotted := os.environ.get("SLURM_CPUS_PER_TASK") or os.environ.get("SLURM_CPUS_ON_NODE", "")).isdigit():
+            cores.append(int(allotted))
+        for group in _control_groups(root):
+            for quota in (("cpu.max",), ("cpu.cfs_quota_us", "cpu.cfs_period_us")):
+                if len(numbers := _numbers(group, *quota)) == 2:
+                    cores.append(numbers[0] / numbers[1])
+            for limit in _numbers(group, "memory.max", "memory.limit_in_bytes"):
+                memory.append(limit - _held(group))
+        with suppress(OSError):
+            shared = shutil.disk_usage(root / "dev" / "shm").free if os.name == "posix" else math.inf
+        ranks = int(os.environ.get("LOCAL_WORLD_SIZE") or os.environ.get("OMPI_COMM_WORLD_LOCAL_SIZE") or 1)
+        return Share(min(cores) / ranks, min(memory) / ranks, shared / ranks)
+
+    def workers(self, batch_bytes: int = 0, batches: float = math.inf) -> int:
+        """Return how many processes should feed a GPU with so many batches of a size.
+
+        One core is left to the training, and half of the free memory to it and to the system's cache of files.
+        """
+        ahead = (PREFETCH + 1) * batch_bytes
+        fitting = self.memory / 2 / (WORKER_BYTES + 2 * ahead)  # shared, and pinned
+        if fitting < 0.5:
+            return 0
+        # what shared memory cannot hold goes through pipes, which the training process reads at a fixed pace
+        handed_over = max(2, self.shared_memory / ahead) if ahead else math.inf
+        worthwhile = min(batches, max(4, batches / _WORTH_STARTING))
+        return max(1, int(min(self.cores - 1, fitting, handed_over, worthwhile, MOST)))
+
+
+def _control_groups(root: Path) -> Iterator[Path]:
+    """Yield the folders of this process's cgroups, of version 1 or 2, and all above them: any may set a limit."""
+    with suppress(OSError):
+        for line in (root / "proc" / "self" / "cgroup").read_text("utf-8", "replace").splitlines():
+            _, controllers, name = line.split(":", 2)
+            if not controllers or {"cpu", "memory"} & {*controllers.split(",")}:
+                own = Path(name.lstrip("/"))
+                yield from (root / "sys" / "fs" / "cgroup" / controllers / each for each in (own, *own.parents))
+
+
+def _words(path: Path) -> list[str]:
+    try:
+        return path.read_text("ascii", "replace").split()
+    except OSError:
+        return []
+
+
+def _numbers(group: Path, *files: str) -> list[int]:
+    """Return the numbers in some files; ``max`` and -1, which mean no limit, are left out."""
+    return [int(word) for file in files for word in _words(group / file) if word.isdigit()]
+
+
+def _held(group: Path) -> int:
+    """Return the bytes that a cgroup's processes hold, without cached files, which give way."""
+    words = _words(group / "memory.stat")
+    table = dict(zip(words[::2], words[1::2], strict=False))
+    return int(table.get("anon") or table.get("total_rss") or 0)

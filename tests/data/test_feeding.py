@@ -1,0 +1,124 @@
+"""The quick ways to a batch give the numbers of the plain ones, and the machine decides on the workers."""
+
+import os
+from dataclasses import replace
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+from torchvision import tv_tensors
+from torchvision.transforms import v2
+
+from medvid_core.config.settings import AugmentConfig, ClipConfig
+from medvid_core.data import batches, kernels, transforms, workers
+from medvid_core.data.batches import collate, expanded
+from medvid_core.data.cases import Case, Source
+from medvid_core.data.loader import Augmentation, ClipPlan, load_sample
+from medvid_core.data.training_clips import default_workers, handed_over
+from medvid_core.data.workers import Share
+from medvid_core.specs import ClipSpec
+
+GIB = 2**30
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_augmentation_gives_the_bits_of_torchvision(seed, monkeypatch):
+    rng = np.random.default_rng(seed)
+    shape = (int(rng.integers(1, 9)), 3, *((288, 256) if seed == 0 else rng.integers(8, 70, 2).tolist()))
+    frames = torch.from_numpy(rng.integers(256, size=shape, dtype=np.uint8))
+    video = tv_tensors.Video(frames if seed % 3 < 2 else frames[:, :1].repeat(1, 3, 1, 1))
+    mask = tv_tensors.Mask(frames[:, 1] % 4)
+    moves = {"rotation_deg": 40, "scale": 0.3, "translate": 0.2, "horizontal_flip": 0.5, "crop": 0.3}
+    colours = {"brightness": 0.6, "contrast": 0.6, "saturation": 0.3 * (seed % 2), "gamma": 0.7}
+    config = AugmentConfig(**moves, **colours, colour_per_frame=seed % 4 == 3)
+    found = transforms.augment(video, mask, transforms.augmentation(config), seed)
+    plain = SimpleNamespace(RandomAffine=v2.RandomAffine, ColorJitter=v2.ColorJitter, by_table=lambda f, *x: f(*x))
+    assert transforms.kernels is kernels
+    monkeypatch.setattr(transforms, "kernels", plain)
+    expected = transforms.augment(video, mask, transforms.augmentation(config), seed)
+    assert all(type(a) is type(b) and torch.equal(a, b) for a, b in zip(found, expected, strict=True))
+
+
+def read_noise(source, frames):
+    return np.stack([np.random.default_rng(n).integers(source.options, size=(30, 40), dtype=np.uint8) for n in frames])
+
+
+@pytest.mark.parametrize("padding", ["repeat", "zero"])
+@pytest.mark.parametrize(("channels", "augment"), [(3, {}), (1, {}), (3, {"pad": 3}), (3, {"noise": 0.1})])
+def test_compact_batches_expand_to_the_usual_ones(padding, channels, augment):
+    video = Source(reader=f"{__name__}:read_noise", options=256)
+    streams = {"video": video, "mask": replace(video, options=2, values=(0, 1))}
+    case = Case(case_id="a", group_id="a", frames=5, streams=streams, labelled=(1, 4))
+    spec = ClipSpec() if channels == 3 else ClipSpec(channels=1, mean=(0.4,), std=(0.3,))
+    plan = ClipPlan(ClipConfig(frames=4, size=(16, 20), padding=padding), spec)
+    drawn = (Augmentation.of(AugmentConfig(**augment)), 1) if augment else None
+    usual, compact = (
+        collate([load_sample(case, *plan.window(case, start), plan, drawn, compact=small) for start in (0, 3)])
+        for small in (False, True)
+    )
+    assert compact["mask"].dtype == torch.uint8
+    assert (compact["video"].dtype == torch.uint8) == (channels == 3 and not augment)
+    for name in ("video", "mask"):
+        assert expanded(compact, spec, padding)[name].numpy().tobytes() == usual[name].numpy().tobytes()
+
+
+class OffTheHost(torch.Tensor):
+    """Takes the way of a tensor on a GPU."""
+
+    is_cpu = False
+
+
+def test_normalising_gives_the_same_bits_on_every_device():
+    video, spec = torch.randint(256, (2, 5, 3, 200, 200), dtype=torch.uint8), ClipSpec()
+    expected = (video.float() / 255 - torch.tensor(spec.mean).view(3, 1, 1)) / torch.tensor(spec.std).view(3, 1, 1)
+    assert torch.equal(batches.normalised(video, spec), expected)
+    assert torch.equal(batches.normalised(video.as_subclass(OffTheHost), spec), expected)
+
+
+def test_a_large_batch_is_aligned_and_can_be_handed_over():
+    clips = torch.rand(2, 600_000)
+    batch = collate([{"video": clip} for clip in clips])
+    assert batch["video"].data_ptr() % 64 == 0
+    assert torch.equal(handed_over(batch)["video"], clips)
+
+
+@pytest.mark.parametrize(
+    ("share", "steps", "expected"),
+    [
+        (Share(12, 64 * GIB), 10**5, 11),
+        (Share(128, 512 * GIB), 10**5, 16),
+        (Share(0.5, 64 * GIB), 10**5, 1),
+        (Share(12, 8 * GIB), 10**5, 3),
+        (Share(12, GIB / 2), 10**5, 0),
+        (Share(12, 64 * GIB, 2**26), 10**5, 2),
+        (Share(12, 64 * GIB), 50, 4),
+        (Share(12, 64 * GIB), 2, 2),
+    ],
+)
+def test_the_scarcest_resource_decides_on_the_workers(share, steps, expected):
+    assert share.workers(2**25, steps) == expected
+    assert default_workers(torch.device("cpu")) == 0
+
+
+V2 = {"job/cpu.max": "800000 100000", "job/step/cpu.max": "max 100000", "job/step/memory.max": "max"}
+V2 |= {"job/memory.max": str(9 * GIB), "job/memory.stat": f"anon {GIB}\nfile {7 * GIB}"}
+V1 = {"cpu,cpuacct/cpu.cfs_quota_us": "800000", "cpu,cpuacct/cpu.cfs_period_us": "100000"}
+V1 |= {"cpu,cpuacct/job/cpu.cfs_quota_us": "-1", "cpu,cpuacct/job/cpu.cfs_period_us": "100000"}
+V1 |= {"memory/job/memory.limit_in_bytes": str(9 * GIB), "memory/job/memory.stat": f"total_rss {GIB}"}
+
+
+@pytest.mark.parametrize(("groups", "files"), [("0::/job/step", V2), ("3:cpu,cpuacct:/job\n2:memory:/job", V1)])
+def test_a_job_gets_its_share_of_the_host(tmp_path, monkeypatch, groups, files):
+    for name in ("SLURM_CPUS_PER_TASK", "SLURM_CPUS_ON_NODE"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("LOCAL_WORLD_SIZE", "2")
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(32), raising=False)
+    monkeypatch.setattr(workers.psutil, "virtual_memory", lambda: SimpleNamespace(available=100 * GIB))
+    assert Share.here(tmp_path) == Share(16, 50 * GIB)
+    for name, text in {"proc/self/cgroup": groups, **{f"sys/fs/cgroup/{k}": v for k, v in files.items()}}.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text + "\n")
+    assert Share.here(tmp_path) == Share(4, 4 * GIB)
+    monkeypatch.setenv("SLURM_CPUS_PER_TASK", "6")
+    assert Share.here(tmp_path).cores == 3
