@@ -41,9 +41,25 @@ def depthwise_conv(x: Tensor, weight: Tensor, bias: Tensor) -> Tensor:
     if x.device.type == "cpu" and x.dtype == torch.float32 and has_cpu_kernels() and not exporting_onnx():
         refuse_tangents(x, weight, bias)
         return cast(Tensor, _conv(x, weight.float(), bias.float()))
+    if weight.shape[1] == 1:  # GPUs have far better kernels in 2D
+        return _by_frame(x, weight[:, 0], bias)
+    if exporting_onnx():  # and so has onnxruntime: one convolution for each tap in time
+        frames, reach = x.shape[1], weight.shape[1] // 2
+        padded = F.pad(x, (0, 0, 0, 0, 0, 0, reach, reach))
+        y = _by_frame(x, weight[:, reach], bias)
+        for tap in (*range(reach), *range(reach + 1, weight.shape[1])):
+            y = y + _by_frame(padded.narrow(1, tap, frames), weight[:, tap], None)
+        return y
     padding = tuple(size // 2 for size in weight.shape[1:])
     y = F.conv3d(x.permute(0, 4, 1, 2, 3), weight[:, None], bias, padding=padding, groups=weight.shape[0])
     return y.permute(0, 2, 3, 4, 1)
+
+
+def _by_frame(x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
+    """Convolve each frame of x [B,T,H,W,C] with weight [C,kH,kW]."""
+    padding = tuple(size // 2 for size in weight.shape[1:])
+    y = F.conv2d(x.flatten(0, 1).permute(0, 3, 1, 2), weight[:, None], bias, padding=padding, groups=weight.shape[0])
+    return y.permute(0, 2, 3, 1).view(x.shape)
 
 
 @torch.library.custom_op(

@@ -83,3 +83,14 @@ def test_operations_are_counted_as_pytorch_s() -> None:
 def test_operator_keeps_its_promises() -> None:
     x, weight, bias = (torch.randn(*shape, requires_grad=True) for shape in ((1, 2, 4, 4, 5), (5, 3, 3, 3), (5,)))
     torch.library.opcheck(torch.ops.medvid.depthwise_conv.default, (x, weight, bias))
+
+
+@pytest.mark.parametrize("taps", [(1, 3, 3), (1, 1, 5), (3, 3, 3), (5, 1, 3)])
+@pytest.mark.parametrize("exporting", [False, True])
+def test_without_our_kernel(monkeypatch: pytest.MonkeyPatch, taps: tuple[int, int, int], exporting: bool) -> None:
+    """As on a GPU, and as it is traced for ONNX."""
+    monkeypatch.setattr("medvid_scan.depthwise.has_cpu_kernels", lambda: False)
+    monkeypatch.setattr("medvid_scan.depthwise.exporting_onnx", lambda: exporting)
+    torch.manual_seed(0)
+    for x in (torch.randn(2, 3, 4, 5, 6), torch.randn(2, 6, 1, 4, 5).permute(0, 2, 3, 4, 1)):
+        assert_same(x, torch.randn(6, *taps), torch.randn(6))
