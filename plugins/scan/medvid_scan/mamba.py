@@ -160,7 +160,7 @@ class ScanMixer(nn.Module):
 
     def _split(self, tokens: Tensor, real: Tensor | None = None) -> tuple[Tensor, Tensor]:
         """Tokens [B,L,C] -> x [B,E,L], zero where padded, and the gate z [B,E,L]."""
-        x, z = self.in_proj(tokens).transpose(1, 2).chunk(2, dim=1)
+        x, z = (half.transpose(1, 2) for half in self.in_proj(tokens).chunk(2, dim=2))
         return (x if real is None else x.masked_fill(~real[:, None], 0)), z
 
 
@@ -280,9 +280,9 @@ class SpatioTemporalMixer(ScanMixer):
                 "Choose a number of frames that divides them, or none to follow the clip."
             )
         x, z = self._split(tokens)
-        ahead, backward, spatial = self.scan_orders(x, chunks).unbind(1)
-        y = (ahead + backward + spatial) / 3 * F.silu(z)
-        return cast(Tensor, self.out_proj(y.transpose(1, 2)))
+        # taken apart as they lie in memory, so that their gradients are joined with contiguous features too
+        ahead, backward, spatial = self.scan_orders(x, chunks).permute(1, 0, 3, 2).unbind()
+        return cast(Tensor, self.out_proj((ahead + backward + spatial) / 3 * F.silu(z.transpose(1, 2))))
 
 
 def _exact(x: Tensor) -> Tensor:

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from torch.overrides import TorchFunctionMode
 
 from medvid_core.errors import ConfigError
 from medvid_core.specs import OutputSpec
 from medvid_vivim.config import VivimConfig
 from medvid_vivim.network import build
-from medvid_vivim.network.details import over_time
+from medvid_vivim.network.details import InstanceNorm, over_time
 from medvid_vivim.network.segformer import DropPath, SegformerLayer, drop_path_rate
 from medvid_vivim.plugin import medvid_models
 
@@ -267,3 +270,28 @@ def test_learns_two_clips():
         loss.backward()
         optimizer.step()
     assert loss.item() < 0.2
+
+
+def test_off_the_cpu_only_convolutions_over_time_are_three_dimensional():
+    depthwise = Counter()
+
+    class Watch(TorchFunctionMode):
+        def __torch_function__(self, function, types, args=(), kwargs=None):
+            if function in (torch.conv2d, torch.conv3d) and args[1].shape[1] == 1:
+                depthwise[tuple(args[1].shape[2:])] += 1
+            return function(*args, **(kwargs or {}))
+
+    with torch.device("meta"), torch.no_grad():
+        model = build(VivimConfig(), output())
+        with Watch():
+            model({"video": torch.empty(2, 5, 3, 64, 64)})
+    assert depthwise == {(3, 3): 28, (3, 3, 3): 8}
+
+
+@pytest.mark.parametrize("learning", [False, True])
+def test_instance_norm_keeps_the_channels_last(learning):
+    torch.manual_seed(0)
+    x = torch.randn(2, 5, 6, 3).permute(0, 3, 1, 2).requires_grad_(learning)
+    y = InstanceNorm(3)(x)
+    assert y.is_contiguous(memory_format=torch.channels_last)
+    torch.testing.assert_close(y, torch.nn.functional.instance_norm(x))

@@ -120,6 +120,19 @@ class Merge(nn.Module):
         return cast(Tensor, self.join(fine + _resized(self.narrow(coarse), fine)))
 
 
+class InstanceNorm(nn.GroupNorm):
+    """Instance normalisation that, unlike InstanceNorm2d, keeps the channels last."""
+
+    def __init__(self, channels: int) -> None:
+        super().__init__(channels, channels)
+
+    def forward(self, input: Tensor) -> Tensor:
+        """[M,C,h,w] -> [M,C,h,w]."""
+        if input.requires_grad and input.device.type == "cpu":  # with the channels last, its gradient is very slow
+            return _channels_last(super().forward(input.contiguous()))
+        return super().forward(input)
+
+
 def over_time(maps: Tensor, real: Tensor) -> tuple[Tensor, Tensor]:
     """Return mean and standard deviation [B,C,h,w] of maps [B,T,C,h,w] over the real frames [B,T].
 
@@ -150,6 +163,5 @@ def _halving(inputs: int, outputs: int) -> nn.Module:
 
 
 def _convolution(inputs: int, outputs: int, stride: int = 1) -> nn.Module:
-    # instance normalisation; unlike InstanceNorm2d, GroupNorm keeps the channels last
     convolution = nn.Conv2d(inputs, outputs, 3, stride, padding=1, bias=False)
-    return nn.Sequential(convolution, nn.GroupNorm(outputs, outputs), nn.ReLU())
+    return nn.Sequential(convolution, InstanceNorm(outputs), nn.ReLU())
