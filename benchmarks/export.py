@@ -1,34 +1,52 @@
-"""Does every installed model give the same answers in ONNX?
+"""Does every installed model give the same answers in ONNX, and how fast are those with a scan?
 
 Run from the repository: ``python benchmarks/export.py RUN > benchmarks/results/export.md``, where RUN is the output of
 ``medvid-run --model vivim``. Installed models are not trained; noise is added to their weights, so that parts that
 start at zero count too.
+
+``--speed`` or ``--before CHECKOUT`` prints the tables of ``benchmarks/results/export_speed.md`` instead.
 """
 
 from __future__ import annotations
 
 import argparse
 import datetime
+import functools
+import json
+import statistics
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
+import checkouts
 import onnxruntime
 import torch
-from measuring import machine, say, table
+from measuring import interleaved, machine, say, table, verdict
 from torch import nn
 
 from medvid_core.models.build import create_model, describe, list_models, load_model, model_spec
 from medvid_core.specs import OutputSpec
 from medvid_deploy.export.golden import graph_inputs
-from medvid_deploy.export.graph import ExportError, Graph
+from medvid_deploy.export.graph import ExportError, Graph, convert
 from medvid_deploy.export.predict import difference
 from medvid_deploy.export.write import MODEL, export
+from medvid_vivim.candidates import CANDIDATES
 
 HEAD = ["model", "input", "compared at frames", "graph", "script", "two clips", "MB"]
 
 NOISE = {"medivista-sam": 0.1}
 """Models whose answers hardly depend on the clip with the usual noise of 0.02."""
+
+RECIPES: Mapping[str, tuple[str, str, int | None, tuple[int, int, int]]] = {
+    "vivim, small": ("vivim", "small", None, (8, 96, 96)),
+    "vivim, planned for CAMUS": ("vivim", "full", 2, (2, 144, 176)),
+    "cnn-mamba, small": ("cnn-mamba", "small", None, (16, 64, 64)),
+    "vivim, planned with more time": ("vivim", "full", 1, (5, 224, 224)),
+}
+"""Model, preset, number of the candidate of ``preset=auto`` if any, and frames, height and width of a clip."""
+
+THREADS = (1, 2)
 
 
 def untrained(name: str, preset: str) -> nn.Module:
@@ -67,13 +85,89 @@ def measure(label: str, model: nn.Module, remarks: list[str]) -> list[str]:
     return [label, shape, ", ".join(map(str, done.lengths)), *apart, f"{size / 1e6:.2f}"]
 
 
+def speed_of(recipe: str, rounds: int) -> dict[str, Any]:
+    """Return the median milliseconds of a recipe, by threads, and how far the graph's logits are from PyTorch's."""
+    say(recipe)
+    name, preset, candidate, (frames, *size) = RECIPES[recipe]
+    planned = {} if candidate is None else CANDIDATES[candidate].settings
+    settings = {key.removeprefix("model."): value for key, value in planned.items() if key.startswith("model.")}
+    torch.manual_seed(0)
+    output = OutputSpec(name="answer", task=model_spec(name).tasks[0], classes=("a", "b", "c", "d"))
+    model = create_model(name, outputs=[output], preset=preset, **settings)
+    batch = {"video": torch.randn(2, frames, 3, *size), "frame_real": torch.ones(2, frames, dtype=torch.bool)}
+    clip, graph = {key: value[:1] for key, value in batch.items()}, Graph(model)
+    file = convert(graph, batch, dict.fromkeys(batch, (0, 1))).model_proto.SerializeToString()
+    answer = torch.no_grad()(lambda: graph(clip))
+
+    def step() -> None:
+        model.zero_grad()
+        model(batch)["answer"].square().mean().backward()
+
+    def medians(runs: Mapping[str, Callable[[], Any]], count: int) -> dict[str, float]:
+        times = interleaved(runs, dict.fromkeys(runs, 2 + count), torch.device("cpu"))
+        return {what: 1000 * statistics.median(seconds[2:]) for what, seconds in times.items()}
+
+    found: dict[str, Any] = {}
+    for threads in THREADS:  # one library after the other: idle threads spin for a while
+        torch.set_num_threads(threads)
+        options = onnxruntime.SessionOptions()
+        options.intra_op_num_threads = threads
+        session = onnxruntime.InferenceSession(file, options)
+        feed = {each.name: clip[each.name].numpy() for each in session.get_inputs()}
+        found["error"] = difference(session.run(None, feed)[1], answer()[1].numpy())
+        found[str(threads)] = medians({"onnx": functools.partial(session.run, None, feed)}, rounds)
+        del session
+        found[str(threads)] |= medians({"torch": answer}, rounds)
+    model.train()
+    for threads in THREADS:
+        torch.set_num_threads(threads)
+        found[str(threads)] |= medians({"step": step}, -(-rounds // 3))
+    return found
+
+
+def report_speed(recipes: Sequence[str], rounds: int, before: Path | None) -> None:
+    """Measure each checkout in a process of its own, and print the tables."""
+    print(f"onnxruntime {onnxruntime.__version__}, {machine(torch.device('cpu'))} {datetime.date.today()}.\n")
+    words = ("--child", "--rounds", str(rounds), "--recipes", *recipes)
+    sides = {side: checkouts.measure(path, __file__, *words) for side, path in checkouts.sides(before).items()}
+    now, cases = sides["now"], [(recipe, str(threads)) for recipe in recipes for threads in THREADS]
+    titles = {"onnx": "onnxruntime, one clip", "torch": "PyTorch, one clip", "step": "training, two clips"}
+    for what, title in titles.items():
+        head = [title, "threads", *(f"{side}, ms" for side in sides), *["before / now"] * (len(sides) - 1)]
+        head += [f"{side} / PyTorch" for side in sides if what == "onnx"] + ["frames/s"] * (what == "torch")
+        rows = []
+        for recipe, threads in cases:
+            each = [side[recipe][threads] for side in sides.values()]
+            row = [f"{times[what]:.1f}" for times in each]
+            row += [f"{times[what] / each[-1][what]:.2f}" for times in each[:-1]]
+            row += [f"{times['onnx'] / times['torch']:.2f}" for times in each if what == "onnx"]
+            row += [f"{1000 * RECIPES[recipe][3][0] / each[-1][what]:.0f}"] * (what == "torch")
+            rows.append([recipe, threads, *row])
+        print(table(head, rows), end="\n\n")
+    for recipe in recipes:
+        ratios = [now[recipe][str(threads)]["onnx"] / now[recipe][str(threads)]["torch"] for threads in THREADS]
+        found = f"{' and '.join(f'{ratio:.2f}' for ratio in ratios)}; outputs differ by {now[recipe]['error']:.0e}"
+        print(verdict(f"{recipe}: onnxruntime within 1.5 times PyTorch", max(ratios) <= 1.5, found))
+
+
 def main(words: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("runs", nargs="*", type=Path, help="trained runs")
     parser.add_argument("--models", nargs="*", default=list_models(), help="default: all")
     parser.add_argument("--preset", default="tiny")
+    parser.add_argument("--speed", action="store_true", help="measure speed instead; --before implies it")
+    parser.add_argument("--recipes", nargs="+", choices=RECIPES, default=list(RECIPES)[:3], help="whose speed")
+    parser.add_argument("--rounds", type=int, default=15)
+    parser.add_argument("--child", action="store_true", help=argparse.SUPPRESS)
+    checkouts.add_option(parser)
     options = parser.parse_args(words)
     torch.set_num_threads(1)
+    if options.child:
+        print(json.dumps({recipe: speed_of(recipe, options.rounds) for recipe in options.recipes}))
+        return
+    if options.speed or options.before:
+        report_speed(options.recipes, options.rounds, options.before)
+        return
     print(f"# Export to ONNX\n\nonnxruntime {onnxruntime.__version__}, {machine(torch.device('cpu'))}", end=" ")
     remarks: list[str] = []
     rows = [measure(name, untrained(name, options.preset), remarks) for name in options.models]

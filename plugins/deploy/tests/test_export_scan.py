@@ -1,4 +1,4 @@
-"""The scan and its convolutions in ONNX: one Scan node, for any length."""
+"""The scan and its convolutions in ONNX: standard operators, for any length, step by step or in chunks."""
 
 import subprocess
 import sys
@@ -9,6 +9,7 @@ import pytest
 import torch
 from torch import nn
 
+from medvid_deploy.export.graph import _spell_out_softmax
 from medvid_scan import BidirectionalMixer, MambaMixer, SpatioTemporalMixer, depthwise_conv, selective_scan
 from medvid_scan.onnx import translations
 
@@ -62,15 +63,50 @@ def test_any_length_and_batch(function, part, scans):
         module, (torch.randn(2, 12, 8),), dynamic_shapes=free, custom_translation_table=translations(), verbose=False
     )
     proto = program.model_proto
-    assert [node.op_type for node in proto.graph.node].count("Scan") == scans
-    assert {node.domain for node in proto.graph.node} == {""}
+    nodes = list(program.model.graph.all_nodes())
+    assert [node.op_type for node in nodes].count("Scan") == 4 * scans  # one without chunks, three with them
+    assert {node.domain for node in nodes} == {""}
+    assert not proto.functions
+    assert all(len(node.inputs[0].shape or ()) < 5 for node in nodes if node.op_type == "Conv")
     session = onnxruntime.InferenceSession(proto.SerializeToString())
-    for clips, length in ((1, 4), (3, 20), (2, 200)):
+    for clips, length in ((1, 4), (3, 20), (2, 200), (1, 256), (2, 1004)):
         x = torch.randn(clips, length, 8)
         wanted = module(x)
         wanted = wanted if isinstance(wanted, tuple) else (wanted,)
         for found, right in zip(session.run(None, {"x": x.numpy()}), wanted, strict=True):
             np.testing.assert_allclose(found, right, atol=1e-5 * right.abs().max().item())
+
+
+@pytest.mark.slow
+def test_chunks_of_a_fixed_length_carry_a_state_that_hardly_decays():
+    torch.manual_seed(0)
+    module, x = Calls(bare).eval(), torch.randn(1, 301, 8) / 100
+    program = torch.onnx.export(module, (x,), custom_translation_table=translations(), verbose=False)
+    session = onnxruntime.InferenceSession(program.model_proto.SerializeToString())
+    for found, right in zip(session.run(None, {"x": x.numpy()}), module(x), strict=True):
+        np.testing.assert_allclose(found, right, atol=1e-5 * right.abs().max().item())
+
+
+@pytest.mark.slow
+def test_steps_keep_their_precision_from_tiny_to_huge():
+    def steps(_, x):
+        ones = torch.ones_like(x[:, :1])
+        return selective_scan(torch.ones_like(x), x, -torch.ones(x.shape[1], 1), ones, ones, delta_softplus=True)
+
+    x = torch.cat([torch.linspace(-40, 40, 801), torch.tensor([-torch.inf, 1e4])])[None, :, None]
+    program = torch.onnx.export(Calls(steps).eval(), (x,), custom_translation_table=translations(), verbose=False)
+    (found,) = onnxruntime.InferenceSession(program.model_proto.SerializeToString()).run(None, {"x": x.numpy()})
+    np.testing.assert_allclose(found, nn.functional.softplus(x.double()), rtol=2e-6)
+
+
+@pytest.mark.slow
+def test_a_softmax_over_the_classes_of_maps_is_spelled_out():
+    module, x = Calls(lambda _, x: (x.softmax(-3), x.softmax(-1))).eval(), 200 * torch.randn(2, 3, 4, 5)
+    program = torch.onnx.export(module, (x,), verbose=False)
+    _spell_out_softmax(program.model)
+    assert [node.op_type for node in program.model.graph].count("Softmax") == 1
+    found = onnxruntime.InferenceSession(program.model_proto.SerializeToString()).run(None, {"x": x.numpy()})
+    np.testing.assert_allclose(found, np.stack(module(x)), atol=1e-6)
 
 
 @pytest.mark.slow

@@ -1,7 +1,12 @@
 """The scan and its convolution in ONNX, for ``torch.onnx.export(…, custom_translation_table=translations())``.
 
-The scan becomes one ``Scan`` node, so the graph takes sequences of any length and does not grow with them. This module
-needs onnx and onnxscript; the rest of the package does not.
+The scan becomes ``Scan`` nodes, so the graph takes sequences of any length and does not grow with them. A runtime
+spends microseconds on each turn of a loop, which is more than the arithmetic of a small state takes. So a long sequence
+with a small state is cut into K chunks of T positions that are scanned side by side: once from zero, which gives the
+state that enters each chunk, and then from those states.
+
+Sequences are handled with contiguous features, as the mixers hold them, so that the transposes at both ends of an
+operator cancel those of its neighbours. This module needs onnx and onnxscript; the rest of the package does not.
 """
 
 from __future__ import annotations
@@ -20,10 +25,18 @@ Value = Any
 """A tensor of the graph that is being built."""
 
 if TYPE_CHECKING:
-    Four = Any
-    Five = Any
+    Two = Three = Four = Five = Any
 else:  # float tensors by rank, which onnxruntime needs to know in a loop
-    Four, Five = onnxscript.FLOAT[(None,) * 4], onnxscript.FLOAT[(None,) * 5]
+    Two, Three, Four, Five = (onnxscript.FLOAT[(None,) * rank] for rank in range(2, 6))
+
+SMALL_STATE = 2**12
+"""With more numbers in the states of a batch, scanning twice costs more than the turns of the loop that it saves."""
+
+LONG = 256
+"""Shorter sequences give too few chunks."""
+
+CACHED = 2**17
+"""Most numbers in the states of all chunks together: a turn of the loop should stay in the processor's cache."""
 
 
 def translations() -> dict[Callable[..., Any], Callable[..., Any]]:
@@ -47,77 +60,161 @@ def _scan(
     keep: bool,
 ) -> tuple[Value, Value, Value]:
     """``medvid::selective_scan``; shapes as in `medvid_scan.scan_op`. No states are kept for a backward pass."""
+    u, delta, B, C = (_swapped(x) for x in (u, delta, B, C))
     if delta_bias is not None:
-        delta = op.Add(delta, op.Unsqueeze(delta_bias, [2]))
+        delta = op.Add(delta, op.Unsqueeze(delta_bias, [1, 2]))
     if softplus:
-        delta = op.Softplus(delta)
+        delta = _softplus(delta)
     if initial_state is None:
-        initial_state = op.ConstantOfShape(op.Concat(op.Shape(u, end=3), op.Shape(A, start=2), axis=0))
-    sequences = ((delta, 3), (op.Mul(delta, u), 3), (B, 4), (C, 3))
-    last, y = _loop(
-        op.Transpose(initial_state, perm=[1, 0, 3, 2]),
-        op.Unsqueeze(op.Transpose(A, perm=[0, 2, 1]), [1]),
-        *(op.Unsqueeze(_visited(x, order), [axis]) for x, axis in sequences),
-    )
-    y = _in_place(op.Squeeze(y, [3]), order)
+        h = op.ConstantOfShape(op.Concat(op.Shape(u, end=2), _size(A, 2), _size(A, 1), axis=0))
+    else:
+        h = _swapped(initial_state)
+    A = op.Unsqueeze(op.Transpose(A, perm=[0, 2, 1]), [1])
+    chunks = _chunks(_size(u, 2), op.Size(h))
+    visits, places = _rows(op.Shape(u, end=3), order, chunks)
+    last, y = _recurrence(h, A, *(_visited(x, visits) for x in (delta, op.Mul(delta, u), B, C)))
+    y = op.Gather(op.Flatten(y, axis=-1), places)
     if D is not None:
-        y = op.Add(y, op.Mul(u, op.Unsqueeze(D, [2])))
+        y = op.Add(y, op.Mul(u, op.Unsqueeze(D, [1, 2])))
     if z is not None:
-        y = op.Mul(y, _silu(z))
-    return y, op.Transpose(last, perm=[1, 0, 3, 2]), op.ConstantOfShape(op.Constant(value_ints=[0] * 5))
+        y = op.Mul(y, _silu(_swapped(z)))
+    return _swapped(y), _swapped(last), op.ConstantOfShape(_ints(0, 0, 0, 0, 0))
+
+
+def _chunks(length: Value, state: Value) -> Value:
+    """Return K as [1], from the length [1] and the numbers in the states of the batch."""
+    root = op.Cast(op.Sqrt(op.Cast(length, to=onnx.TensorProto.FLOAT)), to=onnx.TensorProto.INT64)
+    pays = op.And(op.GreaterOrEqual(length, _ints(LONG)), op.LessOrEqual(state, _ints(SMALL_STATE)))
+    return op.Where(pays, op.Min(root, op.Div(_ints(CACHED), state)), _ints(1))
+
+
+def _rows(sizes: Value, order: Value, chunks: Value) -> tuple[Value, Value]:
+    """Return where to gather a sequence's features from, to bring them into the order of the visits and back.
+
+    Args:
+        sizes: G, B and L.
+        order: [G,L], or None.
+        chunks: K.
+
+    Returns:
+        For each visit [T,G,B,K] its row of [G*B*L,X], or -1 after the end of the sequence; and for each position
+        [G,B,L] its row of [T*G*B*K,X].
+    """
+    sequences, length = op.Slice(sizes, [0], [2]), op.Slice(sizes, [2], [3])
+    steps = op.Div(op.Add(length, op.Sub(chunks, _ints(1))), chunks)
+    rows = _numbered(sizes)
+    places = op.Transpose(_numbered(op.Concat(steps, sequences, chunks, axis=0)), perm=[1, 2, 3, 0])
+    places = op.Slice(op.Reshape(places, [0, 0, -1]), [0], length, [2])
+    if order is not None:
+        order = op.Expand(op.Unsqueeze(order, [1]), sizes)
+        rows, places = op.GatherElements(rows, order, axis=2), op.ScatterElements(places, order, places, axis=2)
+    missing = op.Sub(op.Mul(steps, chunks), length)
+    rows = op.Pad(rows, op.Concat(_ints(0, 0, 0, 0, 0), missing, axis=0), op.Constant(value_int=-1))
+    return op.Transpose(op.Reshape(rows, op.Concat(sequences, chunks, steps, axis=0)), perm=[3, 0, 1, 2]), places
+
+
+def _visited(x: Value, visits: Value) -> Value:
+    """[G,B,L,X] -> [T,G,B,K,X]; zeros after the end of the sequence, which leave a state as it is."""
+    return op.Gather(op.Pad(op.Flatten(x, axis=-1), [0, 0, 1, 0]), visits)
 
 
 @onnxscript.script(default_opset=op)
-def _loop(h: Four, A: Four, delta: Five, drive: Five, B: Five, C: Five) -> tuple[Four, Five]:
+def _recurrence(h: Four, A: Four, delta: Five, drive: Five, B: Five, C: Five) -> tuple[Four, Five]:
     """The recurrence from h [G,B,N,R] with A [G,1,N,R]; returns the last state and y.
 
-    At each of the L positions, delta, drive (delta u) and y are [G,B,1,R], B is [G,B,N,1] and C is [G,B,1,N].
+    delta, drive (delta u) and y are [T,G,B,K,R]; B and C are [T,G,B,K,N]. It is one function, because the exporter
+    loses those that a script calls.
     """
+    chunks = op.Shape(delta, start=3, end=4)
+    if chunks == 1:
+        # without a return type: onnxscript would take it for that of the outer function
+        @onnxscript.graph()
+        def plain(before: Four, delta_t: Four, drive_t: Four, B_t: Four, C_t: Four):  # type: ignore[no-untyped-def]  # noqa: ANN202
+            after = op.Exp(delta_t * A) * before + B_t * drive_t
+            return after, op.MatMul(C_t, after)
 
-    # without a return type: onnxscript would take it for that of the outer function
-    @onnxscript.graph()
-    def step(before: Four, delta_t: Four, drive_t: Four, B_t: Four, C_t: Four):  # type: ignore[no-untyped-def]  # noqa: ANN202
-        after = op.Exp(delta_t * A) * before + B_t * drive_t
-        return after, op.MatMul(C_t, after)
+        last, y = op.Scan(h, delta, drive, op.Transpose(B, perm=[0, 1, 2, 4, 3]), C, body=plain, num_scan_inputs=4)
+    else:  # states are [N,R,P], with the P = G*B*K chunks last: broadcasting is fast along long rows only
+        start = op.Transpose(h, perm=[2, 3, 0, 1])
+        apart = op.Concat(op.Shape(start), chunks, axis=0)  # N,R,G,B,K
+        rates = op.Reshape(op.Expand(op.Unsqueeze(op.Transpose(A, perm=[2, 3, 0, 1]), [4]), apart), [0, 0, -1])
+        deltas = op.Reshape(op.Transpose(delta, perm=[0, 4, 1, 2, 3]), [0, 0, -1])
+        drives = op.Reshape(op.Transpose(drive, perm=[0, 4, 1, 2, 3]), [0, 0, -1])
+        Bs = op.Reshape(op.Transpose(B, perm=[0, 4, 1, 2, 3]), [0, 0, 1, -1])
+        Cs = op.Reshape(op.Transpose(C, perm=[0, 4, 1, 2, 3]), [0, 0, 1, -1])
+        ones = op.Expand(op.Constant(value_floats=[1.0]), op.Shape(start, end=1))
 
-    last, y = op.Scan(h, delta, drive, B, C, body=step, num_scan_inputs=4)
+        @onnxscript.graph()
+        def advance(before: Three, so_far: Two, delta_t: Two, drive_t: Two, B_t: Three):  # type: ignore[no-untyped-def]  # noqa: ANN202
+            return op.Exp(delta_t * rates) * before + B_t * drive_t, so_far + delta_t
+
+        @onnxscript.graph()
+        def carry(before: Four, decay_k: Four, gain_k: Four):  # type: ignore[no-untyped-def]  # noqa: ANN202
+            return decay_k * before + gain_k, op.Identity(before)
+
+        @onnxscript.graph()
+        def step(before: Three, delta_t: Two, drive_t: Two, B_t: Three, C_t: Three):  # type: ignore[no-untyped-def]  # noqa: ANN202
+            after = op.Exp(delta_t * rates) * before + B_t * drive_t
+            return after, op.MatMul(ones, op.Flatten(C_t * after, axis=1))  # faster than ReduceSum
+
+        zero, no_time = op.ConstantOfShape(op.Shape(rates)), op.ConstantOfShape(op.Shape(rates, start=1))
+        gain, elapsed = op.Scan(zero, no_time, deltas, drives, Bs, body=advance, num_scan_inputs=3)
+        decays = op.Transpose(op.Reshape(op.Exp(elapsed * rates), apart), perm=[4, 0, 1, 2, 3])
+        gains = op.Transpose(op.Reshape(gain, apart), perm=[4, 0, 1, 2, 3])
+        end, entering = op.Scan(start, decays, gains, body=carry, num_scan_inputs=2)
+        first = op.Reshape(op.Transpose(entering, perm=[1, 2, 3, 4, 0]), [0, 0, -1])
+        _, sums = op.Scan(first, deltas, drives, Bs, Cs, body=step, num_scan_inputs=4)
+        last = op.Transpose(end, perm=[2, 3, 0, 1])
+        y = op.Reshape(op.Transpose(op.Reshape(sums, op.Shape(deltas)), perm=[0, 2, 1]), op.Shape(delta))
     return last, y
 
 
 def _causal_conv(x: Value, weight: Value, bias: Value, order: Value, backend: str) -> Value:
     """``medvid::causal_conv``: x [B,R,L], weight [G,R,W], bias [G,R] -> [B,G,R,L]."""
     groups, channels, width = weight.shape
-    x = op.Expand(op.Unsqueeze(x, [1]), [1, groups, 1, 1])
-    if order is not None:
-        x = op.Transpose(_visited(x, order), perm=[2, 1, 3, 0])
-    y = op.Conv(
-        op.Reshape(x, [0, groups * channels, 1, -1]),  # as a picture of one row: runtimes have fast kernels for those
+    x = op.Transpose(x, perm=[0, 2, 1])
+    sizes = op.Concat(op.Shape(x, end=2), _ints(groups), axis=0)
+    x = op.Tile(x, [1, 1, groups]) if order is None else op.Gather(x, op.Transpose(order), axis=1)
+    y = op.Conv(  # as a picture of one row: runtimes have fast kernels for those
+        op.Transpose(op.Unsqueeze(op.Reshape(x, [0, 0, -1]), [1]), perm=[0, 3, 1, 2]),
         op.Reshape(weight, [groups * channels, 1, 1, width]),
         op.Reshape(bias, [-1]),
         group=groups * channels,
         pads=[0, width - 1, 0, 0],
     )
-    y = op.Reshape(_silu(y), [0, groups, channels, -1])
-    return y if order is None else _in_place(op.Transpose(y, perm=[3, 1, 0, 2]), order)
+    y = _silu(op.Reshape(op.Transpose(y, perm=[0, 2, 3, 1]), [-1, channels]))
+    places = op.Transpose(_numbered(sizes), perm=[2, 0, 1])
+    if order is not None:
+        places = op.ScatterElements(places, op.Expand(op.Unsqueeze(order, [1]), op.Shape(places)), places, axis=2)
+    return _swapped(op.Gather(y, places))
 
 
 def _silu(x: Value) -> Value:
     return op.Mul(x, op.Sigmoid(x))
 
 
-def _visited(x: Value, order: Value) -> Value:
-    """[B,G,R,L] -> [L,G,B,R], each group in the order of its visits."""
-    x = op.Transpose(x, perm=[3, 1, 0, 2])
-    return x if order is None else op.GatherND(x, _places(order))
+def _softplus(x: Value) -> Value:
+    """max(x, 0) + log1p(exp(-|x|)); onnxruntime's own Softplus is several times slower."""
+    one, small = op.Constant(value_float=1.0), op.Exp(op.Neg(op.Abs(x)))
+    rounded = op.Add(small, one)
+    lost = op.Sub(small, op.Sub(rounded, one))
+    return op.Add(op.Relu(x), op.Add(op.Log(rounded), lost))
 
 
-def _in_place(x: Value, order: Value) -> Value:
-    """Undo `_visited`."""
-    return op.Transpose(x if order is None else op.ScatterND(x, _places(order), x), perm=[2, 1, 3, 0])
+def _swapped(x: Value) -> Value:
+    """[B,G,X,L] <-> [G,B,L,X]."""
+    return op.Transpose(x, perm=[1, 0, 3, 2])
 
 
-def _places(order: Value) -> Value:
-    """Orders [G,L] -> position and group of every visit, [L,G,2]."""
-    positions = op.Unsqueeze(op.Transpose(op.Cast(order, to=onnx.TensorProto.INT64)), [2])
-    groups = op.Unsqueeze(op.Constant(value_ints=list(range(order.shape[0]))), [1])
-    return op.Concat(positions, op.Expand(groups, op.Shape(positions)), axis=2)
+def _numbered(sizes: Value) -> Value:
+    """0, 1, 2, … in a tensor of these sizes."""
+    count = op.ReduceProd(sizes, keepdims=0)
+    return op.Reshape(op.Range(op.Constant(value_int=0), count, op.Constant(value_int=1)), sizes)
+
+
+def _size(x: Value, axis: int) -> Value:
+    return op.Shape(x, start=axis, end=axis + 1)
+
+
+def _ints(*values: int) -> Value:
+    return op.Constant(value_ints=list(values))

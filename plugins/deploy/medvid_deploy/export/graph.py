@@ -12,6 +12,7 @@ from typing import Any, Protocol, cast
 
 import torch
 from onnxscript import ir
+from onnxscript.rewriter import pattern
 from torch import Tensor, nn
 
 from medvid_core.errors import MedvidError
@@ -91,8 +92,26 @@ def convert(graph: Graph, batch: dict[str, Tensor], free: Mapping[str, tuple[int
     except Exception as error:
         raise ExportError(reason(error)) from error
     assert program is not None
+    _spell_out_softmax(program.model)
     _tidy(program)
     return program
+
+
+def _spell_out_softmax(model: ir.Model) -> None:
+    """Write a softmax over the classes of maps as its formula; onnxruntime would work through it pixel by pixel."""
+
+    def softmax(op: Any, x: ir.Value, axis: ir.Attr) -> Any:
+        return op.Softmax(x, axis=axis)
+
+    def of_maps(context: object, x: ir.Value, axis: ir.Attr) -> bool:
+        return x.shape is not None and axis.as_int() % len(x.shape) < len(x.shape) - 2
+
+    def formula(op: Any, x: ir.Value, axis: ir.Attr) -> Any:
+        axes = op.Constant(value_ints=[axis.as_int()])
+        powers = op.Exp(op.Sub(x, op.ReduceMax(x, axes)))
+        return op.Div(powers, op.ReduceSum(powers, axes))
+
+    pattern.RewriteRule(softmax, formula, of_maps).apply_to_model(model)
 
 
 def _tidy(program: torch.onnx.ONNXProgram) -> None:
