@@ -98,9 +98,9 @@ def case_of(folder: Path, kind: str) -> Any:
     return Case(case_id=folder.name, group_id=folder.name, frames=LENGTH, streams=streams)
 
 
-def cpu_s() -> float:
+def cpu_s(children: Sequence[psutil.Process]) -> float:
     """Return the CPU time of this process and of its loading processes."""
-    return time.process_time() + sum(sum(child.cpu_times()[:2]) for child in psutil.Process().children())
+    return time.process_time() + sum(sum(child.cpu_times()[:2]) for child in children)
 
 
 def epochs(folder: Path, kind: str, augment: dict[str, Any], workers: int = 0) -> dict[str, Any]:
@@ -124,11 +124,12 @@ def epochs(folder: Path, kind: str, augment: dict[str, Any], workers: int = 0) -
         clips.compact = True
         order = RankBatches(0, len(cases), BATCH, 1, 0, 1, 0, 100 * steps)
         loading, digest = iter(training_loader(clips, order, workers, pin=False)), hashlib.sha256()
+        children = psutil.Process().children() if workers else []
 
         def rate(count: int, hashed: bool = False) -> float:
             spent = 0.0
             for _ in range(count * steps):
-                began = cpu_s()
+                began = cpu_s(children)
                 batch = batches.expanded(next(loading), spec, clip.padding) if hook else next(loading)
                 if hashed:
                     paused = time.process_time()
@@ -136,7 +137,7 @@ def epochs(folder: Path, kind: str, augment: dict[str, Any], workers: int = 0) -
                     digest.update(batch["mask"].numpy())
                     spent -= time.process_time() - paused
                 del batch
-                spent += cpu_s() - began
+                spent += cpu_s(children) - began
             return count * steps * BATCH * FRAMES / spent
 
         first = rate(1, hashed=not workers)

@@ -27,6 +27,8 @@ from medvid_core.runtime.stopping import end_with_parent
 
 _OTHERS = 20
 """Number of other clips to try before concluding that the fault does not lie with a single case."""
+_SMALL = 2**14
+_COPIED = (torch.bool, torch.uint8, torch.int64, torch.float32, torch.float64)
 _PIXEL_BYTES = 13
 """Of a batch at most, without further streams: three floats and a class."""
 
@@ -95,9 +97,11 @@ def handed_over(value: Any) -> Any:
     """Return a batch, or a part of it, as a loading process hands it over: in shared memory if there is room.
 
     Containers often have only 64 MB of it. PyTorch would drop a batch that does not fit, and training would wait
-    forever.
+    forever. Small tensors are copied, since each piece of shared memory costs a connection between the processes.
     """
     if isinstance(value, Tensor):
+        if value.nbytes < _SMALL and value.dtype in _COPIED and not value.requires_grad:
+            return _Copied(value)
         try:
             return value.share_memory_()  # type: ignore[no-untyped-call]
         except RuntimeError:

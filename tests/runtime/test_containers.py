@@ -20,7 +20,7 @@ MOUNT = "mount -t tmpfs -o size=8m tmpfs /dev/shm"
 
 def test_what_shared_memory_cannot_hold_goes_through_the_pipe(monkeypatch):
     """PyTorch would lose the batch, and training would wait for it forever."""
-    batch = {"video": torch.rand(2, 3), "targets": {"a": torch.tensor(3)}, "case_id": ["a", "b"]}
+    batch = {"video": torch.rand(2, 30_000), "targets": {"a": torch.tensor(3)}, "case_id": ["a", "b"]}
 
     def full(_):
         raise RuntimeError("unable to allocate shared memory(shm): No space left on device (28)")
