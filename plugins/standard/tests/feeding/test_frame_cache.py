@@ -314,3 +314,16 @@ def test_the_clips_of_ones_own_loop_are_kept_while_they_live(tmp_path, decoded):
     del clips
     gc.collect()
     assert not list((tmp_path / "cache").iterdir())
+
+
+@pytest.mark.slow
+def test_two_processes_end_as_without_the_cache(forked, tmp_path):
+    words = ("-m", "medvid_core", "--model", "cnn", "--data", str(classes(tmp_path)), "preset=tiny", "clip.frames=4")
+    words += ("train.epochs=3", "train.batch_size=2", "evaluate.overlays=0", f"cache={tmp_path / 'cache'}")
+    logs = []
+    for size in (1, 0):
+        forked.run_two(*words, f"train.cache_gb={size}", "--out", str(tmp_path / str(size)))
+        lines = (tmp_path / str(size) / "metrics.jsonl").read_text().splitlines()
+        logs.append([repr(json.loads(line) | {"seconds": 0}) for line in lines])
+    assert logs[0] == logs[1]
+    assert not list((tmp_path / "cache").iterdir())
