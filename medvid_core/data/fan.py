@@ -16,6 +16,7 @@ space decides alone. The largest connected part is the sector.
 from __future__ import annotations
 
 import functools
+import math
 import os
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
@@ -221,7 +222,7 @@ def _estimate(parts: Iterable[Array]) -> Box:
 
 def _cells(images: Array, step: int) -> npt.NDArray[np.float32]:
     """Return the mean grey value of squares of ``step`` pixels, [T,h,w]; squares at the edges are padded."""
-    grey = images.mean(-1, dtype=np.float32)
+    grey = (images[..., 0].astype(np.uint16) + images[..., 1] + images[..., 2]).astype(np.float32) / 3
     down, right = -grey.shape[1] % step, -grey.shape[2] % step
     grey = np.pad(grey, ((0, 0), (0, down), (0, right)), mode="edge")
     count, height, width = grey.shape
@@ -281,18 +282,23 @@ def _background(grey: npt.NDArray[np.float32]) -> float:
 def solid_part(found: Bools, size: tuple[int, ...]) -> Bools:
     """Close the gaps of speckle, then remove thin structures: letters, lines, curves."""
     gap, thin = max(1, round(0.01 * max(size))), max(1, round(0.02 * max(size)))
-    padded = np.pad(found, gap)  # so that closing does not eat what touches the border
-    closed = ndimage.binary_closing(padded, _disc(gap))[gap:-gap, gap:-gap]
-    filled = ndimage.binary_fill_holes(closed)
-    padded = np.pad(filled, thin, mode="edge")  # nor does opening
-    solid: Bools = ndimage.binary_opening(padded, _disc(thin))[thin:-thin, thin:-thin]
-    return solid
+    closed = ~_dilated(~_dilated(np.pad(found, 2 * gap), gap), gap)
+    background = ndimage.label(np.pad(~closed, 1, constant_values=True))[0]
+    filled = background[1:-1, 1:-1] != background[0, 0]
+    core = ~_dilated(np.pad(~filled, thin, mode="edge"), thin)  # so that what touches the border is not eaten
+    return _dilated(np.pad(core, thin), thin)
 
 
-def _disc(radius: int) -> Bools:
-    y, x = np.ogrid[-radius : radius + 1, -radius : radius + 1]
-    disc: Bools = x * x + y * y <= radius * radius
-    return disc
+def _dilated(padded: Bools, radius: int) -> Bools:
+    """Dilate a map by a disc, row by row, and drop its margin of ``radius``; far faster than SciPy's dilation."""
+    height, width = (length - 2 * radius for length in padded.shape)
+    found, rows, reached = np.zeros((height, width), bool), padded[:, radius:-radius].copy(), 0
+    for dy in range(radius, -1, -1):
+        while reached < math.isqrt(radius**2 - dy**2):
+            reached += 1
+            rows |= padded[:, radius - reached :][:, :width] | padded[:, radius + reached :][:, :width]
+        found |= rows[radius - dy :][:height] | rows[radius + dy :][:height]
+    return found
 
 
 def _largest(found: Bools) -> Bools | None:

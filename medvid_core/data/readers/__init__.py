@@ -53,7 +53,7 @@ def read_images(source: Source, frames: Sequence[int]) -> Array:
         with in_turn(source.reader):
             return read(_only_path(source), frames)
     images = _generated(source, frames)
-    return images if images.ndim == 4 else np.repeat(images[..., None], 3, axis=-1)
+    return images if images.ndim == 4 else np.stack([images] * 3, axis=-1)
 
 
 def each_image(source: Source, frames: Sequence[int]) -> Iterator[tuple[list[int], Array]]:

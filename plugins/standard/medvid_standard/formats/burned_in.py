@@ -19,6 +19,7 @@ from medvid_core.arrays import Array, Bools
 from medvid_core.data import Box
 from medvid_core.data.fan import parts_of, solid_part
 from medvid_core.errors import DataError
+from medvid_standard.formats.morphology import dilation, erosion, gradient, maximum
 
 UNSAFE = "names in it cannot be blacked out. To use it, check it yourself and save it as PNG."
 
@@ -64,7 +65,7 @@ class Marks:
         """Black out the marks in frames of the clip, uint8 [T,H,W,3], in place; return the frames."""
         height, width = images.shape[1:3]
         hidden = np.unpackbits(np.frombuffer(zlib.decompress(self.packed), np.uint8), count=height * width)
-        images[:, hidden.reshape(height, width) > 0] = 0
+        images *= np.stack([1 - hidden.reshape(height, width)] * 3, axis=-1)
         return images
 
 
@@ -79,13 +80,13 @@ def find_marks(images: Array, regions: Sequence[Box] = (), strips: Sequence[Box]
     Raises:
         DataError: there are marks, but neither movement nor regions to tell them from tissue.
     """
-    grey = np.maximum(np.maximum(images[..., 0], images[..., 1]), images[..., 2])  # blue letters are as bright as white
+    grey = np.stack([_brightest_channel(image) for image in images])  # blue letters are as bright as white
     size, brightest, darkest = grey.shape[1:], grey.max(0), grey.min(0)
-    contrast = ndimage.morphological_gradient(darkest, size=3 if max(size) < 1000 else 5)
+    contrast = gradient(darkest, size=3 if max(size) < 1000 else 5)
     still = brightest - darkest <= np.maximum(_STILL, contrast // _FLICKER)
     declared = _inside(regions, size) if regions else np.ones(size, bool)
     marks = still & (contrast > _SHARP) & (darkest > _SHARP)
-    marks &= ndimage.maximum_filter(marks & _upright(darkest), 9)  # with the rest of each letter
+    marks &= maximum(marks & _upright(darkest), 9)  # with the rest of each letter
     sector, moves = _sector(grey, declared)
     sector |= _inside(strips, size)
     lines = _lines(still & (darkest > 2 * _BRIGHT))
@@ -103,16 +104,23 @@ def find_marks(images: Array, regions: Sequence[Box] = (), strips: Sequence[Box]
     )
 
 
+def _brightest_channel(image: Array) -> Array:
+    """Return the largest of each pixel's values, [H,W]. NumPy compares whole rows much faster than every third byte."""
+    row = image.reshape(-1)
+    found: Array = np.maximum(np.maximum(row[:-2], row[1:-1]), row[2:])[::3].reshape(image.shape[:2])
+    return found
+
+
 def _upright(picture: Array) -> Bools:
     """Return the upright strokes of a picture, as of letters. Echoes are wider than deep: skin and fascia have none."""
-    down, across = (ndimage.morphological_gradient(picture, size=size) for size in ((3, 1), (1, 3)))
+    down, across = (gradient(picture, size=size) for size in ((3, 1), (1, 3)))
     found: Bools = (across > _SHARP // 2) & (ndimage.uniform_filter(across - _UPRIGHT * down, 7) > 0)
     return found
 
 
 def _blocks(marks: Bools, kept: Bools) -> Bools:
     """Return blocks around marks, except where kept: black letters would be readable on a grey banner."""
-    found: Bools = ndimage.maximum_filter(marks & ~kept, 2 * max(4, round(_MARGIN * max(marks.shape))) + 1)
+    found: Bools = maximum(marks & ~kept, 2 * max(4, round(_MARGIN * max(marks.shape))) + 1)
     return found & ~kept
 
 
@@ -132,7 +140,7 @@ def _sector(grey: Array, regions: Bools) -> tuple[Bools, bool]:
     declared = regions[::step, ::step]  # not believed if much tissue lies beyond, as around a colour box
     if not any(_is_tissue(piece, brightest, _PANEL) for piece in _pieces(echoes & ~declared)):
         echoes &= declared
-    flicker = ndimage.morphological_gradient(cells.min(0), size=3) // _FLICKER
+    flicker = gradient(cells.min(0), size=3) // _FLICKER
     change = np.ptp(cells, axis=0)
     moving = _pieces(change > np.maximum(_STILL // 2, flicker))
     tissue = np.zeros(size, bool)
@@ -142,7 +150,7 @@ def _sector(grey: Array, regions: Bools) -> tuple[Bools, bool]:
     sector = ndimage.binary_dilation(tissue, np.ones((3, 3)), max(1, round(_TIP * max(size))), mask=thin)
     for piece in parts_of(tissue):
         sector |= _hull(piece)  # with its dark chambers and shadows
-    sector = ndimage.maximum_filter(sector, 3)
+    sector = maximum(sector, 3)
     found: Bools = sector.repeat(step, 0).repeat(step, 1)[: grey.shape[1], : grey.shape[2]]
     return found, bool(moving)
 
@@ -156,9 +164,9 @@ def _echoes(picture: Array, background: float) -> Bools:
     """Return what is brighter than the background, but neither thin or steep like a letter nor flat like a banner."""
     side = max(picture.shape)
     stroke, run = max(3, side // 100), (1, max(9, side // 25))
-    flat = ndimage.maximum_filter(ndimage.morphological_gradient(picture, size=run) <= 2, run)
-    steep = ndimage.morphological_gradient(picture, size=3) > 2 * _BRIGHT
-    found: Bools = ndimage.grey_opening((picture > background + _STILL) & ~flat & ~steep, stroke)
+    flat = maximum(gradient(picture, size=run) <= 2, run)
+    steep = gradient(picture, size=3) > 2 * _BRIGHT
+    found: Bools = dilation(erosion((picture > background + _STILL) & ~flat & ~steep, stroke), stroke)
     return found
 
 

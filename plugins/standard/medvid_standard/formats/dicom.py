@@ -159,7 +159,8 @@ def size(path: str) -> tuple[int, int]:
     Raises:
         DataError: if the file is missing or not an image.
     """
-    with _opened(path) as (dataset, _):
+    with _reading(path):
+        dataset, _ = _parsed(*_signature(path))
         return int(dataset.Rows), int(dataset.Columns)
 
 
@@ -228,7 +229,8 @@ def marks(paths: Sequence[str]) -> Marks | None:
 @functools.lru_cache(maxsize=65536)  # about a kilobyte each
 def _marks(*files: Signature) -> Marks | None:
     first = files[0][0]
-    with _opened(first) as (dataset, _):
+    with _reading(first):
+        dataset, _ = _parsed(*files[0])
         frames = _frames(dataset)
         if frames == len(files) == 1 and header.is_screenshot(dataset):
             raise DataError(f"The DICOM file is a screenshot: {UNSAFE}")
@@ -236,7 +238,8 @@ def _marks(*files: Signature) -> Marks | None:
             return None
         regions, strips = (header.region_boxes(dataset, kinds) for kinds in (header.SECTORS, header.STRIPS))
     images = [read_as_recorded(path, looked_at(frames), first) for path, _, _ in files]
-    return find_marks(np.concatenate([each for each in images if each.shape == images[0].shape]), regions, strips)
+    alike = [each for each in images if each.shape == images[0].shape]
+    return find_marks(np.concatenate(alike) if len(alike) > 1 else alike[0], regions, strips)
 
 
 def identifiers_in(path: str, name: str) -> list[str]:

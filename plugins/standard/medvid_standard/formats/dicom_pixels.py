@@ -166,7 +166,7 @@ def converter(dataset: Dataset, which: str, window: Window | None) -> Callable[[
     def convert(pixels: Array, frame: int) -> Array:
         if kind in _GREY:
             grey = _grey(pixels, dataset, frame, window, which)
-            return np.repeat((255 - grey if kind == "MONOCHROME1" else grey)[..., None], 3, axis=-1)
+            return np.stack([255 - grey if kind == "MONOCHROME1" else grey] * 3, axis=-1)
         if palette is not None:
             return _look_up(palette, dataset.RedPaletteColorLookupTableDescriptor[1], pixels)
         if kind not in _COLOUR or pixels.dtype != np.uint8:
@@ -217,7 +217,7 @@ def _entries(data: Any, count: int, dataset: Dataset) -> Array:
 
 def _look_up(table: Array, first: int, values: Array) -> Array:
     """Return the entry of each value; values outside the table get its first or last entry."""
-    return np.asarray(table[(values.astype(np.int64) - first).clip(0, len(table) - 1)])
+    return np.asarray(table.take(values.astype(np.int64) - first, axis=0, mode="clip"))
 
 
 def _grey(pixels: Array, dataset: Dataset, frame: int, window: Window | None, which: str) -> Array:

@@ -13,6 +13,7 @@ from medvid_core.arrays import Array
 from medvid_core.data import MOST_DEFLATED
 from medvid_core.errors import DataError
 from medvid_standard.formats.dicom_pixels import decode_with_any, decoders_for
+from medvid_standard.formats.ybr import to_rgb
 
 if TYPE_CHECKING:
     from pydicom.dataset import Dataset
@@ -22,6 +23,8 @@ DECODING_TAGS = ("ExtendedOffsetTable", "ExtendedOffsetTableLengths")
 
 _UNDEFINED = 0xFFFFFFFF
 _KEYWORDS = {0x0008: "FloatPixelData", 0x0009: "DoubleFloatPixelData", 0x0010: "PixelData"}
+_DEPTH = ("samples_per_pixel", "bits_allocated", "bits_stored", "pixel_representation")
+_YBR = ("YBR_FULL", "YBR_FULL_422")
 _IMAGE_STARTS = (b"\xff\xd8\xff", b"\xff\x4f\xff")  # JPEG and JPEG-LS; JPEG 2000
 
 
@@ -112,5 +115,8 @@ def _from_file(
         options = as_pixel_options(dataset, transfer_syntax_uid=syntax, pixel_keyword=_KEYWORDS[number])
         if not syntax.is_implicit_VR:
             options["pixel_vr"] = element[4:6].decode()
+        if usual := [options.get(name) for name in _DEPTH] == [3, 8, 8, 0]:
+            options["as_rgb"] = False
         frames = get_decoder(syntax).iter_array(file, indices=indices, decoding_plugin=decoding_plugin, **options)
-        yield from (pixels for pixels, _ in frames)
+        for pixels, found in frames:  # a JPEG stream may overrule the header
+            yield to_rgb(pixels) if usual and found["photometric_interpretation"] in _YBR else pixels

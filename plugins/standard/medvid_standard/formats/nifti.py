@@ -237,7 +237,7 @@ def _read(path: str, frames: Sequence[int], plane: int | None) -> Array:
             low, high = (high, low) if volume.slope < 0 else (low, high)
             grey = np.nan_to_num((grey.astype(np.float64) - low) / (high - low), posinf=0, neginf=0)
             grey = np.round(255 * grey).astype(np.uint8)
-    return np.repeat(grey[..., None], 3, axis=-1)
+    return np.stack([grey] * 3, axis=-1)
 
 
 def read_raw(path: str, frames: Sequence[int], cine: str = "") -> Array:
