@@ -250,6 +250,11 @@ def test_export_gives_a_row_or_the_refusal(benchmark_named, capsys):
     assert "sam2-video cannot be exported" in text
 
 
-def test_reading(benchmark_named, capsys):
-    benchmark_named("reading").main(["--frames", "24"])
-    assert "| H.264 in .ts |" in capsys.readouterr().out
+def test_reading(benchmark_named, tmp_path, capsys):
+    reading = benchmark_named("reading")
+    reading.write_inputs(tmp_path, 24, shrink=12)
+    rates = reading.decoding("medvid", tmp_path, 24, 1) | reading.loading(tmp_path, 1) | reading.windows(tmp_path)
+    reading.table("rates", {"now": rates}, {"rival": {name: 2 * rate for name, rate in rates.items()}})
+    text = capsys.readouterr().out
+    assert "| H.264 in .ts, random |" in text
+    assert text.count("| 0.50 |") == len(rates)
