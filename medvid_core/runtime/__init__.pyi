@@ -1,6 +1,7 @@
 """What other packages may import. Each name is loaded when it is first used."""
 
 from .devices import accelerator as accelerator
+from .devices import choose_backends as choose_backends
 from .devices import gathered as gathered
 from .devices import waiting_group as waiting_group
 from .environment import linux_kib as linux_kib

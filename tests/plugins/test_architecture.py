@@ -42,7 +42,7 @@ PUBLIC = (
 LIGHT = ("medvid_core.specs", "medvid_core.hookspecs", "medvid_standard.pretrained")
 """All that a plugin.py and its catalogue may import, besides the standard library."""
 
-AS_PLUGIN = ("plugin.py", "doctor_command.py")
+AS_PLUGIN = ("plugin.py", "doctor_command.py", "doctor_benchmark.py", "doctor_steps.py")
 """Files that only the core imports."""
 
 

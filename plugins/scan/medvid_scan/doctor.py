@@ -190,8 +190,7 @@ def _name(dtype: torch.dtype) -> str:
     return str(dtype).removeprefix("torch.")
 
 
-@functools.cache
-def _problem(case: Case, dtype: torch.dtype) -> Problem:
+def random_problem(case: Case, dtype: torch.dtype) -> Problem:
     """A random problem; tensors that a layer keeps in float32 are float32 here too."""
     g = torch.Generator().manual_seed(0)
     sequence = (case.batch, case.groups, case.channels, case.length)
@@ -223,7 +222,7 @@ def _problem(case: Case, dtype: torch.dtype) -> Problem:
     return Problem(inputs, order if case.order else None, grads[: 1 + case.through_last])
 
 
-def _scan(problem: Problem, softplus: bool, backend: str) -> dict[str, Tensor]:
+def solve(problem: Problem, softplus: bool, backend: str) -> dict[str, Tensor]:
     """Return y, the last state and the gradient of every input."""
     inputs = {name: x.detach().requires_grad_() for name, x in problem.inputs.items()}
     y, last = grouped_scan(**inputs, delta_softplus=softplus, order=problem.order, backend=backend)
@@ -245,13 +244,13 @@ def _gradients(inputs: Mapping[str, Tensor], grads: tuple[Tensor, ...]) -> dict[
 
 @functools.cache
 def _wanted(case: Case, dtype: torch.dtype) -> dict[str, Tensor]:
-    return _scan(_problem(case, dtype).to("cpu", torch.float64), case.softplus, "reference")
+    return solve(random_problem(case, dtype).to("cpu", torch.float64), case.softplus, "reference")
 
 
 @functools.cache
 def _conv_problem(case: Case, dtype: torch.dtype) -> Problem:
     """The convolution of u, with the orders and incoming gradients of the scan's problem."""
-    scan = _problem(case, dtype)
+    scan = random_problem(case, dtype)
     g = torch.Generator().manual_seed(1)
     weight = torch.randn(case.groups, case.channels, 4, generator=g)
     inputs = {"x": scan.inputs["u"][:, 0], "weight": weight, "bias": weight.mean(-1)}
@@ -277,14 +276,14 @@ def _agreement(backend: str, device: str, dtype: torch.dtype) -> Agreement:
     """Compare a backend with the definition on all cases."""
     found = []
     for case in _cases(backend):
-        got = _scan(_problem(case, dtype).to(device), case.softplus, backend)
-        found.append(_worst(got, _wanted(case, dtype), f"at length {case.length}"))
+        got = solve(random_problem(case, dtype).to(device), case.softplus, backend)
+        found.append(worst_error(got, _wanted(case, dtype), f"at length {case.length}"))
         if backend in conv.MODULES:
             got = _convolve(_conv_problem(case, dtype).to(device), backend)
-            found.append(_worst(got, _conv_wanted(case, dtype), f"of the convolution at length {case.length}"))
+            found.append(worst_error(got, _conv_wanted(case, dtype), f"of the convolution at length {case.length}"))
     if backend == "cpu" and dtype == torch.float32:  # the only type that our kernel computes in
         wanted = _depthwise(torch.float64)
-        found.append(_worst(_depthwise(torch.float32), wanted, "of the depth-wise convolution"))
+        found.append(worst_error(_depthwise(torch.float32), wanted, "of the depth-wise convolution"))
     error, where = max(found)
     return Agreement(error, LIMITS[dtype], where)
 
@@ -302,7 +301,7 @@ def _simulated(backend: str) -> bool:
     return backend == "triton" and interpreted()
 
 
-def _worst(found: Mapping[str, Tensor], wanted: Mapping[str, Tensor], when: str) -> tuple[float, str]:
+def worst_error(found: Mapping[str, Tensor], wanted: Mapping[str, Tensor], when: str) -> tuple[float, str]:
     """Return the largest error, relative to the largest expected value, and where it occurred."""
     errors = []
     for name, want in wanted.items():
@@ -317,7 +316,7 @@ def _worst(found: Mapping[str, Tensor], wanted: Mapping[str, Tensor], when: str)
 
 def _speed(backend: str, device: str) -> float:
     """Return the speed as a multiple of backend ``torch``'s; both are timed in turn, the best time of each counts."""
-    problem = _problem(SPEED, torch.float32).to(device)
+    problem = random_problem(SPEED, torch.float32).to(device)
     best = {"torch": math.inf, backend: math.inf}
     started = time.perf_counter()
     for _ in range(5):
@@ -329,12 +328,13 @@ def _speed(backend: str, device: str) -> float:
 
 
 def _seconds(problem: Problem, backend: str, device: str) -> float:
-    started = _now(device)
-    _scan(problem, SPEED.softplus, backend)
-    return _now(device) - started
+    started = now(device)
+    solve(problem, SPEED.softplus, backend)
+    return now(device) - started
 
 
-def _now(device: str) -> float:
+def now(device: str) -> float:
+    """Return the time in seconds, once the device has finished its work."""
     if device != "cpu":
         torch.accelerator.synchronize(device)
     return time.perf_counter()

@@ -1,7 +1,7 @@
 """Check the scan backends of this machine: which are here, whether they compute what they should, and how fast.
 
-Every backend present is compared with the definition in float64, forward and backward. Ends with exit code 1 if one
-disagrees or fails.
+Every backend present is compared with the definition in float64, forward and backward. With --benchmark, the scan and a
+training step of each system are measured too. Ends with exit code 1 if anything disagrees or fails.
 """
 
 from __future__ import annotations
@@ -11,26 +11,56 @@ import json
 import math
 import shlex
 import sys
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from medvid_scan.doctor import Check
+    from medvid_scan.doctor_benchmark import Benchmark
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of ``doctor``."""
+    from medvid_core import add_device
+
     parser.add_argument("--json", action="store_true", help="as JSON")
+    parser.add_argument("--benchmark", action="store_true", help="also measure the scan and a step of each system")
+    parser.add_argument("--models", nargs="+", default=[], metavar="NAME", help="measure these instead of the systems")
+    parser.add_argument("--preset", choices=("tiny", "small", "full"), help="default: full on a GPU, small on a CPU")
+    parser.add_argument("--out", type=Path, metavar="FILE", help="the page to write; default: medvid-benchmark.md")
+    add_device(parser)
 
 
 def run(arguments: argparse.Namespace) -> None:
     """Run ``doctor``."""
+    benchmark = _benchmark(arguments)
     found = describe(_check_all())
+    if not arguments.json:
+        show(found)
+    if benchmark is not None:
+        benchmark.run(found)
+        found |= {"ok": found["ok"] and benchmark.ok, "benchmark": benchmark.describe()}
+        if not arguments.json:
+            print(f"\n{benchmark.page(found)}")
+        print(f"wrote {benchmark.out}; it names no host, user or path, so you can send it in", file=sys.stderr)
     if arguments.json:
         print(json.dumps(found, indent=2))
-    else:
-        show(found)
     if not found["ok"]:
         sys.exit(1)
+
+
+def _benchmark(arguments: argparse.Namespace) -> Benchmark | None:
+    """Return the benchmark that the options ask for; they are checked before anything is measured."""
+    from medvid_core import ConfigError
+
+    given = {name: getattr(arguments, name, None) for name in ("models", "preset", "out", "medvid_device")}
+    if getattr(arguments, "benchmark", False):
+        from medvid_scan.doctor_benchmark import Benchmark
+
+        return Benchmark(arguments.models, arguments.preset, arguments.out)
+    if unused := [name.removeprefix("medvid_") for name, value in given.items() if value]:
+        raise ConfigError(f"Add --benchmark, or leave out --{unused[0]}: the checks cover every device, and no model.")
+    return None
 
 
 def _check_all() -> list[Check]:
