@@ -52,6 +52,8 @@ class Augmentation:
 def read_case_masks(case: Case, indices: Sequence[int], size: tuple[int, int]) -> tuple[Array, Bools]:
     """Return masks uint8 [T,H,W] (255 where nothing is annotated) and which frames are annotated [T]."""
     labelled = np.array([case.is_labelled(frame) for frame in indices], dtype=bool)
+    if len(indices) and labelled.all():
+        return read_masks(case.streams["mask"], list(indices), size), labelled
     masks = np.full((len(indices), *size), UNLABELLED, dtype=np.uint8)
     if labelled.any():
         frames = [frame for frame, known in zip(indices, labelled, strict=True) if known]

@@ -21,6 +21,7 @@ from medvid_core.data.cases import UNLABELLED, Array, Case, Reader, Source
 from medvid_core.data.readers import frames as frame_files
 from medvid_core.data.readers import masks
 from medvid_core.data.readers.formats import format_named, format_spec, in_turn
+from medvid_core.data.readers.info import stacked
 from medvid_core.errors import DataError
 from medvid_core.specs import resolve
 
@@ -118,14 +119,14 @@ def read_masks(source: Source, frames: Sequence[int], size: tuple[int, int] | No
     if source.reader == "frames":
         _check_range(source, frames)
         size = size or image_size(source)
-    out = []
-    for frame, name, raw in _raw_masks(source, frames):
+
+    def classes(frame: int, name: str, raw: Array | None) -> Array:
         if raw is None:
-            out.append(np.full(size or (0, 0), UNLABELLED, np.uint8))
-            continue
-        classes = masks.to_classes(raw, source, name)
-        out.append(masks.fit(classes, size, source, name, frame))
-    return np.stack(out) if out else np.empty((0, *(size or (0, 0))), np.uint8)
+            return np.full(size or (0, 0), UNLABELLED, np.uint8)
+        return masks.fit(masks.to_classes(raw, source, name), size, source, name, frame)
+
+    found = stacked((([place], classes(*each)) for place, each in enumerate(_raw_masks(source, frames))), len(frames))
+    return found if len(frames) else np.empty((0, *(size or (0, 0))), np.uint8)
 
 
 def _raw_masks(source: Source, frames: Sequence[int]) -> Iterator[tuple[int, str, Array | None]]:

@@ -53,6 +53,7 @@ _NO_ZEROS = {"h264": 2048, "hevc": 2048, "vp8": 2048, "vp9": 2048}
 _NO_ZEROS_IN_STREAMS = dict.fromkeys(("h264", "hevc", "mpeg4", *_ON_DISCS), 128)  # they would look like a start code
 _LARGE = 2**24  # pixels: decoding several such frames at once takes gigabytes
 _PROGRESSIVE = 1  # AV_FIELD_PROGRESSIVE
+_FIELD_RATE = 45  # cameras record 50 or 60 fields a second
 _COMPARED = 8  # packets that must agree with the index
 _PLACEHOLDER = 8
 """MPEG-4 packets of up to this many bytes may stand for a dropped frame, and show no picture."""
@@ -445,8 +446,9 @@ def _usable(stamps: Sequence[int]) -> Sequence[int]:
 
 def _holds_fields(stream: VideoStream, file: Signature) -> bool:
     """Whether each packet is one of the two fields of a frame, as in copies of H.264 from interlaced camcorders."""
-    context = stream.codec_context
-    return context.name == "h264" and context.field_order != _PROGRESSIVE and _two_make_one(*file)
+    context, counted = stream.codec_context, stream.container.format.name.startswith("mov,mp4")
+    too_slow = counted and 0 < (stream.average_rate or 0) < _FIELD_RATE  # the label alone may be wrong
+    return context.name == "h264" and not (too_slow and context.field_order == _PROGRESSIVE) and _two_make_one(*file)
 
 
 @functools.lru_cache(maxsize=4096)

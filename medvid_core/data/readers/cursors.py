@@ -2,7 +2,7 @@
 
 A `Cursor` is an open decoder that only moves forward. Each thread keeps a few: consecutive windows continue where the
 last one ended, also if a video and its mask video alternate, rather than decode again from a keyframe, which may be the
-first frame of the file.
+first frame of the file. No two threads use a cursor at once, so any number of them may read.
 """
 
 from __future__ import annotations
