@@ -28,7 +28,7 @@ MOVED: dict[str, dict[str, str]] = {
             "masks_key=Content.key_of remember=Content.remember"
         ),
         "data.folds": "data.folds data._released read_folds=Folds.read",
-        "data.identity": "runs._released data.identity fingerprint=video_fingerprint",
+        "data.identity": "runs._released data.identity data.memory fingerprint=video_fingerprint",
         "data.loader": "data.training_clips data.batches",
         "data.splits": "runs.stored STRADDLING=StoredRun.STRADDLING UNTESTED=StoredRun.UNTESTED",
         "data.strata": "data._released",

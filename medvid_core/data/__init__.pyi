@@ -28,7 +28,6 @@ from .hashes import hash_of as hash_of
 from .hashes import plain as plain
 from .identity import MOST_SPELLINGS as MOST_SPELLINGS
 from .identity import PATIENT_COLUMNS as PATIENT_COLUMNS
-from .identity import Memory as Memory
 from .identity import identify as identify
 from .identity import patient_notes as patient_notes
 from .identity import video_fingerprint as video_fingerprint
@@ -44,6 +43,7 @@ from .loader import ClipPlan as ClipPlan
 from .loader import Decoded as Decoded
 from .loader import FrameCache as FrameCache
 from .loader import read_case_masks as read_case_masks
+from .memory import Memory as Memory
 from .notes import Remark as Remark
 from .notes import case_notes as case_notes
 from .preparation import PreparedCases as PreparedCases

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from medvid_core.config.composition import Composed
 from medvid_core.config.parsing import parse_overrides, read_config_file
 from medvid_core.data.cases import Case, Index
-from medvid_core.data.identity import Memory
 from medvid_core.data.index import look_at
+from medvid_core.data.memory import Memory
 from medvid_core.data.splits import PARTS, fixes_parts, split_cases
 from medvid_core.errors import ConfigError, DataError, did_you_mean, few
 from medvid_core.inference.loading import Loaded, parts_of

@@ -10,7 +10,8 @@ from torch import nn
 
 from medvid_core.data.cases import Case, known_each
 from medvid_core.data.folds import Folds
-from medvid_core.data.identity import Memory, patient_notes
+from medvid_core.data.identity import patient_notes
+from medvid_core.data.memory import Memory
 from medvid_core.data.readers.formats import format_notes
 from medvid_core.data.sampling import RankBatches, steps_per_epoch
 from medvid_core.data.splits import straddles

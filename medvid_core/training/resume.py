@@ -10,8 +10,8 @@ from pathlib import Path
 
 from medvid_core.data.cases import Array, Case, Index, Source
 from medvid_core.data.fingerprints import fingerprint
-from medvid_core.data.identity import SYNTHETIC, Memory
 from medvid_core.data.index import Data
+from medvid_core.data.memory import SYNTHETIC, Memory
 from medvid_core.data.pseudonyms import key_fingerprint
 from medvid_core.data.sampling import ClipItem
 from medvid_core.data.sharing import collector_paused

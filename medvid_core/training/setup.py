@@ -17,9 +17,9 @@ from medvid_core.config.settings import RunConfig
 from medvid_core.data.cases import Case
 from medvid_core.data.fan import check_fans
 from medvid_core.data.fingerprints import fingerprint, recordings
-from medvid_core.data.identity import Memory
 from medvid_core.data.index import Data, index_data, open_data, require_same_data
 from medvid_core.data.loader import ClipPlan
+from medvid_core.data.memory import Memory
 from medvid_core.data.preparation import prepare_index
 from medvid_core.data.pseudonyms import key_fingerprint
 from medvid_core.data.sampling import ClipItem

@@ -15,7 +15,8 @@ from PIL import Image
 from medvid_core import DataError, open_dataset
 from medvid_core.config.settings import SplitConfig
 from medvid_core.data.cases import Case, Index, Source
-from medvid_core.data.identity import Memory, identify, video_fingerprint
+from medvid_core.data.identity import identify, video_fingerprint
+from medvid_core.data.memory import Memory
 from medvid_core.data.splits import split_cases
 
 

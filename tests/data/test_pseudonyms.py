@@ -11,7 +11,7 @@ import pytest
 
 from medvid_core.data import pseudonyms
 from medvid_core.data.cases import Case, Source
-from medvid_core.data.identity import Memory
+from medvid_core.data.memory import Memory
 from medvid_core.data.pseudonyms import key_file, key_fingerprint, pseudonym
 from medvid_core.errors import ConfigError
 
