@@ -1,11 +1,13 @@
 """A real run over many synthetic index rows: time to the first step, memory, order; and what a clip costs to read.
 
-Run from the repository: ``python benchmarks/large_data.py > benchmarks/results/large_data.md``.
+Run from the repository: ``python benchmarks/large_data.py --before CHECKOUT --inputs FOLDER``. It prints the tables of
+``benchmarks/results/large_data.md``. Inputs that the folder lacks are made first.
 """
 
 from __future__ import annotations
 
 import argparse
+import contextlib
 import datetime
 import gzip
 import hashlib
@@ -14,10 +16,12 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from unittest import mock
 
+import av
+import checkouts
 import numpy as np
 import psutil
 import torch
@@ -33,8 +37,8 @@ from medvid_standard.shards import layout, reader
 from medvid_standard.tools.pack.pack import pack
 
 RANKS, BATCH = 64, 512
-MODELS = {"cnn": "numbers", "unet": "masks"}
 WORDS = ("preset=tiny", "train.workers=1", "train.epochs=2")
+AIM_ROWS, AIM_S, AIM_MIB = 1_000_000, 60, 200
 SMALL = ("dataset.cases=8", "dataset.frames=6", "dataset.size=[48,48]")
 
 
@@ -56,6 +60,29 @@ def synthetic(folder: Path, rows: int) -> None:
     (folder / layout.HEAD).write_text(json.dumps({**head, "index": layout.digest(content)}), "utf-8")
 
 
+def manifest(folder: Path, files: int) -> None:
+    """Write videos of eight frames of noise, and a table of them."""
+    rng, lines = np.random.default_rng(0), ["file,group_id,label"]
+    folder.mkdir()
+    for number in range(files):
+        with av.open(str(folder / f"{number}.mp4"), "w") as video:
+            stream = video.add_stream("mpeg4", 25, width=32, height=32)
+            for picture in rng.integers(0, 256, (8, 32, 32, 3), np.uint8):
+                video.mux(stream.encode(av.VideoFrame.from_ndarray(picture)))
+            video.mux(stream.encode())
+        lines.append(f"{number}.mp4,patient-{number // 2},{'ab'[number % 2]}")
+    (folder / "manifest.csv").write_text("\n".join(lines), "utf-8")
+
+
+def made(inputs: Path, make: Callable[[Path, int], None], count: int) -> Path:
+    """Return a folder of inputs, which is made unless it exists."""
+    if not (folder := inputs / f"{make.__name__}-{count}").exists():
+        with tempfile.TemporaryDirectory(dir=inputs) as unfinished:
+            make(Path(unfinished, "data"), count)
+            Path(unfinished, "data").rename(folder)
+    return folder
+
+
 def steps_of(run: Path) -> int:
     log = run / "metrics.jsonl"
     return log.read_bytes().count(b"\n") if log.exists() else 0
@@ -69,21 +96,61 @@ def peak_mib(process: psutil.Process) -> float:
     return int(status.read_text().partition("VmHWM:")[2].split()[0]) / 1024
 
 
-def first_step(run: Path, *words: str) -> list[str]:
-    """Start a command, and stop it after a step; return seconds, CPU seconds and MiB of it and of its worker."""
-    before, began = steps_of(run), time.perf_counter()
+def first_step(checkout: Path, run: Path, *words: str) -> list[float]:
+    """Start a command, and kill it after a step; return seconds, CPU seconds, and peak MiB of it and of its worker."""
+    (run / "metrics.jsonl").unlink(missing_ok=True)
+    command, began = [sys.executable, "-m", "medvid_core", *words], time.perf_counter()
     with tempfile.TemporaryFile() as said:
-        process = psutil.Popen([sys.executable, "-m", "medvid_core", *words], stderr=said, stdout=subprocess.DEVNULL)
-        while steps_of(run) <= before:
+        environment = checkouts.environment(checkout)
+        process = psutil.Popen(command, stderr=said, stdout=subprocess.DEVNULL, env=environment, cwd=run.parent)
+        while not steps_of(run):
             if process.poll() is not None:
                 said.seek(0)
                 raise RuntimeError(said.read().decode())
             time.sleep(0.05)
-        seconds, both = time.perf_counter() - began, [process, max(process.children(), key=peak_mib)]
-        found = [seconds, *(sum(each.cpu_times()[:2]) for each in both), *map(peak_mib, both)]
-        process.terminate()
+        seconds, children = time.perf_counter() - began, process.children()
+        found = [seconds, sum(process.cpu_times()[:2]), peak_mib(process), max(map(peak_mib, children))]
+        process.kill()
         process.wait()
-    return [f"{value:.0f}" for value in found]
+        for child in children:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                child.kill()
+    return found
+
+
+def starts(options: argparse.Namespace, inputs: Path, runs: Path) -> None:
+    """Print what it takes to reach the first step on shards, and whether the aims are met."""
+    rows, now, middle = [], {}, options.rows[len(options.rows) // 2]
+    for count in options.rows:
+        data, found = made(inputs, synthetic, count), {}
+        for side, checkout in checkouts.sides(options.before if count < AIM_ROWS else None).items():
+            run = runs / f"{side}-{count}"
+            found[side] = first_step(checkout, run, "--model", options.model, f"--data={data}", f"--out={run}", *WORDS)
+        now[count] = found["now"]
+        if count == middle:
+            found["now, resumed"] = first_step(checkouts.HERE, run, "train", "--resume", str(run))
+        rows += [[f"{count:,}, {side}", *(f"{figure:.0f}" for figure in figures)] for side, figures in found.items()]
+        if "before" in found:
+            rows.append(
+                [f"{count:,}, now / before", *(f"{each:.2f}" for each in np.divide(now[count], found["before"]))]
+            )
+    print(f"### To the first step\n\n`medvid-run --model {options.model} --data SHARDS {' '.join(WORDS)}`\n")
+    print(table(["rows", "seconds", "CPU seconds", "peak MiB", "peak MiB of the worker"], rows))
+    if AIM_ROWS in now:
+        seconds, added = now[AIM_ROWS][0], max(0.0, now[AIM_ROWS][3] - now[min(now)][3])
+        print(f"\n- {AIM_ROWS:,} rows start in {AIM_S} s: {'met' if seconds <= AIM_S else 'missed'} ({seconds:.0f} s)")
+        print(f"- they add under {AIM_MIB} MiB a worker: {'met' if added < AIM_MIB else 'missed'} ({added:.0f} MiB)")
+    files = [data / layout.INDEX, run / "identities.json", run / "splits.json", run / "run.json"]
+    print(f"\n### Files for {count:,} rows\n")
+    print(table(["file", "MB"], [[f"`{file.name}`", f"{file.stat().st_size / 1e6:.2f}"] for file in files]))
+
+
+def listing_costs(folder: Path) -> list[str]:
+    """Return the number of files of a manifest, the time that opening it takes for each, and for a million."""
+    began = time.perf_counter()
+    files = len(medvid_core.open_dataset(folder).cases)
+    each_s = (time.perf_counter() - began) / files
+    return [f"{files:,}", f"{each_s * 1000:.1f}", f"{each_s * AIM_ROWS / 60:.0f}"]
 
 
 def order(items: int) -> list[str]:
@@ -131,29 +198,26 @@ def clip_costs(folder: Path, side: int) -> list[str]:
 
 def main(words: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rows", type=int, nargs="+", default=[1000, 10_000, 100_000])
-    parser.add_argument("--models", nargs="+", default=list(MODELS), choices=list(MODELS))
+    checkouts.add_option(parser)
+    parser.add_argument("--inputs", type=Path, metavar="FOLDER", help="where inputs are kept for the next run")
+    parser.add_argument("--rows", type=int, nargs="+", default=[1000, 100_000, AIM_ROWS], help="rising")
+    parser.add_argument("--files", type=int, default=2000, help="of the manifest")
+    parser.add_argument("--model", default="cnn", choices=["cnn", "unet"], help="unet learns the masks")
     parser.add_argument("--sides", type=int, nargs="+", default=[112, 256, 512])
     options = parser.parse_args(words)
-    print(f"# Large data\n\n{machine(torch.device('cpu'))} {datetime.date.today()}.\n")
-    print(f"## To the first step\n\n`medvid-run --model MODEL --data SHARDS {' '.join(WORDS)}`, stopped and resumed.\n")
+    print(f"{machine(torch.device('cpu'))} {datetime.date.today()}.\n")
     with tempfile.TemporaryDirectory() as temporary:
-        folder, rows = Path(temporary), []
-        for count in options.rows:
-            synthetic(data := folder / f"data-{count}", count)
-            for model in options.models:
-                run, name = folder / f"{model}-{count}", f"{count}, {MODELS[model]}"
-                rows.append([name, *first_step(run, "--model", model, "--data", str(data), "--out", str(run), *WORDS)])
-                rows.append([f"{name}, resumed", *first_step(run, "train", "--resume", str(run))])
-        print(table(["rows, target", "seconds", "CPU seconds", "of the worker", "peak MiB", "of the worker"], rows))
-        files = [data / layout.INDEX, run / "identities.json", run / "splits.json", run / "run.json"]
-        print(f"\n## Files for {count} rows\n")
-        print(table(["file", "MB"], [[f"`{file.name}`", f"{file.stat().st_size / 1e6:.2f}"] for file in files]))
-        lines = order(len(json.loads((run / "splits.json").read_text("utf-8"))["train"]))
-        print("\n## Order\n", *lines, sep="\n")
-        print("\n## Loading a clip\n\n16 frames of the echo phantom with masks, at 224 × 224, lightly augmented.\n")
+        folder = Path(temporary)
+        (inputs := (options.inputs or folder).resolve()).mkdir(parents=True, exist_ok=True)
+        starts(options, inputs, folder)
+        lines = order(min(65_000, options.rows[-1]))
+        print("\n### Order\n", *lines, sep="\n")
+        print("\n### Loading a clip\n\n16 frames of the echo phantom with masks, at 224 × 224, lightly augmented.\n")
         head = ["stored pixels", "kB a frame", "requests", "kB fetched", "CPU ms", "MB of tensors"]
         print(table(head, [clip_costs(folder / str(side), side) for side in options.sides]))
+        print("\n### Opening a manifest\n")
+        head = ["files", "ms a file", "minutes for a million, extrapolated"]
+        print(table(head, [listing_costs(made(inputs, manifest, options.files))]))
     return int(any("**NO**" in line for line in lines))
 
 
