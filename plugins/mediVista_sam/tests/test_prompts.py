@@ -11,6 +11,7 @@ from medvid_core.specs import OutputSpec
 from medvid_medivista_sam.config import MediViSTAConfig
 from medvid_medivista_sam.network import build
 from medvid_medivista_sam.network.attention import Clip
+from medvid_medivista_sam.network.decoder import MaskDecoder
 from medvid_medivista_sam.network.prompting import (
     CERTAIN,
     carried_order,
@@ -297,3 +298,13 @@ def test_prompts_can_be_learnt():
     found = logits(model, video, *prompts)[:, :, 0] > 0
     overlap = 2 * (found & (mask == 1)).sum() / (found.sum() + (mask == 1).sum())
     assert overlap > 0.9
+
+
+@pytest.mark.parametrize("given", [True, False])
+def test_tokens_that_are_not_given_are_as_none(given):
+    torch.manual_seed(0)
+    decoder = MaskDecoder(2, 32, 16, torch.nn.Identity(), 32, heads=2)
+    image, places, dense = torch.randn(3, 1, 32, 3, 4)
+    sparse = torch.randn(1, 2, 32)
+    expected = decoder(image, places, sparse if given else sparse[:, :0], dense)
+    torch.testing.assert_close(decoder(image, places, sparse, dense, given=torch.tensor(given)), expected)

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from medvid_cnn_mamba.config import CNNTCNConfig, VideoNetConfig
 from medvid_cnn_mamba.network.encoder import FrameEncoder, MotionBranch, average_pooled
 from medvid_core.errors import ConfigError, DataError
+from medvid_core.runtime import on_host
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 from medvid_standard.layers import Heads, LinearProbe, Pool, PoolState, Refinement, State
@@ -181,7 +182,7 @@ class Frames(nn.Module):
             DataError: a clip has no times at all.
         """
         looked_at = not times.is_meta and not torch.compiler.is_compiling()
-        if looked_at and times.isnan().all(1).any():
+        if looked_at and on_host(times).isnan().all(1).any():
             raise DataError(
                 "model.time_gaps=true needs the times of frames, but a video has neither time stamps nor a frame "
                 "rate. Train with model.time_gaps=false, or give the frame rate (column fps of a table of videos)."

@@ -7,7 +7,7 @@ from typing import NamedTuple, cast
 
 import torch
 import torch.nn.functional as F
-from timm.models.vision_transformer_sam import Attention, get_rel_pos, window_partition, window_unpartition
+from timm.models.vision_transformer_sam import Attention, window_partition, window_unpartition
 from torch import Tensor, nn
 
 Change = Callable[[Tensor], tuple[Tensor, Tensor]]
@@ -206,14 +206,22 @@ class FrameAttention(Attention):  # type: ignore[misc]  # timm is not annotated 
         if not self.use_rel_pos:
             return torch.unflatten(joined(F.scaled_dot_product_attention(q, k, v)), 1, (height, width))
         places = torch.unflatten(q, 2, (height, width))
-        rows = torch.einsum("mnhwc,hrc->mnhwr", places, get_rel_pos(height, height, self.rel_pos_h))
-        columns = torch.einsum("mnhwc,wsc->mnhws", places, get_rel_pos(width, width, self.rel_pos_w))
+        rows = torch.einsum("mnhwc,hrc->mnhwr", places, self._by_distance(height, self.rel_pos_h))
+        columns = torch.einsum("mnhwc,wsc->mnhws", places, self._by_distance(width, self.rel_pos_w))
         codes = self._codes(height, width, k).expand(*k.shape[:2], -1, -1)
         q = torch.cat([q * self.scale, rows.flatten(2, 3), columns.flatten(2, 3)], -1)
         k = torch.cat([k, codes], -1)
         # the fused kernels need values as wide as keys
         y = F.scaled_dot_product_attention(q, k, F.pad(v, (0, height + width)), scale=1.0)[..., : v.shape[-1]]
         return torch.unflatten(joined(y), 1, (height, width))
+
+    @staticmethod
+    def _by_distance(size: int, table: Tensor) -> Tensor:
+        """Rows of a table [L,C] for each pair of places, [size,size,C]. timm's version indexes from the host."""
+        if len(table) != 2 * size - 1:
+            table = F.interpolate(table.T[None], size=2 * size - 1, mode="linear")[0].T
+        places = torch.arange(size, device=table.device)
+        return table[places[:, None] - places + size - 1]
 
     @staticmethod
     def _codes(height: int, width: int, like: Tensor) -> Tensor:

@@ -26,10 +26,10 @@ class TokenAttention(nn.Module):
         self.q_proj, self.k_proj, self.v_proj = (nn.Linear(dim, dim // reduction) for _ in range(3))
         self.out_proj = nn.Linear(dim // reduction, dim)
 
-    def forward(self, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
-        """[M,N,D], [M,L,D] and [M,L,D] -> [M,N,D]."""
+    def forward(self, q: Tensor, k: Tensor, v: Tensor, present: Tensor | None = None) -> Tensor:
+        """[M,N,D], [M,L,D] and [M,L,D] -> [M,N,D]; only the keys that are `present` [1,L] count."""
         q, k, v = (by_head(part, self.heads) for part in (self.q_proj(q), self.k_proj(k), self.v_proj(v)))
-        return cast(Tensor, self.out_proj(joined(F.scaled_dot_product_attention(q, k, v))))
+        return cast(Tensor, self.out_proj(joined(F.scaled_dot_product_attention(q, k, v, present))))
 
 
 class FeedForward(nn.Module):
@@ -60,18 +60,20 @@ class TwoWayLayer(nn.Module):
         self.norm4 = nn.LayerNorm(dim)
         self.cross_attn_image_to_token = TokenAttention(dim, heads, reduction=2)
 
-    def forward(self, tokens: Tensor, image: Tensor, token_places: Tensor, places: Tensor) -> tuple[Tensor, Tensor]:
+    def forward(
+        self, tokens: Tensor, image: Tensor, token_places: Tensor, places: Tensor, present: Tensor | None = None
+    ) -> tuple[Tensor, Tensor]:
         """[M,N,D] and [M,L,D], with the positions of both -> both."""
         if self.first:  # the tokens are their own positions
-            tokens = self.self_attn(tokens, tokens, tokens)
+            tokens = self.self_attn(tokens, tokens, tokens, present)
         else:
             placed = tokens + token_places
-            tokens = tokens + self.self_attn(placed, placed, tokens)
+            tokens = tokens + self.self_attn(placed, placed, tokens, present)
         tokens = self.norm1(tokens)
         tokens = self.norm2(tokens + self.cross_attn_token_to_image(tokens + token_places, image + places, image))
         tokens = self.norm3(tokens + self.mlp(tokens))
-        image = self.norm4(image + self.cross_attn_image_to_token(image + places, tokens + token_places, tokens))
-        return tokens, image
+        told = self.cross_attn_image_to_token(image + places, tokens + token_places, tokens, present)
+        return tokens, self.norm4(image + told)
 
 
 class TwoWayTransformer(nn.Module):
@@ -83,11 +85,13 @@ class TwoWayTransformer(nn.Module):
         self.final_attn_token_to_image = TokenAttention(dim, heads, reduction=2)
         self.norm_final_attn = nn.LayerNorm(dim)
 
-    def forward(self, tokens: Tensor, image: Tensor, places: Tensor) -> tuple[Tensor, Tensor]:
+    def forward(
+        self, tokens: Tensor, image: Tensor, places: Tensor, present: Tensor | None = None
+    ) -> tuple[Tensor, Tensor]:
         """Tokens [M,N,D], image and its positions [M or 1,L,D] -> tokens and image."""
         y = tokens
         for layer in self.layers:
-            y, image = layer(y, image, tokens, places)
+            y, image = layer(y, image, tokens, places, present)
         return self.norm_final_attn(y + self.final_attn_token_to_image(y + tokens, image + places, image)), image
 
 
@@ -118,7 +122,9 @@ class MaskDecoder(nn.Module):
         self.output_upscaling = None if isinstance(up, UpPath) else up
         self.output_hypernetworks_mlps = nn.ModuleList(MLP(dim, dim, channels, 3) for _ in range(masks))
 
-    def attend(self, image: Tensor, places: Tensor, sparse: Tensor, dense: Tensor) -> tuple[Tensor, Tensor]:
+    def attend(
+        self, image: Tensor, places: Tensor, sparse: Tensor, dense: Tensor, given: Tensor | None = None
+    ) -> tuple[Tensor, Tensor]:
         """Run the transformer.
 
         Args:
@@ -126,6 +132,7 @@ class MaskDecoder(nn.Module):
             places: positions of its cells [1,D,h,w].
             sparse: tokens of a prompt [M or 1,n,D].
             dense: map of a prompt [M or 1,D,h,w].
+            given: bool []; if false, the result is as without `sparse`. The host need not know which it is.
 
         Returns:
             Tokens [M,1+K+n,D], the first of which is unused here; and the embedding [M,D,h,w].
@@ -134,7 +141,10 @@ class MaskDecoder(nn.Module):
         own = torch.cat([self.iou_token.weight, self.mask_tokens.weight]).to(sparse.dtype)
         tokens = torch.cat([own.expand(frames, -1, -1), sparse.expand(frames, -1, -1)], 1)
         flat = (image + dense).flatten(2).transpose(1, 2)
-        tokens, flat = self.transformer(tokens, flat, places.flatten(2).transpose(1, 2))
+        present = (
+            None if given is None else (torch.arange(tokens.shape[1], device=given.device) < len(own))[None] | given
+        )
+        tokens, flat = self.transformer(tokens, flat, places.flatten(2).transpose(1, 2), present)
         return tokens, torch.unflatten(flat.transpose(1, 2), 2, grid)
 
     def forward(
@@ -145,9 +155,10 @@ class MaskDecoder(nn.Module):
         dense: Tensor,
         skips: Skips | None = None,
         checkpointing: bool = False,
+        given: Tensor | None = None,
     ) -> Tensor:
         """Logits [M,K,H,W] of the image and prompt of `attend`; `skips` are for `UpPath`."""
-        tokens, image = self.attend(image, places, sparse, dense)
+        tokens, image = self.attend(image, places, sparse, dense, given)
         if self.up_path is not None:
             features = self.up_path(image, skips, checkpointing)
         else:

@@ -10,6 +10,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
+from medvid_core.runtime import send
 from medvid_core.specs import OutputSpec
 from medvid_medivista_sam.config import PATCH, MediViSTAConfig
 from medvid_medivista_sam.network.attention import Clip
@@ -68,9 +69,11 @@ class IntactDecoder(MaskDecoder):
         pixels = self.class_norm(self._upscaled(image, features.skips))
         return torch.einsum("mkc,mchw->mkhw", GAIN * filters, pixels)
 
-    def mask(self, features: Features, places: Tensor, sparse: Tensor, dense: Tensor) -> Tensor:
+    def mask(
+        self, features: Features, places: Tensor, sparse: Tensor, dense: Tensor, given: Tensor | None = None
+    ) -> Tensor:
         """Logits [M,1,H/4,W/4] of SAM's single mask for a prompt."""
-        tokens, image = self.attend(features.image, places, sparse, dense)
+        tokens, image = self.attend(features.image, places, sparse, dense, given)
         filters = self.output_hypernetworks_mlps[0](tokens[:, 1:2])
         return torch.einsum("mkc,mchw->mkhw", filters, self._upscaled(image, features.skips))
 
@@ -115,7 +118,7 @@ class IntactSam(MediViSTA):
         jitter = None
         if self.training and self.config.jitter:  # prompts point at the frame as it is, so their clips stay in place
             moved = [not given for given in prompts] or [True] * clip.clips
-            strength = self.config.jitter * torch.tensor(moved, device=video.device)
+            strength = self.config.jitter * send(moved, video.device)
             jitter = Jitter.draw(strength, clip.frames, video.shape[4] / video.shape[3])
             frames, image = jitter.frames(frames), jitter.features(image)
         image, halfway = image[:, :EMBEDDING], image[:, EMBEDDING:]
@@ -162,7 +165,8 @@ class IntactSam(MediViSTA):
         if prompt.get("mask") is not None and prompt.get("box") is None:  # SAM follows a mask alone poorly
             prompt = {**prompt, "box": carried_prompt(torch.as_tensor(prompt["mask"]).float() - 0.5)["box"]}
         places = self.prompt_encoder.positions(*one.image.shape[2:])
-        return unprompted + _at_frame_size(self.mask_decoder.mask(one, places, *self._encoded(one, prompt)))[0, 0]
+        mask = self.mask_decoder.mask(one, places, *self._encoded(one, prompt), prompt.get("boxed"))
+        return unprompted + _at_frame_size(mask)[0, 0]
 
 
 def _at_frame_size(logits: Tensor) -> Tensor:

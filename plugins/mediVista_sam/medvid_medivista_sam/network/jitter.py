@@ -68,7 +68,7 @@ class Jitter(NamedTuple):
 
     def undone(self, logits: Tensor, size: torch.Size) -> Tensor:
         """Move logits [M,K,h,w] back, to [M,K,*size]. Pixels that had left the frame give no gradient."""
-        grid = _grid(torch.linalg.inv(self.matrix), size)
+        grid = _grid(torch.linalg.inv_ex(self.matrix).inverse, size)  # unlike inv, it does not wait for a GPU
         back = _sampled(logits, grid)
         return torch.where((grid.abs() <= 1).all(-1)[:, None], back, back.detach())
 

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from medvid_core.errors import ConfigError
+from medvid_core.runtime import on_host, send
 from medvid_core.specs import OutputSpec
 from medvid_medivista_sam.config import PATCH, MediViSTAConfig
 from medvid_medivista_sam.network.attention import Clip
@@ -18,8 +19,8 @@ from medvid_medivista_sam.network.layers import stored_statistics
 from medvid_medivista_sam.network.prompt_encoder import PromptEncoder
 from medvid_medivista_sam.network.prompting import (
     Prompt,
+    carried_on_device,
     carried_order,
-    carried_prompt,
     check_prompts,
     drawn_prompts,
     log_odds,
@@ -120,13 +121,16 @@ class MediViSTA(nn.Module):
             return Features(self.image_encoder(frames, clip, self.config.checkpointing), None)
         return Features(*self.image_encoder(frames, clip, self.config.checkpointing))
 
-    def decode(self, features: Features, sparse: Tensor | None = None, dense: Tensor | None = None) -> Tensor:
+    def decode(
+        self, features: Features, sparse: Tensor | None = None, dense: Tensor | None = None, given: Tensor | None = None
+    ) -> Tensor:
         """Masks of all classes, with or without a prompt.
 
         Args:
             features: of M frames.
             sparse: tokens of each frame's prompt, or of all frames' [M or 1,n,256]; None: none.
             dense: maps of each frame's prompt, or of all frames' [M or 1,256,H/16,W/16]; None: none.
+            given: whether `sparse` counts, bool []; None: it does.
 
         Returns:
             Logits [M,K,H,W].
@@ -143,6 +147,7 @@ class MediViSTA(nn.Module):
                 # a pass for a prompt has one frame, and its batch norms would behave differently later, in the backward
                 # pass
                 self.config.checkpointing and sparse is None and dense is None,
+                given,
             ),
         )
 
@@ -164,11 +169,11 @@ class MediViSTA(nn.Module):
             check_prompts(prompts, self.classes, range(video.shape[1]), video.shape[-2:])
         if any(given) or not (self.training and self.config.prompt_rate and "mask" in batch):
             return given
-        usable = torch.ones(video.shape[:2], dtype=torch.bool, device=video.device)
+        usable = torch.ones(video.shape[:2], dtype=torch.bool, device="cpu")
         for name in ("frame_real", "mask_labelled"):
             if name in batch:
-                usable = usable & batch[name]
-        return drawn_prompts(batch["mask"], usable, self.classes, self.config.prompt_rate)
+                usable = usable & on_host(batch[name])
+        return drawn_prompts(on_host(batch["mask"]), usable, self.classes, self.config.prompt_rate)
 
     def _follow(self, logits: Tensor, features: Features, prompts: Sequence[Sequence[Prompt]], clip: Clip) -> Tensor:
         """Replace the logits [B,T,K,H,W] of prompted classes, in the prompted frames and then in all others.
@@ -176,9 +181,10 @@ class MediViSTA(nn.Module):
         Each further frame gets the class's result from its neighbour as a prompt: a mask and the box around it.
         """
         unprompted, logits = logits, logits.clone()
+        real = None if clip.real is None else on_host(clip.real)
         with stored_statistics(self.mask_decoder):  # a single frame gives no useful statistics
             for number, given in enumerate(prompts):
-                frames = list(range(clip.frames)) if clip.real is None else clip.real[number].nonzero()[:, 0].tolist()
+                frames = list(range(clip.frames)) if real is None else real[number].nonzero()[:, 0].tolist()
                 for value in sorted({prompt["class"] for prompt in given}):
                     channel = value if self.classes > 1 else 0
                     prompted = {prompt["frame"]: prompt for prompt in given if prompt["class"] == value}
@@ -188,14 +194,14 @@ class MediViSTA(nn.Module):
                         logits[number, frame, channel] = self._prompted(one, prompt, channel, before)
                     for frame, source in carried_order(list(prompted), frames):
                         one = features.frame(number * clip.frames + frame)
-                        prompt = carried_prompt(log_odds(logits[number, source].detach(), channel))
+                        prompt = carried_on_device(log_odds(logits[number, source].detach(), channel))
                         before = unprompted[number, frame, channel]
                         logits[number, frame, channel] = self._prompted(one, prompt, channel, before)
         return logits
 
     def _prompted(self, one: Features, prompt: Prompt, channel: int, unprompted: Tensor) -> Tensor:
         """Logits [H,W] of one class in one frame, given a prompt; they replace the `unprompted` ones."""
-        return self.decode(one, *self._encoded(one, prompt))[0, channel]
+        return self.decode(one, *self._encoded(one, prompt), prompt.get("boxed"))[0, channel]
 
     def _encoded(self, one: Features, prompt: Prompt) -> tuple[Tensor, Tensor]:
         """Tokens [1,n,256] and map [1,256,H/16,W/16] of one frame's prompt."""
@@ -204,7 +210,7 @@ class MediViSTA(nn.Module):
 
         def batched(key: str, dtype: torch.dtype) -> Tensor | None:
             value = prompt.get(key)
-            return None if value is None else torch.as_tensor(value, device=image.device).to(dtype)[None]
+            return None if value is None else send(value, image.device, dtype)[None]
 
         sparse = self.prompt_encoder.sparse(
             (PATCH * height, PATCH * width),

@@ -9,6 +9,7 @@ import torch
 from timm.layers import LayerNorm2d
 from torch import Tensor, nn
 
+from medvid_core.runtime import send
 from medvid_medivista_sam.network.layers import full_precision
 
 MASK_CHANNELS = 16
@@ -113,4 +114,4 @@ class PromptEncoder(nn.Module):
 
     def _places(self, size: tuple[int, int], places: Tensor) -> Tensor:
         """Positions of pixels' centres, [...,2] -> [...,D]."""
-        return cast(Tensor, self.pe_layer((places + 0.5) / places.new_tensor((size[1], size[0]))))
+        return cast(Tensor, self.pe_layer((places + 0.5) / send((size[1], size[0]), places.device, places.dtype)))

@@ -120,8 +120,7 @@ def log_odds(logits: Tensor, channel: int) -> Tensor:
     """Logits [K,H,W] of all classes -> logits of one class against all others [H,W]."""
     if len(logits) == 1:
         return logits[0]
-    others = [index for index in range(len(logits)) if index != channel]
-    return logits[channel] - logits[others].logsumexp(0)
+    return logits[channel] - torch.cat([logits[:channel], logits[channel + 1 :]]).logsumexp(0)
 
 
 def carried_prompt(odds: Tensor) -> Prompt:
@@ -129,8 +128,16 @@ def carried_prompt(odds: Tensor) -> Prompt:
 
     The map is clipped to the logits of certainty. If nothing is positive there is no box.
     """
-    inside = (odds > 0).nonzero()
-    return {"odds": odds.clamp(-CERTAIN, CERTAIN), "box": _box(inside) if len(inside) else None}
+    prompt = carried_on_device(odds)
+    return {"odds": prompt["odds"], "box": prompt["box"] if prompt["boxed"] else None}
+
+
+def carried_on_device(odds: Tensor) -> Prompt:
+    """As `carried_prompt`, without waiting for a GPU: there is always a box, and ``boxed`` [] says if it counts."""
+    inside = odds > 0
+    lines = inside.any(0).int(), inside.any(1).int()
+    box = [*(line.argmax() for line in lines), *(len(line) - 1 - line.flip(0).argmax() for line in lines)]
+    return {"odds": odds.clamp(-CERTAIN, CERTAIN), "box": torch.stack(box).float(), "boxed": inside.any()}
 
 
 def mask_odds(prompt: Prompt, size: tuple[int, int], device: torch.device) -> Tensor | None:

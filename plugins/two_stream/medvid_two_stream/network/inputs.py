@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from medvid_core.errors import DataError
+from medvid_core.runtime import send
 from medvid_two_stream.config import PAIRS, cues_of
 
 JOINT = 0.015
@@ -113,7 +114,7 @@ def shuffled(batch: Mapping[str, Any], generator: torch.Generator | None) -> dic
 
 def _order(real: Tensor, generator: torch.Generator | None) -> Tensor:
     """A random order of steps [B,T], with padding at the end."""
-    drawn = torch.rand(real.shape, generator=generator).to(real.device)
+    drawn = send(torch.rand(real.shape, generator=generator), real.device)
     return torch.where(real, drawn, 2.0).argsort(dim=1, stable=True)
 
 
