@@ -28,7 +28,7 @@ class Loss(Protocol):
     """
 
     def counts(self, batch: Batch) -> dict[str, Tensor]:
-        """Return what each part is averaged over (pixels, frames, clips), as scalar tensors."""
+        """Return what each part is averaged over (pixels, frames, clips), as scalar tensors on any device."""
         ...
 
     def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:

@@ -145,3 +145,37 @@ def test_two_killed_processes_are_replaced_by_two_others(tiny_run, tmp_path, by_
     assert [folder.name for folder in sorted(out.glob("*/"))] == [f"echo-0000{number}" for number in range(4)]
     assert len((out / "predictions.csv").read_text().splitlines()) == 5
     assert not list(out.glob(".*"))
+
+
+WATCHED = """
+import sys, traceback
+from torch import distributed
+from medvid_core.cli.main import main
+from medvid_standard.losses.segmentation import Weighted
+
+def watch(name):
+    def watched(*given, real=getattr(distributed, name), **named):
+        callers = {frame.name for frame in traceback.extract_stack()}
+        assert named.get("group") is not None or callers & {"_summed", "whole"}, f"{name} would go through NCCL"
+        return real(*given, **named)
+    setattr(distributed, name, watched)
+
+for name in ("barrier", "all_reduce", "broadcast", "all_gather_object", "broadcast_object_list"):
+    watch(name)
+
+def with_a_part_of_one_process(method, extra):
+    return lambda *given: method(*given) | ({"rare": extra(*given)} if distributed.get_rank() else {})
+
+Weighted.counts = with_a_part_of_one_process(Weighted.counts, lambda loss, batch: 4)
+Weighted.__call__ = with_a_part_of_one_process(Weighted.__call__, lambda loss, _, batch: batch["video"].new_ones(()))
+main(sys.argv[1:])
+"""
+
+
+def test_processes_wait_outside_nccl_and_may_name_other_parts_of_the_loss(forked, tmp_path):
+    """The default group is NCCL's on GPUs, where a wait of ten minutes ends the job."""
+    (tmp_path / "watched.py").write_text(WATCHED)
+    forked.run_two(tmp_path / "watched.py", *WORDS, "loss=dice-ce", "--out", "run", cwd=tmp_path, check=True)
+    first = log(tmp_path / "run")[0]
+    assert first["rare"] == 0.25
+    assert first["loss"] == pytest.approx(first["dice"] + first["cross_entropy"] + 0.25)

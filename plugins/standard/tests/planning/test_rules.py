@@ -252,3 +252,18 @@ def test_the_number_of_patients_decides_what_a_classifier_learns(model):
     plan, offline = planned(few, model=model, lacking=("dinov2-small", "dinov2-s-hub", "resnet18"))
     assert (plan.weights, offline.train.calibrate, offline.split.val) == ("", True, 0.15)
     assert offline.train.evaluate_every == offline.train.epochs
+
+
+@pytest.mark.parametrize(
+    ("machine", "words", "precision", "autotuner"),
+    [
+        (LAPTOP, (), "no", None),
+        (replace(LAPTOP, device="mps"), (), "no", None),
+        (SERVER, (), "no", True),
+        (replace(SERVER, bf16=True), (), "bf16", True),
+        (replace(SERVER, bf16=True), ("train.precision=no", "train.cudnn_benchmark=false"), "no", False),
+    ],
+)
+def test_a_gpu_is_used_as_well_as_it_allows(machine, words, precision, autotuner):
+    train = planned(MASKS, *words, machine=machine)[1].train
+    assert (train.precision, train.cudnn_benchmark, train.tf32) == (precision, autotuner, None)

@@ -1,0 +1,17 @@
+"""The host's copy of a tensor on a device is used only while both are the same."""
+
+import pytest
+import torch
+
+from medvid_core.data import to_device
+from medvid_core.runtime import on_host
+
+
+@pytest.mark.parametrize("changed", ["original", "copy"])
+def test_the_original_serves_until_either_is_changed(changed):
+    original = torch.tensor([[True, False]])
+    copy = to_device({"frame_real": original}, torch.device("meta"))["frame_real"]
+    assert on_host(copy) is original
+    (original if changed == "original" else copy).logical_not_()
+    with pytest.raises(NotImplementedError, match="meta tensor"):  # the device is asked
+        on_host(copy)
