@@ -138,7 +138,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     checkouts.add_option(parser)
     parser.add_argument("--models", nargs="+", choices=RECIPES, default=list(RECIPES))
-    parser.add_argument("--seconds", type=float, default=3.0, help="of steps for each model; at least four pairs")
+    parser.add_argument("--seconds", type=float, default=7.0, help="of steps for each model; at least four pairs")
     parser.add_argument("--no-waits", action="store_true", help="do not count the waits")
     parser.add_argument("--here", action="store_true", help=argparse.SUPPRESS)
     arguments = parser.parse_args()

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import fnmatch
 import math
-from collections.abc import Sequence
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 from torch.optim.swa_utils import get_ema_multi_avg_fn
 
 from medvid_core.config.settings import OptimizerConfig, ScheduleConfig
@@ -99,11 +98,6 @@ def learning_rate(step: int, total: int, per_epoch: int, optimizer: OptimizerCon
     cosine = (1 + math.cos(math.pi * done / whole)) / 2
     left = cosine if schedule.name == "cosine" else (1 - done / whole) ** schedule.power
     return schedule.final_lr + (optimizer.lr - schedule.final_lr) * left
-
-
-def total_norm(gradients: Sequence[Tensor]) -> Tensor:
-    """Return the Euclidean norm of all gradients together."""
-    return nn.utils.get_total_norm(gradients)
 
 
 def average_decay(decay: float, step: int) -> float:

@@ -19,7 +19,7 @@ from medvid_core.data.cases import Batch
 from medvid_core.errors import DataError, MedvidError, PluginError
 from medvid_core.runtime.kernels import cuda_kernels
 from medvid_core.runtime.transfers import send
-from medvid_core.training.optim import average_decay, total_norm, update_average
+from medvid_core.training.optim import average_decay, update_average
 from medvid_core.training.resume import begin_with
 from medvid_core.training.session import Session
 
@@ -89,7 +89,7 @@ def _gradient_norm(session: Session) -> Tensor:
         norm = accelerator.clip_grad_norm_(session.parameters, config.optimizer.clip_norm or math.inf)
         return cast(Tensor, norm.full_tensor() if hasattr(norm, "full_tensor") else norm)
     accelerator.unscale_gradients()
-    return total_norm([weight.grad for weight in session.parameters if weight.grad is not None])
+    return nn.utils.get_total_norm([weight.grad for weight in session.parameters if weight.grad is not None])
 
 
 def _read(session: Session, means: Mapping[str, Tensor], names: Sequence[str], norm: Tensor) -> dict[str, float]:
