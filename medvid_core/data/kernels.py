@@ -6,6 +6,7 @@ Here, a change of brightness is a table of 256 values, and all frames share the 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import Any
 
@@ -82,7 +83,7 @@ class RandomAffine(v2.RandomAffine):  # type: ignore[misc]
         """Return one of the inputs, changed as drawn."""
         if _is_8_bit(inpt):
             return tv_tensors.Video(_moved_video(inpt.as_subclass(Tensor), params))
-        if _is_8_bit(inpt, tv_tensors.Mask) and inpt.shape[-2:].numel() < _EXACT:
+        if _is_8_bit(inpt, tv_tensors.Mask) and math.prod(inpt.shape[-2:]) < _EXACT:
             return tv_tensors.Mask(_moved_mask(inpt.as_subclass(Tensor), params))
         return super().transform(inpt, params)
 
@@ -93,7 +94,7 @@ def _moved_video(video: Tensor, how: dict[str, Any]) -> Tensor:
     grey = all((frame[1:] == frame[0]).all() for frame in frames)
     planes = (video[:, 0] if grey else video).reshape(-1, *size)
     found = np.empty(planes.shape, np.uint8)
-    step, bilinear = max(3, _AT_ONCE // size.numel()), v2.InterpolationMode.BILINEAR
+    step, bilinear = max(3, _AT_ONCE // math.prod(size)), v2.InterpolationMode.BILINEAR
     covered = VF.affine(torch.ones(1, *size), **how, interpolation=bilinear)
     for first in range(0, len(planes), step):
         moved = VF.affine(planes[first : first + step].float(), **how, interpolation=bilinear)
@@ -103,7 +104,7 @@ def _moved_video(video: Tensor, how: dict[str, Any]) -> Tensor:
 
 def _moved_mask(mask: Tensor, how: dict[str, Any]) -> Tensor:
     """Move a picture of pixel numbers, and look up the classes of a mask [T,H,W] there."""
-    numbers = torch.arange(1, mask.shape[-2:].numel() + 1, dtype=torch.float32).view(1, *mask.shape[-2:])
+    numbers = torch.arange(1, math.prod(mask.shape[-2:]) + 1, dtype=torch.float32).view(1, *mask.shape[-2:])
     sources = VF.affine(numbers, **how, interpolation=v2.InterpolationMode.NEAREST).long().numpy().ravel()
     classes = np.pad(mask.flatten(1).numpy(), ((0, 0), (1, 0)), constant_values=UNLABELLED)
     return torch.from_numpy(classes.take(sources, axis=1)).view(mask.shape)
