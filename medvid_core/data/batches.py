@@ -34,21 +34,26 @@ def empty(shape: Sequence[int], dtype: torch.dtype) -> Tensor:
 def _stacked(tensors: Sequence[Tensor]) -> Tensor:
     first = tensors[0]
     plain = all(type(each) is Tensor and each.dtype == first.dtype and not each.requires_grad for each in tensors)
-    out = empty((len(tensors), *first.shape), first.dtype) if plain and first.is_cpu else None
+    out = empty((len(tensors), *first.shape), first.dtype) if plain and first.device.type == "cpu" else None
     return torch.stack(list(tensors), out=out)
 
 
 def normalised(video: Tensor, spec: ClipSpec) -> Tensor:
     """Return uint8 frames [...,3,H,W] scaled to [0, 1] and normalised, with the same bits on every device."""
-    if not video.is_cpu:  # a GPU may divide by multiplying with the reciprocal, so it looks the values up
-        table, offsets = _table(tuple(spec.mean), tuple(spec.std), video.device)
-        return table.index_select(0, (video + offsets).flatten()).view(video.shape)
+    if video.device.type != "cpu":
+        return _looked_up(video, spec)
     found = empty(video.shape, torch.float32)
     mean, std = (found.new_tensor(values).view(-1, 1, 1) for values in (spec.mean, spec.std))
     frames = torch.get_num_threads() * max(1, 2**18 // max(1, math.prod(video.shape[-3:])))  # stay in the cache
     for part, out in zip(video.flatten(0, -4).split(frames), found.flatten(0, -4).split(frames), strict=True):
         out.copy_(part).div_(255).sub_(mean).div_(std)
     return found
+
+
+def _looked_up(video: Tensor, spec: ClipSpec) -> Tensor:
+    """Normalise with a table from the CPU: a GPU may divide by multiplying with the reciprocal."""
+    table, offsets = _table(tuple(spec.mean), tuple(spec.std), video.device)
+    return table.index_select(0, (video + offsets).flatten()).view(video.shape)
 
 
 @functools.lru_cache(maxsize=8)
@@ -67,7 +72,7 @@ def expanded(batch: Batch, spec: ClipSpec, padding: str) -> Batch:
         if padding == "zero":
             found["video"].masked_fill_(~batch["frame_real"][..., None, None, None], 0)
     if (mask := batch.get("mask")) is not None and mask.dtype == torch.uint8:
-        wide = empty(mask.shape, torch.long).copy_(mask) if mask.is_cpu else mask.long()
+        wide = empty(mask.shape, torch.long).copy_(mask) if mask.device.type == "cpu" else mask.long()
         found["mask"] = keep_original(wide, on_host(mask))
     return found
 
