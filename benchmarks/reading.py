@@ -215,9 +215,9 @@ def read_clips(reader: str, path: Path, resized: bool, visits: Sequence[Sequence
 
 def decoding(reader: str, folder: Path, frames: int, rounds: int) -> dict[str, float]:
     """Return frames per CPU second by size of the source, size of the clip and order."""
-    places = np.random.default_rng(0).random(4)
-    orders = {  # one random place in each quarter of the video
-        "random": [[int((quarter + place) / 4 * (frames - WINDOW))] for quarter, place in enumerate(places)],
+    places = np.random.default_rng(0).random(3)
+    orders = {  # one random place in each third of the video
+        "random": [[int((third + place) / 3 * (frames - WINDOW))] for third, place in enumerate(places)],
         "in sequence": [list(range(0, min(frames, 4 * WINDOW) - WINDOW + 1, WINDOW))],
     }
     read_clips(reader, folder / "480p.mp4", True, [[0]])  # imports
