@@ -301,7 +301,9 @@ def test_attention_is_that_of_timm(size):
     ours.load_state_dict(theirs.state_dict())
     ours, theirs = ours.double(), theirs.double()
     x = torch.randn(3, *size, 32, dtype=torch.float64)
-    torch.testing.assert_close(ours(x), theirs(x), rtol=1e-6, atol=1e-6)
+    for gradients in (True, False):
+        with torch.set_grad_enabled(gradients):
+            torch.testing.assert_close(ours(x), theirs(x), rtol=1e-6, atol=1e-6)
 
 
 SHAPE = Variant(dim=32, depth=3, heads=4, global_blocks=(1, 2), window=3, grid=8)

@@ -13,6 +13,9 @@ from torch import Tensor, nn
 Change = Callable[[Tensor], tuple[Tensor, Tensor]]
 """A function from tokens [M,N,D] to the terms added to their queries and values."""
 
+FEW_TOKENS = 256
+"""Up to this many tokens, a matrix of relative positions is small, and faster unless it needs a gradient."""
+
 
 class Clip(NamedTuple):
     """How M = B*T frames form clips.
@@ -208,6 +211,9 @@ class FrameAttention(Attention):  # type: ignore[misc]  # timm is not annotated 
         places = torch.unflatten(q, 2, (height, width))
         rows = torch.einsum("mnhwc,hrc->mnhwr", places, self._by_distance(height, self.rel_pos_h))
         columns = torch.einsum("mnhwc,wsc->mnhws", places, self._by_distance(width, self.rel_pos_w))
+        if height * width <= FEW_TOKENS and not rows.requires_grad and not columns.requires_grad:
+            bias = (rows[..., None] + columns[..., None, :]).flatten(4).flatten(2, 3)
+            return torch.unflatten(joined(F.scaled_dot_product_attention(q, k, v, bias)), 1, (height, width))
         codes = self._codes(height, width, k).expand(*k.shape[:2], -1, -1)
         q = torch.cat([q * self.scale, rows.flatten(2, 3), columns.flatten(2, 3)], -1)
         k = torch.cat([k, codes], -1)
