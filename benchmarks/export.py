@@ -157,7 +157,7 @@ def main(words: Sequence[str] | None = None) -> None:
     parser.add_argument("--preset", default="tiny")
     parser.add_argument("--speed", action="store_true", help="measure speed instead; --before implies it")
     parser.add_argument("--recipes", nargs="+", choices=RECIPES, default=list(RECIPES)[:3], help="whose speed")
-    parser.add_argument("--rounds", type=int, default=15)
+    parser.add_argument("--rounds", type=int, default=9)
     parser.add_argument("--child", action="store_true", help=argparse.SUPPRESS)
     checkouts.add_option(parser)
     options = parser.parse_args(words)
