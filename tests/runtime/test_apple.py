@@ -95,7 +95,7 @@ class AppleGpu(TorchFunctionMode):
                 found = function(*args, **kwargs)
         finally:
             self.backward = outer
-        return pytree.tree_map(lambda value: _put(value, there), found)
+        return found if isinstance(found, torch.Size) else pytree.tree_map(lambda value: _put(value, there), found)
 
 
 def _is_device(value) -> bool:
