@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import gc
 import os
 import pickle
@@ -39,6 +40,7 @@ class SharedList(list[T]):
         """Put the items into shared memory, unless they are there already or are few."""
         if self._packed is None and len(self) >= FEWEST:
             self._packed = _Packed.of(list(self))
+            _spare_forks()
 
     @overload
     def __getitem__(self, number: SupportsIndex) -> T: ...
@@ -106,20 +108,49 @@ class _Packed(Sequence[T]):
         return _Packed, (self.memory, self.length)
 
 
+@functools.cache
+def _spare_forks() -> None:
+    """Keep the garbage collector of forked processes from writing to, and so copying, all objects of their parent."""
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(after_in_child=gc.freeze)
+
+
+class _Collector:
+    """Whether objects are hidden from the collector of cycles, and whether it has yet to look at some that were."""
+
+    frozen = False
+    due = False
+
+
 @contextlib.contextmanager
 def collector_paused() -> Iterator[None]:
     """Make many lasting objects without the collector of cycles, which would walk over all of them again and again.
 
-    If they are very many, it ignores them afterwards, too, as does that of a forked process. They are still freed when
-    nothing refers to them.
+    If they are very many, it ignores all objects that exist by then, until `collector_restored` ends. They are still
+    freed when nothing refers to them.
     """
     if not gc.isenabled():
         yield
         return
+    if _Collector.due:
+        _Collector.due = False
+        gc.collect()
     gc.disable()
     try:
         yield
     finally:
         if gc.get_count()[0] > _MANY_OBJECTS:
+            _Collector.frozen = True
             gc.freeze()
         gc.enable()
+
+
+@contextlib.contextmanager
+def collector_restored() -> Iterator[None]:
+    """Let the collector see all objects again after a run: the next one in this process must not keep its remains."""
+    try:
+        yield
+    finally:
+        if _Collector.frozen:
+            _Collector.frozen, _Collector.due = False, True
+            gc.unfreeze()

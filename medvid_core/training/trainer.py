@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from medvid_core.config.composition import Composed
+from medvid_core.data.sharing import collector_restored
 from medvid_core.errors import CheckpointError, MedvidError, ReportError, StoppedError, quoted, trouble
 from medvid_core.plugins import Registry
 from medvid_core.runs.folder import refuse_run, reserved, run_folder
@@ -23,6 +24,7 @@ from medvid_core.training.session import Session, Start
 from medvid_core.training.setup import open_session
 
 
+@collector_restored()
 def train(
     composed: Composed,
     registry: Registry,

@@ -4,13 +4,14 @@ import copy
 import gc
 import multiprocessing
 import pickle
+import weakref
 from multiprocessing.reduction import ForkingPickler
 
 import pytest
 
 from medvid_core.data.cases import Case, Source, Stamps
 from medvid_core.data.notes import Remark
-from medvid_core.data.sharing import FEWEST, SharedList, collector_paused
+from medvid_core.data.sharing import FEWEST, SharedList, collector_paused, collector_restored
 
 PLACES = (0, 31, 32, 777, FEWEST + 4, -1, slice(30, 35))
 
@@ -76,3 +77,20 @@ def test_the_collector_runs_again_after_an_error_unless_it_was_off():
     with pytest.raises(KeyError, match="False"):
         fail()
     assert gc.isenabled()
+
+
+def test_what_a_run_leaves_behind_is_collected_before_the_next(monkeypatch):
+    class Network:
+        pass
+
+    monkeypatch.setattr("medvid_core.data.sharing._MANY_OBJECTS", -1)
+    with collector_restored():
+        with collector_paused():
+            network = Network()
+            network.itself, left = network, weakref.ref(network)
+        del network
+        gc.collect()
+        assert left() is not None
+    monkeypatch.undo()
+    with collector_paused():
+        assert left() is None
