@@ -24,7 +24,7 @@ from medvid_core.inference.case_folders import MADE, CaseFolders
 from medvid_core.inference.cautions import unlike_lines
 from medvid_core.inference.predictor import Predictor, Videos
 from medvid_core.inference.results import Predicted, Request, Writer
-from medvid_core.inference.threads import map_behind
+from medvid_core.inference.threads import Worker, map_behind
 from medvid_core.inference.videos import Opened
 from medvid_core.inference.windows import FrameBlock, Prompts, Windows
 from medvid_core.io.colours import palette
@@ -160,10 +160,12 @@ class _Job:
             write_json(folder / "crop.json", told)
         files: Sequence[Path] = ()
         pixels = None
-        if (masks := masks_of(info.outputs)) is not None:
-            blocks = self.predictor.masks(case, self.windows, self.prompts.get(case.case_id))
-            files, pixels = write_masks(blocks, folder / "masks", len(masks.classes), _frame_names(case))
-        found = self.predictor.conclude(case, self.windows, pixels)
+        with Worker("medvid-unlike") as worker:  # its few frames may lie far from a keyframe
+            unlike = worker.submit(lambda: self.predictor.unlike(case))
+            if (masks := masks_of(info.outputs)) is not None:
+                blocks = self.predictor.masks(case, self.windows, self.prompts.get(case.case_id))
+                files, pixels = write_masks(blocks, folder / "masks", len(masks.classes), _frame_names(case))
+            found = self.predictor.conclude(case, self.windows, pixels, unlike.result)
         if frames := found.frame_rows:
             write_rows(folder / StoredRun.FRAMES, frames)
         write_rows(folder / TABLE, [found.row])

@@ -296,8 +296,13 @@ class Predictor:
         found = self.conclude(case, windows, pixels)
         return replace(found, masks=masks, mask_probabilities=soft, stills=draw_stills(case, masks, classes))
 
-    def conclude(self, case: Case, windows: Windows, pixels: Integers | None = None) -> Prediction:
-        """Return the prediction for a prepared case without its masks, which have ``pixels`` [T,K] of each class."""
+    def conclude(
+        self, case: Case, windows: Windows, pixels: Integers | None = None, unlike: Callable[[], str] | None = None
+    ) -> Prediction:
+        """Return the prediction for a prepared case without its masks, which have ``pixels`` [T,K] of each class.
+
+        ``unlike`` gives the result of the method of that name, if it is computed meanwhile.
+        """
         others = without_masks(self.info.outputs)
         scored = with_truth(case, others, self.answers(case, windows)) if others else None
         return Prediction(
@@ -306,7 +311,7 @@ class Predictor:
             pixels=pixels,
             scored=scored,
             decisions=Decision.all_for(self.info, scored.predicted) if scored else (),
-            cautions=(*self.cautions(), *filter(None, [self.unlike(case)])),
+            cautions=(*self.cautions(), *filter(None, [unlike() if unlike else self.unlike(case)])),
         )
 
 
