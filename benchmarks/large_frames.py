@@ -23,7 +23,7 @@ import checkouts
 VIDEOS = {"480p": (480, 640, 64), "1080p": (1080, 1920, 64), "4K": (2160, 3840, 16)}
 """Height, width and number of frames."""
 
-RUNS = (("480p", 2), ("1080p", 2), ("4K", 2), ("1080p", 1))
+RUNS = (("480p", 2), ("4K", 2), ("1080p", 1), ("1080p", 2))
 """A video, and the threads that PyTorch computes with."""
 
 DEVICE_MS = 10
@@ -169,18 +169,18 @@ def prepare(folder: Path, oldest: Path, quick: bool) -> None:
 def report(folder: Path, sides: dict[str, Path], quick: bool) -> None:
     """Measure each side, and print the tables."""
     print(
-        "| video | threads | checkout | frames/s | times before | CPU ms a frame | of decoding and network alone |",
+        "| video | threads | checkout | frames/s | speed-up | CPU ms a frame | of decoding and network alone |",
         end="",
     )
     print(" time / alone | CPU / alone | peak GB |\n" + "| --- " * 10 + "|")
     for name, threads in RUNS[-1:] if quick else RUNS:
         first = None
-        for side, checkout in sides.items():
+        for side, checkout in (sides if threads > 1 else checkouts.sides(None)).items():
             found = checkouts.measure(checkout, __file__, "--inputs", str(folder), "--video", name, threads=threads)
             whole, alone, frames = found["whole"], found["alone"], found["frames"]
-            first = first or whole["wall"]
+            gain, first = f"{first / whole['wall']:.1f}" if first else "", whole["wall"]
             print(
-                f"| {name} | {threads} | {side} | {frames / whole['wall']:.1f} | {first / whole['wall']:.1f} "
+                f"| {name} | {threads} | {side} | {frames / whole['wall']:.1f} | {gain} "
                 f"| {1000 * whole['cpu'] / frames:.0f} | {1000 * alone['cpu'] / frames:.0f} "
                 f"| {whole['wall'] / alone['wall']:.2f} | {whole['cpu'] / alone['cpu']:.2f} | {found['peak_gb']:.2f} |",
                 flush=True,

@@ -11,10 +11,10 @@ from medvid_core.data.geometry import crop_affine, to_source
 from medvid_core.data.loader import ClipPlan
 from medvid_core.evaluation import masks as scored_masks
 from medvid_core.inference import enlarging
-from medvid_core.inference.windows import FrameBlock, Windows
+from medvid_core.inference.windows import FrameBlock, Windows, segment_case
 from medvid_core.metrics.base import Metric, ScoredFrames, confusion, to_classes
 from medvid_core.metrics.pixels import count_values
-from medvid_core.specs import ClipSpec
+from medvid_core.specs import ClipSpec, OutputSpec
 
 
 def plain_classes(values):
@@ -133,3 +133,22 @@ def test_a_batch_reads_each_frame_once(frames, stride, overlap, padding, monkeyp
         alone = windows.read(case, start)
         assert [sample.pop(key) for key in ("case_id", "group_id")] == [alone.pop("case_id"), alone.pop("group_id")]
         torch.testing.assert_close(sample, alone, rtol=0, atol=0, equal_nan=True)
+
+
+def test_a_gpu_has_its_next_batch_before_the_caller_gets_one(monkeypatch):
+    monkeypatch.setattr("medvid_core.data.readers.resolve", lambda name: drawn)
+    monkeypatch.setattr("medvid_core.inference.windows.to_device", lambda batch, device: batch)
+    case = Case(case_id="a", group_id="a", frames=6, streams={"video": Source(reader="frames_of:test")})
+    plan = ClipPlan(ClipConfig(frames=2, size=(8, 8)), ClipSpec(frames=2, size=(8, 8)))
+    output, calls, found = OutputSpec(name="mask", task="segmentation", classes=("a", "b", "c")), [], {}
+
+    def network(batch):
+        calls.append(None)
+        return {"mask": batch["video"]}
+
+    for device in ("cpu", "cuda"):
+        calls.clear()
+        blocks = segment_case(network, output, case, Windows(plan, 1, torch.device(device)))
+        found[device] = [(len(calls), block.frames, block.probabilities.tolist()) for block in blocks]
+    assert [[block[0] for block in blocks] for blocks in found.values()] == [[1, 2, 3], [2, 3, 3]]
+    assert [block[1:] for block in found["cuda"]] == [block[1:] for block in found["cpu"]]
