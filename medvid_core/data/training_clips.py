@@ -87,10 +87,11 @@ class _Copied:
     """A tensor that a loading process sends through its pipe."""
 
     def __init__(self, tensor: Tensor) -> None:
-        self.tensor = tensor
+        # now, not in the thread that sends it: PyTorch aborts if that thread calls it while the process ends
+        self.array = tensor.numpy().copy()
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return torch.from_numpy, (self.tensor.numpy(),)
+        return torch.from_numpy, (self.array,)
 
 
 def handed_over(value: Any) -> Any:
