@@ -497,3 +497,15 @@ def test_temporal_fusion_of_many_tokens_equals_its_definition(normalised, scale,
     expected = attention.proj((attention.q(x) @ k.mT * (scale or 8**-0.5)).softmax(-1) @ v)
     inputs = (x, *attention.parameters())
     torch.testing.assert_close(with_gradients(attention(x, kernel, scale), *inputs), with_gradients(expected, *inputs))
+
+
+def test_temporal_fusion_of_many_tokens_uses_layers_that_were_replaced():
+    class Doubled(nn.Linear):
+        def forward(self, x):
+            return 2 * super().forward(x)
+
+    attention, x = TemporalFusionAttention(8), torch.randn(6, 5, 8)
+    kernel = temporal_kernel(Clip(2, 3), x)
+    before = attention(x, kernel)
+    attention.proj.__class__ = Doubled
+    torch.testing.assert_close(attention(x, kernel), 2 * before)

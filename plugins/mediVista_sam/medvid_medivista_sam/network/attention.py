@@ -154,8 +154,10 @@ class TemporalFusionAttention(CrossAttention):
             clips = torch.unflatten(part, 0, (-1, frames)).flatten(2)  # [B,T,N*D]
             return torch.matmul(kernel.to(part.dtype), clips).view_as(part)
 
+        # a layer that someone has replaced, such as by peft's adapter, is more than its weight
+        plain = all(type(layer) is nn.Linear for layer in (self.q, self.k, self.v, self.proj))
         # multiplying the weights costs as much as projecting D tokens; a traced graph must not depend on their number
-        if torch.compiler.is_compiling() or x.shape[0] * x.shape[1] <= x.shape[2]:
+        if not plain or torch.compiler.is_compiling() or x.shape[0] * x.shape[1] <= x.shape[2]:
             return self.attend(self.q(x), mixed(self.k(x)), mixed(self.v(x)), scale)
         return self._folded(x, mixed(x), kernel.sum(-1), scale)
 
@@ -211,12 +213,12 @@ class FrameAttention(Attention):  # type: ignore[misc]  # timm is not annotated 
         places = torch.unflatten(q, 2, (height, width))
         rows = torch.einsum("mnhwc,hrc->mnhwr", places, self._by_distance(height, self.rel_pos_h))
         columns = torch.einsum("mnhwc,wsc->mnhws", places, self._by_distance(width, self.rel_pos_w))
-        if height * width <= FEW_TOKENS and not rows.requires_grad and not columns.requires_grad:
-            bias = (rows[..., None] + columns[..., None, :]).flatten(4).flatten(2, 3)
-            return torch.unflatten(joined(F.scaled_dot_product_attention(q, k, v, bias)), 1, (height, width))
-        codes = self._codes(height, width, k).expand(*k.shape[:2], -1, -1)
-        q = torch.cat([q * self.scale, rows.flatten(2, 3), columns.flatten(2, 3)], -1)
-        k = torch.cat([k, codes], -1)
+        terms, codes = torch.cat([rows, columns], -1).flatten(2, 3), self._codes(height, width, k)
+        if height * width <= FEW_TOKENS and not terms.requires_grad:
+            y = F.scaled_dot_product_attention(q, k, v, terms @ codes.T)  # faster than broadcasting short rows
+            return torch.unflatten(joined(y), 1, (height, width))
+        q = torch.cat([q * self.scale, terms], -1)
+        k = torch.cat([k, codes.expand(*k.shape[:2], -1, -1)], -1)
         # the fused kernels need values as wide as keys
         y = F.scaled_dot_product_attention(q, k, F.pad(v, (0, height + width)), scale=1.0)[..., : v.shape[-1]]
         return torch.unflatten(joined(y), 1, (height, width))

@@ -147,7 +147,7 @@ class SamEncoder(nn.Module):
         self, image: Tensor, clip: Clip, branch: Tensor | None = None, checkpointing: bool = False
     ) -> tuple[Tensor, Tensor]:
         """As `encode`, but return the tokens [M,h,w,D] after half of the blocks before the embedding."""
-        x = self.patch_embed(image)
+        x = self.patch_embed(image).contiguous()  # sums keep the layout, and every norm would copy a permuted one
         x = x + resized_positions(self.pos_embed, x.shape[1:3])
         kernel = temporal_kernel(clip, x)
         halfway = x
