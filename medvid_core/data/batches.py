@@ -111,7 +111,8 @@ def _moved(value: Any, device: torch.device) -> Any:
     if isinstance(value, Tensor):
         if device.type == "mps" and value.dtype == torch.float64:
             value = value.float()
-        moved = value.to(device, non_blocking=True)
+        # only CUDA orders such a copy before what reads it, and keeps its source alive
+        moved = value.to(device, non_blocking=device.type == "cuda")
         return keep_original(moved, value) if value.ndim <= 2 or not value.is_floating_point() else moved
     if isinstance(value, dict):
         return to_device(value, device)

@@ -15,3 +15,11 @@ def test_the_original_serves_until_either_is_changed(changed):
     (original if changed == "original" else copy).logical_not_()
     with pytest.raises(NotImplementedError, match="meta tensor"):  # the device is asked
         on_host(copy)
+
+
+@pytest.mark.parametrize("device", ["cpu", "mps", "cuda"])
+def test_only_copies_to_cuda_go_on_in_the_background(device, monkeypatch):
+    asked = []
+    monkeypatch.setattr(torch.Tensor, "to", lambda tensor, _, non_blocking: asked.append(non_blocking) or tensor)
+    to_device({"video": torch.zeros(1)}, torch.device(device))
+    assert asked == [device == "cuda"]
