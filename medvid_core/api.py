@@ -17,6 +17,7 @@ from medvid_core.runs.stored import StoredRun
 from medvid_core.runtime.device_scope import on_device
 from medvid_core.runtime.environment import recorded_as
 from medvid_core.runtime.isolation import isolated, muted
+from medvid_core.runtime.launcher import refuse_sharding
 from medvid_core.training.request import TrainingRequest
 
 if TYPE_CHECKING:
@@ -177,6 +178,7 @@ def _as_command(
     verbose: bool,
 ) -> StoredRun:
     """Do a command's work in its usual surroundings, without disturbing the caller; return what it wrote."""
+    refuse_sharding()
     arguments = Namespace(command=command, settings=settings, from_python=True, **options)
     with _in_python(verbose) as lines, on_device(None if device is None else str(device)), ExitStack() as stack:
         for context in plugins.registry().manager.hook.medvid_around_command(arguments=arguments):

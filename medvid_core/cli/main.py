@@ -16,6 +16,7 @@ from medvid_core.cli.usage import Parser, listing
 from medvid_core.errors import MedvidError, StoppedError, did_you_mean, printable, trouble
 from medvid_core.packages import how_to_get
 from medvid_core.runtime.device_scope import on_device
+from medvid_core.runtime.launcher import refuse_sharding
 from medvid_core.runtime.stopping import watch_command
 from medvid_core.specs import CommandSpec, load_module
 
@@ -164,6 +165,7 @@ def main(argv: Sequence[str] | None = None) -> None:
         arguments = parse(words or ["--help"])
         if arguments.strict_plugins:
             plugins.require_healthy(plugins.registry())
+        refuse_sharding()
         with ExitStack() as stack:
             if hasattr(arguments, "medvid_device"):
                 stack.enter_context(on_device(arguments.medvid_device))

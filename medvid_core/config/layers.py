@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -62,10 +63,12 @@ def user_settings(overrides: Sequence[str], config_file: Path | None) -> dict[st
 def user_layers(overrides: Sequence[str], config_file: Path | None) -> Layers:
     """Return the launcher's settings, overridden by the file, overridden by ``key=value`` words.
 
-    Only training refuses to override the launcher's: see `check_launcher`.
+    Only training refuses to override the launcher's, or those that it cannot follow (`check_launcher`): a program
+    with its own training loop may be launched in any way.
     """
     user = Layers()
-    user.add(launcher_settings(), LAUNCHER)
+    with suppress(ConfigError):
+        user.add(launcher_settings(), LAUNCHER)
     if config_file is not None:
         user.add(read_config_file(config_file), str(config_file))
     words = parse_overrides(overrides)

@@ -29,11 +29,11 @@ _UNSET = ("", "no", "none", "false", "0", "default")
 _PROGRAM = re.compile(r"accelerate([-_]launch|\.commands\.launch|\.commands\.accelerate_cli)?(\.exe|-script\.py)?")
 
 
-def launcher_settings() -> dict[str, Any]:
-    """Return the settings that the launcher's options, its file or its environment variables stand for.
+def refuse_sharding() -> None:
+    """Refuse to run a command under Accelerate's own sharding.
 
     Raises:
-        ConfigError: it asks for something that medvid cannot do.
+        ConfigError: the launcher asks for it.
     """
     for name in _SHARDING:
         if _variable(f"USE_{name}"):
@@ -41,6 +41,15 @@ def launcher_settings() -> dict[str, Any]:
                 f"{LAUNCHER} is set to use {name}, which medvid can neither evaluate nor save. Start it with "
                 "--multi_gpu instead, and shard the network with train.shard=true."
             )
+
+
+def launcher_settings() -> dict[str, Any]:
+    """Return the settings that the launcher's options, its file or its environment variables stand for.
+
+    Raises:
+        ConfigError: it asks for something that medvid cannot train with.
+    """
+    refuse_sharding()
     typed = _typed() if "ACCELERATE_DYNAMO_BACKEND" in os.environ else {}  # the launcher always sets this
     given = {key: _variable(option.upper()) or typed.get(option) for key, option in _OPTIONS.items()}
     readers: dict[str, Callable[[str], Any]] = {

@@ -17,8 +17,6 @@ import torch
 from accelerate.utils import GradientAccumulationPlugin
 from torch import distributed
 
-from medvid_core.runtime.launcher import launcher_settings
-
 T = TypeVar("T")
 
 PATIENCE = datetime.timedelta(days=7)
@@ -43,14 +41,9 @@ def leave_groups() -> None:
 
 
 class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
-    """Accelerate's interface, with patient waiting. It neither accumulates nor compiles: medvid's settings do.
-
-    Raises:
-        ConfigError: see `launcher_settings`.
-    """
+    """Accelerate's interface, with patient waiting. It neither accumulates nor compiles: medvid's settings do."""
 
     def __init__(self, cpu: bool, mixed_precision: str) -> None:
-        launcher_settings()
         super().__init__(
             cpu=cpu,
             mixed_precision=mixed_precision,

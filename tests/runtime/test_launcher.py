@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from medvid_core import plugins
+from medvid_core import clips, plugins
 from medvid_core.config.composition import compose
 from medvid_core.runtime import devices
 from medvid_core.runtime.launcher import launcher_settings, options_in
@@ -55,6 +55,20 @@ def test_its_settings_become_ours(launch):
 def test_the_rest_is_refused(launch, refused, variables, advice):
     launch(**variables)
     assert advice in refused(*UNET, "train.precision=bf16", "--print-config")
+
+
+@pytest.mark.parametrize("variables", [{"USE_FSDP": "true"}, {"MIXED_PRECISION": "fp8"}, {"DYNAMO_BACKEND": "EAGER"}])
+def test_a_program_with_its_own_loop_may_be_launched_in_any_way(launch, variables):
+    launch(**variables)
+    assert clips(model="unet", settings=UNET[2:])[0]["video"].ndim == 4
+
+
+def test_only_sharding_is_refused_without_training(launch, refused, medvid, tiny_run, tmp_path):
+    launch(DYNAMO_BACKEND="INDUCTOR", DYNAMO_MODE="max-autotune")
+    medvid("evaluate", tiny_run, "evaluate.overlays=0", "--out", tmp_path / "scores")
+    assert "does not compile with --dynamo_mode" in refused("train", "--resume", tiny_run)
+    launch(USE_FSDP="true")
+    assert "train.shard=true" in refused("evaluate", tiny_run, "--out", tmp_path / "again")
 
 
 def test_a_stored_run_is_not_changed_by_it(launch, refused, medvid, tiny_run, tmp_path, capsys):
