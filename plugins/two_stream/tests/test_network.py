@@ -473,3 +473,14 @@ def test_gradients_lie_in_memory_as_their_weights_do():
     stream = make_stream(TrunkConfig(width=4, blocks=(1, 1, 1, 1)), "slow_r50", "rgb", 2)
     stream(torch.randn(2, 3, 2, 64, 64)).sum().backward()
     assert [name for name, weight in stream.named_parameters() if weight.grad.stride() != weight.stride()] == []
+
+
+def test_the_lstm_leaves_cudas_autocast():
+    net, seen = NETWORKS["cnn-lstm"](), []
+    net.lstm.register_forward_pre_hook(lambda *_: seen.append(torch.is_autocast_enabled("cuda")))
+    torch.set_autocast_enabled("cuda", True)
+    try:
+        net(clips())
+    finally:
+        torch.set_autocast_enabled("cuda", False)
+    assert seen == [False]

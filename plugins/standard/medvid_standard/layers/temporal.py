@@ -14,12 +14,20 @@ State = tuple[Any, ...]
 """The state of a temporal network; its size does not depend on the number of frames."""
 
 
+class RMSNorm(nn.RMSNorm):
+    """Normalises in the type of its weights. Not every device's autocast does, and the fused kernel needs it."""
+
+    def forward(self, x: Tensor) -> Tensor:
+        """[...,D] -> [...,D]."""
+        return super().forward(x if self.weight is None else x.to(self.weight.dtype))
+
+
 class MambaLayer(nn.Module):
     """``x + mixer(RMSNorm(x))`` (Gu & Dao, 2023), causal or in both directions."""
 
     def __init__(self, width: int, state: int, bidirectional: bool, dropout: float, scan_backend: str) -> None:
         super().__init__()
-        self.norm = nn.RMSNorm(width, eps=1e-5)
+        self.norm = RMSNorm(width, eps=1e-5)
         mixer = BidirectionalMixer if bidirectional else MambaMixer
         self.mixer = mixer(width, d_state=state, scan_backend=scan_backend)
         self.dropout = nn.Dropout(dropout)
@@ -70,7 +78,7 @@ class MambaStack(nn.Module):
         self.layers = nn.ModuleList(
             MambaLayer(width, state, bidirectional, dropout, scan_backend) for _ in range(layers)
         )
-        self.norm = nn.RMSNorm(width, eps=1e-5)
+        self.norm = RMSNorm(width, eps=1e-5)
         self.bidirectional = bidirectional
 
     def forward(self, x: Tensor, real: Tensor) -> Tensor:
@@ -101,7 +109,10 @@ class GRUStack(nn.Module):
 
     def forward(self, x: Tensor, real: Tensor) -> Tensor:
         """[B,T,D] -> [B,T,D]."""
-        return cast(Tensor, self.gru(x)[0])
+        if not torch.is_autocast_enabled("cuda"):
+            return cast(Tensor, self.gru(x)[0])
+        with torch.autocast("cuda", enabled=False):  # cuDNN would take float16 even for bf16, and underflow
+            return cast(Tensor, self.gru(x.float())[0])
 
     def initial_state(self, batch: int) -> State:
         """Return the state before the first frame."""

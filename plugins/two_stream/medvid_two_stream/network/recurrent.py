@@ -48,7 +48,10 @@ class CNNLSTM(nn.Module):
     def frames(self, x: Tensor) -> Tensor:
         """[B,C,T,H,W] -> logits [B,T,K]."""
         features = self.cnn.fc(self.maps(x).mean((3, 4)).transpose(1, 2))
-        return cast(Tensor, self.fc(F.relu(self.lstm(features)[0])))
+        if not torch.is_autocast_enabled("cuda"):
+            return cast(Tensor, self.fc(F.relu(self.lstm(features)[0])))
+        with torch.autocast("cuda", enabled=False):  # cuDNN would take float16 even for bf16, and underflow
+            return cast(Tensor, self.fc(F.relu(self.lstm(features.float())[0])))
 
     def forward(self, batch: Mapping[str, Any]) -> dict[str, Tensor]:
         """Return the decision [B,K] and the logits of every frame [B,T',K]."""
