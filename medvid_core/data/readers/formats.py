@@ -31,6 +31,7 @@ class Format(Protocol):
 
     If ``read`` blacks out burned-in text, ``read_as_recorded`` takes the same arguments and does not.
     If it keeps files open or pixels in memory, ``release()`` lets go of them.
+    If a frame is the same whichever others are read with it, ``by_frame = True`` lets training keep single frames.
     """
 
     def probe(self, path: str) -> CineInfo:

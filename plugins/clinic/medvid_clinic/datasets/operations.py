@@ -92,6 +92,9 @@ def read_seconds(source: Source, frames: Sequence[int]) -> Array:
     return video.read(source.paths[0], [round(int(second) * source.options) for second in frames])
 
 
+read_seconds.by_frame = True  # type: ignore[attr-defined]
+
+
 def read_labels(table: Path, columns: Sequence[str], words: Sequence[str], first: int, step: int) -> Labels:
     """Read the class of every whole second from a table whose first column is ``Frame``.
 

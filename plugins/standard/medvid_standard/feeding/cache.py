@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import os
 from collections.abc import Sequence
@@ -12,12 +13,16 @@ from pathlib import Path
 import numpy as np
 
 from medvid_core.arrays import Bools, Integers
-from medvid_core.data import Case, ClipPlan, Decoded, Source, hash_of
+from medvid_core.data import Case, ClipPlan, Decoded, Source, format_named, format_spec, hash_of
 from medvid_core.data.fan import fan_box
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.runtime import filling_a_cache
+from medvid_core.specs import resolve
 from medvid_standard.feeding import chunks
 from medvid_standard.feeding.budget import Budget, first_to_create
+
+_MOST_FILES = 1000
+"""Checking more files than this for every clip may take longer than decoding it."""
 
 
 def is_stored(case: Case) -> bool:
@@ -46,7 +51,10 @@ class DiskCache:
         """Return what `ClipPlan.decode` does."""
         if not is_stored(case):
             return plan.decode(case, indices, real)
-        by_frame = plan.framing is None or getattr(plan.framing, "by_frame", False)
+        framed = plan.framing is None or getattr(plan.framing, "by_frame", False)
+        by_frame = framed and all(_reads_by_frame(source.reader) for source in _sources(case, by_frame=True))
+        if not self._pays(plan, case, by_frame):
+            return plan.decode(case, indices, real)
         numbers: list[int] = indices.tolist() if by_frame else list(range(len(indices)))
         try:
             video = self.budget.folder / _key(plan, case, () if by_frame else (indices, real))
@@ -70,6 +78,14 @@ class DiskCache:
         if len(frames.geometries) > 1:  # the frames differ in size, of which the reader has its own view
             return plan.decode(case, indices, real)
         return frames.clip(numbers)._replace(real=real) if by_frame else frames.clip(numbers)
+
+    def _pays(self, plan: ClipPlan, case: Case, by_frame: bool) -> bool:
+        """Whether the files of a video are quickly checked, and what is kept of it is likely to be read again."""
+        checked = (source for source in _sources(case, by_frame) if not by_frame or source.reader != "frames")
+        if sum(len(source.paths) for source in checked) > _MOST_FILES:
+            return False
+        span = plan.config.frames * plan.config.stride
+        return by_frame or not self.draws or self.draws >= len(_within_reach(plan, case)) - span
 
     def _decode_and_keep(
         self, plan: ClipPlan, case: Case, indices: Integers, real: Bools, video: Path, stamps: dict[int, int]
@@ -109,6 +125,22 @@ class DiskCache:
         return kept
 
 
+@functools.cache
+def _reads_by_frame(reader: str) -> bool:
+    """Whether a frame is the same among any others. A plugin's reader must say so: it may scale them together."""
+    if reader == "frames":
+        return True
+    if (reader if ":" in reader else format_spec(reader).module).startswith(("medvid_core.", "medvid_standard.")):
+        return True
+    return bool(getattr(resolve(reader) if ":" in reader else format_named(reader), "by_frame", False))
+
+
+def _sources(case: Case, by_frame: bool) -> list[Source]:
+    """Return the streams from which what is kept may come."""
+    names = ("video",) if case.labelled == () else ("video", "mask")
+    return [source for name, source in case.streams.items() if name in names or not by_frame]
+
+
 def _within_reach(plan: ClipPlan, case: Case) -> Integers:
     """Return the frames that a random clip may hold, rising: it holds an annotated frame."""
     if not case.annotated:
@@ -134,8 +166,7 @@ def _stamps(case: Case, numbers: Sequence[int], by_frame: bool) -> dict[int, int
     Raises:
         OSError: a file is missing.
     """
-    names = ("video",) if case.labelled == () else ("video", "mask")
-    sources = [source for name, source in case.streams.items() if name in names or not by_frame]
+    sources = _sources(case, by_frame)
     single: list[Source] = [source for source in sources if by_frame and source.reader == "frames"]
     shared = _digest([_state(path) for source in sources if source not in single for path in source.paths])
     return {

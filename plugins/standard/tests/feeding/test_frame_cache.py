@@ -7,6 +7,7 @@ import os
 import pickle
 import shutil
 import stat
+import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
@@ -199,6 +200,42 @@ def test_a_changed_source_is_decoded_again(tmp_path, name):
     check(cache, case)
 
 
+def read_scaled(source, frames):
+    images = (
+        read_images(replace(source, reader="frames"), frames) // (1 + np.array(frames, np.uint8))[:, None, None, None]
+    )
+    return (images / images.max() * 255).astype(np.uint8)
+
+
+def read_plain(source, frames):
+    return read_images(replace(source, reader="frames"), frames)
+
+
+read_plain.by_frame = True
+
+
+def read_by(case, reader):
+    return replace(case, streams={"video": replace(case.streams["video"], reader=f"{__name__}:{reader}")}, labelled=())
+
+
+def test_a_plugins_reader_may_scale_a_clip_as_a_whole(cases, tmp_path):
+    cache = cache_in(tmp_path, draws=100)
+    for start in (0, 2, 5, 2):
+        check(cache, read_by(cases[0], "read_scaled"), start)
+
+
+@pytest.mark.parametrize(
+    ("reader", "draws", "files", "count"),
+    [("read_plain", 0, 12, 6), ("read_scaled", 0, 12, 8), ("read_scaled", 2, 12, 12), ("read_plain", 0, 11, 12)],
+)
+def test_what_is_kept_of_a_plugins_reader(cases, tmp_path, decoded, monkeypatch, reader, draws, files, count):
+    monkeypatch.setattr("medvid_standard.feeding.cache._MOST_FILES", files)
+    cache = cache_in(tmp_path, draws=draws)
+    for start in (0, 2, 2):
+        read(cache, read_by(cases[0], reader), start)
+    assert len(decoded) == count
+
+
 def test_a_full_cache_keeps_what_it_has_and_says_so_once(cases, tmp_path, decoded):
     cache, counts = cache_in(tmp_path, size=200_000), []
     for epoch in range(3):
@@ -268,6 +305,40 @@ def test_the_folder_is_private_and_goes_with_what_killed_runs_left(cases, tmp_pa
     check(training, cases[1])
     assert not list(tmp_path.iterdir())
     assert "the disk has no room for train.cache_gb=1e+09" in said[0]
+
+
+KILLED = """
+import os, sys
+from types import SimpleNamespace
+from medvid_core.config.settings import ClipConfig, TrainConfig
+from medvid_core.data import Case, Source
+from medvid_standard.feeding import folder
+
+folder.RESERVE = 0
+cases = [Case(case_id="a", group_id="a", frames=1, streams={"video": Source(reader="video", paths=("a",))})]
+config = SimpleNamespace(cache=sys.argv[1], clip=ClipConfig(), train=TrainConfig())
+with folder.frame_caches(config, cases, (), 5, None, print) as caches:
+    (caches[0].budget.folder / "picture").touch()
+    os._exit(9)
+"""
+
+
+def test_no_picture_outlives_a_killed_process(forked, tmp_path):
+    (tmp_path / "killed.py").write_text(KILLED)
+    assert forked.run(str(tmp_path / "killed.py"), str(tmp_path / "cache"), check=False).returncode == 9
+    for _ in range(600):
+        if not (left := [path for path in (tmp_path / "cache").iterdir() if path.suffix != ".lock"]):
+            break
+        time.sleep(0.05)
+    assert not left
+
+
+def test_in_wsl_the_room_on_the_drive_of_windows_counts(cases, tmp_path, monkeypatch):
+    monkeypatch.setattr(folder.platform, "release", lambda: "6.6.87.2-microsoft-standard-WSL2")
+    free = {folder._WINDOWS_DRIVE: 8 * 10**9}
+    monkeypatch.setattr(folder.shutil, "disk_usage", lambda path: SimpleNamespace(free=free.get(path, 10**12)))
+    with opened(tmp_path, cases, []) as caches:
+        assert sum(cache.budget.size for cache in caches) == 4 * 10**9
 
 
 def test_nothing_is_kept_if_switched_off_or_without_a_disk(cases, tmp_path):
