@@ -26,7 +26,9 @@ _EXACT = 2**24
 
 
 def _is_8_bit(x: Any, kind: type = tv_tensors.Video) -> bool:
-    return isinstance(x, Tensor) and isinstance(x, kind) and x.dtype == torch.uint8
+    """Whether something is one clip on the CPU: a video [T,C,H,W] or a mask [T,H,W], uint8."""
+    axes = 3 if kind is tv_tensors.Mask else 4
+    return isinstance(x, Tensor) and isinstance(x, kind) and x.dtype == torch.uint8 and x.is_cpu and x.ndim == axes
 
 
 def _levels() -> Tensor:
@@ -50,10 +52,10 @@ def by_table(change: Callable[[Any, float], Any], video: Tensor, factor: float) 
 
 def adjust_contrast(video: Tensor, factor: float) -> tv_tensors.Video:
     """Blend each frame of a uint8 video [T,3,H,W] with its mean grey."""
-    grey = torch.empty(len(video), 1, *video.shape[-2:])
+    grey = torch.zeros(max(2, len(video)), 1, *video.shape[-2:])  # threads would share a single sum, and round it anew
     for place, frame in enumerate(video.as_subclass(Tensor)):
         torch.floor(VF.rgb_to_grayscale(frame.float()), out=grey[place])
-    means = grey.mean(dim=(-3, -2, -1), keepdim=True)
+    means = grey.mean(dim=(-3, -2, -1), keepdim=True)[: len(video)]
     tables = _levels().mul(factor).add(means, alpha=1.0 - factor).clamp_(0, 255)
     return _looked_up(video, tables.to(torch.uint8))
 

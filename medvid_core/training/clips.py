@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import math
 import os
+import pickle
 import warnings
 import weakref
 from collections.abc import Sequence
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack, nullcontext, suppress
 from dataclasses import replace
 from os import PathLike
 from pathlib import Path
@@ -61,7 +62,8 @@ class Clips(Dataset[Sample]):
         self._unknown = _unknown_targets(self.cases, clip.frames)
         self._epoch: Tensor = torch.zeros((), dtype=torch.long).share_memory_()  # type: ignore[no-untyped-call]
         self._order: tuple[int, IntArray] | None = None
-        samples.cases.pack()  # the user's loader may fork
+        with suppress(pickle.PicklingError, AttributeError, TypeError):  # only spawned workers need cases that pickle
+            samples.cases.pack()  # the user's loader may fork
         samples.items.pack()
 
     @property

@@ -149,7 +149,7 @@ class _Batches:
     def __init__(self, session: Session) -> None:
         self.session, self.device = session, session.accelerator.device
         self.clips = session.training_set()
-        self.clips.compact = True
+        self.clips.compact = not self.clips.clips.steps  # what a preprocessor returns reaches the model as it is
 
     def start(self) -> None:
         """Start the loading processes."""
@@ -165,10 +165,10 @@ class _Batches:
 
     def next(self) -> list[Batch]:
         """Return the micro-batches of the next step, on the device."""
-        plan = self.clips.clips
-        return [expanded(batch, plan.spec, plan.config.padding) for batch in self._compact()]
+        plan, loaded = self.clips.clips, self._loaded()
+        return [expanded(batch, plan.spec, plan.config.padding) for batch in loaded] if self.clips.compact else loaded
 
-    def _compact(self) -> list[Batch]:
+    def _loaded(self) -> list[Batch]:
         stop, count = self.session.stop, self.session.composed.config.train.accumulate
         if (cache := self.clips.clips.frame_cache) and self.session.run.main and (remark := cache.remark()):
             self.session.progress.say(f"note     {remark}")

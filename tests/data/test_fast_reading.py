@@ -12,7 +12,7 @@ from torchvision.transforms import v2
 from medvid_core.data import fan, transforms
 from medvid_core.data.box import Box
 from medvid_core.data.cases import Source
-from medvid_core.data.readers import containers, cursors, each_image, masks, video
+from medvid_core.data.readers import containers, cursors, each_image, masks, read_masks, video
 from medvid_core.errors import DataError
 
 
@@ -72,6 +72,17 @@ def test_damage_is_found_with_any_number_of_threads(tmp_path, monkeypatch, threa
     path.write_bytes(data[:start] + bytes(end - start) + data[end:])
     with pytest.raises(DataError, match=r"damaged|cannot be decoded"):
         video.read(str(path), range(90))
+    assert len(video.read(str(path), range(packet))) == packet  # though threads have read further
+
+
+def test_a_frame_of_a_mask_video_is_the_same_among_any_others(tmp_path):
+    with av.open(str(tmp_path / "a.mkv"), "w") as file:
+        stream = file.add_stream("ffv1", rate=25, width=16, height=16, pix_fmt="bgr0")
+        for colour in ((5, 0, 0), (255, 0, 0)):
+            file.mux(stream.encode(av.VideoFrame.from_ndarray(np.full((16, 16, 3), colour, np.uint8), format="rgb24")))
+        file.mux(stream.encode())
+    source = Source(reader="video", paths=(str(tmp_path / "a.mkv"),), nonzero=True)
+    assert read_masks(source, [0, 1])[:, 0, 0].tolist() == [read_masks(source, [n])[0, 0, 0] for n in (0, 1)] == [0, 1]
 
 
 def test_threads_read_one_video_while_others_release_it(tmp_path):

@@ -40,6 +40,28 @@ def test_augmentation_gives_the_bits_of_torchvision(seed, monkeypatch):
     assert all(type(a) is type(b) and torch.equal(a, b) for a, b in zip(found, expected, strict=True))
 
 
+@pytest.mark.parametrize("before", [(), (2, 3)])
+def test_augmentation_takes_any_number_of_axes(before):
+    frames = torch.randint(256, (*before, 3, 9, 11), dtype=torch.uint8)
+    video, mask = tv_tensors.Video(frames if before else frames[None]), tv_tensors.Mask(frames[..., 0, :, :] % 3)
+    found = []
+    for module in (kernels, v2):
+        torch.manual_seed(0)
+        found.append(v2.Compose([module.RandomAffine(30, interpolation=2), module.ColorJitter(0.5, 0.5)])(video, mask))
+    assert all(map(torch.equal, *found))
+
+
+def test_the_contrast_of_one_large_frame_does_not_depend_on_threads(two_threads, monkeypatch):
+    frames = torch.randint(128, 256, (12, 1, 3, 500, 500), dtype=torch.uint8, generator=torch.manual_seed(0))
+    means, add = [], torch.Tensor.add
+    monkeypatch.setattr(torch.Tensor, "add", lambda x, mean, **how: means.append(mean.item()) or add(x, mean, **how))
+    for threads in (1, 2):
+        torch.set_num_threads(threads)
+        for frame in frames:
+            kernels.adjust_contrast(frame, 0.5)
+    assert means[:12] == means[12:]
+
+
 def read_noise(source, frames):
     return np.stack([np.random.default_rng(n).integers(source.options, size=(30, 40), dtype=np.uint8) for n in frames])
 

@@ -73,7 +73,7 @@ class Cursor:
         self._container: InputContainer | None = None
         self._decoder: Iterator[VideoFrame] = iter(())
         self._seeks, self._sought = True, False
-        self._shortcuts = True  # opening without a trial, and skipping frames
+        self._shortcuts = True  # opening without a trial, skipping frames, and threads
         self._needed, self._skippable = UNKNOWN, set[int]()  # time stamps: the first to decode, and those passed over
         if not self.listing.stamps and not self.listing.packets:
             self._list_again()
@@ -165,6 +165,8 @@ class Cursor:
         self._stream = stream_of(container, path)
         if reordered is not None:
             self._stream.codec_context.reorder_depth = reordered
+        if not self._shortcuts and not self.listing.packets:
+            self._stream.thread_count = 1  # several read ahead, and would find damage after the wanted frames
         self._decode(container, container.demux(self._stream), 0)
         return container
 

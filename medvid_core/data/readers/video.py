@@ -235,7 +235,10 @@ def read_raw(path: str, frames: Sequence[int]) -> Array:
     Raises:
         DataError: see `read`.
     """
-    images = grey_if_equal(read(path, frames), TINT)
+    each = [grey_if_equal(image, TINT) for image in read(path, frames)]  # whichever frames are read with it
+    if any(image.ndim == 3 for image in each):
+        each = [image if image.ndim == 3 else np.stack([image] * 3, axis=-1) for image in each]
+    images = np.stack(each) if each else np.empty((0, 0, 0), np.uint8)
     return np.where(images < LEAST_WHITE, np.uint8(0), images) if probe(path).lossy else images
 
 
