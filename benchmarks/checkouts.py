@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import os
 import subprocess
 import sys
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -39,3 +41,28 @@ def measure(checkout: Path, script: str, *words: str, threads: int = 1) -> Any:
     command = [sys.executable, script, *words]
     done = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True, env=environment(checkout, threads))
     return json.loads(done.stdout.strip().splitlines()[-1])
+
+
+@contextlib.contextmanager
+def served(checkout: Path, script: str, *words: str, threads: int = 1) -> Iterator[Callable[..., Any]]:
+    """Start a script that calls `serve`; yield ``ask(method, *arguments)``, so that checkouts can take turns."""
+    command, pipe = [sys.executable, script, *words], subprocess.PIPE
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, env=environment(checkout, threads)) as process:
+
+        def ask(*request: object) -> Any:
+            assert process.stdout is not None
+            print(json.dumps(request), file=process.stdin, flush=True)
+            if not (answer := process.stdout.readline()):
+                raise subprocess.CalledProcessError(process.wait(), command)
+            return json.loads(answer)
+
+        yield ask
+
+
+def serve(target: object) -> None:
+    """Call the methods that the other end of `served` asks for, until it hangs up."""
+    for line in sys.stdin:
+        method, *arguments = json.loads(line)
+        with contextlib.redirect_stdout(sys.stderr):
+            answer = getattr(target, method)(*arguments)
+        print(json.dumps(answer), flush=True)

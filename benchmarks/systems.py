@@ -8,13 +8,15 @@ from __future__ import annotations
 
 import argparse
 import datetime
-import json
 import math
 import os
 import sys
 import tempfile
-from collections.abc import Callable, Sequence
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext, redirect_stdout
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -37,37 +39,49 @@ TOLERANCE = {"float32": 1e-2, "bf16": 1e-1}
 """Largest acceptable distance from the outputs in plain float32. On recent GPUs, convolutions round to TF32."""
 
 FROZEN, ADAPTERS = RECIPES["MediViSTA-SAM, frozen"], RECIPES["MediViSTA-SAM, adapters"]
+FULL = "`preset=full`"
 SAMS = {
     "frozen": FROZEN,
     "adapters": replace(ADAPTERS, clips=2, frames=4),
-    "`preset=full`": replace(ADAPTERS, clips=1, frames=4, size=(256, 256)),
+    FULL: replace(ADAPTERS, clips=1, frames=4, size=(256, 256)),
 }
 """The batches on which a frame of MediViSTA-SAM is compared with one of transformers' SAM."""
 
-STREAMS = {"`preset=full`": 1, "CNN-Mamba, ResNet-18": 1, "CNN-Mamba, DINOv2-S": 6}
+STREAMS = {FULL: 1, "CNN-Mamba, ResNet-18": 1, "CNN-Mamba, DINOv2-S": 6}
 """The models that stream, with the stride of their clips."""
 
 Figures = dict[str, Any]
+Timer = Callable[[], float]
 
 
 class Bench:
-    """Measures in this process, as the command line says."""
+    """Measures one network at a time in this process, as the command line says."""
 
     def __init__(self, arguments: argparse.Namespace) -> None:
         self.arguments, self.device = arguments, accelerator().device
+        self.timers: dict[str, Timer] = {}
 
-    def fastest(self, run: Callable[[], object]) -> float:
-        """Return the seconds of the fastest call; short calls are repeated for half a second."""
+    def timer(self, run: Callable[[], object], frames: int = 1) -> Timer:
+        """Return a function that gives the seconds of a call, or of one of its frames."""
 
         def finished() -> None:
             run()
             if self.device.type == "mps":
                 torch.mps.synchronize()
 
-        times: list[float] = []
-        while len(times) < self.arguments.rounds or (sum(times) < 0.5 and not self.arguments.quick):
-            times.append(seconds(finished, self.device))
-        return min(times)
+        return lambda: seconds(finished, self.device) / frames
+
+    def time(self, call: str) -> float:
+        """Return the seconds of one call of the network that was opened last."""
+        return self.timers[call]()
+
+    def in_turns(self, timers: Mapping[str, Timer]) -> dict[str, float]:
+        """Return the fastest time of each. They take turns, as a machine's speed drifts; short ones take more."""
+        rounds: list[list[float]] = []
+        end = time.monotonic() + (0 if self.arguments.quick else len(timers))
+        while len(rounds) < self.arguments.rounds or time.monotonic() < end:
+            rounds.append([timer() for timer in timers.values()])
+        return dict(zip(timers, np.min(rounds, axis=0).tolist(), strict=True))
 
     def peak(self) -> float:
         """Return the operations a second of the fastest matrix product, by BLAS or as a pointwise convolution."""
@@ -76,82 +90,98 @@ class Bench:
         for side in (256,) if self.arguments.quick else (512, 1024, 2048) if self.device.type == "cpu" else (8192,):
             a, b = torch.randn(2, side, side, device=self.device, dtype=dtype)
             images = a.view(16, -1, 16, side).permute(0, 3, 1, 2)
-            for run in (lambda: a @ b, lambda: F.conv2d(images, b[..., None, None])):  # noqa: B023
-                rates.append(2 * side**3 / self.fastest(run))
+            runs = {"BLAS": partial(torch.matmul, a, b), "convolution": partial(F.conv2d, images, b[..., None, None])}
+            times = self.in_turns({name: self.timer(run) for name, run in runs.items()})
+            rates.append(2 * side**3 / min(times.values()))
         return max(rates)
 
     def sized(self, recipe: Recipe) -> Recipe:
         """Return a recipe with the batch that is asked for."""
         return recipe.shrunk() if self.arguments.quick else replace(recipe, clips=recipe.clips * self.arguments.scale)
 
-    def workload(self, recipe: Recipe, network: nn.Module) -> Workload:
-        """Return a workload in the precision that is asked for."""
-        return Workload(recipe, network, self.device, self.arguments.precision)
-
-    def figures(self, recipe: Recipe, network: nn.Module) -> Figures:
-        """Return the operations and seconds of a step and of a forward pass, and the error of bf16 or compiling."""
-        work = self.workload(recipe, network)
+    def open_recipe(self, name: str, network: nn.Module | None = None) -> Figures:
+        """Get ready to time ``step`` and ``forward``; return their operations, and the error of bf16 or compiling."""
+        recipe = self.sized(RECIPES[name])
+        network = recipe.network() if network is None else network
+        work = Workload(recipe, network, self.device, self.arguments.precision)
         found = {"forward_operations": operations(work.forward), "step_operations": work.step_operations()}
         plain = work.precision == "float32" and not self.arguments.compile
         expected = None if plain else Workload(recipe, network, self.device).forward()
         choose_backends(network, self.device, "bf16" if work.precision == "bf16" else "no")
         if self.arguments.compile:
-            torch.compiler.reset()
             network.compile(dynamic=False)
         error = 0.0 if expected is None else float((work.forward() - expected).norm() / expected.norm())
-        return {**found, "error": error, "forward": self.fastest(work.forward), "step": self.fastest(work.step)}
+        self.timers = {"forward": self.timer(work.forward), "step": self.timer(work.step)}
+        return {**found, "error": error}
 
-    def frame(self, recipe: Recipe, network: nn.Module) -> float:
-        """Return the seconds of the forward pass for one frame."""
-        return self.fastest(self.workload(recipe, network).forward) / (recipe.clips * recipe.frames)
+    def open_frame(self, name: str, network: nn.Module | None = None) -> None:
+        """Get ready to time a ``frame`` of one of `SAMS`."""
+        recipe = self.sized(SAMS[name])
+        if network is not None:
+            recipe = replace(recipe, summary=ADAPTERS.summary)
+        else:
+            network = create_model(recipe.model, outputs=(MASKS,)) if name == FULL else recipe.network()
+        work = Workload(recipe, network, self.device, self.arguments.precision)
+        self.timers = {"frame": self.timer(work.forward, recipe.clips * recipe.frames)}
 
-    def stream(self, name: str) -> float:
-        """Return the frames of the video that ``stream`` gets through in a second."""
+    def open_stream(self, name: str, video: str) -> None:
+        """Get ready to time a ``frame`` of a video that one of `STREAMS` streams."""
         if name in RECIPES:
             recipe = self.sized(RECIPES[name])
             network = recipe.network()
             network.medvid = replace(network.medvid, size=recipe.size, stride=STREAMS[name])
         else:
             network = create_model("cnn-mamba", outputs=(CLASSES,))
-        with tempfile.TemporaryDirectory() as folder:
-            result = predict_stream(network.eval(), self.arguments.video, folder)
-        return result.frames / result.seconds
 
-    def ours(self) -> Figures:
-        """Measure the checkout that this process imports."""
-        found: Figures = {"recipes": {}, "frames": {}, "streams": {}}
-        for name, recipe in chosen(self.arguments).items():
-            say(name)
-            sized = self.sized(recipe)
-            network = sized.network()
-            found["recipes"][name] = figures = self.figures(sized, network)
-            if recipe == FROZEN:
-                found["frames"]["frozen"] = figures["forward"] / (sized.clips * sized.frames)
-            elif recipe == ADAPTERS:
-                found["frames"]["adapters"] = self.frame(self.sized(SAMS["adapters"]), network)
-                network = create_model(recipe.model, outputs=(MASKS,))
-                found["frames"]["`preset=full`"] = self.frame(self.sized(SAMS["`preset=full`"]), network)
-        if self.arguments.video:
-            found["streams"] = {name: self.stream(name) for name in STREAMS}
-        return found
+        def frame() -> float:
+            with tempfile.TemporaryDirectory() as folder, redirect_stdout(sys.stderr):
+                result = predict_stream(network.eval(), video, folder)
+            return result.seconds / result.frames
 
-    def theirs(self, ours: Figures) -> Figures:
-        """Measure the rivals."""
-        from rivals import Sam, rivals
+        self.timers = {"frame": frame}
 
-        found: Figures = {"recipes": {}, "frames": {}}
-        for name, recipe in chosen(self.arguments).items():
-            sized, found["recipes"][name] = self.sized(recipe), {}
-            for rival, make in rivals(name, sized, ours["recipes"][name]["forward_operations"]).items():
-                say(rival)
-                found["recipes"][name][rival] = self.figures(sized, make())
-        sams: dict[int, nn.Module] = {}
-        for name in ours["frames"]:
-            recipe = self.sized(SAMS[name])
-            if (side := recipe.size[0]) not in sams:
-                sams = {side: Sam(side, "transformers", adapters=False)}
-            found["frames"][name] = self.frame(replace(recipe, summary=ADAPTERS.summary), sams[side])
-        return found
+
+def compare(bench: Bench, older: Callable[..., Any] | None, video: Path) -> tuple[dict[str, Figures], Figures]:
+    """Return the figures of the checkouts, by side, and those of the rivals; ``older`` asks the older checkout."""
+    from rivals import Sam, rivals
+
+    asks: dict[str, Callable[..., Any]] = {"now": lambda method, *given: getattr(bench, method)(*given)}
+    asks |= {} if older is None else {"before": older}
+    sides: dict[str, Figures] = {side: {"recipes": {}, "frames": {}, "streams": {}} for side in asks}
+    theirs: Figures = {"recipes": {}, "frames": {}}
+
+    def in_turns(call: str, others: Mapping[str, Bench]) -> dict[str, float]:
+        ours = {side: partial(ask, "time", call) for side, ask in asks.items()}
+        return bench.in_turns({**ours, **{name: other.timers[call] for name, other in others.items()}})
+
+    for name, recipe in chosen(bench.arguments).items():
+        say(name)
+        torch.compiler.reset()
+        found = {side: ask("open_recipe", name) for side, ask in asks.items()}
+        makers = rivals(name, bench.sized(recipe), found["now"]["forward_operations"])
+        others = {rival: Bench(bench.arguments) for rival in makers}
+        found |= {rival: others[rival].open_recipe(name, make()) for rival, make in makers.items()}
+        for call in ("forward", "step"):
+            for who, taken in in_turns(call, others).items():
+                found[who][call] = taken
+        for side in asks:
+            sides[side]["recipes"][name] = found.pop(side)
+        theirs["recipes"][name] = found
+    for name in SAMS if FROZEN.model in bench.arguments.models else ():
+        other = Bench(bench.arguments)
+        other.open_frame(name, Sam(bench.sized(SAMS[name]).size[0], "transformers", adapters=False))
+        for ask in asks.values():
+            ask("open_frame", name)
+        times = in_turns("frame", {"rival": other})
+        theirs["frames"][name] = times.pop("rival")
+        for side, taken in times.items():
+            sides[side]["frames"][name] = taken
+    for name in STREAMS if video.exists() else ():
+        for ask in asks.values():
+            ask("open_stream", name, str(video))
+        for side, taken in in_turns("frame", {}).items():
+            sides[side]["streams"][name] = 1 / taken
+    return sides, theirs
 
 
 def chosen(arguments: argparse.Namespace) -> dict[str, Recipe]:
@@ -244,10 +274,9 @@ def parser() -> argparse.ArgumentParser:
     found.add_argument("--compile", action="store_true", help="use torch.compile; on a CPU it needs a C++ compiler")
     found.add_argument("--scale", type=int, default=1, help="multiply the clips of every batch")
     found.add_argument("--threads", type=int, default=min(2, os.cpu_count() or 1))
-    found.add_argument("--rounds", type=int, default=2)
+    found.add_argument("--rounds", type=int, default=3)
     found.add_argument("--quick", action="store_true", help="tiny inputs, to see that it runs")
     found.add_argument("--child", action="store_true", help=argparse.SUPPRESS)
-    found.add_argument("--video", help=argparse.SUPPRESS)
     return found
 
 
@@ -257,18 +286,19 @@ def main(words: Sequence[str] | None = None) -> int:
     torch.set_num_threads(arguments.threads)
     bench = Bench(arguments)
     if arguments.child:
-        print(json.dumps(bench.ours()))
+        checkouts.serve(bench)
         return 0
     print(f"{machine(bench.device)} {datetime.date.today()}.")
-    with tempfile.TemporaryDirectory() as folder:
+    before, threads = arguments.before, arguments.threads
+    server = (
+        checkouts.served(before.resolve(), __file__, *words, "--child", threads=threads) if before else nullcontext()
+    )
+    with tempfile.TemporaryDirectory() as folder, server as older:
+        video, peak = Path(folder, "video.mp4"), bench.peak()
         if "cnn-mamba" in arguments.models:
-            write_video(Path(folder, "video.mp4"), 4 if arguments.quick else 96)
-            words += ["--video", str(Path(folder, "video.mp4"))]
-        sides = {
-            side: checkouts.measure(checkout, __file__, *words, "--child", threads=arguments.threads)
-            for side, checkout in checkouts.sides(arguments.before).items()
-        }
-    report(bench, sides, bench.theirs(sides["now"]), bench.peak())
+            write_video(video, 4 if arguments.quick else 64)
+        sides, theirs = compare(bench, older, video)
+    report(bench, sides, theirs, max(peak, bench.peak()))
     errors = {name: figures["error"] for name, figures in sides["now"]["recipes"].items()}
     right = all(error <= TOLERANCE[arguments.precision] for error in errors.values())
     if any(errors.values()):
