@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import hashlib
 import os
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -52,7 +52,7 @@ class DiskCache:
         if not is_stored(case):
             return plan.decode(case, indices, real)
         framed = plan.framing is None or getattr(plan.framing, "by_frame", False)
-        by_frame = framed and all(_reads_by_frame(source.reader) for source in _sources(case, by_frame=True))
+        by_frame = framed and all(map(_reads_by_frame, _readers(case)))
         if not self._pays(plan, case, by_frame):
             return plan.decode(case, indices, real)
         numbers: list[int] = indices.tolist() if by_frame else list(range(len(indices)))
@@ -123,6 +123,13 @@ class DiskCache:
                         stamps = _stamps(case, part.tolist(), by_frame=True)
                         self._decode_and_keep(plan, case, part, np.ones(len(part), bool), video, stamps)
         return kept
+
+
+def _readers(case: Case) -> Iterator[str]:
+    """Yield the readers of video and mask, also those of a patient's joined visits."""
+    for source in _sources(case, by_frame=True):
+        for part in source.options if source.reader.endswith(".formats.joined:read_joined") else (source,):
+            yield part.reader
 
 
 @functools.cache

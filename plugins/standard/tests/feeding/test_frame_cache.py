@@ -30,6 +30,7 @@ from medvid_core.testing.parity import load_module
 from medvid_standard.feeding import budget, chunks, folder
 from medvid_standard.feeding.budget import Budget
 from medvid_standard.feeding.cache import DiskCache
+from medvid_standard.formats.joined import join
 
 CLIP = ClipConfig(frames=4, size=(24, 32))
 PLAIN = ClipPlan(CLIP, ClipSpec())
@@ -219,9 +220,11 @@ def read_by(case, reader):
 
 
 def test_a_plugins_reader_may_scale_a_clip_as_a_whole(cases, tmp_path):
-    cache = cache_in(tmp_path, draws=100)
+    cache, case = cache_in(tmp_path, draws=100), read_by(cases[0], "read_scaled")
+    visits = replace(case, streams={"video": join([case.streams["video"]], [case.frames])})
     for start in (0, 2, 5, 2):
-        check(cache, read_by(cases[0], "read_scaled"), start)
+        check(cache, case, start)
+        check(cache, visits, start)
 
 
 @pytest.mark.parametrize(
