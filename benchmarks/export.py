@@ -13,6 +13,7 @@ import argparse
 import datetime
 import functools
 import json
+import math
 import statistics
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
@@ -47,6 +48,8 @@ RECIPES: Mapping[str, tuple[str, str, int | None, tuple[int, int, int]]] = {
 """Model, preset, number of the candidate of ``preset=auto`` if any, and frames, height and width of a clip."""
 
 THREADS = (1, 2)
+TURNS = 3
+"""How often each figure is measured: the speed of a shared machine drifts."""
 
 
 def untrained(name: str, preset: str) -> nn.Module:
@@ -103,25 +106,27 @@ def speed_of(recipe: str, rounds: int) -> dict[str, Any]:
         model.zero_grad()
         model(batch)["answer"].square().mean().backward()
 
-    def medians(runs: Mapping[str, Callable[[], Any]], count: int) -> dict[str, float]:
-        times = interleaved(runs, dict.fromkeys(runs, 2 + count), torch.device("cpu"))
-        return {what: 1000 * statistics.median(seconds[2:]) for what, seconds in times.items()}
+    found: dict[str, Any] = {str(threads): {} for threads in THREADS}
 
-    found: dict[str, Any] = {}
-    for threads in THREADS:  # one library after the other: idle threads spin for a while
+    def keep_lowest_median(what: str, run: Callable[[], Any], count: int) -> None:
+        times = interleaved({what: run}, {what: 1 + count}, torch.device("cpu"))[what]
+        lowest = found[str(torch.get_num_threads())]
+        lowest[what] = min(1000 * statistics.median(times[1:]), lowest.get(what, math.inf))
+
+    for threads in THREADS * TURNS:  # one library after the other: idle threads spin for a while
         torch.set_num_threads(threads)
         options = onnxruntime.SessionOptions()
         options.intra_op_num_threads = threads
         session = onnxruntime.InferenceSession(file, options)
         feed = {each.name: clip[each.name].numpy() for each in session.get_inputs()}
         found["error"] = difference(session.run(None, feed)[1], answer()[1].numpy())
-        found[str(threads)] = medians({"onnx": functools.partial(session.run, None, feed)}, rounds)
+        keep_lowest_median("onnx", functools.partial(session.run, None, feed), rounds)
         del session
-        found[str(threads)] |= medians({"torch": answer}, rounds)
+        keep_lowest_median("torch", answer, rounds)
     model.train()
-    for threads in THREADS:
+    for threads in THREADS * TURNS:
         torch.set_num_threads(threads)
-        found[str(threads)] |= medians({"step": step}, -(-rounds // 3))
+        keep_lowest_median("step", step, -(-rounds // 3))
     return found
 
 
