@@ -5,11 +5,15 @@ from __future__ import annotations
 import contextlib
 import functools
 import gc
+import math
 import os
 import pickle
+import sys
+import weakref
 from collections.abc import Iterable, Iterator, Sequence
 from multiprocessing import context, heap
-from typing import Any, SupportsIndex, TypeVar, overload
+from tempfile import TemporaryFile
+from typing import IO, Any, SupportsIndex, TypeVar, overload
 
 import numpy as np
 
@@ -60,28 +64,19 @@ class SharedList(list[T]):
 
 
 class _Packed(Sequence[T]):
-    """Items in shared memory: the offsets of all blocks, then the blocks. They are pickled, but never stored.
-
-    The memory has no name in any folder, so nothing remains of a killed run. If ``/dev/shm`` is too small, as in many
-    containers, Python maps a temporary file instead.
-    """
+    """Items in shared memory: the blocks, then their offsets. They are pickled, but never stored."""
 
     def __init__(self, memory: heap.Arena, length: int) -> None:
         self.memory, self.length = memory, length
         self._bytes = np.frombuffer(memory.buffer, np.uint8)
-        self._offsets = np.frombuffer(memory.buffer, np.int64, -(-length // _BLOCK) + 1)
+        self._offsets = self._bytes[-8 * (math.ceil(length / _BLOCK) + 1) :].view(np.int64)
         self._latest: tuple[int, list[T]] = -1, []
 
     @staticmethod
     def of(items: list[T]) -> _Packed[T]:
         """Pack some items."""
         with collector_paused():
-            blocks = [pickle.dumps(items[first : first + _BLOCK], -1) for first in range(0, len(items), _BLOCK)]
-        offsets = np.cumsum([8 * (len(blocks) + 1), *map(len, blocks)], dtype=np.int64)
-        memory = heap.Arena(int(offsets[-1]))  # as behind multiprocessing.RawArray, which cannot be made while spawning
-        for block in (offsets.tobytes(), *blocks):
-            memory.buffer.write(block)
-        return _Packed(memory, len(items))
+            return _Packed(_shared(_blocks(items)), len(items))
 
     def __len__(self) -> int:
         return self.length
@@ -106,6 +101,41 @@ class _Packed(Sequence[T]):
         if context.get_spawning_popen() is None:
             return SharedList, (list(self),)
         return _Packed, (self.memory, self.length)
+
+
+def _blocks(items: Sequence[object]) -> Iterator[bytes]:
+    """Yield what `_Packed` holds."""
+    offsets = [0]
+    for first in range(0, len(items), _BLOCK):
+        yield (block := pickle.dumps(items[first : first + _BLOCK], -1))
+        offsets.append(offsets[-1] + len(block))
+    yield np.array(offsets, np.int64).tobytes()
+
+
+def _shared(blocks: Iterable[bytes]) -> heap.Arena:
+    """Return bytes in memory that a spawned process can map. It is in no folder, so nothing remains of a killed run.
+
+    An arena is what lies behind ``multiprocessing.RawArray``, which cannot be made while a process is being spawned.
+    Its own file would lie in ``/dev/shm``, which is small in containers: if it fills up, the process dies of SIGBUS.
+    """
+    if sys.platform == "win32":
+        memory = heap.Arena(sum(map(len, blocks := list(blocks))))
+        for block in blocks:
+            memory.buffer.write(block)
+    else:
+        with _nameless_file() as file:
+            file.writelines(blocks)
+            file.flush()
+            memory = heap.Arena(file.tell(), os.dup(file.fileno()))
+        weakref.finalize(memory, os.close, memory.fd)
+    return memory
+
+
+def _nameless_file() -> IO[bytes]:
+    if hasattr(os, "memfd_create"):
+        with contextlib.suppress(OSError):  # some kernels lack it
+            return open(os.memfd_create("medvid"), "w+b")
+    return TemporaryFile()
 
 
 @functools.cache

@@ -3,6 +3,7 @@
 import copy
 import gc
 import multiprocessing
+import os
 import pickle
 import weakref
 from multiprocessing.reduction import ForkingPickler
@@ -94,3 +95,12 @@ def test_what_a_run_leaves_behind_is_collected_before_the_next(monkeypatch):
     monkeypatch.undo()
     with collector_paused():
         assert left() is None
+
+
+def test_without_anonymous_files_a_temporary_file_without_a_name_serves(monkeypatch, tmp_path):
+    monkeypatch.delattr(os, "memfd_create", raising=False)  # as on macOS
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    shared = SharedList(own := cases())
+    shared.pack()
+    assert list(shared._packed) == own
+    assert not list(tmp_path.iterdir())
