@@ -120,14 +120,14 @@ def first_step(checkout: Path, run: Path, *words: str) -> list[float]:
 
 def starts(options: argparse.Namespace, inputs: Path, runs: Path) -> None:
     """Print what it takes to reach the first step on shards, and whether the aims are met."""
-    rows, now, middle = [], {}, options.rows[len(options.rows) // 2]
+    rows, now = [], {}
     for count in options.rows:
         data, found = made(inputs, synthetic, count), {}
         for side, checkout in checkouts.sides(options.before if count < AIM_ROWS else None).items():
             run = runs / f"{side}-{count}"
             found[side] = first_step(checkout, run, "--model", options.model, f"--data={data}", f"--out={run}", *WORDS)
         now[count] = found["now"]
-        if count == middle:
+        if count == options.resume:
             found["now, resumed"] = first_step(checkouts.HERE, run, "train", "--resume", str(run))
         rows += [[f"{count:,}, {side}", *(f"{figure:.0f}" for figure in figures)] for side, figures in found.items()]
         if "before" in found:
@@ -201,6 +201,7 @@ def main(words: Sequence[str] | None = None) -> int:
     checkouts.add_option(parser)
     parser.add_argument("--inputs", type=Path, metavar="FOLDER", help="where inputs are kept for the next run")
     parser.add_argument("--rows", type=int, nargs="+", default=[1000, 100_000, AIM_ROWS], help="rising")
+    parser.add_argument("--resume", type=int, metavar="ROWS", help="also resume the run on so many rows")
     parser.add_argument("--files", type=int, default=2000, help="of the manifest")
     parser.add_argument("--model", default="cnn", choices=["cnn", "unet"], help="unet learns the masks")
     parser.add_argument("--sides", type=int, nargs="+", default=[112, 256, 512])
