@@ -13,7 +13,8 @@ import functools
 import hashlib
 import itertools
 import json
-from collections.abc import Callable, Iterable, Iterator, Mapping
+import operator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import Enum
 from json.encoder import encode_basestring_ascii as quote
 from pathlib import Path
@@ -55,29 +56,49 @@ def hash_of_texts(texts: Iterable[str]) -> str:
 
 
 def text_of(value: Any) -> str:
-    """Return the JSON of `plain` data, with sorted keys. What a data set has millions of is written directly."""
-    if type(value) is Source:
-        return _source_text(value)
-    if isinstance(value, tuple):
-        return f"[{', '.join([_TEXTS.get(type(item), text_of)(item) for item in value])}]"
+    """Return the JSON of `plain` data, with sorted keys."""
     return _TEXTS[type(value)](value) if type(value) in _TEXTS else _json(plain(value))
 
 
-def _source_text(source: Source) -> str:
-    """Return the `text_of` a source: those of its fields that count and that differ from their default."""
-    text = f'"as_recorded": {text_of(source.as_recorded)}, ' if source.as_recorded else ""
-    if source.ignore != -1:
-        text += f'"ignore": {text_of(source.ignore)}, '
-    if source.kind != "image":
-        text += f'"kind": {text_of(source.kind)}, '
-    if source.nonzero:
-        text += f'"nonzero": {text_of(source.nonzero)}, '
-    if source.options is not None:
-        text += f'"options": {text_of(source.options)}, '
-    text += f'"reader": {quote(reader_name(source.reader))}'
-    if source.values is not Source.values and (values := text_of(source.values)) != "[]":
-        text += f', "values": {values}'
-    return f"{{{text}}}"
+def texts_of(values: Sequence[Any]) -> Iterable[str]:
+    """Return the `text_of` each value. Sources and short tuples are written a column at a time, which is faster."""
+    kinds = set(map(type, values))
+    kind = kinds.pop() if len(kinds) == 1 else object
+    if kind in _TEXTS:
+        return map(_TEXTS[kind], values)
+    if kind is Source:
+        return _source_texts(values)
+    if issubclass(kind, tuple) and 0 < len(values[0]) < len(values) and len(set(map(len, values))) == 1:
+        columns = map(texts_of, zip(*values, strict=True))
+        return [f"[{', '.join(row)}]" for row in zip(*columns, strict=True)]
+    return map(text_of, values)
+
+
+def _source_texts(sources: Sequence[Source]) -> list[str]:
+    """Return the `text_of` each source. Most differ only in their options, so the rest is written once."""
+    texts, before, after = [], "", ""
+    latest: tuple[object, ...] = (object(),)
+    for source, options in zip(sources, texts_of([source.options for source in sources]), strict=True):
+        rest = source.as_recorded, source.ignore, source.kind, source.nonzero, source.reader, source.values
+        if any(map(operator.is_not, rest, latest)):  # 1 and 1.0 are equal, but their texts are not
+            (before, after), latest = _around_options(*rest), rest
+        texts.append(f"{before}{after}" if source.options is None else f'{before}"options": {options}, {after}')
+    return texts
+
+
+def _around_options(
+    as_recorded: bool, ignore: int, kind: str, nonzero: bool, reader: str, values: Sequence[int]
+) -> tuple[str, str]:
+    """Return the text of a source before and after its options: the fields that differ from their default."""
+    before = f'"as_recorded": {text_of(as_recorded)}, ' if as_recorded else ""
+    if ignore != -1:
+        before += f'"ignore": {text_of(ignore)}, '
+    if kind != "image":
+        before += f'"kind": {text_of(kind)}, '
+    if nonzero:
+        before += f'"nonzero": {text_of(nonzero)}, '
+    after = "" if (listed := text_of(values)) == "[]" else f', "values": {listed}'
+    return f"{{{before}", f'"reader": {quote(reader_name(reader))}{after}}}'
 
 
 def plain(value: Any) -> Any:

@@ -12,7 +12,7 @@ import hashlib
 import operator
 import os
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
 from medvid_core.data.cases import Array, Case, Index, altered
@@ -62,7 +62,7 @@ def identify(index: Index) -> Index:
         recording = "" if key in doubtful and (not doubtful[key] or is_blank(case)) else key
         cases.append(case if case.recording == recording else altered(case, recording=recording))
     index = dataclasses.replace(index, cases=tuple(cases), notes=notes)
-    return _joined(_without_false_patients(_without_false_studies(index)))
+    return _joined(_without_false_patients(_without_false_studies(index)), doubtful)
 
 
 def video_fingerprint(case: Case) -> str:
@@ -173,8 +173,8 @@ def _without_false_patients(index: Index) -> Index:
     return dataclasses.replace(index, cases=tuple(cases))
 
 
-def _joined(index: Index) -> Index:
-    """Give cases that share a recording or a study the group of the first of them."""
+def _joined(index: Index, copied: Container[str]) -> Index:
+    """Give cases that share a study, or one of the ``copied`` recordings, the group of the first of them."""
     groups: dict[str, str] = {}  # group → the group that it is the same as
 
     def of(group: str) -> str:
@@ -183,9 +183,10 @@ def _joined(index: Index) -> Index:
         return group
 
     notes: list[str] = []
-    for what, shared in (("the same recording", "recording"), ("of the same study", "study_uid")):
+    copies = _pairs([case for case in index.cases if case.recording in copied], "recording")
+    for what, pairs in (("the same recording", copies), ("of the same study", _pairs(index.cases, "study_uid"))):
         joined = []
-        for first, case in _pairs(index.cases, shared):
+        for first, case in pairs:
             one, other = of(first.group_id), of(case.group_id)
             if one != other:
                 groups[other] = one

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import dataclasses
 import hashlib
+import json
 import secrets
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from json.encoder import encode_basestring_ascii as quote
 from typing import Any
 
 from medvid_core.data.cases import Case
@@ -18,6 +20,8 @@ from medvid_core.runs.stored import StoredRun
 
 SYNTHETIC = "synthetic"
 """Stands in for the fingerprint of a key in the `Memory` of generated cases."""
+
+_AT_ONCE = 2000
 
 
 @dataclass(frozen=True)
@@ -73,23 +77,38 @@ class Memory:
     @classmethod
     def of(cls, cases: Iterable[Case], clips: Mapping[str, int], synthetic: bool = False) -> Memory:
         """Remember the cases of a run, and how many clips an epoch has of each, by case id."""
-        memory = cls(secrets.token_hex(32), {}, SYNTHETIC if synthetic else key_fingerprint())
-        cases = list(cases)
-        recordings = _salted(memory.salt, [case.recording for case in cases])
-        patients = memory._hidden("patient", [case.group_id for case in cases])
-        studies = memory._hidden("study", [case.study_uid for case in cases])
-        numbers: dict[str, int] = {}  # without a key, only which cases share a patient is kept
-        found = {
-            case.case_id: Remembered(
-                recording,
-                patient or f"#{numbers.setdefault(case.group_id, len(numbers))}",
-                study,
-                clips.get(case.case_id, 0),
-                case.public_name,
-            )
-            for case, recording, patient, study in zip(cases, recordings, patients, studies, strict=True)
-        }
+        memory = cls._new(synthetic)
+        found = {name: Remembered(*fields) for name, *fields in memory._rows(list(cases), clips)}
         return dataclasses.replace(memory, cases=found)
+
+    @classmethod
+    def json_of(cls, cases: Sequence[Case], clips: Mapping[str, int], synthetic: bool = False) -> Iterator[str]:
+        """Yield the JSON of the memory `of` some cases, in pieces: there may be millions."""
+        memory, separator = cls._new(synthetic), ""
+        yield f'{{"salt": "{memory.salt}", "cases": {{'
+        for name, recording, patient, study, count, public in memory._rows(cases, clips):
+            yield (
+                f'{separator}{quote(str(name))}: {{"recording": "{recording}", "patient": "{patient}", '
+                f'"study": "{study}", "clips": {count}, "public_name": {quote(public or "")}}}'
+            )
+            separator = ", "
+        yield f'}}, "key": {json.dumps(memory.key)}}}'
+
+    @classmethod
+    def _new(cls, synthetic: bool) -> Memory:
+        return cls(secrets.token_hex(32), {}, SYNTHETIC if synthetic else key_fingerprint())
+
+    def _rows(self, cases: Sequence[Case], clips: Mapping[str, int]) -> Iterator[tuple[Any, ...]]:
+        """Yield the id of each case, followed by the fields of `Remembered`."""
+        numbers: dict[str, int] = {}  # without a key, only which cases share a patient is kept
+        for start in range(0, len(cases), _AT_ONCE):
+            some = cases[start : start + _AT_ONCE]
+            recordings = _salted(self.salt, [case.recording for case in some])
+            patients = self._hidden("patient", [case.group_id for case in some])
+            studies = self._hidden("study", [case.study_uid for case in some])
+            for case, recording, hidden, study in zip(some, recordings, patients, studies, strict=True):
+                patient = hidden or f"#{numbers.setdefault(case.group_id, len(numbers))}"
+                yield case.case_id, recording, patient, study, clips.get(case.case_id, 0), case.public_name
 
     def _hidden(self, domain: str, names: Sequence[str]) -> list[str]:
         """Return ids as they are remembered."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import operator
+import itertools
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -51,7 +51,8 @@ def split_cases(
     """
     if config.file:
         return split_by_file(cases, config)
-    ordered = sorted(cases, key=operator.attrgetter("case_id"))
+    order = sorted(range(len(cases)), key=[case.case_id for case in cases].__getitem__)
+    ordered = [cases[number] for number in order]
     known = [contents[case.case_id] if contents else Content(classes_of(case, outputs)) for case in ordered]
     fixed = fixes_parts(cases)
     parts = np.array([PARTS.index(case.split or "train") for case in ordered] if fixed else [0] * len(ordered), np.int8)
@@ -65,11 +66,8 @@ def split_cases(
             parts[drawn] = PARTS.index(part)
     if training and config.test and not fixed and len(cases) > 1 and PARTS.index("test") not in parts:
         raise _no_test(ordered, known, config)
-    part_of = {case.case_id: part for case, part in zip(ordered, parts.tolist(), strict=True)}
-    members: tuple[list[Case], ...] = ([], [], [])
-    for case in cases:
-        members[part_of[case.case_id]].append(case)
-    splits = dict(zip(PARTS, members, strict=True))
+    parts[order] = parts.copy()
+    splits = {part: list(itertools.compress(cases, (parts == number).tolist())) for number, part in enumerate(PARTS)}
     _check_splits(splits, config, training)
     return splits
 
@@ -99,7 +97,7 @@ def divide(
     if recorded:  # a resumed run keeps its parts
         left = cases if prepared is None else [prepared[c.case_id] for c in cases if c.case_id in prepared]
         return recorded_splits(left, recorded), ()
-    if prepared is None and not config.file and not any(case.case_id in index.skipped for case in cases):
+    if prepared is None and not config.file and not (index.skipped and any(c.case_id in index.skipped for c in cases)):
         return split_cases(cases, config, True, index.outputs, contents), ()
     later = prepared is None and composed.config.preprocess.name != NO_PREPROCESSOR
     at_hand = {case.case_id: case for case in cases} if prepared is None else prepared

@@ -11,6 +11,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
+import msgspec
+
 from medvid_core import limits
 from medvid_core.errors import DataError
 from medvid_core.io.files import write_text
@@ -28,7 +30,7 @@ def parse_json(text: str | bytes, *, unique: bool = False) -> Any:
     """
     too_deep = f"it is nested too deeply: the limit is {limits.NESTING} levels"
     try:
-        found = json.loads(text, object_pairs_hook=_unique if unique else None)  # noqa: TID251
+        found = json.loads(text, object_pairs_hook=_unique) if unique else _decoded(text)  # noqa: TID251
     except RecursionError:
         raise ValueError(too_deep) from None
     level = [found]
@@ -37,6 +39,13 @@ def parse_json(text: str | bytes, *, unique: bool = False) -> Any:
     if any(type(item) in _NESTED for item in level):
         raise ValueError(too_deep)
     return found
+
+
+def _decoded(text: str | bytes) -> Any:
+    try:
+        return msgspec.json.decode(text)  # twice as fast
+    except (ValueError, msgspec.DecodeError):  # Python also reads NaN and other encodings, and names the faulty line
+        return json.loads(text)  # noqa: TID251
 
 
 def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:

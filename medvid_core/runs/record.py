@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from medvid_core.io.files import write_text
+from medvid_core.io.files import whole, write_text
 from medvid_core.io.json import _plain, write_json
 from medvid_core.runs.stored import StoredRun
 
@@ -42,12 +42,11 @@ class Run:
         """Whether the run has already begun."""
         return (self.directory / StoredRun.LOG).exists()
 
-    def begin(
-        self, config: str, splits: Mapping[str, Sequence[str]], identities: Callable[[], Mapping[str, Any]], new: bool
-    ) -> None:
+    def begin(self, config: str, splits: Mapping[str, Sequence[str]], identities: Iterable[str], new: bool) -> None:
         """Write the settings, given as YAML, the case ids of each part, and what the run remembers of these cases.
 
-        A resumed run keeps the last two; ``identities`` is slow. A ``new`` run may find the files of a killed start.
+        A resumed run keeps the last two. A ``new`` run may find the files of a killed start. ``identities`` yields
+        the JSON in pieces, and is slow.
         """
         if not self.main:
             return
@@ -56,7 +55,9 @@ class Run:
         if new or not (self.directory / StoredRun.SPLITS).is_file():
             write_json(self.directory / StoredRun.SPLITS, splits)
         if new or not (self.directory / StoredRun.IDENTITIES).is_file():  # nobody reads it, and indenting is slow
-            write_text(self.directory / StoredRun.IDENTITIES, json.dumps(identities(), default=str) + "\n")
+            with whole(self.directory / StoredRun.IDENTITIES) as path, open(path, "w", encoding="utf-8") as file:
+                file.writelines(identities)
+                file.write("\n")
 
     def update(self, **values: Any) -> None:
         """Add to the record, and write all of it."""

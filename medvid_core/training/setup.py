@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -238,7 +238,7 @@ def _write_start(session: Session, new: bool) -> None:
     """Write configuration, splits and the record, and show the header."""
     run, config, data = session.run, session.composed.config, session.data
     parts = {part: [case.case_id for case in cases] for part, cases in data.splits.items()}
-    run.begin(config.to_yaml(), parts, lambda: _identities(session), new)
+    run.begin(config.to_yaml(), parts, _identities(session), new)
     parameters = list(session.network.parameters())
     run.update(
         format=FORMAT,
@@ -286,9 +286,8 @@ def _write_start(session: Session, new: bool) -> None:
         session.progress.say(f"resumes  at step {session.state.step}")
 
 
-def _identities(session: Session) -> dict[str, Any]:
-    """Return what the run needs to recognise its cases later."""
+def _identities(session: Session) -> Iterator[str]:
+    """Yield the JSON of what the run needs to recognise its cases later."""
     splits = session.data.splits
     clips = Counter(splits["train"][item.case].case_id for item in session.items)
-    memory = Memory.of([case for cases in splits.values() for case in cases], clips, session.data.index.synthetic)
-    return memory.to_dict()
+    yield from Memory.json_of([case for part in splits.values() for case in part], clips, session.data.index.synthetic)

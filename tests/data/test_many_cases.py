@@ -15,7 +15,8 @@ from medvid_core.config.settings import SplitConfig
 from medvid_core.data import index as indexing
 from medvid_core.data.cases import Case, Index, Source, Stamps, altered
 from medvid_core.data.fingerprints import fingerprint
-from medvid_core.data.hashes import hash_of, plain, text_of
+from medvid_core.data.hashes import hash_of, plain, texts_of
+from medvid_core.data.memory import Memory
 from medvid_core.data.splits import split_cases
 from medvid_core.errors import DataError
 from medvid_core.io.json import parse_json
@@ -70,10 +71,10 @@ def cases(seed, count):
 
 
 def test_a_source_is_written_as_its_plain_data():
-    assert set(SOURCES) == {field.name for field in dataclasses.fields(Source)}  # a new field goes into `text_of`, too
+    assert set(SOURCES) == {field.name for field in dataclasses.fields(Source)}  # `texts_of` names each field
     rng = random.Random(0)
-    for each in (source(rng) for _ in range(300)):
-        assert text_of(each) == json.dumps(plain(each), sort_keys=True)
+    some = [source(rng) for _ in range(300)]
+    assert list(texts_of(some)) == [json.dumps(plain(each), sort_keys=True) for each in some]
 
 
 def known(case):
@@ -144,3 +145,47 @@ def test_json_may_be_nested_exactly_to_the_limit(opening, closing):
     assert parse_json(opening * limits.NESTING + '"[["' + closing * limits.NESTING)
     with pytest.raises(ValueError, match="nested too deeply"):
         parse_json(opening * limits.NESTING + "{}" + closing * limits.NESTING)
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        [('é"', number, None, number > 2, (0.5, number)) for number in range(9)],
+        [(1,), (1.0,), (True,), (math.nan,)],
+        [(1,), (1, 2), (), (3,)],
+        [Source(reader="a", values=(0, one), options=("b", 2)) for one in (1, 1, 1.0, True)],
+        [(), ()],
+        [],
+    ],
+)
+def test_columns_are_written_as_their_single_values(values):
+    assert list(texts_of(values)) == [json.dumps(plain(each), sort_keys=True) for each in values]
+
+
+@pytest.mark.parametrize("key", ["", "synthetic"])
+@pytest.mark.parametrize("count", [0, 25])
+def test_a_memory_is_written_as_its_plain_data(monkeypatch, key, count):
+    monkeypatch.setattr(Memory, "_new", classmethod(lambda cls, _: cls("ab" * 32, {}, key)))
+    some, clips = cases(2, count), {"é3": 2}
+    some[::2] = [altered(case, recording=case.case_id, study_uid="1.2", public_name='"ü') for case in some[::2]]
+    wanted = json.dumps(Memory.of(some, clips).to_dict())
+    monkeypatch.setattr("medvid_core.data.memory._AT_ONCE", 4)
+    assert "".join(Memory.json_of(some, clips)) == wanted
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "[NaN, -Infinity, 1e999]",
+        f"[{2**64}, {-(2**70)}, -0, -0.0, 1E2, 5e-324, 1e-999, 0.1000000000000000055511151231257827]",
+        '{"a": 1, "b": "\\u00e9\\ud83d\\ude00", "a": 2}',
+        '"\\ud800"',
+        '"\ud800"',
+        b'\xef\xbb\xbf{"a": 1}',
+        '["é"]'.encode("utf-16"),
+        json.dumps(np.random.default_rng(0).integers(0, 2**62, 2000).view(np.float64).tolist()),
+    ],
+    ids=range(8),
+)
+def test_json_is_read_as_python_reads_it(text):
+    assert repr(parse_json(text)) == repr(json.loads(text))

@@ -153,7 +153,7 @@ def described_in_format_1(case: Case) -> dict[str, Any]:
 
 
 def case_of(row: Mapping[str, Any], root: str) -> Case:
-    """Return the case of a line of the index.
+    """Return the case of a line of the index, which is used up: the case takes over its dicts.
 
     Raises:
         KeyError, TypeError, ValueError, AttributeError: the line holds something else.
@@ -201,12 +201,11 @@ def _values(classes: int) -> tuple[int, ...]:
 
 
 def _frozen(value: Any) -> Any:
-    """Return what JSON holds with tuples instead of lists."""
+    """Return what JSON holds with tuples instead of lists; dicts are changed in place."""
     if type(value) is list:
         return tuple(value if _NESTED.isdisjoint(map(type, value)) else map(_frozen, value))
     if type(value) is not dict:
         return value
-    value = value.copy()
     for key, item in value.items():
         if type(item) is str:
             if len(item) < _SHORT:
