@@ -120,10 +120,10 @@ def first_step(checkout: Path, run: Path, *words: str) -> list[float]:
 
 def starts(options: argparse.Namespace, inputs: Path, runs: Path) -> None:
     """Print what it takes to reach the first step on shards, and whether the aims are met."""
-    rows, now = [], {}
+    rows, now, compared = [], {}, options.rows[(len(options.rows) - 1) // 2]
     for count in options.rows:
         data, found = made(inputs, synthetic, count), {}
-        for side, checkout in checkouts.sides(options.before if count < AIM_ROWS else None).items():
+        for side, checkout in checkouts.sides(options.before if count == compared else None).items():
             run = runs / f"{side}-{count}"
             found[side] = first_step(checkout, run, "--model", options.model, f"--data={data}", f"--out={run}", *WORDS)
         now[count] = found["now"]
@@ -187,9 +187,9 @@ def clip_costs(folder: Path, side: int) -> list[str]:
         sample = clips[ClipKey(0, 0, 0)]
     fetched = [end - start for call in asked.call_args_list for start, end in call.args[1]]
     began = time.process_time()
-    for position in range(32):
+    for position in range(16):
         clips[ClipKey(0, position, 0)]
-    taken_ms = (time.process_time() - began) / 32 * 1000
+    taken_ms = (time.process_time() - began) / 16 * 1000
     frame_kb = (folder / layout.shard_name(0)).stat().st_size / 32 / 1000
     tensors_mb = (sample["video"].nbytes + sample["mask"].nbytes) / 1e6
     figures = (frame_kb, len(fetched), sum(fetched) / 1000, taken_ms, tensors_mb)
@@ -200,9 +200,11 @@ def main(words: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     checkouts.add_option(parser)
     parser.add_argument("--inputs", type=Path, metavar="FOLDER", help="where inputs are kept for the next run")
-    parser.add_argument("--rows", type=int, nargs="+", default=[1000, 100_000, AIM_ROWS], help="rising")
+    parser.add_argument(
+        "--rows", type=int, nargs="+", default=[1000, 100_000, AIM_ROWS], help="rising; --before runs the middle one"
+    )
     parser.add_argument("--resume", type=int, metavar="ROWS", help="also resume the run on so many rows")
-    parser.add_argument("--files", type=int, default=2000, help="of the manifest")
+    parser.add_argument("--files", type=int, default=500, help="of the manifest")
     parser.add_argument("--model", default="cnn", choices=["cnn", "unet"], help="unet learns the masks")
     parser.add_argument("--sides", type=int, nargs="+", default=[112, 256, 512])
     options = parser.parse_args(words)
