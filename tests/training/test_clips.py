@@ -9,6 +9,7 @@ from torch.utils.data import DataLoader, default_collate
 import medvid_core
 from medvid_core import ConfigError, MedvidError, OutputSpec, StoredRun, clips, create_loss, create_metric
 from medvid_core.data.batches import collate
+from medvid_core.data.sampling import ClipKey
 from medvid_core.training import loop
 from medvid_core.training.clips import Clips
 
@@ -89,12 +90,23 @@ def test_a_target_that_a_case_lacks_is_collated_as_in_training():
     samples = made._samples
     known = {"targets": {"ef": 55.0}, "frame_targets": {"phase": (1.0,) * 8}, "history": {"ef": ((0.0, 50.0),)}}
     points = {"apex": {0: ((3.0, 4.0),)}}
-    samples.cases = [replace(samples.cases[0], visit_time="86400", points=points, **known), *samples.cases[1:]]
+    samples.cases[0] = replace(samples.cases[0], visit_time="86400", points=points, **known)
     dataset = Clips(made.info, "train", samples)
-    ours, theirs = default_collate(list(dataset)), collate([samples.load(key) for key in dataset._keys])
+    keys = [ClipKey(0, position, int(item)) for position, item in enumerate(dataset._items_of(0))]
+    ours, theirs = default_collate(list(dataset)), collate([samples.load(key) for key in keys])
     assert ours["targets_present"]["ef"].sum() == 1
     for key in ("targets", "targets_present", "frame_targets", "frame_targets_present", "history"):
         torch.testing.assert_close(ours[key], theirs[key], equal_nan=True)
+
+
+def test_many_cases_need_not_pickle_without_spawned_workers():
+    class Local(str):
+        pass
+
+    made = clips(model="unet", settings=SMALL)
+    samples = made._samples
+    samples.cases = type(samples.cases)([replace(case, group_id=Local("a")) for case in samples.cases] * 1000)
+    assert Clips(made.info, "train", samples)[0]["group_id"] == "a"
 
 
 @pytest.mark.slow
