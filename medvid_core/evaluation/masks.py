@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -17,12 +17,14 @@ from medvid_core.data.box import Box
 from medvid_core.data.cases import UNLABELLED, Case
 from medvid_core.data.geometry import crop_box, to_source
 from medvid_core.data.loader import read_case_masks
+from medvid_core.inference.thread_safety import has_safe_readers, thread_safe
+from medvid_core.inference.threads import map_behind, while_wanted
 from medvid_core.inference.windows import FrameBlock
 from medvid_core.metrics.base import Metric, ScoredFrames, values_of_frames
 from medvid_core.metrics.pixels import count_values
 
 PIXELS = 2**20
-"""Pixels of the frames that metrics get together; a larger frame comes alone."""
+"""Pixels of the frames that thread-safe metrics get together; a larger frame comes alone."""
 
 
 @dataclass(frozen=True)
@@ -71,6 +73,12 @@ class FrameScorer:
         self.of_annotated = [metric for metric in metrics if not metric.every_frame]
         self.of_all = [metric for metric in metrics if metric.every_frame]
         self._scale = functools.cache(functools.partial(_annotated_spacing, case))
+        self._safe = all(map(thread_safe, metrics))
+
+    def total(self, blocks: Iterable[FrameBlock]) -> Tally:
+        """Return the tally of all blocks; if metrics and readers allow it, each is scored while the next is made."""
+        beside = self._safe and has_safe_readers(self.case)
+        return Tally.of(self.classes, map_behind(self.score, blocks) if beside else list(map(self.score, blocks)))
 
     def score(self, block: FrameBlock) -> Tally:
         """Return the tally of a block. Frames that no metric asks for are not enlarged.
@@ -80,10 +88,11 @@ class FrameScorer:
         """
         wanted = [place for place, frame in enumerate(block.frames) if self.of_all or self.case.is_labelled(frame)]
         scored_size = block.source_size if self.at == "source" else block.probabilities.shape[-2:]
+        together = PIXELS if self._safe else limits.FRAME_PIXELS  # a plugin's metric may compare neighbouring frames
         parts = []
         for places in _groups(wanted, block.source_size, limits.FRAME_PIXELS):
             masks, _ = read_case_masks(self.case, [block.frames[place] for place in places], block.source_size)
-            for few in _groups(range(len(places)), scored_size, PIXELS):
+            for few in while_wanted(_groups(range(len(places)), scored_size, together)):
                 chosen = [places[number] for number in few]
                 frames = [block.frames[place] for place in chosen]
                 part = replace(block, frames=frames, probabilities=block.probabilities[chosen])

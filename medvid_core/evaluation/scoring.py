@@ -19,12 +19,12 @@ from medvid_core.data.cases import Case
 from medvid_core.data.contents import all_classes, classes_of
 from medvid_core.data.loader import ClipPlan
 from medvid_core.errors import ConfigError, DataError
-from medvid_core.evaluation.masks import FrameScorer, Tally
+from medvid_core.evaluation.masks import FrameScorer
 from medvid_core.evaluation.masks import block_masks as block_masks
 from medvid_core.evaluation.masks import seen as seen
 from medvid_core.evaluation.matching import Matching
 from medvid_core.inference.answers import _identity, case_columns, with_truth
-from medvid_core.inference.threads import in_this_order, map_behind
+from medvid_core.inference.threads import in_this_order
 from medvid_core.inference.windows import (
     Answers,
     FrameBlock,
@@ -192,7 +192,7 @@ def score_blocks(case: Case, blocks: Iterable[FrameBlock], scorer: Scorer) -> Ca
     metrics = [metric for metric in scorer.metrics if isinstance(metric, Metric)]
     classes, prompts = len(scorer.masks.mask_classes), scorer.prompts(case)
     of_frames = FrameScorer(case, metrics, classes, scorer.settings.at, prompts.frames if prompts else ())
-    total = Tally.of(classes, map_behind(of_frames.score, blocks))
+    total = of_frames.total(blocks)
     row = CaseRow({**_identity(case), "scored_frames": total.frames})
     row.pixels, row.holding = total.pixels, total.holding
     for metric in metrics:

@@ -18,7 +18,7 @@ from medvid_core.data.geometry import to_source
 from medvid_core.data.readers import read_images
 from medvid_core.inference.answers import case_columns, frame_columns
 from medvid_core.inference.calibration import Decision
-from medvid_core.inference.threads import map_behind
+from medvid_core.inference.threads import map_behind, while_wanted
 from medvid_core.inference.windows import FrameBlock
 from medvid_core.io.colours import palette
 from medvid_core.metrics.base import Floats, Integers, ScoredCase
@@ -177,7 +177,7 @@ def gather_masks(
     soft = np.empty((frames, first.probabilities.shape[1], *first.source_size), np.float32) if probabilities else None
 
     def fill(block: FrameBlock) -> None:
-        for place, (frame, mask) in enumerate(block.masks()):
+        for place, (frame, mask) in enumerate(while_wanted(block.masks())):
             masks[frame] = mask
             if soft is not None:
                 soft[frame] = to_source(block.probabilities[place, None], block.affine, block.source_size)[0].numpy()

@@ -24,7 +24,8 @@ from medvid_core.inference.case_folders import MADE, CaseFolders
 from medvid_core.inference.cautions import unlike_lines
 from medvid_core.inference.predictor import Predictor, Videos
 from medvid_core.inference.results import Predicted, Request, Writer
-from medvid_core.inference.threads import Worker, map_behind
+from medvid_core.inference.thread_safety import has_safe_readers
+from medvid_core.inference.threads import Worker, map_behind, while_wanted
 from medvid_core.inference.videos import Opened
 from medvid_core.inference.windows import FrameBlock, Prompts, Windows
 from medvid_core.io.colours import palette
@@ -161,11 +162,11 @@ class _Job:
         files: Sequence[Path] = ()
         pixels = None
         with Worker("medvid-unlike") as worker:  # its few frames may lie far from a keyframe
-            unlike = worker.submit(lambda: self.predictor.unlike(case))
+            unlike = worker.submit(lambda: self.predictor.unlike(case)).result if has_safe_readers(case) else None
             if (masks := masks_of(info.outputs)) is not None:
                 blocks = self.predictor.masks(case, self.windows, self.prompts.get(case.case_id))
                 files, pixels = write_masks(blocks, folder / "masks", len(masks.classes), _frame_names(case))
-            found = self.predictor.conclude(case, self.windows, pixels, unlike.result)
+            found = self.predictor.conclude(case, self.windows, pixels, unlike)
         if frames := found.frame_rows:
             write_rows(folder / StoredRun.FRAMES, frames)
         write_rows(folder / TABLE, [found.row])
@@ -283,7 +284,7 @@ def write_masks(
 
     def write(block: FrameBlock) -> list[tuple[Path, Integers]]:
         written = []
-        for frame, mask in block.masks():
+        for frame, mask in while_wanted(block.masks()):
             image, file = Image.fromarray(mask), folder / f"{names[frame]}.png"
             image.putpalette(colours)  # mode L becomes P, its values unchanged
             image.save(file, compress_type=zlib.Z_RLE)  # masks are runs: faster than the default, and no larger

@@ -13,7 +13,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import Future, wait
+from concurrent.futures import CancelledError, Future, wait
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -21,7 +21,7 @@ from queue import SimpleQueue
 from typing import Any, Generic, Self, TypeVar
 
 from medvid_core.data.cases import Case
-from medvid_core.errors import MedvidError
+from medvid_core.inference.thread_safety import has_safe_readers
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -33,13 +33,16 @@ _TICK_S = 0.2  # on Windows, Ctrl-C does not interrupt a wait without a time lim
 _PATIENCE_S = 8.0  # for a job that still computes after Ctrl-C
 _BUSY = 0.05  # share of one core
 
+_DROPPED: contextvars.ContextVar[threading.Event] = contextvars.ContextVar("dropped")
+
 
 class Job(Generic[T]):
-    """A call that is handed to a `Worker`."""
+    """A call that is handed to a `Worker`; ``dropped`` is set at the worker's end."""
 
-    def __init__(self, call: Callable[[], T]) -> None:
-        self.call, self.future, self._context = call, Future[T](), contextvars.copy_context()
+    def __init__(self, call: Callable[[], T], dropped: threading.Event) -> None:
+        self.call, self.future, self._context, self._dropped = call, Future[T](), contextvars.copy_context(), dropped
         self._context.run(_READER.set, None)  # a call that itself predicts must not wait for its own thread
+        self._context.run(_DROPPED.set, dropped)
 
     def run(self) -> None:
         """Make the call, unless it was cancelled, and keep its result or error."""
@@ -50,16 +53,21 @@ class Job(Generic[T]):
                 self.future.set_exception(error)
 
     def result(self) -> T:
-        """Wait for the result, or raise the call's error.
-
-        A call that refuses to run in another thread, as one that uses a connection to SQLite, is made in this one.
-        """
+        """Wait for the result, or raise the call's error. If the worker has ended without it, make the call here."""
         while not self.future.done():
+            if self._dropped.is_set() and self.future.cancel():
+                return self.call()
             wait([self.future], _TICK_S)
-        error = self.future.exception()
-        if error and not isinstance(error, MedvidError | OSError) and "thread" in str(error).lower():
-            return self.call()
         return self.future.result()
+
+
+def while_wanted(items: Iterable[T]) -> Iterator[T]:
+    """Yield the items of a long job. CancelledError: its worker has ended, as after Ctrl-C."""
+    dropped = _DROPPED.get(None)
+    for item in items:
+        if dropped and dropped.is_set():
+            raise CancelledError
+        yield item
 
 
 class Worker:
@@ -70,7 +78,7 @@ class Worker:
 
     def __init__(self, name: str) -> None:
         self._jobs: SimpleQueue[Job[Any] | None] = SimpleQueue()
-        self._thread, self._closed = threading.Thread(target=self._work, name=name, daemon=True), False
+        self._thread, self._closed = threading.Thread(target=self._work, name=name, daemon=True), threading.Event()
 
     def __enter__(self) -> Self:
         return self
@@ -79,20 +87,21 @@ class Worker:
         """Add a job."""
         if self._thread.ident is None:
             self._thread.start()
-        job = Job(call)
+        job = Job(call, self._closed)
         self._jobs.put(job)
         return job
 
     def _work(self) -> None:
-        while (job := self._jobs.get()) is not None and not self._closed:
+        while (job := self._jobs.get()) is not None and not self._closed.is_set():
             job.run()
             del job  # it holds its result
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        self._closed = True
+        self._closed.set()
         self._jobs.put(None)
         interrupted, deadline = not isinstance(error, Exception | None), time.monotonic() + _PATIENCE_S
-        while self._thread.is_alive():
+        # the garbage collector may end an abandoned generator in any thread
+        while self._thread.is_alive() and self._thread is not threading.current_thread():
             used = time.process_time()
             self._thread.join(_TICK_S)
             if interrupted and (time.process_time() - used < _BUSY * _TICK_S or time.monotonic() > deadline):
@@ -157,7 +166,7 @@ class _Reader:
                 part = reading.job.result()
                 if self._advance(reading).job is None and place is not None and place + 1 < len(self.videos):
                     following = self.videos[place + 1]
-                    if self._begun(following, way) is None:
+                    if self._begun(following, way) is None and has_safe_readers(following):
                         self.begun.append(self._advance(_Reading(following, way, reads(following))))
                 yield part
         finally:
@@ -180,7 +189,7 @@ _READER: contextvars.ContextVar[_Reader | None] = contextvars.ContextVar("reader
 def in_this_order(cases: Sequence[Case]) -> Iterator[None]:
     """Announce the cases that the enclosed code will read, so that `read_ahead` goes on from each video to the next."""
     with Worker("medvid-ahead") as worker:
-        token = _READER.set(_Reader(worker, [video for case in cases for video in case.clips or (case,)]))
+        token = _READER.set(_Reader(worker, [video for case in cases for video in case.videos]))
         try:
             yield
         finally:
@@ -191,7 +200,7 @@ def read_ahead(video: Case, way: object, reads: Reads[T]) -> Iterator[T]:
     """Yield the parts of a video; another thread reads the next while the caller works on one.
 
     Args:
-        video: what is read.
+        video: what is read; see `has_safe_readers`.
         way: equal for all ``reads`` that read the same parts.
         reads: how it is read, and how the next video will be.
     """

@@ -30,6 +30,7 @@ from medvid_core.inference.enlarging import classes_at_source
 from medvid_core.inference.ensemble import Ensemble
 from medvid_core.inference.pooling import USUAL, pooling_spec
 from medvid_core.inference.sliding import Sliding, of_single_frames, read_interleaved, slides
+from medvid_core.inference.thread_safety import has_safe_readers, thread_safe
 from medvid_core.inference.threads import Reads, read_ahead
 from medvid_core.models.build import describe
 from medvid_core.models.info import ModelInfo
@@ -100,8 +101,9 @@ class Windows:
         return self._ahead(case, self._stretch_reads)
 
     def _ahead(self, case: Case, reads: Reads[Chunk]) -> Iterator[Chunk]:
+        code = filter(None, [self.clips.framing, *(getattr(step, "run", step) for step in self.clips.steps)])
         # features that are not cached yet come from the network, which must stay in its own thread
-        ahead = self.clips.features is None
+        ahead = self.clips.features is None and all(map(thread_safe, code)) and has_safe_readers(case)
         for chunk in read_ahead(case, (self, reads.__name__), reads) if ahead else (read() for read in reads(case)):
             self.watch(max(0, chunk[0][0]), case.frames)
             yield chunk

@@ -61,12 +61,21 @@ class ScoredFrames:
     @functools.cached_property
     def mask_array(self) -> Array:
         """`mask` as a uint8 array, with which large frames are compared many times faster."""
-        return self._mask.to("cpu", torch.uint8).numpy()
+        return (self.mask if self._replaced("mask") else self._mask).to("cpu", torch.uint8).numpy()
 
     @functools.cached_property
     def predicted_array(self) -> Array:
         """`predicted` as a uint8 array."""
-        return _class_bytes(self.probabilities).cpu().numpy()
+        found = self.predicted if self._replaced("predicted") else self._likeliest
+        return found.to("cpu", torch.uint8).numpy()
+
+    @functools.cached_property
+    def _likeliest(self) -> Tensor:
+        return _class_bytes(self.probabilities)
+
+    def _replaced(self, name: str) -> bool:
+        """Whether an attribute may have been assigned or overridden, as by a metric of cleaned masks."""
+        return name in vars(self) or getattr(type(self), name) is not getattr(ScoredFrames, name)
 
     @functools.cached_property
     def foreground(self) -> range:
@@ -76,7 +85,7 @@ class ScoredFrames:
     @functools.cached_property
     def predicted(self) -> Tensor:
         """Predicted class of each pixel, long [T,H,W]."""
-        return torch.from_numpy(self.predicted_array).to(self.probabilities.device).long()
+        return self._likeliest.long()
 
     @functools.cached_property
     def valid(self) -> Tensor:
@@ -90,11 +99,11 @@ class ScoredFrames:
         The second axis holds the foreground classes only, each against all others.
         """
         counts = np.empty((len(self.mask_array), len(self.foreground), 4))
-        for row, mask, classes in zip(counts, self.mask_array, self.predicted_array, strict=True):
-            valid = mask != UNLABELLED
+        arrays = self.mask_array, self.predicted_array, self.valid.cpu().numpy()
+        for row, mask, classes, valid in zip(counts, *arrays, strict=True):
             total = np.count_nonzero(valid)
             for place, number in enumerate(self.foreground):
-                predicted, actual = (classes == number) & valid, mask == number
+                predicted, actual = (classes == number) & valid, (mask == number) & valid
                 tp = np.count_nonzero(predicted & actual)
                 fp, fn = np.count_nonzero(predicted) - tp, np.count_nonzero(actual) - tp
                 row[place] = tp, fp, fn, total - tp - fp - fn
@@ -255,6 +264,8 @@ class Metric(_OverBatches):
     Attributes:
         name: the name given by its `MetricSpec`; all its columns begin with it.
         every_frame: whether it also gets frames without annotation.
+
+    With the attribute ``thread_safe = True``, `per_frame` runs beside the network, and gets large frames one by one.
     """
 
     CURVE = "/curve"

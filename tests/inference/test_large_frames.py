@@ -76,6 +76,20 @@ def test_counts(count):
     np.testing.assert_array_equal(count_values(values, count), np.bincount(values.ravel())[:count])
 
 
+@pytest.mark.parametrize("name", ["predicted", "mask", "valid"])
+@pytest.mark.parametrize("how", ["assigned", "overridden"])
+def test_counts_follow_what_a_metric_puts_in_place_of_an_attribute(name, how):
+    given = torch.ones(1, 1, 2, 3), torch.ones(1, 2, 3, dtype=torch.long), torch.ones(1, dtype=torch.bool)
+    frames = ScoredFrames(*given)
+    value = torch.zeros_like(getattr(frames, name))
+    if how == "assigned":
+        setattr(frames, name, value)
+    else:
+        frames = type("Cleaned", (ScoredFrames,), {name: property(lambda self: value)})(*given)
+    wanted = {"predicted": [0, 0, 6, 0], "mask": [0, 6, 0, 0], "valid": [0, 0, 0, 0]}[name]
+    assert frames.confusion.flatten().tolist() == wanted
+
+
 def drawn(source, frames):
     """Masks of 30 x 40 with five classes and unlabelled pixels; frame 3 has only those."""
     masks = np.stack([np.random.default_rng(frame).choice([0, 1, 2, 4, 255], (30, 40)) for frame in frames])
@@ -84,6 +98,8 @@ def drawn(source, frames):
 
 
 class Seen(Metric):
+    thread_safe = True
+
     def __init__(self, name, every_frame):
         self.name, self.every_frame, self.most = name, every_frame, 0
 

@@ -1,16 +1,26 @@
 """Reading and writing beside the network: in order, bounded, and with every error where a plain loop has it."""
 
-import sqlite3
 import threading
+from dataclasses import replace
 from functools import partial
 
 import numpy as np
 import pytest
+import torch
 
+from medvid_core.config.settings import ClipConfig, EvaluateConfig
 from medvid_core.data.cases import Case, Source
-from medvid_core.data.readers import read_images
+from medvid_core.data.loader import ClipPlan
+from medvid_core.data.streams import Step
 from medvid_core.errors import DataError
-from medvid_core.inference.threads import in_this_order, map_behind, read_ahead
+from medvid_core.evaluation.scoring import Scorer, score_cases
+from medvid_core.inference import threads
+from medvid_core.inference.arrays import as_case
+from medvid_core.inference.thread_safety import has_safe_readers
+from medvid_core.inference.threads import in_this_order, map_behind, read_ahead, while_wanted
+from medvid_core.metrics.base import Metric
+from medvid_core.specs import ClipSpec, OutputSpec
+from medvid_standard.mapping.kinds import renumbered
 
 WAIT_S = 30
 CASES = [Case(case_id=name, group_id=name, frames=3, streams={}) for name in "abc"]
@@ -91,11 +101,30 @@ def test_ctrl_c_does_not_wait_for_a_read_that_hangs():
     released.set()
 
 
-def test_a_reader_may_be_bound_to_the_callers_thread():
-    database = sqlite3.connect(":memory:")
-    read = [lambda: database.execute("select 7").fetchone()] * 2
-    assert list(read_ahead(CASES[0], "way", lambda case: iter(read))) == [(7,), (7,)]
-    database.close()
+def test_a_reading_goes_on_after_its_thread_has_ended():
+    with in_this_order(CASES):
+        parts = read_ahead(CASES[0], "way", Parts())
+        first = next(parts)
+    assert [first, *parts] == ["a0", "a1", "a2"]
+
+
+def test_ctrl_c_ends_a_long_job_at_its_next_frame():
+    began, done = threading.Event(), []
+
+    def work(_):
+        for frame in while_wanted(range(64)):
+            done.append(frame)
+            began.set()
+            assert threads._DROPPED.get().wait(WAIT_S)
+
+    def blocks():
+        yield 0
+        began.wait(WAIT_S)
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        map_behind(work, blocks())
+    assert done == [0]
 
 
 def test_a_read_may_itself_read_ahead():
@@ -138,19 +167,66 @@ def test_the_earlier_of_two_errors_is_raised():
         map_behind(work, items())
 
 
-def test_the_readers_of_a_plugin_take_turns(monkeypatch):
-    inside, together = threading.Barrier(2), []
+def in_its_thread(source, frames):
+    in_its_thread.threads.add(threading.current_thread())
+    return np.zeros((len(frames), 8, 8), np.uint8)
 
-    def read(source, frames):
-        try:
-            together.append(inside.wait(0.2))
-        except threading.BrokenBarrierError:
-            together.append(None)
-        return np.zeros((1, 2, 2), np.uint8)
 
-    monkeypatch.setattr("medvid_core.data.readers.resolve", lambda name: read)
-    other = threading.Thread(target=read_images, args=(Source(reader="plugin.masks:read"), [0]))
-    other.start()
-    read_images(Source(reader="plugin.frames:read"), [0])
-    other.join()
-    assert together == [None, None]
+class Noting(Metric):
+    name = "noting"
+
+    def per_frame(self, frames):
+        self.threads.add(threading.current_thread())
+        return {self.name: torch.full((len(frames.mask),), len(frames.mask))}
+
+
+class Network(torch.nn.Module):
+    def forward(self, batch):
+        return {"mask": batch["video"][:, :, :1]}
+
+
+def scored(streams, metrics=(), **plan):
+    """Score a case of medvid's own, then one in which these streams are replaced."""
+    with as_case(np.zeros((4, 8, 8), np.uint8)) as case:
+        own = {"video": case.streams["video"], "mask": replace(case.streams["video"], values=(0, 1))}
+        cases = [replace(case, streams=own), replace(case, case_id="other", streams=own | streams)]
+        clips = ClipPlan(ClipConfig(frames=4, size=(8, 8)), ClipSpec(frames=4, size=(8, 8)), **plan)
+        output = OutputSpec(name="mask", task="segmentation", classes=("lesion",))
+        return score_cases(Network(), cases, Scorer((output,), metrics, clips, EvaluateConfig(), torch.device("cpu")))
+
+
+@pytest.mark.parametrize("marked", [False, True])
+@pytest.mark.parametrize("where", ["video", "mask", "step", "metric"])
+def test_a_plugins_code_stays_in_the_callers_thread_unless_it_is_marked(where, marked, monkeypatch):
+    source = Source(reader=f"{__name__}:in_its_thread", values=(0, 1))
+
+    def step(sample, config):
+        step.threads.add(threading.current_thread())
+        return sample
+
+    code = {"step": step, "metric": Noting(())}.get(where, in_its_thread)
+    monkeypatch.setattr(code, "threads", set(), raising=False)
+    if marked:
+        monkeypatch.setattr(code, "thread_safe", True, raising=False)
+    if where == "step":
+        scored({}, steps=[Step(step, None)])
+    else:
+        scored(*(({}, (code,)) if where == "metric" else ({where: source},)))
+    assert (code.threads == {threading.current_thread()}) != marked
+
+
+def test_a_reader_inside_one_of_ours_counts():
+    source = Source(reader=f"{__name__}:in_its_thread")
+    streams = renumbered(replace(CASES[0], streams={"video": Source(reader="video"), "mask": source}), {1: 1})
+    assert has_safe_readers(replace(CASES[0], streams={"video": streams["video"]}))
+    assert not has_safe_readers(replace(CASES[0], streams=streams))
+    assert not has_safe_readers(replace(CASES[0], streams={"video": Source(reader="of-no-plugin")}))
+
+
+def test_a_plugins_metric_gets_neighbouring_frames_together(monkeypatch):
+    monkeypatch.setattr("medvid_core.evaluation.masks.PIXELS", 1)
+    metric = Noting(())
+    metric.threads = set()
+    assert scored({}, (metric,))[0]["noting"] == 4
+    metric.thread_safe = True
+    assert scored({}, (metric,))[0]["noting"] == 1

@@ -20,7 +20,7 @@ from medvid_core import limits
 from medvid_core.data.cases import UNLABELLED, Array, Case, Reader, Source
 from medvid_core.data.readers import frames as frame_files
 from medvid_core.data.readers import masks
-from medvid_core.data.readers.formats import format_named, format_spec, in_turn
+from medvid_core.data.readers.formats import format_named, format_spec
 from medvid_core.data.readers.info import stacked
 from medvid_core.errors import DataError
 from medvid_core.specs import resolve
@@ -51,8 +51,7 @@ def read_images(source: Source, frames: Sequence[int]) -> Array:
     if _is_file(source):
         module = format_named(source.reader)
         read = getattr(module, "read_as_recorded", module.read) if source.as_recorded else module.read
-        with in_turn(source.reader):
-            return read(_only_path(source), frames)
+        return read(_only_path(source), frames)
     images = _generated(source, frames)
     return images if images.ndim == 4 else np.stack([images] * 3, axis=-1)
 
@@ -138,8 +137,7 @@ def _raw_masks(source: Source, frames: Sequence[int]) -> Iterator[tuple[int, str
         return
     if _is_file(source):  # a second path is that of the clip, see `Format`
         origin, *clip = source.paths if format_spec(source.reader).located else (_only_path(source),)
-        with in_turn(source.reader):
-            stored = format_named(source.reader).read_raw(origin, frames, *clip)
+        stored = format_named(source.reader).read_raw(origin, frames, *clip)
     else:
         origin, stored = source.reader, _generated(source, frames)
     for frame, raw in zip(frames, stored, strict=True):
@@ -202,8 +200,7 @@ def image_size(source: Source) -> tuple[int, int]:
             raise DataError("A source without any file has no image size.")
         return frame_files.size(first)
     if _is_file(source):
-        with in_turn(source.reader):
-            return format_named(source.reader).size(_only_path(source))
+        return format_named(source.reader).size(_only_path(source))
     shape = _generated(source, [0]).shape
     return shape[1], shape[2]
 
@@ -223,8 +220,7 @@ def frame_size(case: Case) -> tuple[int, int]:
 
 def _call_reader(source: Source, frames: Sequence[int]) -> Array:
     reader: Reader = resolve(source.reader)
-    with in_turn(source.reader):
-        return reader(source, frames)
+    return reader(source, frames)
 
 
 def _generated(source: Source, frames: Sequence[int]) -> Array:

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import functools
-import os
-import threading
 from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Protocol, cast
 
@@ -72,18 +69,6 @@ def format_named(name: str) -> Format:
         PluginError: no plugin offers it, or its module cannot be imported.
     """
     return cast(Format, load_module(format_spec(name).module))
-
-
-_turns: dict[str, AbstractContextManager[object]] = {}
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_turns.clear)
-
-
-def in_turn(reader: str) -> AbstractContextManager[object]:
-    """Return a context in which no other thread calls a reader of the same package: plugins need not be thread-safe."""
-    package = (reader.partition(":")[0] if ":" in reader else format_spec(reader).module).partition(".")[0]
-    own = package in ("medvid_core", "medvid_standard")
-    return nullcontext() if own else _turns.setdefault(package, threading.RLock())
 
 
 def format_notes(cases: Sequence[Case], black_out: bool = True) -> list[str]:

@@ -14,7 +14,6 @@ import torch
 from torch import Tensor
 
 from medvid_core.arrays import Floats
-from medvid_core.data import UNLABELLED
 from medvid_core.metrics import Metric, ScoredFrames, mean
 from medvid_core.specs import OutputSpec
 
@@ -148,8 +147,8 @@ class MeanAbsoluteError(Metric):
         maps = frames.probabilities[:, first:].detach().cpu()
         maps = maps if maps.dtype == torch.float64 else maps.float()
         values = np.empty(maps.shape[:2])
-        for row, probabilities, mask in zip(values, maps.numpy(), frames.mask_array, strict=True):
-            valid = mask != UNLABELLED
+        arrays = maps.numpy(), frames.mask_array, frames.valid.cpu().numpy()
+        for row, probabilities, mask, valid in zip(values, *arrays, strict=True):
             count = np.count_nonzero(valid)
             for place, number in enumerate(frames.foreground):
                 error = probabilities[place] - (mask == number)
