@@ -58,7 +58,7 @@ class Job(Generic[T]):
             if self._dropped.is_set() and self.future.cancel():
                 return self.call()
             wait([self.future], _TICK_S)
-        return self.future.result()
+        return self.call() if isinstance(self.future.exception(), CancelledError) else self.future.result()
 
 
 def while_wanted(items: Iterable[T]) -> Iterator[T]:

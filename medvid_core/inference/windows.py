@@ -31,7 +31,7 @@ from medvid_core.inference.ensemble import Ensemble
 from medvid_core.inference.pooling import USUAL, pooling_spec
 from medvid_core.inference.sliding import Sliding, of_single_frames, read_interleaved, slides
 from medvid_core.inference.thread_safety import has_safe_readers, thread_safe
-from medvid_core.inference.threads import Reads, read_ahead
+from medvid_core.inference.threads import Reads, read_ahead, while_wanted
 from medvid_core.models.build import describe
 from medvid_core.models.info import ModelInfo
 from medvid_core.specs import OutputSpec, resolve
@@ -117,7 +117,7 @@ class Windows:
             span = self.clip.stride * (self.clip.frames - 1)
             if of_single_frames(self.clips) and any(b - a <= span for a, b in itertools.pairwise(chunk)):
                 return chunk, read_interleaved(case, self.clips, chunk)
-            return chunk, [self.read(case, start) for start in chunk]
+            return chunk, [self.read(case, start) for start in while_wanted(chunk)]
 
         starts = self.starts(case.frames)
         for first in range(0, len(starts), self.batch_size):

@@ -18,6 +18,7 @@ from medvid_core.inference import threads
 from medvid_core.inference.arrays import as_case
 from medvid_core.inference.thread_safety import has_safe_readers
 from medvid_core.inference.threads import in_this_order, map_behind, read_ahead, while_wanted
+from medvid_core.inference.windows import Windows
 from medvid_core.metrics.base import Metric
 from medvid_core.specs import ClipSpec, OutputSpec
 from medvid_standard.mapping.kinds import renumbered
@@ -230,3 +231,23 @@ def test_a_plugins_metric_gets_neighbouring_frames_together(monkeypatch):
     assert scored({}, (metric,))[0]["noting"] == 4
     metric.thread_safe = True
     assert scored({}, (metric,))[0]["noting"] == 1
+
+
+def test_a_batch_is_given_up_between_windows_and_read_again_if_it_is_wanted(monkeypatch):
+    began, read = threading.Event(), []
+
+    def window(self, case, start):
+        read.append(start)
+        if start == 2 and not began.is_set():
+            began.set()
+            assert threads._DROPPED.get().wait(WAIT_S)
+        return start
+
+    monkeypatch.setattr(Windows, "read", window)
+    case, clips = replace(CASES[0], frames=4), ClipPlan(ClipConfig(frames=1), ClipSpec(frames=1))
+    with in_this_order([case]):
+        batches = Windows(clips, 2, torch.device("cpu")).batches(case)
+        next(batches)
+        began.wait(WAIT_S)
+    assert read == [0, 1, 2]
+    assert list(batches) == [([2, 3], [2, 3])]
