@@ -39,6 +39,8 @@ from .models.build import list_models as list_models
 from .models.build import load_model as load_model
 from .models.build import save_model as save_model
 from .runs.stored import StoredRun as StoredRun
+from .runtime.transfers import on_host as on_host
+from .runtime.transfers import send as send
 from .specs import Card as Card
 from .specs import ClipSpec as ClipSpec
 from .specs import DatasetSpec as DatasetSpec

@@ -45,7 +45,7 @@ def normalised(video: Tensor, spec: ClipSpec) -> Tensor:
     found = empty(video.shape, torch.float32)
     mean, std = (found.new_tensor(values).view(-1, 1, 1) for values in (spec.mean, spec.std))
     frames = torch.get_num_threads() * max(1, 2**18 // max(1, math.prod(video.shape[-3:])))  # stay in the cache
-    for part, out in zip(video.flatten(0, -4).split(frames), found.flatten(0, -4).split(frames), strict=True):
+    for part, out in zip(*(torch.split(each.flatten(0, -4), frames) for each in (video, found)), strict=True):
         out.copy_(part).div_(255).sub_(mean).div_(std)
     return found
 

@@ -197,7 +197,7 @@ def resize_each(
 
 def _resize_as_decoded(frames: Array, size: Sequence[int]) -> Tensor:
     """Resize [T,H,W,3] to [T,3,h,w] with the channels last in memory: separating them takes longer than resizing."""
-    pixels = torch.from_numpy(np.require(frames, requirements="CW")).permute(0, 3, 1, 2)
+    pixels = torch.from_numpy(np.require(frames, requirements=["C", "W"])).permute(0, 3, 1, 2)
     resized: Tensor = VF.resize_image(pixels, list(size), antialias=True)
     return resized
 

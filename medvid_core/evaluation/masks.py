@@ -118,7 +118,7 @@ class FrameScorer:
         if annotated.indices:
             for found, true, predicted in zip(pairs, annotated.mask_array, annotated.predicted_array, strict=True):
                 codes = true * np.uint16(self.classes) + predicted  # those of unlabelled pixels lie beyond the table
-                found.flat = count_values(codes, found.size)
+                found.flat[:] = count_values(codes, found.size)
             for metric in self.of_annotated:
                 columns |= values_of_frames(metric, annotated)
         for metric in self.of_all:

@@ -48,7 +48,7 @@ def classes_at_source(maps: Tensor, affine: Tensor, source_size: tuple[int, int]
 
 def _resized(maps: Tensor, size: tuple[int, int], together: int = 1) -> Iterator[Array]:
     """Yield each of the maps [K,h,w] at another size."""
-    for some in maps.split(together):
+    for some in torch.split(maps, together):
         yield from F.interpolate(some[None], size=size, mode="bilinear", align_corners=False)[0].numpy()
 
 

@@ -11,5 +11,3 @@ from .estimate import filling_a_cache as filling_a_cache
 from .nvidia import unusable_card as unusable_card
 from .progress import Progress as Progress
 from .stopping import end_with_parent as end_with_parent
-from .transfers import on_host as on_host
-from .transfers import send as send

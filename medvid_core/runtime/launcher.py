@@ -58,7 +58,7 @@ def launcher_settings() -> dict[str, Any]:
         "train.compile": _compiles,
         "optimizer.clip_norm": float,
     }
-    found = {}
+    found: dict[str, object] = {}
     for key, text in given.items():
         try:
             found |= {key: readers[key](text)} if text else {}

@@ -108,7 +108,7 @@ def test_other_settings_reach_the_kernels(seen):
 
 MISTAKES = """
 import json, torch, standin
-from medvid_core.runtime import send
+from medvid_core import send
 from medvid_standard.losses.segmentation import Weighted
 
 def waits(work):

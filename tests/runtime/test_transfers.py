@@ -3,8 +3,8 @@
 import pytest
 import torch
 
+from medvid_core import on_host
 from medvid_core.data import to_device
-from medvid_core.runtime import on_host
 
 
 @pytest.mark.parametrize("changed", ["original", "copy"])

@@ -73,7 +73,7 @@ def _by_comparison(raw: Array, source: Source) -> Array | None:
     classes, known = np.full(raw.shape, source.nonzero, np.uint8), 0
     for value, number in numbers.items():
         found = raw == value
-        known += np.count_nonzero(found)
+        known += int(np.count_nonzero(found))
         classes ^= found.view(np.uint8) * np.uint8(number ^ source.nonzero)
     return classes if source.nonzero or known == raw.size else None
 

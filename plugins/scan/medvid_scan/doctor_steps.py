@@ -31,7 +31,9 @@ def step_rows(model: str, preset: str, device: str, dtype: str) -> list[Row]:
     composed = compose(registry(), model, None, [f"preset={preset}"])
     config = composed.config
     few = [f"dataset.{key}={PATIENTS}" for key in ("cases", "patients") if hasattr(config.dataset.config, key)]
-    planned = max(1, config.train.batch_size // config.train.accumulate) if config.train.batch_size != "auto" else 1
+    planned = (
+        max(1, int(config.train.batch_size) // config.train.accumulate) if config.train.batch_size != "auto" else 1
+    )
     with tempfile.TemporaryDirectory() as cache:
         data = clips(model=model, settings=[f"preset={preset}", as_word("cache", cache), *few], augment=False)
         samples = [data[index % len(data)] for index in range(planned)]

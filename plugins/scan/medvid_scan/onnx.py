@@ -25,7 +25,10 @@ Value = Any
 """A tensor of the graph that is being built."""
 
 if TYPE_CHECKING:
-    Two = Three = Four = Five = Any
+    from typing import Any as Five
+    from typing import Any as Four
+    from typing import Any as Three
+    from typing import Any as Two
 else:  # float tensors by rank, which onnxruntime needs to know in a loop
     Two, Three, Four, Five = (onnxscript.FLOAT[(None,) * rank] for rank in range(2, 6))
 

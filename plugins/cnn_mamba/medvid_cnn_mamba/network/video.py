@@ -10,8 +10,8 @@ from torch import Tensor, nn
 
 from medvid_cnn_mamba.config import CNNTCNConfig, VideoNetConfig
 from medvid_cnn_mamba.network.encoder import FrameEncoder, MotionBranch, average_pooled
+from medvid_core import on_host
 from medvid_core.errors import ConfigError, DataError
-from medvid_core.runtime import on_host
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 from medvid_standard.layers import Heads, LinearProbe, Pool, PoolState, Refinement, State

@@ -9,7 +9,7 @@ import torch
 from timm.layers import Format, LayerNorm2d, PatchEmbed
 from torch import Tensor, nn
 
-from medvid_core.runtime import send
+from medvid_core import send
 from medvid_medivista_sam.config import PATCH, MediViSTAConfig, Variant
 from medvid_medivista_sam.network.attention import Clip, temporal_kernel
 from medvid_medivista_sam.network.blocks import SpatioTemporalBlock

@@ -10,7 +10,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
-from medvid_core.runtime import send
+from medvid_core import send
 from medvid_core.specs import OutputSpec
 from medvid_medivista_sam.config import PATCH, MediViSTAConfig
 from medvid_medivista_sam.network.attention import Clip

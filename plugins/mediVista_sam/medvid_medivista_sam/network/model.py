@@ -8,8 +8,8 @@ from typing import Any, NamedTuple, cast
 import torch
 from torch import Tensor, nn
 
+from medvid_core import on_host, send
 from medvid_core.errors import ConfigError
-from medvid_core.runtime import on_host, send
 from medvid_core.specs import OutputSpec
 from medvid_medivista_sam.config import PATCH, MediViSTAConfig
 from medvid_medivista_sam.network.attention import Clip

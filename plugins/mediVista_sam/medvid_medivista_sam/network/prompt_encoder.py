@@ -9,7 +9,7 @@ import torch
 from timm.layers import LayerNorm2d
 from torch import Tensor, nn
 
-from medvid_core.runtime import send
+from medvid_core import send
 from medvid_medivista_sam.network.layers import full_precision
 
 MASK_CHANNELS = 16

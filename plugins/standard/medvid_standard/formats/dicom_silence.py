@@ -42,7 +42,7 @@ def _ignore_warnings() -> None:
 
 def _is_logged(record: logging.LogRecord) -> bool:
     """Drop the records of a reading thread. pydicom logs before it warns; another thread may have set filters since."""
-    if _reading.blocks and _IGNORE not in warnings.filters[:1]:
+    if _reading.blocks and _IGNORE not in cast(list[Any], warnings.filters)[:1]:
         _ignore_warnings()
     return not _reading.blocks
 

@@ -13,10 +13,10 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from medvid_core import on_host, send
 from medvid_core.data import UNLABELLED, Batch
 from medvid_core.errors import ConfigError
 from medvid_core.losses import segmentation_output
-from medvid_core.runtime import on_host, send
 from medvid_core.specs import OutputSpec
 from medvid_standard.losses.config import BoundaryCEConfig, FocalConfig, FocalTverskyConfig, RecallConfig, TverskyConfig
 from medvid_standard.losses.segmentation import at_least_float32

@@ -8,10 +8,10 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from medvid_core import send
 from medvid_core.data import UNLABELLED, Batch
 from medvid_core.errors import ConfigError
 from medvid_core.losses import segmentation_output
-from medvid_core.runtime import send
 from medvid_core.specs import OutputSpec
 from medvid_standard.losses.config import CrossEntropyConfig, DiceCEConfig, DiceConfig
 

@@ -12,9 +12,9 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from medvid_core import send
 from medvid_core.data import Batch, Case
 from medvid_core.errors import ConfigError, DataError
-from medvid_core.runtime import send
 from medvid_core.specs import OutputSpec
 from medvid_standard.losses.config import ByTaskConfig
 from medvid_standard.losses.segmentation import at_least_float32

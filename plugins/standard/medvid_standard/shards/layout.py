@@ -161,11 +161,11 @@ def case_of(row: Mapping[str, Any], root: str) -> Case:
     streams, place = {}, (*row["shard"], *row["table"])
     for name, kind in row["streams"].items():
         where = Packed(name, name == "video" and row.get("dicom", False), *place)
+        source: dict[str, Any] = {"reader": READER, "url": root, "options": where}
         if name == "mask":
-            source = {"reader": READER, "url": root, "options": where, "values": _values(row["classes"])}
-            source["ignore"] = UNLABELLED
+            source["values"], source["ignore"] = _values(row["classes"]), UNLABELLED
         else:
-            source = {"reader": READER, "url": root, "options": where, "kind": sys.intern(kind)}
+            source["kind"] = sys.intern(kind)
         streams[name] = _made(Source, source)
     for name, numbers in row.get("numbers", {}).items():
         streams[name] = Source(reader="", kind="numbers", options=_frozen(numbers))

@@ -8,8 +8,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from medvid_core import send
 from medvid_core.errors import DataError
-from medvid_core.runtime import send
 from medvid_two_stream.config import PAIRS, cues_of
 
 JOINT = 0.015

@@ -8,9 +8,9 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from medvid_core import on_host, send
 from medvid_core.data import UNLABELLED, Batch, Case
 from medvid_core.errors import ConfigError
-from medvid_core.runtime import on_host, send
 from medvid_vivim.losses.edges import edges_by_distance, edges_by_sobel
 from medvid_vivim.losses.regressor import Regressor
 from medvid_vivim.losses.structure import StructureLoss, edge_channels, of_frames
