@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import psutil
-from torch import distributed
 
 from medvid_core.config import RunConfig
 from medvid_core.data import Case
@@ -57,9 +56,11 @@ def frame_caches(
     if config.train.cache_gb == 0 or epochs <= 1 or not any(map(is_stored, some)):
         yield None
         return
-    together = accelerator is not None and accelerator.num_processes > 1
-    hosts = _of_all(platform.node(), together)
-    first = hosts.index(platform.node())
+
+    def of_everyone(own: Any) -> list[Any]:
+        return [own] if accelerator is None else accelerator.of_everyone(own)
+
+    first = of_everyone(platform.node()).index(platform.node())
     with ExitStack() as held:
         caches = None
         if accelerator is None or accelerator.process_index == first:
@@ -67,16 +68,7 @@ def frame_caches(
                 caches = _open(config, validation, epochs, held, say)
             except OSError as error:
                 say(f"frames   are decoded in every epoch: {error}. To keep them, choose a disk with cache=DIR")
-        yield _of_all(caches, together)[first]
-
-
-def _of_all(own: object, together: bool) -> list[Any]:
-    """Return what each process has."""
-    if not together:
-        return [own]
-    found: list[Any] = [None] * distributed.get_world_size()
-    distributed.all_gather_object(found, own)
-    return found
+        yield of_everyone(caches)[first]
 
 
 def _open(
