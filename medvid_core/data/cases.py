@@ -166,6 +166,7 @@ class Case:
         frames: number of frames.
         streams: stream name (``video``, ``mask``, …) → source.
         labelled: indices of the frames that carry a mask; None for all.
+        model_labelled: those of them whose mask a model made. Training learns from them; scores rest on `drawn`.
         split: ``train``, ``val`` or ``test`` if the data set fixes it.
         fps: frames per second; None where unknown.
         spacing: mm per pixel (row, column); None where unknown.
@@ -197,6 +198,7 @@ class Case:
     frames: int
     streams: Mapping[str, Source]
     labelled: tuple[int, ...] | None = None
+    model_labelled: tuple[int, ...] = ()
     split: str | None = None
     study_id: str = ""
     stratum: str = ""
@@ -273,6 +275,13 @@ class Case:
         """Whether this frame carries a mask."""
         return "mask" in self.streams and (self.labelled is None or frame in self.labelled)
 
+    def drawn(self) -> Case:
+        """Return the case with only the masks that people drew: its model-labelled frames are unlabelled."""
+        if not self.model_labelled:
+            return self
+        frames = range(self.frames) if self.labelled is None else self.labelled
+        return altered(self, labelled=tuple(sorted(set(frames) - set(self.model_labelled))), model_labelled=())
+
     @functools.cached_property
     def annotated(self) -> tuple[int, ...] | None:
         """The frames with a mask or, if there are no masks, with points; None if all frames count alike."""
@@ -302,11 +311,13 @@ class Case:
         """
         timed = self.fps is not None or bool(self.times_s)
         duration = times_s[-1] - times_s[0] if timed else 0.0
+        by_model = set(self.model_labelled)
         return replace(
             self,
             frames=len(frames),
             streams={**{name: source for name, source in self.streams.items() if source.kind == "numbers"}, **streams},
             labelled=None if self.labelled is None else tuple(k for k, f in enumerate(frames) if f in self.labelled),
+            model_labelled=tuple(k for k, f in enumerate(frames) if f in by_model),
             fps=round((len(frames) - 1) / duration, 6) if duration > 0 else self.fps,
             spacing=None,  # each frame is cropped and resized by itself, so pixel sizes differ
             regions=(),
@@ -337,7 +348,7 @@ def without_mask(case: Case) -> Case:
         return case
     streams = dict(case.streams)
     streams.pop("mask", None)
-    return altered(case, streams=streams, labelled=None)
+    return altered(case, streams=streams, labelled=None, model_labelled=())
 
 
 def altered(case: Case, **changes: Any) -> Case:

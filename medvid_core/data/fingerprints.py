@@ -49,8 +49,9 @@ def _known(cases: Sequence[Case], patients: Mapping[str, str]) -> Iterator[str]:
     )
     for case, names, frame_targets, history, sizes, sources, targets in zip(cases, *columns, strict=True):
         points, times_s = f'"points": {text_of(case.points)}, ' if case.points else "", case.stated_timing[1]
+        by_model = f'"model_labelled": {text_of(case.model_labelled)}, ' if case.model_labelled else ""
         yield (
-            f'{{"case": {names}, "frame_targets": {{{frame_targets}}}, "history": {{{history}}}, {points}'
+            f'{{"case": {names}, "frame_targets": {{{frame_targets}}}, "history": {{{history}}}, {by_model}{points}'
             f'"sizes": {{{sizes}}}, "streams": {{{sources}}}, "targets": {{{targets}}}, '
             f'"times_s": {_array(times_s) if len(times_s) else _NO_NUMBERS}}}'
         )

@@ -50,7 +50,7 @@ def golden_case(info: ModelInfo, frames: int = 0, scene: int = 0) -> Case:
     drawn["video"] = replace(case.streams["video"], reader=f"{__name__}:read_coloured")
     number = Source(reader="", kind="numbers", options=(0.5 + scene,))
     streams = {name: drawn.get(name, number) for name in ("video", *info.clip.streams)}
-    return replace(case, streams=streams, targets={}, labelled=())
+    return replace(case, streams=streams, targets={}, labelled=(), model_labelled=())
 
 
 def arrays(case: Case) -> dict[str, Array]:
