@@ -16,6 +16,7 @@ from medvid_core.cli import add_options
 from medvid_core.errors import ConfigError
 from medvid_core.packages import install_command
 from medvid_deploy.serve.limits import Limits
+from medvid_standard.hosting import listen as listen  # released under this name
 
 PASSWORD = "MEDVID_SERVE_PASSWORD"
 
@@ -64,21 +65,6 @@ def warning(password: bool) -> str:
     who = "Other machines can reach" if password else "Anyone on the network can use"
     advice = "" if password else "Add --password. "
     return f"warning  {who} this page, and nothing is encrypted. {advice}For patients' clips, use an SSH tunnel instead"
-
-
-def listen(host: str, port: int) -> socket.socket:
-    """Return a listening socket.
-
-    Raises:
-        ConfigError: the port is taken, or the address is not this machine's.
-    """
-    try:
-        return socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
-    except (OSError, OverflowError) as error:
-        raise ConfigError(
-            f"The page cannot listen at {host}, port {port}: {error}. Give --port 0 for a free port, and to --host an "
-            "address of this machine."
-        ) from error
 
 
 def install_line() -> str:

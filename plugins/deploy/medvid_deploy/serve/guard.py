@@ -6,18 +6,17 @@ Gradio also has routes that return any uploaded file to anyone, and it fetches a
 from __future__ import annotations
 
 import base64
-import ipaddress
 import re
 import secrets
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlsplit
 
 from medvid_core.io import parse_json
 from medvid_deploy.serve.limits import Limits
 from medvid_deploy.serve.uploads import Message, Receive, remove_empty_folders, with_own_name
+from medvid_standard.hosting import protective_headers, stranger
 
 Send = Callable[[Message], Awaitable[None]]
 App = Callable[[Message, Receive, Send], Awaitable[None]]
@@ -29,11 +28,7 @@ _READ = re.compile(
 )
 _SMALL = 2**16
 """Bytes of an event, and of what a browser wraps around an upload."""
-_HEADERS = {
-    "content-security-policy": "default-src 'self' data: blob: 'unsafe-inline' 'unsafe-eval'; frame-ancestors 'none'",
-    "referrer-policy": "no-referrer",
-    "x-content-type-options": "nosniff",
-}
+_SOURCES = "data: blob: 'unsafe-inline' 'unsafe-eval'"
 
 
 @dataclass(frozen=True)
@@ -75,8 +70,8 @@ class Guard:
             if scope["path"] == _ANSWERS:
                 remove_empty_folders(self.uploads)
             if message["type"] == "http.response.start":
-                added = _HEADERS | ({"cache-control": "no-store"} if scope["path"].startswith("/gradio_api") else {})
-                message["headers"] = [*message["headers"], *((k.encode(), v.encode()) for k, v in added.items())]
+                added = protective_headers(_SOURCES, private=scope["path"].startswith("/gradio_api"))
+                message["headers"] = [*message["headers"], *added]
             await send(message)
 
         arriving, broken_off = scope["method"] == "POST", False
@@ -96,11 +91,8 @@ class Guard:
 
     def _stranger(self, headers: Mapping[str, str]) -> tuple[int, str] | None:
         """Refuse other sites that are open in the user's browser, also under a name that resolves to this machine."""
-        host = headers.get("host", "")
-        if self.loopback and not _is_loopback(host):
-            return 403, "Open this page as localhost or 127.0.0.1."
-        if "origin" in headers and headers["origin"].partition("://")[2] != host:
-            return 403, "Other sites cannot use this page."
+        if reason := stranger(headers, self.loopback):
+            return 403, reason
         if self.password and not secrets.compare_digest(_password(headers), self.password.encode()):
             return 401, "This page needs its password."
         return None
@@ -127,14 +119,6 @@ class Guard:
         except (ValueError, OSError, RecursionError):
             own = False
         return None if own else (403, "The page reads uploads only.")
-
-
-def _is_loopback(host: str) -> bool:
-    try:
-        name = urlsplit(f"//{host}").hostname or ""
-        return name == "localhost" or ipaddress.ip_address(name).is_loopback
-    except ValueError:
-        return False
 
 
 def _password(headers: Mapping[str, str]) -> bytes:

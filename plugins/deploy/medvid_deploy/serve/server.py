@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ipaddress
-import logging
 import os
 import secrets
 import signal
@@ -12,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 from medvid_core.data import KEY_FILE
-from medvid_core.errors import printable
 from medvid_core.inference import Predictor
 from medvid_core.runs import StoredRun
 from medvid_deploy.publish.bundle import MANIFEST, read_manifest
@@ -21,6 +19,7 @@ from medvid_deploy.serve.guard import Guard
 from medvid_deploy.serve.limits import Limits
 from medvid_deploy.serve.trial import Trial
 from medvid_deploy.serve.workspace import UPLOADS, workspace
+from medvid_standard.hosting import on_stop, run_server
 
 
 def serve(run: Path, listener: socket.socket, limits: Limits, password: str, announcement: str) -> None:
@@ -41,7 +40,7 @@ def serve(run: Path, listener: socket.socket, limits: Limits, password: str, ann
     for note in predictor.unused_calibrations():
         print(f"note     {note}")
     top = page.heading(predictor.info, *purpose(loaded.runs[0] if loaded.runs else loaded.home))
-    _on_stop(signal.default_int_handler)
+    on_stop(signal.default_int_handler)
     with workspace() as folder:
         for name in [name for name in os.environ if name.startswith("GRADIO_")]:  # these could open what is closed here
             del os.environ[name]
@@ -52,7 +51,7 @@ def serve(run: Path, listener: socket.socket, limits: Limits, password: str, ann
         loopback = ipaddress.ip_address(listener.getsockname()[0]).is_loopback
         app = Guard(_application(trial, top), folder / UPLOADS, limits, loopback, password)
         try:
-            _listen(app, listener, announcement)
+            run_server(app, listener, announcement)
         finally:
             trial.stop()
 
@@ -63,13 +62,6 @@ def purpose(home: Path) -> tuple[str, bool]:
         manifest = read_manifest(home, home)
         return manifest.intended_use, manifest.synthetic
     return "", StoredRun(home).synthetic
-
-
-def _on_stop(handler: Any) -> None:
-    for name in ("SIGINT", "SIGTERM", "SIGHUP", "SIGBREAK"):
-        number = getattr(signal, name, None)
-        if number and not (name == "SIGHUP" and signal.getsignal(number) == signal.SIG_IGN):  # nohup
-            signal.signal(number, handler)
 
 
 def _application(trial: Trial, top: str) -> Any:
@@ -92,15 +84,3 @@ def _application(trial: Trial, top: str) -> Any:
         mcp_server=False,
         show_error=False,
     )
-
-
-def _listen(app: Guard, listener: socket.socket, announcement: str) -> None:
-    import uvicorn
-
-    config = uvicorn.Config(app, log_level="warning", ws="none", timeout_graceful_shutdown=1, proxy_headers=False)
-    server = uvicorn.Server(config)
-    # open pages never hang up by themselves, and cutting them off is no error
-    logging.getLogger("uvicorn.error").addFilter(lambda record: not server.should_exit)
-    _on_stop(server.handle_exit)
-    print(printable(announcement), flush=True)
-    server.run([listener])

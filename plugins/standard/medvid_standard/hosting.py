@@ -1,0 +1,89 @@
+"""What every command with a page in the browser needs: a socket, a server that stops cleanly, and no strangers."""
+
+from __future__ import annotations
+
+import ipaddress
+import logging
+import signal
+import socket
+from collections.abc import Mapping
+from typing import Any
+from urllib.parse import urlsplit
+
+from medvid_core.errors import ConfigError, printable
+
+__all__ = ["listen", "on_stop", "protective_headers", "run_server", "stranger"]
+
+
+def listen(host: str, port: int) -> socket.socket:
+    """Return a listening socket.
+
+    Raises:
+        ConfigError: the port is taken, or the address is not this machine's.
+    """
+    try:
+        return socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
+    except (OSError, OverflowError) as error:
+        advice = "" if _is_loopback(host) else ", and to --host an address of this machine"
+        raise ConfigError(
+            f"The page cannot listen at {host}, port {port}: {error}. Give --port 0 for a free port{advice}."
+        ) from error
+
+
+def stranger(headers: Mapping[str, str], loopback: bool = True) -> str:
+    """Return why a request is refused as that of another site in the user's browser; empty if it is not.
+
+    Args:
+        headers: of the request, by their names in lower case.
+        loopback: whether only this machine is served. Other names that resolve to it are then refused too.
+    """
+    host = headers.get("host", "")
+    if loopback and not _is_loopback(host):
+        return "Open this page as localhost or 127.0.0.1."
+    if "origin" in headers and headers["origin"].partition("://")[2] != host:
+        return "Other sites cannot use this page."
+    return ""
+
+
+def protective_headers(sources: str, private: bool) -> list[tuple[bytes, bytes]]:
+    """Return the ASGI headers that keep a page from loading anything foreign, and other sites from framing it.
+
+    Args:
+        sources: what the Content-Security-Policy allows beside the page's own files, such as ``blob:``.
+        private: whether the answer must stay out of the browser's cache.
+    """
+    headers = {
+        "content-security-policy": f"default-src 'self' {sources}; frame-ancestors 'none'",
+        "referrer-policy": "no-referrer",
+        "x-content-type-options": "nosniff",
+    } | ({"cache-control": "no-store"} if private else {})
+    return [(name.encode(), value.encode()) for name, value in headers.items()]
+
+
+def on_stop(handler: Any) -> None:
+    """Set the handler of Ctrl-C, SIGTERM and the end of the terminal."""
+    for name in ("SIGINT", "SIGTERM", "SIGHUP", "SIGBREAK"):
+        number = getattr(signal, name, None)
+        if number and not (name == "SIGHUP" and signal.getsignal(number) == signal.SIG_IGN):  # nohup
+            signal.signal(number, handler)
+
+
+def run_server(app: Any, listener: socket.socket, announcement: str) -> None:
+    """Print the announcement, and serve an ASGI application with uvicorn until the process is asked to stop."""
+    import uvicorn
+
+    config = uvicorn.Config(app, log_level="warning", ws="none", timeout_graceful_shutdown=1, proxy_headers=False)
+    server = uvicorn.Server(config)
+    # open pages never hang up by themselves, and cutting them off is no error
+    logging.getLogger("uvicorn.error").addFilter(lambda record: not server.should_exit)
+    on_stop(server.handle_exit)
+    print(printable(announcement), flush=True)
+    server.run([listener])
+
+
+def _is_loopback(host: str) -> bool:
+    try:
+        name = urlsplit(f"//{host}").hostname or ""
+        return name == "localhost" or ipaddress.ip_address(name).is_loopback
+    except ValueError:
+        return False
