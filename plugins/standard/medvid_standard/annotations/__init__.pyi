@@ -1,0 +1,9 @@
+"""What other packages may import. Each name is loaded when it is first used."""
+
+from .drawings import Drawing as Drawing
+from .shapes import Box as Box
+from .shapes import Clicks as Clicks
+from .shapes import Mask as Mask
+from .shapes import Shape as Shape
+from .videos import AnnotatedVideo as AnnotatedVideo
+from .videos import annotated_videos as annotated_videos

@@ -1,0 +1,198 @@
+"""The shapes that people draw, and the pixels that they cover.
+
+Coordinates are in pixels, x to the right and y down, with (0, 0) at the top left *corner* of the picture, as in CVAT
+and COCO: the first pixel has its centre at (0.5, 0.5). A shape covers the pixels whose centres lie inside it. A centre
+on a left or top edge is inside and one on a right or bottom edge is not, so shapes that share an edge share no pixel.
+OpenCV and Pillow also fill every pixel that the outline touches, which makes objects half a pixel larger all round.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import KW_ONLY, dataclass
+from typing import Literal
+
+import numpy as np
+from numpy.typing import NDArray
+
+from medvid_core.errors import DataError
+
+Point = tuple[float, float]
+"""x and y."""
+Size = tuple[int, int]
+"""Height and width."""
+Pixels = NDArray[np.bool_]
+Origin = Literal["drawn", "interpolated", "model"]
+"""Who made a shape: a person, the tool between two keyframes of a person, or a model."""
+
+
+@dataclass(frozen=True)
+class Polygon:
+    """A closed outline. Where it crosses itself, the even-odd rule applies."""
+
+    points: tuple[Point, ...]
+
+    def pixels(self, size: Size) -> Pixels:
+        """Return the pixels [H,W] that it covers."""
+        height, width = size
+        start = np.asarray(self.points, np.float64).reshape(-1, 2) - 0.5
+        end = np.roll(start, -1, axis=0)
+        downwards = start[:, 1:] <= end[:, 1:]
+        upper, lower = np.where(downwards, start, end), np.where(downwards, end, start)
+        first, stop = (np.ceil(ends[:, 1]).clip(0, height).astype(np.intp) for ends in (upper, lower))
+        edges = np.repeat(np.arange(len(start)), stop - first)  # an entry for each row that an edge crosses
+        rows = np.arange(len(edges)) - np.repeat(np.cumsum(stop - first) - stop, stop - first)
+        (x, y), (dx, dy) = upper[edges].T, (lower - upper)[edges].T
+        columns = np.ceil(x + (rows - y) * dx / dy).clip(0, width).astype(np.intp)
+        crossed = np.zeros((height, width + 1), bool)
+        np.logical_xor.at(crossed, (rows, columns), True)
+        return np.logical_xor.accumulate(crossed, axis=1)[:, :width]
+
+
+@dataclass(frozen=True)
+class Box:
+    """A rectangle, turned clockwise about its centre by ``degrees``. It tells where an object is, and is no mask."""
+
+    left: float
+    top: float
+    right: float
+    bottom: float
+    degrees: float = 0.0
+
+    @property
+    def corners(self) -> tuple[Point, ...]:
+        """Its four corners, after turning."""
+        x, y = (self.left + self.right) / 2, (self.top + self.bottom) / 2
+        cos, sin = math.cos(math.radians(self.degrees)), math.sin(math.radians(self.degrees))
+        across, down = self.right - x, self.bottom - y
+        offsets = ((-across, -down), (across, -down), (across, down), (-across, down))
+        return tuple((x + dx * cos - dy * sin, y + dx * sin + dy * cos) for dx, dy in offsets)
+
+    def upright(self) -> Box:
+        """Return the smallest box around it that is not turned."""
+        xs, ys = zip(*self.corners, strict=True)
+        return Box(min(xs), min(ys), max(xs), max(ys)) if self.degrees else self
+
+    def pixels(self, size: Size) -> Pixels:
+        """Return the pixels [H,W] that it covers."""
+        return Polygon(self.corners).pixels(size)
+
+
+@dataclass(frozen=True)
+class Ellipse:
+    """An ellipse around (x, y), turned clockwise by ``degrees``."""
+
+    x: float
+    y: float
+    radius_x: float
+    radius_y: float
+    degrees: float = 0.0
+
+    def pixels(self, size: Size) -> Pixels:
+        """Return the pixels [H,W] that it covers."""
+        cos, sin = math.cos(math.radians(self.degrees)), math.sin(math.radians(self.degrees))
+        dy, dx = np.arange(size[0])[:, None] + 0.5 - self.y, np.arange(size[1]) + 0.5 - self.x
+        along, across = (dx * cos + dy * sin) * self.radius_y, (dy * cos - dx * sin) * self.radius_x
+        inside: Pixels = along**2 + across**2 < (self.radius_x * self.radius_y) ** 2
+        return inside
+
+
+@dataclass(frozen=True)
+class Mask:
+    """Pixels, stored as runs within the rectangle around them.
+
+    Attributes:
+        top: the first row of the rectangle.
+        left: its first column.
+        height: its number of rows.
+        width: its number of columns.
+        runs: little-endian uint32: how many pixels are off, on, off, …, row by row; they add up to the rectangle.
+    """
+
+    top: int
+    left: int
+    height: int
+    width: int
+    runs: bytes
+
+    @classmethod
+    def of(cls, pixels: Pixels) -> Mask:
+        """Return the pixels [H,W] that are true."""
+        rows, columns = np.flatnonzero(pixels.any(1)), np.flatnonzero(pixels.any(0))
+        if not len(rows):
+            return cls(0, 0, 0, 0, b"")
+        inside = pixels[rows[0] : rows[-1] + 1, columns[0] : columns[-1] + 1].astype(bool)
+        changes = np.flatnonzero(np.diff(inside.ravel(), prepend=False))
+        runs = np.diff(changes, prepend=0, append=inside.size).astype("<u4")
+        return cls(int(rows[0]), int(columns[0]), inside.shape[0], inside.shape[1], runs.tobytes())
+
+    def pixels(self, size: Size) -> Pixels:
+        """Return the pixels [H,W] that it covers; what lies outside the picture is cut off."""
+        runs = np.frombuffer(self.runs, "<u4")
+        inside = np.repeat(np.arange(len(runs)) % 2 == 1, runs).reshape(self.height, self.width)
+        top, left = max(self.top, 0), max(self.left, 0)
+        found = np.zeros(size, bool)
+        window = found[top : max(self.top + self.height, 0), left : max(self.left + self.width, 0)]
+        window[:] = inside[top - self.top :, left - self.left :][: window.shape[0], : window.shape[1]]
+        return found
+
+
+@dataclass(frozen=True)
+class LazyMask:
+    """Pixels that stay in their file until they are needed, as the frames of a volume do.
+
+    Attributes:
+        load: returns them [H,W]. It is sent to other processes and called from several threads: use a
+            `functools.partial` of a module's function.
+    """
+
+    load: Callable[[], Pixels]
+
+    def pixels(self, size: Size) -> Pixels:
+        """Return the pixels [H,W] that it covers.
+
+        Raises:
+            DataError: if they have another size, or cannot be read.
+        """
+        if (found := self.load()).shape != tuple(size):
+            raise DataError(f"the mask has {found.shape[1]} x {found.shape[0]} pixels, the frame {size[1]} x {size[0]}")
+        return found
+
+
+@dataclass(frozen=True)
+class Clicks:
+    """Points on an object, and points that are not on it. They are no mask."""
+
+    inside: tuple[Point, ...] = ()
+    outside: tuple[Point, ...] = ()
+
+    def pixels(self, size: Size) -> Pixels:
+        """Return the pixels [H,W] that it covers: none."""
+        return np.zeros(size, bool)
+
+
+Geometry = Polygon | Box | Ellipse | Mask | LazyMask | Clicks
+
+
+@dataclass(frozen=True)
+class Shape:
+    """One thing drawn on one frame.
+
+    Attributes:
+        label: the name of its class.
+        geometry: where it is.
+        track: tells the objects of a class apart, and is the same on all frames of one; empty if the file does not say.
+        origin: who made it.
+    """
+
+    label: str
+    geometry: Geometry
+    _: KW_ONLY
+    track: str = ""
+    origin: Origin = "drawn"
+
+    @property
+    def is_outline(self) -> bool:
+        """Whether it tells which pixels belong to the object, as boxes and clicks do not."""
+        return not isinstance(self.geometry, Box | Clicks)
