@@ -1,4 +1,4 @@
-"""The page in headless Chromium. These tests need the dependency groups serve and dev."""
+"""The real server: its page in Chromium, and its routes for programs. They need the groups serve and dev."""
 
 import base64
 import http.client
@@ -7,12 +7,14 @@ import io
 import json
 import os
 import re
+import shlex
 import shutil
 import signal
 import subprocess
 import sys
 import time
-from contextlib import contextmanager
+import zipfile
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import numpy as np
@@ -294,3 +296,49 @@ def test_point_at_it_behind_a_password(browser, tmp_path):
         drop(page, "long.mkv", made.as_video(frames=np.tile(made.cine(), (250, 1, 1))))
         assert eventually(lambda: "00000.png" in server.files())
         server.stop(signal.SIGTERM)
+
+
+def test_the_examples_of_the_manual_call_the_model(tmp_path):
+    if not importlib.util.find_spec("gradio") or not shutil.which("curl"):
+        (pytest.fail if os.environ.get("MEDVID_REQUIRE_BROWSER") else pytest.skip)("needs Gradio and curl")
+    from pycocotools import mask as coco
+
+    manual = (made.ROOT / "docs/how-to/deploy.md").read_text("utf-8").partition("### Call the model")[2]
+    blocks, names = dict(reversed(re.findall(r"(?s)```(\w+)\n(.*?)```", manual))), {}
+    exec(blocks["python"], names)
+    torch.manual_seed(3)  # untrained weights with which prompts change the masks
+    output = medvid_core.OutputSpec(name="mask", task="segmentation", classes=("lv",))
+    model, clip, large = tmp_path / "model.safetensors", tmp_path / "clip.mp4", tmp_path / "large.mp4"
+    medvid_core.save_model(medvid_core.create_model("medivista-sam", outputs=[output], preset="tiny"), model)
+    clip.write_bytes(made.as_video("mp4", "mpeg4"))
+    large.write_bytes(bytes(2 * 10**7))
+    prompts = [{"frame": 0, "box": [48, 52, 80, 108]}]
+    plain, prompted = (medvid_core.Predictor.load(model)(clip, prompts=each).masks for each in (None, prompts))
+    assert (plain != prompted).any()
+
+    def masks(answer):
+        found = np.zeros_like(plain)
+        for each in answer["masks"]:
+            found[each["frame"]] += each["category_id"] * coco.decode(each["segmentation"])
+        return found
+
+    with serving(tmp_path, model, "--max-megabytes", 1) as server:
+        address, idle = server.url.rstrip("/"), server.files()
+        assert json.loads(server.ask(re.search(r"api +http://[^/]+(\S+)", server.said)[1])[1])["openapi"] == "3.1.0"
+        for line in blocks["bash"].replace("http://127.0.0.1:7860", address).splitlines():
+            subprocess.run([*shlex.split(line), "--noproxy", "*"], cwd=tmp_path, check=True, capture_output=True)
+        assert (masks(json.loads((tmp_path / "answer.json").read_bytes())) == plain).all()
+        with zipfile.ZipFile(tmp_path / "answer.zip") as archive:
+            assert (np.stack([Image.open(archive.open(f"masks/{n:05d}.png")) for n in range(4)]) == plain).all()
+        assert (masks(names["predict"](clip, server=address)) == plain).all()
+        assert (masks(names["predict"](clip, prompts, address)) == prompted).all()
+        with pytest.raises(RuntimeError, match="more than 1 MB"):  # although it is refused while it is being sent
+            names["predict"](large, server=address)
+        status, answer = server.ask("/api/v1/predict", made.as_dicom(tmp_path, PatientName="DOE^JO", PatientID="DOE1"))
+        assert (status, b"DOE" in answer.partition(b'"masks"')[0]) == (200, False)
+        for length in (clip.stat().st_size, 10**5):  # callers who leave after the upload, and during it
+            with closing(http.client.HTTPConnection("127.0.0.1", server.port)) as connection:
+                connection.request("POST", "/api/v1/predict", clip.read_bytes(), {"Content-Length": str(length)})
+        assert server.ask("/api/v1/model")[0] == 200
+        assert any(time.sleep(0.05) or server.files() == idle for _ in range(20 * PATIENCE_S))
+        server.stop(signal.SIGINT)

@@ -46,12 +46,28 @@ def take(upload: Path, limits: Limits) -> Clip:
     try:
         if upload.stat().st_size > limits.bytes:
             raise DataError(limits.too_large)
-        ending = next((each for each in clip_suffixes() if upload.name.lower().endswith(each)), "")
-        return Clip(f"clip{ending}", upload.read_bytes())
+        return Clip(f"clip{ending_of(upload.name)}", upload.read_bytes())
     except FileNotFoundError as error:
         raise DataError("The upload has not arrived. Drop the clip again.") from error
     finally:
         upload.unlink(missing_ok=True)
+
+
+def ending_of(name: str) -> str:
+    """Return the ending of a file's name if it is that of a clip, or else nothing."""
+    return next((each for each in clip_suffixes() if name.lower().endswith(each)), "")
+
+
+def ending_by_content(file: Path) -> str:
+    """Return an ending under which a file without one gets its reader."""
+    if clip_reader(file):
+        return ""
+    with file.open("rb") as content:
+        head = content.read(348)
+    if head.startswith(b"\x1f\x8b"):
+        return ".nii.gz"
+    is_nifti = head[344:] == b"n+1\0" or head[4:8] == b"n+2\0"
+    return ".nii" if is_nifti else ".mp4"  # FFmpeg tells its containers apart by itself
 
 
 def checked(file: Path, limits: Limits) -> Case:
@@ -63,7 +79,7 @@ def checked(file: Path, limits: Limits) -> Case:
     reader = clip_reader(file)
     if not reader:
         raise DataError(
-            f"The page cannot read this kind of file. Drop a DICOM cine, or one of: {' '.join(clip_suffixes())}"
+            f"The server cannot read this kind of file. Give a DICOM cine, or one of: {' '.join(clip_suffixes())}"
         )
     if reader == "video":
         _check_video(file, limits)
@@ -79,7 +95,7 @@ def checked(file: Path, limits: Limits) -> Case:
 def _require_one(count: int) -> None:
     if count > 1:
         raise DataError(
-            f"The file holds {count} slices or kinds of image, and the page shows one cine. Export one slice, or use "
+            f"The file holds {count} slices or kinds of image, and the server takes one cine. Export one slice, or use "
             "medvid-run predict, which takes them all."
         )
 
@@ -103,7 +119,7 @@ def _check_header(file: Path, reader: str, limits: Limits) -> None:
     if file.suffix == ".gz":
         limits.check_unpacked(_unpacked(file, limits.bytes))
     if reader == "dicom" and dicom.is_deflated(path):
-        raise DataError("The page takes no deflated DICOM file. Export it uncompressed, or as JPEG.")
+        raise DataError("The server takes no deflated DICOM file. Export it uncompressed, or as JPEG.")
     if reader == "nifti":  # memory is taken for all that the header announces, whether it follows or not
         limits.check_unpacked(nifti.unpacked_bytes(path))
         _require_one(nifti.count_cines(path))

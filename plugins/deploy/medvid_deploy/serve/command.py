@@ -1,6 +1,7 @@
 """Show a page on which to try a model: drop a clip, and see overlay, curves and measurements.
 
-Only this machine can open the page, unless --host says otherwise. No clip and no result is kept. Stop with Ctrl-C.
+Programs send clips to /api/v1/predict. Only this machine is served, unless --host says otherwise. No clip and no
+result is kept. Stop with Ctrl-C.
 """
 
 from __future__ import annotations
@@ -39,13 +40,16 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     add("--max-frames", metavar="N", type=int, default=usual.frames, help=f"of a clip (default: {usual.frames})")
     add("--max-side", metavar="N", type=int, default=usual.side, help=f"of a frame, in pixels (default: {usual.side})")
+    add("--max-wait", metavar="S", type=int, default=usual.wait, help=f"of a program's clip (default: {usual.wait} s)")
 
 
 def run(arguments: argparse.Namespace) -> None:
     """Carry out ``serve``."""
-    limits = Limits(arguments.max_megabytes, arguments.max_frames, arguments.max_side)
+    wait = getattr(arguments, "max_wait", Limits.wait)  # a program may fill in only the released options
+    limits = Limits(arguments.max_megabytes, arguments.max_frames, arguments.max_side, wait)
     if importlib.util.find_spec("gradio") is None:
         raise ConfigError(f"serve needs Gradio. Type: {install_line()}")
+    from medvid_deploy.serve.api.openapi import OPENAPI
     from medvid_deploy.serve.server import serve
 
     password = os.environ.get(PASSWORD) or (secrets.token_urlsafe(12) if arguments.password else "")
@@ -56,6 +60,7 @@ def run(arguments: argparse.Namespace) -> None:
         lines = [] if address.is_loopback else [warning(bool(password))]
         if password:
             lines.append(f"password {f'as in {PASSWORD}' if os.environ.get(PASSWORD) else password}; any user name")
+        lines.append(f"api      http://{shown}:{port}{OPENAPI}")
         lines.append(f"page     http://{shown}:{port}/ (Ctrl-C stops it)")
         serve(arguments.run_or_file, listener, limits, password, "\n".join(lines))
 

@@ -1,4 +1,4 @@
-"""Stands in front of Gradio, and lets through only what the page itself asks for.
+"""Stands in front of Gradio, and lets through only what the page itself asks for. Programs have routes of their own.
 
 Gradio also has routes that return any uploaded file to anyone, and it fetches addresses that a request names.
 """
@@ -14,11 +14,12 @@ from pathlib import Path
 from typing import Any
 
 from medvid_core.io import parse_json
+from medvid_deploy.serve.api.exchange import Exchange
+from medvid_deploy.serve.api.openapi import PREFIX
 from medvid_deploy.serve.limits import Limits
-from medvid_deploy.serve.uploads import Message, Receive, remove_empty_folders, with_own_name
+from medvid_deploy.serve.uploads import Message, Receive, Send, remove_empty_folders, with_own_name
 from medvid_standard.hosting import protective_headers, stranger
 
-Send = Callable[[Message], Awaitable[None]]
 App = Callable[[Message, Receive, Send], Awaitable[None]]
 
 _UPLOAD, _EVENT, _ANSWERS = "/gradio_api/upload", "/gradio_api/queue/join", "/gradio_api/queue/data"
@@ -41,6 +42,7 @@ class Guard:
         limits: of an upload.
         loopback: whether only this machine is served.
         password: what visitors must know (HTTP Basic); empty for none.
+        api: answers programs, under `PREFIX`.
     """
 
     app: App
@@ -48,13 +50,17 @@ class Guard:
     limits: Limits
     loopback: bool
     password: str
+    api: Callable[[Exchange], Awaitable[None]] | None = None
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         """Refuse a request, or pass it on."""
         if scope["type"] == "lifespan":
             return await self.app(scope, receive, send)
-        headers = {name.decode("latin-1"): value.decode("latin-1") for name, value in scope["headers"]}
-        refusal = self._stranger(headers) or self._unknown(scope["method"], scope["path"], headers)
+        exchange = Exchange(scope, receive, send)
+        refusal = self._stranger(exchange.headers)
+        if self.api and scope["path"].startswith(PREFIX):
+            return await (exchange.refuse(*refusal) if refusal else self.api(exchange))
+        refusal = refusal or self._unknown(scope["method"], scope["path"], exchange.headers)
         if not refusal and scope["path"] == _EVENT:
             body, receive = await _read(receive)
             refusal = self._foreign(body)

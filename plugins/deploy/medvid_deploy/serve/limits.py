@@ -1,4 +1,4 @@
-"""What the page takes."""
+"""What the server takes."""
 
 from __future__ import annotations
 
@@ -7,19 +7,25 @@ from dataclasses import dataclass
 from medvid_core.errors import ConfigError, DataError
 
 
+class TooLargeError(DataError):
+    """A clip beyond the limits."""
+
+
 @dataclass(frozen=True)
 class Limits:
-    """The largest clip.
+    """The largest clip, and the longest wait.
 
     Attributes:
         megabytes: of its file, also when that is unpacked, in millions of bytes.
         frames: number of its frames.
         side: height and width of a frame, in pixels.
+        wait: seconds for which the clip of a program waits for its turn.
     """
 
     megabytes: int = 200
     frames: int = 1000
     side: int = 2048
+    wait: int = 600
 
     def __post_init__(self) -> None:
         for name, value in vars(self).items():
@@ -39,16 +45,16 @@ class Limits:
     def check_unpacked(self, size: int) -> None:
         """Raise a `DataError` for a file that unpacks to too many bytes."""
         if size > self.bytes:
-            raise DataError(
+            raise TooLargeError(
                 f"Unpacked, the file has more than {self.megabytes} MB. Shorten the clip, or raise --max-megabytes."
             )
 
     def check(self, frames: int, height: int, width: int) -> None:
         """Raise a `DataError` for a clip with too many frames or pixels."""
         if max(height, width) > self.side:
-            raise DataError(
-                f"The clip has {width} × {height} pixels; the page takes {self.side} a side. Scale it down, or raise "
+            raise TooLargeError(
+                f"The clip has {width} × {height} pixels; the server takes {self.side} a side. Scale it down, or raise "
                 "--max-side."
             )
         if frames > self.frames:
-            raise DataError(f"The clip has more than {self.frames} frames. Shorten it, or raise --max-frames.")
+            raise TooLargeError(f"The clip has more than {self.frames} frames. Shorten it, or raise --max-frames.")

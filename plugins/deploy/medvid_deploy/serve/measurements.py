@@ -1,4 +1,4 @@
-"""Numbers and curves of one prediction, as HTML. Units are given only where the file states its scale."""
+"""Numbers and curves of one prediction, and their HTML. Units are given only where the file states its scale."""
 
 from __future__ import annotations
 
@@ -28,6 +28,11 @@ MOST = 8
 Curves = Mapping[str, tuple[Floats, str]]
 """Name → the value in each frame [T], and a colour."""
 
+_PART_OF_A_BEAT = (
+    "The clip may hold only part of a beat: the ventricle is largest or smallest at its very start or end. Unless it "
+    "runs exactly between end diastole and end systole, the value is too low."
+)
+
 
 def blocks(predicted: Predicted) -> Iterator[str]:
     """Yield a card for each thing to read: answers first, then what is measured in masks."""
@@ -36,11 +41,45 @@ def blocks(predicted: Predicted) -> Iterator[str]:
         parts = _answer(output, predicted.scored, predicted.unlike) + _course(output, predicted.scored, predicted.case)
         yield _card(output.name.replace("_", " "), parts or _quiet("Shown in the video."))
     if masks := masks_of(predicted.outputs):
-        classes = foreground(masks.classes)
-        ventricle = [value for value, name in classes.items() if term(name) == term("lv")]
-        if len(ventricle) == 1:
-            yield _card("Left ventricle", _ventricle(predicted, ventricle[0]))
+        if (measured := ventricle(predicted, masks)) is not None:
+            yield _card("Left ventricle", _ventricle(predicted.case, measured))
         yield _card("Area", _areas(predicted, masks))
+
+
+def count_pixels(predicted: Predicted) -> Array:
+    """Return how many pixels of each frame have each value, [T,256]."""
+    return np.array([Image.fromarray(read_mask(path)).histogram() for path in predicted.masks])
+
+
+def pixel_area(predicted: Predicted) -> tuple[float | None, str]:
+    """Return the cm² of a pixel at the place of the masks; or None, and the reason."""
+    spacing, unscaled = gate.scale_of(predicted.case, (read_mask(path) > 0 for path in predicted.masks))
+    return spacing[0] * spacing[1] / 100 if spacing else None, unscaled
+
+
+def ventricle(predicted: Predicted, masks: OutputSpec) -> Any:
+    """Return what `gate.ventricle` measures; None unless exactly one class is the left ventricle."""
+    values = [value for value, name in foreground(masks.classes).items() if term(name) == term("lv")]
+    if len(values) != 1:
+        return None
+    return gate.ventricle(
+        predicted.case, lambda frame: read_mask(predicted.masks[frame]) == values[0], predicted.unlike
+    )
+
+
+def caveats(case: Case, measured: Any) -> list[str]:
+    """Return what a reader must know about the ejection fraction of a `ventricle`."""
+    frames, unmeasured = measured.beat.frames, measured.function.edv.reason
+    at_an_end = min(frames) <= 1 or max(frames) >= case.frames - 2  # noise may move it by a frame
+    sentences = [
+        _PART_OF_A_BEAT if at_an_end else "",
+        "Single-plane method of discs. Valid only for a whole beat in an apical view, and if both outlines are right: "
+        "check them.",
+        "" if gate.view_of(case) else "The file does not name its view.",
+        f"No volumes: {unmeasured}." if unmeasured else "",
+        "" if measured.in_mm or case.shown_aspect != 1 else "Pixels are taken as square.",
+    ]
+    return list(filter(None, sentences))
 
 
 def _answer(output: OutputSpec, scored: ScoredCase, unlike: bool) -> str:
@@ -85,9 +124,8 @@ def _course(output: OutputSpec, scored: ScoredCase, case: Case) -> str:
 def _areas(predicted: Predicted, masks: OutputSpec) -> str:
     """Return the area of each class over time, and its extremes in the frames that show the class."""
     case, classes = predicted.case, foreground(masks.classes)
-    pixels = np.array([Image.fromarray(read_mask(path)).histogram() for path in predicted.masks])
-    spacing, unscaled = gate.scale_of(case, (read_mask(path) > 0 for path in predicted.masks))
-    scale, unit, digits = (spacing[0] * spacing[1] / 100, "cm²", 1) if spacing else (1.0, "pixels", 0)
+    pixels, (cm2, unscaled) = count_pixels(predicted), pixel_area(predicted)
+    scale, unit, digits = (cm2, "cm²", 1) if cm2 else (1.0, "pixels", 0)
     curves = {name: (pixels[:, value] * scale, _colour(value - 1)) for value, name in classes.items()}
     rows = []
     for name, (areas, colour) in curves.items():
@@ -102,10 +140,8 @@ def _areas(predicted: Predicted, masks: OutputSpec) -> str:
     return (_over_time(found, case, f"area, {unit}", legend=False) if found else "") + table(head, rows) + why
 
 
-def _ventricle(predicted: Predicted, value: int) -> str:
+def _ventricle(case: Case, measured: Any) -> str:
     """Return the ejection fraction, and the volumes if the scale is known."""
-    case = predicted.case
-    measured = gate.ventricle(case, lambda frame: read_mask(predicted.masks[frame]) == value, predicted.unlike)
     (ef, *volumes), frames = measured.function, measured.beat.frames
     if ef.reason:
         return _quiet(f"No ejection fraction: {ef.reason}.")
@@ -114,20 +150,9 @@ def _ventricle(predicted: Predicted, value: int) -> str:
         shown = f"frame {frame + 1}"
         size, where = (shown, name) if volume.reason else (f"{volume.value:.0f} {volume.unit}", f"{name}, {shown}")
         tiles.append(tag("button", tag("b", size) + where, data_seek=frame, title="Show this frame"))
-    caveats = [
-        "Single-plane method of discs. Valid only for a whole beat in an apical view, and if both outlines are right: "
-        "check them.",
-        "" if gate.view_of(case) else "The file does not name its view.",
-        f"No volumes: {volumes[0].reason}." if volumes[0].reason else "",
-        "" if measured.in_mm or case.shown_aspect != 1 else "Pixels are taken as square.",
-    ]
-    cut = (
-        "The clip may hold only part of a beat: the ventricle is largest or smallest at its very start or end. Unless "
-        "it runs exactly between end diastole and end systole, the value is too low."
-    )
-    at_an_end = min(frames) <= 1 or max(frames) >= case.frames - 2  # noise may move it by a frame
-    warnings = tag("p", tag("strong", esc(cut))) if at_an_end else ""
-    return tag("div", "".join(tiles), class_="tiles") + warnings + _quiet(" ".join(filter(None, caveats)))
+    said = caveats(case, measured)
+    warning = tag("p", tag("strong", esc(said.pop(0)))) if said[0] == _PART_OF_A_BEAT else ""
+    return tag("div", "".join(tiles), class_="tiles") + warning + _quiet(" ".join(said))
 
 
 def _over_time(curves: Curves, case: Case, label: str, levels: Sequence[str] = (), legend: bool = True) -> str:

@@ -15,6 +15,7 @@ from medvid_core.inference import Predictor
 from medvid_core.runs import StoredRun
 from medvid_deploy.publish.bundle import MANIFEST, read_manifest
 from medvid_deploy.serve import page
+from medvid_deploy.serve.api.routes import Api
 from medvid_deploy.serve.guard import Guard
 from medvid_deploy.serve.limits import Limits
 from medvid_deploy.serve.trial import Trial
@@ -23,7 +24,7 @@ from medvid_standard.hosting import on_stop, run_server
 
 
 def serve(run: Path, listener: socket.socket, limits: Limits, password: str, announcement: str) -> None:
-    """Serve the page of a model until Ctrl-C, SIGTERM or the end of the terminal. It changes the process's environment.
+    """Serve a model until Ctrl-C, SIGTERM or the end of the terminal. It changes the process's environment.
 
     Args:
         run: a run directory, a model file, or the folder of a cross-validation.
@@ -39,7 +40,8 @@ def serve(run: Path, listener: socket.socket, limits: Limits, password: str, ann
     loaded = predictor.stored
     for note in predictor.unused_calibrations():
         print(f"note     {note}")
-    top = page.heading(predictor.info, *purpose(loaded.runs[0] if loaded.runs else loaded.home))
+    intended_use, synthetic = purpose(loaded.runs[0] if loaded.runs else loaded.home)
+    top = page.heading(predictor.info, intended_use, synthetic)
     on_stop(signal.default_int_handler)
     with workspace() as folder:
         for name in [name for name in os.environ if name.startswith("GRADIO_")]:  # these could open what is closed here
@@ -49,7 +51,8 @@ def serve(run: Path, listener: socket.socket, limits: Limits, password: str, ann
         (folder / "key").write_text(secrets.token_hex(32), "ascii")
         trial = Trial(predictor.model, folder, limits)
         loopback = ipaddress.ip_address(listener.getsockname()[0]).is_loopback
-        app = Guard(_application(trial, top), folder / UPLOADS, limits, loopback, password)
+        api = Api(trial, intended_use, synthetic, bool(password))
+        app = Guard(_application(trial, top), folder / UPLOADS, limits, loopback, password, api)
         try:
             run_server(app, listener, announcement)
         finally:

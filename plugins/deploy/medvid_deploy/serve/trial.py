@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import io
 import os
+import re
 import sys
 import tempfile
 import threading
 import traceback
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, redirect_stderr
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from torch import nn
 from torch.nn.modules.module import register_module_forward_pre_hook
@@ -28,9 +30,15 @@ from medvid_deploy.serve import view
 from medvid_deploy.serve.clips import Clip, checked
 from medvid_deploy.serve.limits import Limits
 
+_STOPPED = "The server was stopped."
+
+
+class BusyError(MedvidError):
+    """A clip that has waited for its turn in vain."""
+
 
 class Trial:
-    """A model that answers one clip at a time.
+    """A model that answers one clip at a time, in the order of their arrival.
 
     Args:
         model: made by medvid.
@@ -44,7 +52,8 @@ class Trial:
     def __init__(self, model: nn.Module, folder: Path, limits: Limits) -> None:
         self.model, self.folder, self.limits, self.info = model, folder, limits, describe(model)
         self.prompted = masks_of(self.info.outputs) if self.info.spec.prompts else None
-        self._busy, self._stopped = threading.Lock(), False
+        self._changed, self._stopped = threading.Condition(), False
+        self._line: list[threading.Event] = []  # whether each clip is given up; the first has its turn
 
     def answer(self, clip: Clip) -> str:
         """Return the result as HTML, with its video inside.
@@ -52,12 +61,12 @@ class Trial:
         Raises:
             DataError: the clip cannot be used; the text names no folder.
         """
-        with self._busy, self._scratch() as folder:
+        with self.turn(threading.Event()) as folder:
             file = folder / clip.name
             file.write_bytes(clip.content)
             case = checked(file, self.limits)
             try:
-                predicted, notes = self._predict(file, clip)
+                predicted, notes = self.predict(file, clip.prompts)
             except StoppedError:
                 raise
             except MedvidError as error:
@@ -68,21 +77,59 @@ class Trial:
                 return view.result(
                     bare, [f"No result yet: {_without(folder, str(error))}"], clip.prompts, self.prompted
                 )
-            return view.result(predicted, [_without(folder, note) for note in notes], clip.prompts, self.prompted)
+            return view.result(predicted, notes, clip.prompts, self.prompted)
 
     def stop(self) -> None:
         """End the prediction that is running at its next layer, wait until its files are gone, and refuse others."""
         self._stopped = True
-        with register_module_forward_pre_hook(lambda *_: self._require_running()), self._busy:
-            pass
+        with register_module_forward_pre_hook(self._require_wanted), self._changed:
+            self._changed.wait_for(lambda: not self._line)
 
-    def _require_running(self) -> None:
+    @contextmanager
+    def giving_up(self, unwanted: threading.Event) -> Iterator[None]:
+        """End a `turn`, or the wait for it. While the block lasts, its prediction stops at the next layer."""
+        with self._changed:
+            unwanted.set()
+            self._changed.notify_all()
+        with register_module_forward_pre_hook(self._require_wanted):
+            yield
+
+    @contextmanager
+    def turn(self, unwanted: threading.Event, wait_s: float | None = None) -> Iterator[Path]:
+        """Wait until the model is free, and yield a folder that is removed afterwards.
+
+        Args:
+            unwanted: a new event, for `giving_up`.
+            wait_s: the longest wait; None: any.
+
+        Raises:
+            DataError: in place of any of medvid's errors, which is its cause; the text names no folder.
+        """
+        with self._changed:
+            if self._stopped:  # its folder may be gone
+                raise DataError(_STOPPED) from StoppedError(_STOPPED)
+            self._line.append(unwanted)
+            in_time = self._changed.wait_for(lambda: self._line[0] is unwanted or unwanted.is_set(), wait_s)
+        try:
+            if not in_time or unwanted.is_set():
+                busy = BusyError(f"The model was busy for {wait_s} s. Send the clip again later, or raise --max-wait.")
+                raise DataError(str(busy)) from busy
+            with self._scratch() as folder:
+                self._require_wanted()
+                yield folder
+        finally:
+            with self._changed:
+                self._line.remove(unwanted)
+                self._changed.notify_all()
+
+    def _require_wanted(self, *_: object) -> None:
         if self._stopped:
-            raise StoppedError("The page was stopped.")
+            raise StoppedError(_STOPPED)
+        if any(first.is_set() for first in self._line[:1]):
+            raise StoppedError("The caller has hung up.")
 
     @contextmanager
     def _scratch(self) -> Iterator[Path]:
-        self._require_running()
         with tempfile.TemporaryDirectory(dir=self.folder) as folder:
             try:
                 yield Path(folder)
@@ -94,10 +141,10 @@ class Trial:
             finally:
                 _release()
 
-    def _predict(self, file: Path, clip: Clip) -> tuple[Predicted, list[str]]:
-        """Return the prediction, and the notes that the command would have printed."""
-        prompts, watcher, said = file.with_name("prompts.json"), _Watcher(), io.StringIO()
-        write_json(prompts, {"prompts": clip.prompts})
+    def predict(self, file: Path, prompts: Sequence[Mapping[str, Any]]) -> tuple[Predicted, list[str]]:
+        """Return the prediction for a file in the folder of a `turn`, and the notes that the command would print."""
+        listed, watcher, said = file.with_name("prompts.json"), _Watcher(), io.StringIO()
+        write_json(listed, {"prompts": prompts})
         registry().manager.register(watcher, "medvid-serve")
         try:
             with redirect_stderr(said):
@@ -106,7 +153,7 @@ class Trial:
                     file,
                     file.with_name("out"),
                     video=False,
-                    prompts=prompts if clip.prompts else None,
+                    prompts=listed if prompts else None,
                     cache=file.with_name("cache"),
                 )
         finally:
@@ -115,7 +162,7 @@ class Trial:
         masks = [folder / mask.relative_to(found.folder) for mask in found.masks]
         notes = [line.removeprefix("note").strip() for line in said.getvalue().splitlines() if line.startswith("note ")]
         notes = [note.partition(" in 1 of 1 ")[0] for note in notes]  # the rest is statistics over clips
-        return replace(found, folder=folder, masks=masks), notes
+        return replace(found, folder=folder, masks=masks), [_without(file.parent, note) for note in notes]
 
 
 class _Watcher:
@@ -143,4 +190,5 @@ def _clear_frames(error: BaseException | None) -> None:
 
 
 def _without(folder: Path, text: str) -> str:
-    return text.replace(f"{folder}{os.sep}", "")
+    """Return a message without the folder, and without the heading under which ``predict`` lists its failed cases."""
+    return re.sub(r"^1 case\(s\) .*:\n\s*\S+: ", "", text.replace(f"{folder}{os.sep}", ""))

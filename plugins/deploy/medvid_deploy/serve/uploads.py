@@ -15,6 +15,7 @@ from typing import Any
 
 Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
+Send = Callable[[Message], Awaitable[None]]
 
 _NAME = re.compile(rb';\s*filename="?(?:[^"\r\n]*/)?', re.IGNORECASE)
 _LONGEST_HEAD = 2**13

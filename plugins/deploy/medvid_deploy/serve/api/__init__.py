@@ -1,0 +1,1 @@
+"""The routes through which programs call a model."""

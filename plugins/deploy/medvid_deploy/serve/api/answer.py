@@ -1,0 +1,160 @@
+"""A model and its predictions as JSON."""
+
+from __future__ import annotations
+
+import zipfile
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import numpy as np
+
+from medvid_core import Prediction
+from medvid_core.data import clip_suffixes, image_size
+from medvid_core.inference import Predicted
+from medvid_core.io import foreground
+from medvid_core.models import ModelInfo
+from medvid_core.specs import OutputSpec
+from medvid_core.tasks import masks_of, task_of
+from medvid_deploy.serve import measurements
+from medvid_deploy.serve.api import schema
+from medvid_deploy.serve.api.masks import encoded
+from medvid_deploy.serve.page import NOTICE, VISITORS
+from medvid_deploy.serve.trial import Trial
+from medvid_standard.measuring import gate
+
+_encode = msgspec.json.Encoder(enc_hook=lambda value: value.tolist() if hasattr(value, "tolist") else str(value)).encode
+"""It writes null for NaN and infinity."""
+
+
+def describe_model(trial: Trial, intended_use: str, synthetic: bool) -> schema.Model:
+    """Return what a program needs to know of a model. Its settings are left out, since they may hold paths."""
+    info = trial.info
+    outputs = [
+        schema.Output(
+            name=output.name,
+            task=output.task,
+            belongs_to=task_of(output).belongs_to,
+            classes=list(output.mask_classes if output is masks_of(info.outputs) else output.classes),
+            thresholds={label: dict(rules) for label, rules in info.thresholds(output).items()},
+        )
+        for output in info.outputs
+    ]
+    return schema.Model(
+        name=info.name,
+        version=info.version,
+        intended_use=intended_use or None,
+        notice=NOTICE,
+        synthetic=synthetic or info.synthetic,
+        cautions=list(info.cautions()),
+        weights={key: info.weights[key] or "unknown" for key in ("name", "terms")} if info.weights else None,
+        outputs=outputs,
+        prompts=trial.prompted is not None,
+        prepared=bool(info.preprocess),
+        endings=list(clip_suffixes()),
+        limits=schema.Limits(**asdict(trial.limits), callers=VISITORS),
+    )
+
+
+def write_answer(file: Path, info: ModelInfo, predicted: Predicted, notes: Sequence[str], masks: str) -> None:
+    """Write the answer for a clip as JSON or, if ``masks`` is ``png``, as a ZIP; the masks go there one by one."""
+    answer, output = _answer(info, predicted, notes), masks_of(predicted.outputs)
+    text = _encode(answer)
+    if masks == "png":
+        with zipfile.ZipFile(file, "w") as archive:
+            archive.writestr("answer.json", text + b"\n")
+            for frame, path in enumerate(predicted.masks):
+                archive.writestr(f"masks/{frame:05d}.png", path.read_bytes())
+    elif masks == "rle" and output:
+        with file.open("wb") as out:
+            out.write(text.removesuffix(b"null}") + b"[")  # masks are the last field
+            for place, mask in enumerate(encoded(predicted.masks, output.mask_classes)):
+                out.write(b"," * bool(place) + _encode(mask))
+            out.write(b"]}\n")
+    else:
+        file.write_bytes(text + b"\n")
+
+
+def _answer(info: ModelInfo, predicted: Predicted, notes: Sequence[str]) -> schema.Answer:
+    case, masks = predicted.case, masks_of(predicted.outputs)
+    pixels = measurements.count_pixels(predicted)[:, : len(masks.mask_classes)] if masks else None
+    found = Prediction(
+        case=case,
+        outputs=predicted.outputs,
+        pixels=pixels,
+        scored=predicted.scored,
+        decisions=predicted.decisions,
+        cautions=predicted.cautions,
+    )
+    height, width = image_size(case.streams["video"])
+    return schema.Answer(
+        model=info.name,
+        notice=NOTICE,
+        cautions=list(predicted.cautions),
+        notes=list(notes),
+        clip=schema.Video(
+            frames=case.frames,
+            height=height,
+            width=width,
+            fps=case.fps,
+            times_s=list(case.times_s) or None,
+            spacing_mm=list(case.spacing) if case.spacing else None,
+            prepared=bool(info.preprocess),
+            frame_index=list(found.frame_index),
+        ),
+        classes={name: list(classes) for name, classes in found.classes.items()},
+        labels=dict(found.labels),
+        probabilities={name: dict(values) for name, values in found.probabilities.items()},
+        numbers=dict(found.numbers),
+        per_frame={name: values.tolist() for name, values in found.per_frame.items()},
+        points={name: values.tolist() for name, values in found.points.items()},
+        decisions=[schema.Decision(**asdict(each), positive=each.positive) for each in predicted.decisions],
+        measurements=[*_learnt(predicted), *(_of_ventricle(predicted, masks) if masks else ())],
+        areas=_areas(predicted, masks, pixels) if masks else None,
+        row=_nameless(found.row),
+        frame_rows=[_nameless(row) for row in found.frame_rows],
+        masks=None,
+    )
+
+
+def _nameless(row: Mapping[str, Any]) -> schema.Row:
+    return {name: value for name, value in row.items() if name != "case_id"}
+
+
+def _areas(predicted: Predicted, masks: OutputSpec, pixels: Any) -> schema.Areas:
+    cm2, unscaled = measurements.pixel_area(predicted)
+    areas = np.asarray(pixels) * (cm2 or 1)
+    values = {name: areas[:, value].tolist() for value, name in foreground(masks.classes).items()}
+    return schema.Areas(unit="cm²" if cm2 else "pixels", unscaled=unscaled or None, values=values)
+
+
+def _learnt(predicted: Predicted) -> Iterator[schema.Measurement]:
+    for output in predicted.outputs:
+        if output.task == "regression" and predicted.scored:
+            for number, value in enumerate(predicted.scored.predicted[output.name]):
+                yield _measurement(output, output.classes[number], gate.learnt(output, number, value, predicted.unlike))
+
+
+def _of_ventricle(predicted: Predicted, masks: OutputSpec) -> Iterator[schema.Measurement]:
+    if (measured := measurements.ventricle(predicted, masks)) is not None:
+        (ef, edv, esv), frames = measured.function, measured.beat.frames
+        caveats = [] if ef.reason else measurements.caveats(predicted.case, measured)
+        yield _measurement(masks, "ejection_fraction", ef, frames, caveats)
+        yield _measurement(masks, "edv", edv, frames[:1], caveats)
+        yield _measurement(masks, "esv", esv, frames[1:], caveats)
+
+
+def _measurement(
+    output: OutputSpec, name: str, reading: Any, frames: Sequence[int] = (), caveats: Sequence[str] = ()
+) -> schema.Measurement:
+    return schema.Measurement(
+        output=output.name,
+        name=name,
+        value=reading.value,
+        unit=reading.unit or None,
+        withheld=reading.reason or None,
+        frames=list(frames),
+        caveats=[] if reading.reason else list(caveats),
+    )

@@ -1,0 +1,91 @@
+"""Masks in COCO's run-length encoding: those of an answer, and those of prompts."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import numpy as np
+from PIL import Image
+
+from medvid_core.arrays import Array
+from medvid_core.errors import DataError
+from medvid_deploy.serve.api import schema
+from medvid_deploy.serve.limits import Limits, TooLargeError
+from medvid_deploy.serve.measurements import read_mask
+
+
+def encoded(files: Sequence[Path], classes: Sequence[str]) -> Iterator[schema.Mask]:
+    """Yield each class that a frame shows; ``classes`` names the pixel values. One frame is in memory at a time."""
+    from pycocotools import mask as coco
+
+    for frame, file in enumerate(files):
+        mask = np.asfortranarray(read_mask(file))
+        for value, name in enumerate(classes[1:], 1):
+            if (inside := mask == value).any():
+                rle: Any = coco.encode(inside.view(np.uint8))
+                yield schema.Mask(
+                    frame=frame,
+                    name=name,
+                    category_id=value,
+                    area=int(coco.area(rle)),
+                    bbox=[int(each) for each in coco.toBbox(rle)],
+                    segmentation=schema.Rle(list(mask.shape), rle["counts"].decode()),
+                )
+
+
+def with_mask_files(prompts: Sequence[Mapping[str, Any]], folder: Path, limits: Limits) -> Iterator[Mapping[str, Any]]:
+    """Yield prompts as a file in ``folder`` would hold them: each mask becomes an image there.
+
+    Raises:
+        DataError: a mask is not RLE, or the masks are too large.
+    """
+    pixels = 0
+    for number, prompt in enumerate(prompts):
+        if prompt.get("mask") is None:
+            yield prompt
+            continue
+        try:
+            rle = msgspec.convert(prompt["mask"], schema.Rle)
+            pixels += rle.size[0] * rle.size[1]
+            if pixels > limits.bytes:  # they are held in memory together
+                raise TooLargeError(
+                    f"Unpacked, the prompts' masks have more than {limits.megabytes} MB. Prompt fewer frames, or raise "
+                    "--max-megabytes."
+                )
+            mask = decoded(rle)
+        except (msgspec.ValidationError, ValueError) as error:
+            raise DataError(f"The mask of prompt {number} is not COCO RLE: {error}.") from error
+        Image.fromarray(mask).save(folder / f"{number}.png")
+        yield {**prompt, "mask": f"{number}.png"}
+
+
+def decoded(rle: schema.Rle) -> Array:
+    """Return a mask as uint8 [H,W]. pycocotools trusts its input: it would read and write beyond the runs.
+
+    Raises:
+        ValueError: the runs do not fill the size.
+    """
+    height, width = rle.size
+    runs = _runs(rle.counts) if isinstance(rle.counts, str) else rle.counts
+    if min(height, width) < 1 or min(runs, default=0) < 0 or sum(runs) != height * width:
+        raise ValueError("its runs do not add up to its height times its width")
+    return np.repeat((np.arange(len(runs)) % 2).astype(np.uint8), runs).reshape(width, height).T
+
+
+def _runs(text: str) -> list[int]:
+    """Read signed numbers of five bits a character; from the fourth on, each is relative to the last but one."""
+    runs: list[int] = []
+    value = bits = 0
+    for code in (ord(character) - ord("0") for character in text):
+        if not 0 <= code < 64 or bits > 32:
+            raise ValueError("its counts are damaged")
+        value, bits = value | (code & 31) << bits, bits + 5
+        if code < 32:  # the last character of a number, whose highest bit is the sign
+            runs.append(value - ((code >> 4) << bits) + (runs[-2] if len(runs) > 2 else 0))
+            value = bits = 0
+    if bits:
+        raise ValueError("its counts are cut short")
+    return runs
