@@ -15,6 +15,7 @@ from medvid_core.specs import (
     ReaderSpec,
     TaskSpec,
     TrackerSpec,
+    WriterSpec,
 )
 from medvid_standard.catalogue.common import LICENSE
 from medvid_standard.catalogue.datasets import medvid_datasets as medvid_datasets
@@ -79,6 +80,20 @@ def medvid_readers() -> list[ReaderSpec]:
             card=Card(summary=summary, code_license=LICENSE),
         )
         for name, (suffixes, summary) in offered.items()
+    ]
+
+
+@hookimpl
+def medvid_writers() -> list[WriterSpec]:
+    """Formats in which people correct predicted masks."""
+    offered = {
+        "cvat": ("cvat_writer:CvatWriter", "Masks as XML that CVAT imports."),
+    }
+    return [
+        WriterSpec(
+            name=name, build=f"medvid_standard.annotations.{build}", card=Card(summary=summary, code_license=LICENSE)
+        )
+        for name, (build, summary) in offered.items()
     ]
 
 

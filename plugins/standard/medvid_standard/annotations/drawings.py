@@ -11,6 +11,9 @@ from numpy.typing import NDArray
 from medvid_core.data import Case
 from medvid_standard.annotations.shapes import Shape, Size
 
+BACKGROUND = "background"
+"""The label of shapes that cut holes into those behind them. It is no class of objects."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class Drawing:
@@ -26,6 +29,8 @@ class Drawing:
         image: instead, the name of its one image, whose shapes are those of frame 0. That is a file in a folder of
             frames, or a frame of a video file that was saved as ``NAME/000012.png`` or ``NAME_000012.png``.
         uids: instead, the SOP Instance UIDs of the DICOM files that it was drawn on.
+        task: what the tool calls the video or its folder of frames; it decides if the other names fit several or none.
+        shown: the frames that the tool showed, if the file says; the video must have them all.
         size: height and width that the file claims; None if it does not say.
         length: the number of frames of the video that the file claims; None if it does not say.
         classes: the names that the file declares, in its order, whether they are used or not.
@@ -41,6 +46,8 @@ class Drawing:
     video: str = ""
     image: str = ""
     uids: tuple[str, ...] = ()
+    task: str = ""
+    shown: range | None = None
     size: Size | None = None
     length: int | None = None
     classes: tuple[str, ...] = ()
@@ -76,10 +83,11 @@ class Drawing:
         """
         found = np.zeros(size, np.uint8)
         for shape in self.frames.get(frame, ()):
-            if shape.is_outline and shape.label in classes:
-                found[shape.geometry.pixels(size)] = classes.index(shape.label)
+            if shape.is_outline and shape.label in (BACKGROUND, *classes):
+                found[shape.geometry.pixels(size)] = classes.index(shape.label) if shape.label in classes else 0
         return found
 
 
 def _is_outlined(shapes: Sequence[Shape]) -> bool:
-    return {shape.label for shape in shapes} == {shape.label for shape in shapes if shape.is_outline}
+    outlined = {shape.label for shape in shapes if shape.is_outline}
+    return all(shape.label in outlined for shape in shapes)

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import importlib
+import os
 import zipfile
+import zlib
+from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from typing import IO, Protocol, cast
 
+from medvid_core.errors import DataError
 from medvid_standard.annotations.drawings import Drawing
+from medvid_standard.formats.detect import reader_by_name
 
 FORMATS: dict[str, tuple[str, ...]] = {
     "cvat": (".xml",),
@@ -20,6 +25,10 @@ FORMATS: dict[str, tuple[str, ...]] = {
 The ending ``""`` stands for files without a known one, as DICOM files often are.
 """
 HEAD_BYTES = 65536
+
+_UNREADABLE = (OSError, EOFError, zipfile.BadZipFile, zlib.error)
+_RESULTS = frozenset(("run.json", "cv.json", "made.json"))
+"""Files that mark the folder of a run or of a prediction."""
 
 
 @dataclass(frozen=True)
@@ -65,3 +74,82 @@ class Format(Protocol):
 def format_named(name: str) -> Format:
     """Return the module of one of `FORMATS`."""
     return cast(Format, importlib.import_module(f"{__package__}.{name}"))
+
+
+Found = tuple[AnnotationFile, str]
+"""A file and the name of its format."""
+
+
+def is_result(folder: Path) -> bool:
+    """Whether medvid wrote a folder as a run or a prediction: its videos and masks are no data."""
+    return any((folder / name).is_file() for name in _RESULTS)
+
+
+def candidates(folder: Path, *, deep: bool = True, results: bool = False) -> Iterator[Path]:
+    """Yield the files whose names allow that they hold annotations, those of upper folders first.
+
+    Args:
+        folder: where to look; hidden files and folders are left out, and circular links are not followed.
+        deep: whether to search subfolders.
+        results: whether to search the folders of runs and predictions.
+    """
+    waiting, seen = deque([folder]), {folder.resolve()}
+    while waiting:
+        try:
+            with os.scandir(waiting.popleft()) as listing:
+                entries = sorted((each for each in listing if not each.name.startswith(".")), key=lambda e: e.name)
+        except OSError:  # listing the videos reports it
+            continue
+        if not results and not _RESULTS.isdisjoint(entry.name for entry in entries):
+            continue
+        for entry in entries:
+            if not entry.is_dir():
+                if entry.name.lower().endswith(".zip") or _formats_for(entry.name):
+                    yield Path(entry.path)
+            elif deep and (real := Path(entry.path).resolve()) not in seen:
+                seen.add(real)
+                waiting.append(Path(entry.path))
+
+
+def _formats_for(name: str) -> list[str]:
+    """Return the formats in which a file of this name may be."""
+    known = [each for each, endings in FORMATS.items() if name.lower().endswith(tuple(filter(None, endings)))]
+    return known or [each for each, endings in FORMATS.items() if "" in endings and not reader_by_name(name)]
+
+
+def recognised(path: Path) -> Iterator[Found]:
+    """Yield a file if it holds annotations; of a zip archive, the members that do.
+
+    Raises:
+        DataError: if it cannot be opened.
+    """
+    try:
+        if path.suffix.lower() != ".zip":
+            with path.open("rb") as stream:
+                yield from _recognised(AnnotationFile(path), stream)
+            return
+        with zipfile.ZipFile(path) as archive:
+            for member in sorted(archive.namelist()):
+                file = AnnotationFile(path, member)
+                if not member.endswith("/") and not file.name.startswith(".") and _formats_for(file.name):
+                    with archive.open(member) as inside:
+                        yield from _recognised(file, inside)
+    except (*_UNREADABLE, RuntimeError) as error:  # zipfile's error for passwords and unknown compressions
+        raise DataError(f"{path} cannot be read ({error}). Export or copy it again.") from error
+
+
+def _recognised(file: AnnotationFile, stream: IO[bytes]) -> list[Found]:
+    head = stream.read(HEAD_BYTES)
+    return [(file, name) for name in _formats_for(file.name) if format_named(name).recognises(file, head)][:1]
+
+
+def read_drawings(file: AnnotationFile, format_name: str) -> list[Drawing]:
+    """Return all that a file says.
+
+    Raises:
+        DataError: if it is damaged.
+    """
+    try:
+        return list(format_named(format_name).read(file))
+    except _UNREADABLE as error:
+        raise DataError(f"{file} cannot be read ({error}). Export or copy it again.") from error

@@ -10,7 +10,7 @@ from medvid_standard.catalogue.common import DENSE_TASKS, LICENSE, TASKS
 @hookimpl
 def medvid_datasets() -> list[DatasetSpec]:
     """The built-in phantoms and the supported data layouts."""
-    module = "medvid_standard.datasets"
+    module, drawn = "medvid_standard.datasets", "medvid_standard.annotations.dataset"
     return [
         DatasetSpec(
             name="echo-phantom",
@@ -164,6 +164,19 @@ def medvid_datasets() -> list[DatasetSpec]:
             ),
         ),
         DatasetSpec(
+            name="annotations",
+            tasks=DENSE_TASKS,
+            can_read=f"{drawn}:can_read",
+            generic=True,
+            index=f"{drawn}:index",
+            unlabelled=f"{drawn}:unlabelled",
+            config=f"{drawn}:AnnotationsConfig",
+            card=Card(
+                summary="Videos with what CVAT, labelme, Label Studio or 3D Slicer exports, COCO or DICOM SEG.",
+                code_license=LICENSE,
+            ),
+        ),
+        DatasetSpec(
             name="shards",
             tasks=TASKS,
             can_read="medvid_standard.shards.dataset:can_read",
@@ -179,7 +192,7 @@ def medvid_datasets() -> list[DatasetSpec]:
             tasks=("classification", "ordinal"),
             can_read=f"{module}.class_folders:can_read",
             generic=True,
-            index=f"{module}.class_folders:index",
+            index=f"{drawn}:index_class_folders",
             unlabelled=f"{module}.class_folders:unlabelled",
             config=f"{module}.class_folders:ClassFoldersConfig",
             card=Card(

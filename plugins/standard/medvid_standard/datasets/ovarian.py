@@ -81,7 +81,7 @@ def index(root: Path | None, config: OvarianConfig) -> Index:
     files = {folder.name: _files(folder) for folder in list_folders(root)}
     _check_kinds(files, names, root)
     notes: list[str] = []
-    table = _table(root, list(files), notes)
+    table = read_cases(root, list(files), notes)
     skipped = {name: "the folder holds no <number>_frame images" for name, found in files.items() if not found.frames}
     cases = []
     with together() as checked:
@@ -181,7 +181,7 @@ def _case(name: str, files: _Files, names: Sequence[str], masks: MaskPlan, row: 
     )
 
 
-def _table(root: Path, cases: Sequence[str], notes: list[str]) -> dict[str, dict[str, str]]:
+def read_cases(root: Path, cases: Sequence[str], notes: list[str]) -> dict[str, dict[str, str]]:
     """Read ``cases.csv``, by case; empty if there is none.
 
     Raises:

@@ -1,0 +1,333 @@
+"""Read "CVAT for video 1.1" and "CVAT for images 1.1", as exported from a job, a task or a project.
+
+CVAT reads and writes this format in its server, not in a library. The rules follow ``cvat/apps/dataset_manager`` there:
+
+- Frames are numbered as in the video, whatever ``start_frame`` and ``frame_filter`` say; but a project counts on from
+  one task to the next within a subset.
+- The format for video has tracks only. A single shape becomes a track of one keyframe, mostly followed by one that is
+  ``outside`` and that nobody has set.
+- A track that does not end ``outside`` is repeated unchanged up to the last frame.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import NamedTuple
+from xml.etree.ElementTree import Element
+
+from medvid_core.data import Case, Remark
+from medvid_core.errors import DataError
+from medvid_standard.annotations.cvat_xml import NO_OBJECT, geometry_of, origin_of, top_elements
+from medvid_standard.annotations.drawings import Drawing
+from medvid_standard.annotations.files import AnnotationFile
+from medvid_standard.annotations.interpolation import between
+from medvid_standard.annotations.shapes import Mask, Shape, Size
+
+_START = re.compile(rb"<annotations(\s[^>]*)?>\s*(<!--.*?-->\s*)*<(version|meta|track|image)\b", re.DOTALL)
+_FRAME = re.compile(r"frame_([0-9]{6,9})(\.png)?", re.IGNORECASE)
+_NO_AREAS = ("tag", "polyline", "cuboid", "skeleton")
+_LEFT_OUT = Remark("lines, cuboids and skeletons enclose no pixels, and are left out")
+_RUNS_ON = Remark(
+    "a track runs on after its last keyframe, where nobody drew it: those frames are unlabelled, unless something else "
+    "was drawn on them. Set a keyframe on the last frame on which the shape is right"
+)
+_PART = Remark("the CVAT task or job covers a part of the video only")
+
+
+class _Mark(NamedTuple):
+    """A shape on a frame of its task, with what CVAT says about it."""
+
+    frame: int
+    shape: Shape
+    z_order: int
+    keyframe: bool = True
+    outside: bool = False
+
+
+@dataclass
+class _Task:
+    """A task or job, and what has been read of it.
+
+    Attributes:
+        name: what the user has called it.
+        source: the name of its video file.
+        is_video: whether it was made of a video file, and not of images; None if the file does not say.
+        size: that of the video.
+        shown: its frames, if the file says.
+        offset: what a project adds to the numbers of these frames.
+        seams: the frames after the end of a job, where CVAT itself ends tracks.
+        tracks: their shapes in the order of frames.
+        empty: frame that is tagged as empty → whether by a model.
+        notes: see `Drawing`.
+    """
+
+    name: str = ""
+    source: str = ""
+    is_video: bool | None = None
+    size: Size | None = None
+    shown: range | None = None
+    offset: int = 0
+    seams: frozenset[int] = frozenset()
+    tracks: list[list[_Mark]] = field(default_factory=list)
+    empty: dict[int, bool] = field(default_factory=dict)
+    notes: dict[str, None] = field(default_factory=dict)
+
+
+def recognises(file: AnnotationFile, head: bytes) -> bool:
+    """Whether a file begins as those of CVAT do."""
+    return bool(_START.search(head.replace(b"\0", b"")))  # editors on Windows may have saved it as UTF-16
+
+
+def read(file: AnnotationFile) -> Iterator[Drawing]:
+    """Yield a drawing for each image of a task of images, and one for each video.
+
+    Raises:
+        DataError: if the file is damaged.
+    """
+    tasks: dict[str, _Task] = {"": _Task()}
+    classes: tuple[str, ...] = ()
+    for element in top_elements(file):
+        if element.tag == "meta":
+            with _reading(file, "the description of its task"):
+                tasks, classes = _tasks(element), _classes(element)
+        elif element.tag in ("track", "image"):
+            task = next(iter(tasks.values())) if len(tasks) == 1 else tasks.get(element.get("task_id", ""))
+            if task is None:
+                raise DataError(
+                    f"{file}: {element.tag} {element.get('id')} is of no task in the file. Export it again."
+                )
+            if element.tag == "track":
+                task.tracks.append(_track(file, element, task))
+            elif drawing := _image(file, element, task, classes):
+                yield drawing
+    for task in tasks.values():
+        if any(task.tracks) or task.empty:
+            about = Drawing(file=str(file), video=task.source, task=task.name, size=task.size, classes=classes)
+            yield replace(about, fit=functools.partial(_on_video, task, about))
+
+
+@contextmanager
+def _reading(file: AnnotationFile, where: str) -> Iterator[None]:
+    try:
+        yield
+    except (KeyError, ValueError) as error:
+        what = f"it lacks the attribute {error}" if isinstance(error, KeyError) else str(error)
+        raise DataError(f"{file}, {where} is damaged: {what}. Correct it in CVAT, and export it again.") from error
+
+
+def _classes(meta: Element) -> tuple[str, ...]:
+    labels = meta.findall("*/labels/label")
+    names = [each.findtext("name", "") for each in labels if each.findtext("type") not in _NO_AREAS]
+    parts = {each.findtext("name") for each in labels if each.findtext("parent")}  # the points of skeletons
+    return tuple(name for name in names if name and name not in parts and not _means_empty(name))
+
+
+def _means_empty(label: str) -> bool:
+    return re.sub(r"[ _]", "-", label.lower()) == NO_OBJECT
+
+
+def _tasks(meta: Element) -> dict[str, _Task]:
+    """Return the tasks by their id."""
+    tasks, offset, subset = {}, 0, None
+    for element in meta.findall("project/tasks/task") or meta.findall("task") or meta.findall("job") or [meta]:
+        step = re.search(r"step\s*=\s*([1-9][0-9]*)", element.findtext("frame_filter", ""))
+        start, stride = int(element.findtext("start_frame") or 0), int(step[1]) if step else 1
+        count, stop = int(element.findtext("size") or 0), int(element.findtext("stop_frame") or 0)
+        shown = range(start, start + count * stride if count else stop + 1, stride) if count or stop else None
+        if subset != (subset := element.findtext("subset")):
+            offset = 0
+        size = next(
+            (each for each in (element.find("original_size"), meta.find("original_size")) if each is not None), None
+        )
+        ends = [int(each.text or 0) for each in element.findall("segments/segment/stop")]
+        tasks[element.findtext("id", "")] = _Task(
+            name=element.findtext("name", ""),
+            source=element.findtext("source") or meta.findtext("source", ""),
+            is_video={"interpolation": True, "annotation": False}.get(element.findtext("mode", "")),
+            size=None if size is None else (int(size.findtext("height", "")), int(size.findtext("width", ""))),
+            shown=shown,
+            offset=offset,
+            seams=frozenset(start + (end + 1) * stride for end in ends),
+        )
+        offset += start + stride * count
+    return tasks
+
+
+def _frame(text: str, task: _Task) -> int:
+    """Return the number in the video of a frame of the file."""
+    frame = int(text) - task.offset
+    if frame < 0:
+        raise ValueError(f"its task begins with frame {task.offset}")
+    return frame
+
+
+def _track(file: AnnotationFile, track: Element, task: _Task) -> list[_Mark]:
+    marks, origin = [], origin_of(track)
+    for element in track:
+        if element.tag == "attribute":
+            continue
+        with _reading(file, f"frame {element.get('frame')}: the {element.tag} of track {track.get('id')}"):
+            if (geometry := geometry_of(element)) is None:
+                task.notes[_LEFT_OUT] = None
+                continue
+            keyframe, outside = element.get("keyframe", "1") == "1", element.get("outside") == "1"
+            made = origin if keyframe or origin == "model" else "interpolated"
+            shape = Shape(track.attrib["label"], geometry, track=track.get("id", ""), origin=made)
+            frame, z_order = _frame(element.attrib["frame"], task), int(element.get("z_order", 0))
+            marks.append(_Mark(frame, shape, z_order, keyframe, outside))
+    return sorted(marks, key=lambda mark: mark.frame)
+
+
+def _image(file: AnnotationFile, image: Element, task: _Task, classes: tuple[str, ...]) -> Drawing | None:
+    """Return the drawing of an image; that of a video's frame is added to its task instead."""
+    name, where = image.get("name", ""), f"frame {image.get('id')}"
+    with _reading(file, where):
+        size = (int(image.attrib["height"]), int(image.attrib["width"])) if "height" in image.attrib else None
+        of_video = task.is_video is not False and bool(task.source or task.is_video) and _FRAME.fullmatch(name)
+        frame = _frame(image.attrib["id"], task) if of_video or not name else 0
+    marks, empty = [], []
+    for element in image:
+        with _reading(file, f"{where}: a {element.tag} on {name}"):
+            if element.tag == "tag":
+                empty += [origin_of(element) == "model"] * _means_empty(element.attrib["label"])
+            elif (geometry := geometry_of(element)) is None:
+                task.notes[_LEFT_OUT] = None
+            else:
+                shape = Shape(element.attrib["label"], geometry, origin=origin_of(element))
+                marks.append(_Mark(frame, shape, int(element.get("z_order", 0))))
+    if of_video or not name:
+        task.size = task.size or size
+        task.tracks += [[mark] for mark in marks]
+        task.empty |= {frame: all(empty)} if empty else {}
+        return None
+    shapes = _back_to_front(marks, said_empty=bool(empty) and not all(empty))
+    return Drawing(
+        file=str(file),
+        image=name,
+        task=task.name,
+        size=size,
+        classes=classes,
+        frames={0: shapes} if shapes or empty else {},
+        empty_by_model=frozenset([0] if empty and all(empty) and not shapes else []),
+        notes=tuple(task.notes),
+    )
+
+
+def _back_to_front(marks: Sequence[_Mark], said_empty: bool) -> tuple[Shape, ...]:
+    """Return the shapes of a frame. If a person has tagged it as empty, what a model found there is wrong."""
+    ordered = sorted(marks, key=lambda mark: mark.z_order)
+    return tuple(mark.shape for mark in ordered if not (said_empty and mark.shape.origin == "model"))
+
+
+def _on_video(task: _Task, about: Drawing, case: Case) -> Drawing:
+    """Return what a task says about each frame of its video."""
+    places = _places(task, about, case)
+    last = max(places, default=0) if places else case.frames - 1
+    if stray := [mark.frame for track in task.tracks for mark in track if mark.frame > last and not mark.outside]:
+        raise DataError(
+            f"{about.file}: frame {min(stray)} was drawn on, but the video {case.case_id} ends with frame {last}. Give "
+            "the very video that was annotated."
+        )
+    marks: dict[int, list[tuple[int, _Mark]]] = {frame: [] for frame in task.empty}
+    by_model = {frame for frame, model in task.empty.items() if model}
+    shown = task.shown or range(last + 1)
+    tracks = [_follow(track, task, range(shown.start, min(shown.stop, last + 1), shown.step)) for track in task.tracks]
+    for number, track in enumerate(tracks):
+        for mark in track.visible:
+            marks.setdefault(mark.frame, []).append((number, mark))
+        for mark in track.gone:
+            if mark.shape.origin != "model":
+                by_model.discard(mark.frame)
+            elif mark.frame not in marks:
+                by_model.add(mark.frame)
+            marks.setdefault(mark.frame, [])
+    for number, track in enumerate(tracks):  # whoever drew on a frame saw these there, and left them
+        for mark in track.running_on:
+            if mark.frame in marks and mark.frame not in task.empty:
+                marks[mark.frame].append((number, mark))
+    frames = {
+        frame: _back_to_front([mark for _, mark in sorted(each, key=lambda m: m[0])], task.empty.get(frame) is False)
+        for frame, each in sorted(marks.items())
+    }
+    by_model = {frame for frame in by_model if not frames[frame]}
+    notes = [*task.notes, *[_RUNS_ON] * any(track.running_on for track in tracks)]
+    if places:
+        if lacking := [frame for frame in frames if frame not in places]:
+            raise DataError(f"{about.file}: frame {lacking[0]} was drawn on, but {case.case_id} has no image of it.")
+        frames, by_model = {places[f]: shapes for f, shapes in frames.items()}, {places[f] for f in by_model}
+    elif shown.start > 0 or shown[-1] + shown.step < case.frames:
+        notes.append(_PART)
+    return replace(
+        about,
+        shown=None if places else task.shown,
+        frames=frames,
+        empty_by_model=frozenset(by_model),
+        notes=tuple(notes),
+    )
+
+
+def _places(task: _Task, about: Drawing, case: Case) -> Mapping[int, int]:
+    """Return the place of each frame in a folder of images that CVAT has exported; empty for other videos.
+
+    Raises:
+        DataError: if the file counts images whose order is in doubt.
+    """
+    source = case.streams["video"]
+    if source.reader != "frames":
+        return {}
+    names = [Path(path).name for path in source.paths]
+    numbers = [int(found[1]) - task.offset for found in map(_FRAME.fullmatch, names) if found]
+    if task.is_video and len(numbers) == len(names) and task.shown and set(numbers) <= set(task.shown):
+        return {number: place for place, number in enumerate(numbers)}
+    if task.is_video is False and names != sorted(names):
+        raise DataError(
+            f"{about.file} counts frames without naming them, and CVAT may have put the images of {case.case_id} in "
+            'alphabetical order, which is not that of their numbers. Export the task as "CVAT for images 1.1".'
+        )
+    return {}
+
+
+class _Track(NamedTuple):
+    """The frames that show an object, those on which it was marked as gone, and those after its last keyframe."""
+
+    visible: list[_Mark]
+    gone: list[_Mark]
+    running_on: list[_Mark]
+
+
+def _follow(marks: Sequence[_Mark], task: _Task, shown: range) -> _Track:
+    """Sort out the marks of a track, and add the frames between its keyframes if the file lacks them."""
+    track = _Track([], [], [])
+    keys = [mark for mark in marks if mark.keyframe]
+    end = keys[-1].frame if keys else shown.stop
+    track.visible.extend(mark for mark in marks if not mark.outside and mark.frame <= end)
+    track.running_on.extend(mark for mark in marks if not mark.outside and mark.frame > end)
+    keys_only = len(keys) == len(marks)  # otherwise a frame that is missing was deleted in CVAT
+    for number, (one, other) in enumerate(itertools.pairwise(keys)):
+        if one.outside:
+            continue
+        inside = range(one.frame + shown.step, min(other.frame, shown.stop), shown.step)
+        is_single = not inside and (number == 0 or keys[number - 1].outside)
+        if other.outside and not is_single and other.frame not in task.seams and other.frame < shown.stop:
+            track.gone.append(other)
+        for frame in inside if keys_only else ():
+            if moved := between(
+                one.shape.geometry, other.shape.geometry, (frame - one.frame) / (other.frame - one.frame)
+            ):
+                track.visible.append(_copied(one._replace(shape=replace(one.shape, geometry=moved)), frame))
+    if len(track.visible) == 1 and not track.running_on:  # a single shape: its id tells no object
+        track.visible[0] = track.visible[0]._replace(shape=replace(track.visible[0].shape, track=""))
+    elif keys and keys_only and not keys[-1].outside and not isinstance(keys[-1].shape.geometry, Mask):
+        track.running_on.extend(_copied(keys[-1], frame) for frame in range(end + shown.step, shown.stop, shown.step))
+    return track
+
+
+def _copied(keyframe: _Mark, frame: int) -> _Mark:
+    shape = keyframe.shape if keyframe.shape.origin == "model" else replace(keyframe.shape, origin="interpolated")
+    return keyframe._replace(frame=frame, shape=shape, keyframe=False)

@@ -1,0 +1,148 @@
+"""``predict --format cvat``: masks as a file that CVAT imports as "CVAT 1.1", to be corrected there.
+
+Each class of a frame is one mask, which keeps holes and islands. CVAT has no tracks of masks, so the file is in the
+format for images, which it imports into tasks of videos as well.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import re
+import zipfile
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from xml.etree.ElementTree import Element, SubElement, indent, tostring
+
+import numpy as np
+from PIL import Image
+
+from medvid_core.arrays import Array
+from medvid_core.data import Case, image_size, portions, read_images
+from medvid_core.errors import ConfigError
+from medvid_core.inference import Predicted, Request
+from medvid_core.io import foreground, palette, to_hex, write_text
+from medvid_core.tasks import masks_of
+from medvid_standard.annotations.cvat_xml import MODEL_GROUP, NO_OBJECT, mask_attributes
+from medvid_standard.annotations.shapes import Mask
+
+FILE, FRAMES, LABELS = "cvat.xml", "cvat-frames.zip", "_cvat-labels.json"
+
+_BY_MODEL = {"source": "auto", "group_id": MODEL_GROUP}
+_NOT_XML = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff\ufffe\uffff]")
+
+
+class CvatWriter:
+    """A `medvid_core.inference.results.Writer`.
+
+    Raises:
+        ConfigError: if the model predicts no masks of the recorded frames.
+    """
+
+    def __init__(self, request: Request) -> None:
+        if (output := masks_of(request.model.outputs)) is None:
+            raise ConfigError(
+                f"--format cvat writes masks, and {request.model.name} predicts none. Leave --format out."
+            )
+        if request.prepared:
+            raise ConfigError(
+                f"{request.model.name} predicts masks of prepared videos, which do not fit the recorded frames. Leave "
+                "--format out."
+            )
+        self.request, self.classes = request, output.classes
+
+    def write(self, predicted: Predicted) -> None:
+        """Write the masks of a case and, if CVAT cannot open its video, its frames."""
+        write_masks(predicted.folder / FILE, predicted.case, map(_opened, predicted.masks), self.classes)
+        if predicted.case.streams["video"].reader not in ("video", "frames"):
+            _write_frames(predicted.folder / FRAMES, predicted.case)
+
+    def finish(self) -> None:
+        """Write the labels, as CVAT's editor of raw labels takes them."""
+        labels = [label | {"attributes": []} for label in _labels(self.classes)]
+        write_text(self.request.out / LABELS, json.dumps(labels, indent=2) + "\n")
+        self.request.progress.say(
+            f"cvat     give the task of each video the labels in {self.request.out / LABELS}, and upload its {FILE} as "
+            '"CVAT 1.1"'
+        )
+
+
+def _opened(path: Path) -> Array:
+    with Image.open(path) as image:
+        return np.asarray(image)
+
+
+def _labels(classes: Sequence[str]) -> list[dict[str, str]]:
+    colours = palette(len(classes))
+    found = [{"name": name, "color": to_hex(colours[n]), "type": "any"} for n, name in foreground(classes).items()]
+    return [*found, {"name": NO_OBJECT, "color": "#808080", "type": "tag"}]
+
+
+def _image_name(case: Case, frame: int) -> str:
+    """Return what a task of this video calls a frame."""
+    source = case.streams["video"]
+    if source.reader == "frames":
+        return Path(source.paths[frame]).name
+    return f"frame_{frame:06d}" if source.reader == "video" else f"{case.case_id}/frame_{frame:06d}.png"
+
+
+def write_masks(path: Path, case: Case, masks: Iterable[Array], classes: Sequence[str]) -> None:
+    """Write the masks that a model has predicted, one frame at a time.
+
+    Args:
+        path: the XML file.
+        case: the video.
+        masks: the class of each pixel [H,W], for every frame.
+        classes: as `OutputSpec.classes`.
+    """
+    height, width = image_size(case.streams["video"])
+    size = {"width": str(width), "height": str(height)}
+    with path.open("w", encoding="utf-8", newline="\n") as file:
+        file.write('<?xml version="1.0" encoding="utf-8"?>\n<annotations>\n  <version>1.1</version>\n')
+        file.write(_text(_meta(case, size, classes)))
+        for frame, mask in enumerate(masks):
+            image = Element("image", {"id": str(frame), "name": _image_name(case, frame), **size})
+            for value, label in foreground(classes).items():
+                if (found := Mask.of(mask == value)).runs:
+                    about = {"label": label, **_BY_MODEL, "occluded": "0", **mask_attributes(found), "z_order": "0"}
+                    SubElement(image, "mask", about)
+            if not len(image):
+                SubElement(image, "tag", {"label": NO_OBJECT, **_BY_MODEL})
+            file.write(_text(image))
+        file.write("</annotations>\n")
+
+
+def _meta(case: Case, size: dict[str, str], classes: Sequence[str]) -> Element:
+    """Return the description of the task. CVAT ignores it; medvid finds the video by it."""
+    source = case.streams["video"]
+    meta = Element("meta")
+    mode = "interpolation" if source.reader == "video" else "annotation"
+    about = {"name": case.case_id, "size": case.frames, "mode": mode, "start_frame": 0, "stop_frame": case.frames - 1}
+    task = _add(meta, "task", about | ({"source": Path(source.paths[0]).name} if source.reader == "video" else {}))
+    labels = SubElement(task, "labels")
+    for label in _labels(classes):
+        _add(labels, "label", label)
+    _add(task, "original_size", size)
+    return meta
+
+
+def _add(parent: Element, tag: str, children: Mapping[str, object]) -> Element:
+    element = SubElement(parent, tag)
+    for name, value in children.items():
+        SubElement(element, name).text = str(value)
+    return element
+
+
+def _text(element: Element) -> str:
+    indent(element, level=1)
+    return "  " + _NOT_XML.sub("\ufffd", tostring(element, encoding="unicode")) + "\n"
+
+
+def _write_frames(path: Path, case: Case) -> None:
+    """Write the frames as an archive of images, of which CVAT makes a task."""
+    source = case.streams["video"]
+    with zipfile.ZipFile(path, "w") as archive:
+        for frames in portions(source, range(case.frames), 16):
+            for frame, pixels in zip(frames, read_images(source, frames), strict=True):
+                Image.fromarray(pixels).save(png := io.BytesIO(), "PNG", compress_level=1)
+                archive.writestr(zipfile.ZipInfo(_image_name(case, frame)), png.getvalue())

@@ -1,0 +1,124 @@
+"""The elements of a CVAT file: reading them safely, and the shapes that they describe."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from typing import NoReturn
+from xml.etree.ElementTree import Element, TreeBuilder
+from xml.parsers import expat
+
+import numpy as np
+
+from medvid_core import limits
+from medvid_core.errors import DataError
+from medvid_standard.annotations.files import AnnotationFile
+from medvid_standard.annotations.shapes import Box, Clicks, Ellipse, Geometry, Mask, Origin, Point, Polygon
+
+MODEL_GROUP = "1000001"
+"""The ``group_id`` of what medvid predicts. On import CVAT sets every ``source`` to ``file``, but keeps the group."""
+NO_OBJECT = "no-object"
+"""The label of the tag for a frame without any object."""
+
+_FARTHEST = 1e7
+
+
+def top_elements(file: AnnotationFile) -> Iterator[Element]:
+    """Yield the children of the root one by one, without keeping them.
+
+    Raises:
+        DataError: if the XML is damaged, or has a DTD, whose entities could expand without bound or name other files.
+    """
+    builder, parser = TreeBuilder(), expat.ParserCreate()
+    opened: list[Element] = []
+    finished: list[Element] = []
+
+    def end(tag: str) -> None:
+        builder.end(tag)
+        element = opened.pop()
+        if len(opened) == 1:
+            opened[0].remove(element)
+            finished.append(element)
+
+    def refuse(*_: object) -> NoReturn:
+        raise DataError(f"{file} has a DOCTYPE, which CVAT never writes. Export it again, or remove the declaration.")
+
+    parser.StartElementHandler = lambda tag, attributes: opened.append(builder.start(tag, attributes))
+    parser.EndElementHandler, parser.CharacterDataHandler, parser.StartDoctypeDeclHandler = end, builder.data, refuse
+    last = ""
+    with file.open() as stream:
+        while True:
+            block = stream.read(1 << 20)
+            try:
+                parser.Parse(block, not block)
+            except (expat.ExpatError, LookupError, ValueError) as error:  # the latter two for encodings
+                near = next(filter(None, map(_frame_of, reversed([*finished, *opened]))), last)
+                raise DataError(
+                    f"{file} is damaged{near and f' near frame {near}'}: {error}. Export it again."
+                ) from error
+            last = next(filter(None, map(_frame_of, reversed(finished))), last)
+            yield from finished
+            finished.clear()
+            if not block:
+                return
+
+
+def _frame_of(element: Element) -> str:
+    """Return the last frame that an element names; empty if there is none."""
+    if element.tag == "track" and len(element):
+        element = element[-1]
+    return element.get("id" if element.tag == "image" else "frame", "")
+
+
+def origin_of(element: Element) -> Origin:
+    """Return who made a shape or track. Editing turns ``auto`` into ``semi-auto``, and ``file`` into ``manual``."""
+    source = element.get("source")
+    return "model" if source == "auto" or (source == "file" and element.get("group_id") == MODEL_GROUP) else "drawn"
+
+
+def geometry_of(element: Element) -> Geometry | None:
+    """Return the shape of an element; None for lines, cuboids and skeletons, which enclose no pixels.
+
+    Raises:
+        KeyError: if it lacks an attribute. ValueError: if an attribute makes no sense.
+    """
+    degrees = _number(element.get("rotation", "0"))
+    if element.tag == "box":
+        left, top, right, bottom = (_number(element.attrib[name]) for name in ("xtl", "ytl", "xbr", "ybr"))
+        return Box(min(left, right), min(top, bottom), max(left, right), max(top, bottom), degrees)
+    if element.tag == "ellipse":
+        x, y, radius_x, radius_y = (_number(element.attrib[name]) for name in ("cx", "cy", "rx", "ry"))
+        return Ellipse(x, y, abs(radius_x), abs(radius_y), degrees)
+    if element.tag == "polygon":
+        if len(points := _points(element)) < 3:
+            raise ValueError(f"it has {len(points)} points, and needs three")
+        return Polygon(points)
+    if element.tag == "points":
+        negative = element.findtext("attribute[@name='negative']", "").strip().lower() == "true"
+        return Clicks(outside=_points(element)) if negative else Clicks(_points(element))
+    return _mask(element) if element.tag == "mask" else None
+
+
+def _number(text: str) -> float:
+    if not math.isfinite(number := float(text)) or abs(number) > _FARTHEST:
+        raise ValueError(f"{text[:20]} is no position in a picture")
+    return number
+
+
+def _points(element: Element) -> tuple[Point, ...]:
+    pairs = [pair.partition(",") for pair in element.attrib["points"].split(";")]
+    return tuple((_number(x), _number(y)) for x, _, y in pairs)
+
+
+def _mask(element: Element) -> Mask:
+    top, left, height, width = (int(_number(element.attrib[name])) for name in ("top", "left", "height", "width"))
+    runs = [int(run) for run in element.attrib["rle"].split(",")]
+    if min(height, width, *runs) < 0 or sum(runs) != height * width or height * width > limits.FRAME_PIXELS:
+        raise ValueError(f"its runs cover {sum(runs)} pixels, and its rectangle has {width} x {height}")
+    return Mask(top, left, height, width, np.array(runs, "<u4").tobytes())
+
+
+def mask_attributes(mask: Mask) -> dict[str, str]:
+    """Return the attributes that describe a mask."""
+    runs = ", ".join(map(str, np.frombuffer(mask.runs, "<u4").tolist()))
+    return {"rle": runs, **{name: str(getattr(mask, name)) for name in ("left", "top", "width", "height")}}

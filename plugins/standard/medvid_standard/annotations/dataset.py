@@ -1,0 +1,278 @@
+"""The data set ``annotations``: videos, and the files that an annotation tool has exported for them.
+
+Masks are drawn from the shapes when they are read. Frames that nobody drew on are unlabelled. A table ``cases.csv`` may
+name the patient of each video, as in the layout ``ovarian``; DICOM files name theirs themselves.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import numpy as np
+
+from medvid_core.arrays import Array
+from medvid_core.data import UNLABELLED, Case, Index, Remark, Source
+from medvid_core.errors import ConfigError, DataError, did_you_mean, few
+from medvid_core.specs import OutputSpec
+from medvid_standard.annotations.drawings import BACKGROUND, Drawing
+from medvid_standard.annotations.files import candidates
+from medvid_standard.annotations.shapes import LazyMask, Shape
+from medvid_standard.annotations.videos import (
+    AnnotatedVideo,
+    annotated_videos,
+    folder_of,
+    holds_annotations,
+    list_videos,
+)
+from medvid_standard.datasets import class_folders
+from medvid_standard.datasets.folders import make_index, require_folder
+from medvid_standard.datasets.manifest_rows import manifests_in
+from medvid_standard.datasets.ovarian import read_cases
+
+LAYOUT = "videos or folders of frames, and the files that an annotation tool has exported for them"
+READER = f"{__name__}:read_drawn"
+
+_MOST_OPENED = 1000
+"""Files that `can_read` looks into, since it is asked about every folder: those of the upper folders."""
+_NOT_DRAWN = "nothing was drawn on it"
+_NO_OUTLINE = "it has boxes or clicks, but no outlines"
+_BOXES = "frames with a box or clicks in place of an outline are unlabelled: medvid-run annotate makes masks of them"
+
+
+@dataclass(frozen=True, kw_only=True)
+class AnnotationsConfig:
+    """Which files are read, and how shapes become masks.
+
+    Attributes:
+        annotations: a file, archive or folder to read instead of the annotation files among the videos. A relative
+            path starts from the folder of the videos or from the working directory.
+        classes: the labels to use, in order; with or without ``background``. Default: those of the files.
+        mask_nonzero: all labels are one class, whose name may be given in ``classes``.
+        interpolated: use the shapes that the tool has interpolated between keyframes.
+        mask_empty: ``absent``: in a video with outlines, frames that the tool showed and nobody drew on show no object.
+            ``unlabelled``: even frames that were marked as empty are unlabelled.
+        mask_first_frame: the number of a video's first frame in the names of its images; -1: 0 or 1, whichever fits.
+    """
+
+    annotations: str = ""
+    classes: tuple[str, ...] = ()
+    mask_nonzero: bool = False
+    interpolated: bool = True
+    mask_empty: str = ""
+    mask_first_frame: int = -1
+
+
+class Outlines(str):
+    """The options of a source of drawn masks: a hash of them, so that fingerprints need not go through all shapes.
+
+    Attributes:
+        drawing: the outlines of the labelled frames, with the size of the video and all classes from the background.
+    """
+
+    drawing: Drawing
+
+
+def can_read(root: Path) -> bool:
+    """Whether this is an annotation file, or a folder with one that is not read as folders of classes."""
+    if root.is_file():
+        return _has_annotations([root])
+    return root.is_dir() and not manifests_in(root) and _in_folder(root) and not class_folders.can_read(root)
+
+
+def _in_folder(root: Path) -> bool:
+    return _has_annotations(list(itertools.islice(candidates(root), _MOST_OPENED)))
+
+
+def _has_annotations(paths: Sequence[Path]) -> bool:
+    for path in paths:
+        with suppress(DataError):
+            if holds_annotations(path):
+                return True
+    return False
+
+
+def index_class_folders(root: Path | None, config: class_folders.ClassFoldersConfig) -> Index:
+    """Return the index of the layout ``class-folders``, and point to annotation files: its folders may be patients."""
+    found = class_folders.index(root, config)
+    unused = Remark("the folders are taken for classes; to learn from the annotation files, set dataset=annotations")
+    return replace(found, notes=(*found.notes, unused)) if root and _in_folder(root) else found
+
+
+def unlabelled(root: Path | None, config: AnnotationsConfig) -> Index:
+    """List every video, without reading annotations.
+
+    Raises:
+        DataError: if there is none.
+    """
+    root = _required(root)
+    found = list_videos(root)
+    return replace(found, cases=tuple(_with_patients(found.cases, root, list(found.skipped), [])))
+
+
+def index(root: Path | None, config: AnnotationsConfig) -> Index:
+    """List the videos that have outlines; all annotation files are read, and the header of every video.
+
+    Raises:
+        DataError: if a file is damaged or does not fit its video, or nothing was outlined.
+        ConfigError: if a setting does not fit the files.
+    """
+    root = _required(root)
+    if config.mask_empty not in ("", "absent", "unlabelled", "unlabeled"):
+        raise ConfigError(f"dataset.mask_empty={config.mask_empty} must be absent or unlabelled.")
+    skipped: dict[str, str] = {}
+    paths: dict[str, str] = {}
+    notes: list[str] = []
+    given = [_located(config.annotations, root)] if config.annotations else []
+    videos = annotated_videos(root, given, skipped=skipped, paths=paths, first_frame=config.mask_first_frame)
+    labels = _labels(videos, config, root, notes)
+    classes = (BACKGROUND, *dict.fromkeys(labels.values()))
+    cases, unwanted = [], {}
+    patients = _with_patients([video.case for video in videos], root, list(skipped), notes)
+    for video, case in zip(videos, patients, strict=True):
+        drawing = _chosen(video.drawing, labels, config)
+        if drawing.outlined:
+            cases.append(_with_masks(replace(video, case=case, drawing=drawing), classes))
+        else:
+            unwanted[case.case_id] = _NO_OUTLINE if drawing.frames else _NOT_DRAWN
+    output = OutputSpec(name="mask", task="segmentation", classes=classes if len(classes) > 2 else classes[1:])
+    made = make_index(cases, (output,), skipped if cases else skipped | unwanted, root, LAYOUT, unwanted)
+    return replace(made, notes=(*made.notes, *notes), paths=paths)
+
+
+def _required(root: Path | None) -> Path:
+    return (root if root and root.is_file() else require_folder(root, LAYOUT)).absolute()
+
+
+def _located(text: str, root: Path) -> Path:
+    """Return the file or folder that ``dataset.annotations`` names."""
+    given = Path(text).expanduser()
+    places = {place.resolve() for place in ((root if root.is_dir() else root.parent) / given, given) if place.exists()}
+    if len(places) > 1:
+        raise ConfigError(
+            f"dataset.annotations={text} may be {' or '.join(sorted(map(str, places)))}. Give the full path."
+        )
+    return places.pop() if places else given
+
+
+def _with_patients(cases: Sequence[Case], root: Path, others: Sequence[str], notes: list[str]) -> list[Case]:
+    """Return the cases with what ``cases.csv`` says about them."""
+    table = read_cases(root if root.is_dir() else folder_of(root), [*(case.case_id for case in cases), *others], notes)
+    found = []
+    for case in cases:
+        row = dict(table.get(case.case_id, {}))
+        group, stratum, _ = (row.pop(name, "") for name in ("group_id", "stratum", "case_id"))
+        found.append(replace(case, group_id=group or case.group_id, stratum=stratum, metadata={**case.metadata, **row}))
+    return found
+
+
+def _labels(
+    videos: Sequence[AnnotatedVideo], config: AnnotationsConfig, root: Path, notes: list[str]
+) -> dict[str, str]:
+    """Return the labels to use, in order, each with the name of its class."""
+    kinds = {(s.label, s.is_outline) for video in videos for shapes in video.drawing.frames.values() for s in shapes}
+    known = videos[0].drawing.classes if videos else ()
+    outlined = [label for label in known if (label, True) in kinds]
+    if kinds and not outlined:
+        raise DataError(
+            f"The annotations of {root} are boxes or clicks, and training needs masks. Make them with: medvid-run "
+            f"annotate {root if ' ' not in str(root) else repr(str(root))}"
+        )
+    if not known:
+        raise DataError(
+            f"Nothing was drawn on the videos at {root}. Name the exported file with dataset.annotations=PATH."
+        )
+    asked = [name for name in config.classes if name.lower() != BACKGROUND]
+    if config.mask_nonzero:
+        if len(asked) > 1:
+            raise ConfigError("dataset.mask_nonzero=true makes one class of all labels: give dataset.classes one name.")
+        return dict.fromkeys(outlined, asked[0] if asked else outlined[0] if len(outlined) == 1 else "foreground")
+    for name in asked:
+        if name not in known:
+            raise ConfigError(
+                f"dataset.classes: the files have no label {name!r}, but {few(known, 20)}.{did_you_mean(name, known)}"
+            )
+    labels = asked or [label for label in known if label in outlined or (label, False) not in kinds]
+    if not asked and (unused := [label for label in labels if label not in outlined]):
+        notes.append(Remark(f"nothing was outlined for the label {few(unused)}: choose with dataset.classes=[…]"))
+    if not asked and (boxed := [label for label in known if label not in labels]):
+        notes.append(Remark(f"the label {few(boxed)} has boxes or clicks only, and is no class of the masks"))
+    if len(labels) >= UNLABELLED:
+        raise ConfigError(f"Masks hold {UNLABELLED - 1} labels at most, not {len(labels)}. Set dataset.classes=[…].")
+    return {label: label for label in labels}
+
+
+def _chosen(drawing: Drawing, labels: dict[str, str], config: AnnotationsConfig) -> Drawing:
+    """Return a drawing with the shapes and frames that the settings choose, under the names of their classes."""
+    frames: dict[int, tuple[Shape, ...]] = {}
+    by_model = set(drawing.empty_by_model)
+    for frame, shapes in drawing.frames.items():
+        # the outline of a label that is not used still hides what lies behind it
+        kept = tuple(
+            replace(s, label=labels.get(s.label, BACKGROUND)) for s in shapes if s.label in labels or s.is_outline
+        )
+        is_empty = all(shape.label == BACKGROUND for shape in kept)
+        if not config.interpolated and any(s.origin == "interpolated" and s.label != BACKGROUND for s in kept):
+            continue
+        if not is_empty or ((kept or not shapes) and not config.mask_empty.startswith("unlabel")):
+            frames[frame] = kept
+    if config.mask_empty == "absent" and replace(drawing, frames=frames).outlined:
+        shown = range(drawing.length or 0) if drawing.shown is None else drawing.shown
+        frames = {frame: () for frame in shown if frame not in drawing.frames} | frames
+    return replace(drawing, frames=frames, empty_by_model=frozenset(by_model))
+
+
+def _with_masks(video: AnnotatedVideo, classes: tuple[str, ...]) -> Case:
+    case, labelled = video.case, video.drawing.outlined
+    frames = {frame: tuple(s for s in video.drawing.frames[frame] if s.is_outline) for frame in labelled}
+    digest = hashlib.sha256(ascii((video.size, classes)).encode())
+    for frame, shapes in frames.items():
+        seen = [
+            (s.label, None if isinstance(s.geometry, LazyMask) else tuple(vars(s.geometry).values())) for s in shapes
+        ]
+        digest.update(ascii((frame, seen)).encode())
+    is_lazy = any(isinstance(shape.geometry, LazyMask) for shapes in frames.values() for shape in shapes)
+    for path in video.files if is_lazy else ():
+        with path.open("rb") as stream:
+            digest.update(hashlib.file_digest(stream, "sha256").digest())
+    outlines = Outlines(digest.hexdigest())
+    outlines.drawing = Drawing(file=video.drawing.file, size=video.size, classes=classes, frames=frames)
+    source = Source(
+        reader=READER,
+        paths=tuple(map(str, video.files)) if is_lazy else (),
+        values=tuple(range(len(classes))),
+        ignore=UNLABELLED,
+        options=outlines,
+    )
+    return replace(
+        case,
+        streams={**case.streams, "mask": source},
+        labelled=None if len(labelled) == case.frames else labelled,
+        model_labelled=video.drawing.model_labelled,
+        notes=(*case.notes, *video.drawing.notes, *[_BOXES] * (len(labelled) < len(video.drawing.frames))),
+    )
+
+
+def read_drawn(source: Source, frames: Sequence[int]) -> Array:
+    """Return the class of each pixel, uint8 [T,H,W]; `UNLABELLED` on frames without a mask.
+
+    Raises:
+        DataError: if masks that stay in their file cannot be read.
+    """
+    drawing: Drawing = source.options.drawing
+    size = drawing.size or (0, 0)
+    masks = np.full((len(frames), *size), UNLABELLED, np.uint8)
+    for place, frame in enumerate(frames):
+        if frame in drawing.frames:
+            try:
+                masks[place] = drawing.mask(frame, size, drawing.classes)
+            except DataError as error:
+                raise DataError(f"{drawing.file}, frame {frame}: {error}") from error
+    return masks
+
+
+read_drawn.by_frame = read_drawn.thread_safe = True  # type: ignore[attr-defined]
