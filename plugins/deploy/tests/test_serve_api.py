@@ -242,6 +242,8 @@ def test_prompts_give_the_masks_of_predict(served, clip):
     drawn = {"frame": 0, "mask": rle | {"counts": rle["counts"].decode()}}
     point = {"frame": 1, "class": "lv", "points": [[64, 80]], "labels": [1]}
     api.validate([drawn, point], {"items": {"$ref": "#/components/schemas/Prompt"}})
+    fields = api.document["components"]["schemas"]["Prompt"]["properties"]
+    point |= {name: each["default"] for name, each in fields.items() if "default" in each}  # as generated clients do
     file = json.dumps({"prompts": [drawn | {"case": "DOE JO"}, point]}).encode()
     expected = predictor(clip, prompts=[drawn | {"mask": made.ellipse(16)}, point]).masks
     assert (painted(api(form(("prompts", file), ("clip", VIDEO)), **FORM).json) == expected).all()

@@ -324,7 +324,8 @@ def test_the_examples_of_the_manual_call_the_model(tmp_path):
 
     with serving(tmp_path, model, "--max-megabytes", 1) as server:
         address, idle = server.url.rstrip("/"), server.files()
-        assert json.loads(server.ask(re.search(r"api +http://[^/]+(\S+)", server.said)[1])[1])["openapi"] == "3.1.0"
+        announced = re.match(r"api +http://[^/]+(\S+)", server.process.stdout.readline())[1]
+        assert json.loads(server.ask(announced)[1])["openapi"] == "3.1.0"
         for line in blocks["bash"].replace("http://127.0.0.1:7860", address).splitlines():
             subprocess.run([*shlex.split(line), "--noproxy", "*"], cwd=tmp_path, check=True, capture_output=True)
         assert (masks(json.loads((tmp_path / "answer.json").read_bytes())) == plain).all()

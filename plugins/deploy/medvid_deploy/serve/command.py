@@ -60,8 +60,8 @@ def run(arguments: argparse.Namespace) -> None:
         lines = [] if address.is_loopback else [warning(bool(password))]
         if password:
             lines.append(f"password {f'as in {PASSWORD}' if os.environ.get(PASSWORD) else password}; any user name")
-        lines.append(f"api      http://{shown}:{port}{OPENAPI}")
         lines.append(f"page     http://{shown}:{port}/ (Ctrl-C stops it)")
+        lines.append(f"api      http://{shown}:{port}{OPENAPI}")
         serve(arguments.run_or_file, listener, limits, password, "\n".join(lines))
 
 

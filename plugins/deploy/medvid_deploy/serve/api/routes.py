@@ -8,6 +8,7 @@ import tempfile
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 from medvid_core.errors import ConfigError, DataError, StoppedError
 from medvid_deploy.serve.api import openapi
@@ -77,7 +78,8 @@ class Api:
         unwanted, left = threading.Event(), asyncio.ensure_future(exchange.hung_up())
         job = asyncio.wrap_future(self._threads.submit(self._answer, request, answer, unwanted))
         try:
-            await asyncio.wait([job, left], return_when=asyncio.FIRST_COMPLETED)
+            either: list[asyncio.Future[Any]] = [job, left]
+            await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
         finally:
             left.cancel()
             if not job.done():

@@ -5,7 +5,7 @@ Version 1 may gain fields, but none changes or goes.
 
 from typing import Annotated, Any, Literal
 
-from msgspec import Meta, Struct, field
+from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 Number = float | None
 Row = dict[str, Any]
@@ -28,9 +28,9 @@ class Prompt(Struct, kw_only=True):
     """Points, a box or a mask that say which structure is meant, in pixels from the centre of the top left one."""
 
     frame: Frame
-    name: Annotated[str, _is("Optional if the model has one class.")] = field(default="", name="class")
-    points: Annotated[list[tuple[float, float]], _is("x and y of each.")] = field(default_factory=list)
-    labels: Annotated[list[Literal[0, 1]], _is("1 inside (the default), 0 outside.")] = field(default_factory=list)
+    name: Annotated[str, _is("Optional if the model has one class.")] | UnsetType = field(default=UNSET, name="class")
+    points: Annotated[list[tuple[float, float]], _is("x and y of each.")] | UnsetType = UNSET
+    labels: Annotated[list[Literal[0, 1]], _is("1 inside (the default), 0 outside.")] | UnsetType = UNSET
     box: Annotated[tuple[float, float, float, float] | None, _is("Left, top, right, bottom.")] = None
     mask: Rle | None = None
 
