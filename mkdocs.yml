@@ -37,6 +37,7 @@ nav:
   - Which model?: results.md
   - Data:
       - Your own data: how-to/own-data.md
+      - Annotation files: how-to/annotations.md
       - Public data sets: how-to/public-data.md
       - Hospital data: how-to/hospital.md
       - Large data: how-to/large-data.md
