@@ -7,8 +7,11 @@ memory use that does not grow with the length of the clip. Meta's repository: fa
 
 from __future__ import annotations
 
-import inspect
-from collections.abc import Mapping, Sequence
+import itertools
+from bisect import bisect_left
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
@@ -16,24 +19,19 @@ import torch
 import torch.nn.functional as F
 from scipy.ndimage import distance_transform_edt
 from torch import Tensor, nn
+from torchvision.transforms.v2.functional import normalize, resize
 
 from medvid_core.data import UNLABELLED, Batch
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
 from medvid_medivista_sam import wrapping
-from medvid_medivista_sam.network.prompting import Prompt, check_prompts, objects
-from medvid_medivista_sam.sam2_config import HIERAS, RANDOM, Hiera, SAM2Config
-from medvid_medivista_sam.wrapping import ABSENT, FILES, Images, Network
+from medvid_medivista_sam.network.prompting import Prompt, check_prompt, check_prompts, objects
+from medvid_medivista_sam.sam2_config import SAM2Config
+from medvid_medivista_sam.sam2_network import network
+from medvid_medivista_sam.sam2_tracking import NEAREST, Followed, Tracker
+from medvid_medivista_sam.wrapping import ABSENT, Images, Network
 
-_ADVICE = (
-    "Use --weights medsam2, --weights sam2.1-tiny or --weights FILE.pt; or set model.weights=FOLDER, with config.json "
-    "and model.safetensors (no pickled weights), e.g. those of facebook/sam2.1-hiera-tiny."
-)
-
-_CORNERS = (2, 3)
-"""SAM's labels of the upper left and the lower right corner of a box; those of points are 1 and 0."""
-
-_PARTS = ("points", "labels", "box", "mask")
+_MEAN, _STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
 
 
 class SAM2Video(nn.Module):
@@ -72,7 +70,7 @@ class SAM2Video(nn.Module):
         self.output_name = output.name
         self.classes = len(output.classes)
         self.prompt_from = config.prompt_from
-        self.net: Network = _network(config)
+        self.net: Network = network(config)
         self.net.eval()
 
     def train(self, mode: bool = True) -> SAM2Video:
@@ -96,15 +94,79 @@ class SAM2Video(nn.Module):
             except DataError as error:
                 name = batch["case_id"][number] if "case_id" in batch else f"{number} of the batch"
                 raise DataError(f"Clip {name}: {error}") from error
-            clips.append(self._logits(clip, self._follow(clip, frames, prompts)))
+            clips.append(self._segment(clip, frames, prompts))
         # a clip without objects, or with given masks alone, has constant logits: training must not fail on it
         connected = torch.stack(clips) + 0 * self.net.no_object_pointer.sum()
         return {self.output_name: connected.to(video.device)}
 
+    def follow(
+        self,
+        image: Callable[[int], Tensor],
+        frames: Sequence[int],
+        prompts: Sequence[Prompt],
+        *,
+        length: int | None = None,
+        nearest: int = NEAREST,
+    ) -> Iterator[Followed]:
+        """Follow prompted objects through a video in one direction, with one memory and without gradients.
+
+        A frame is computed when its result is requested, and is encoded once for all objects. A prompted frame is
+        encoded when the first frame attends to it, and again at its visit if an object has no prompt there. Of past
+        frames a fixed number is remembered, and of each prompt less than 1 MB.
+
+        Args:
+            image: returns the frame of a number, uint8 [H,W,3] in RGB.
+            frames: the frames to visit, rising or falling. SAM 2 takes them as neighbours even if they skip some.
+            prompts: as for a clip, in pixels of ``image``, on any frames of the video. ``class`` is any number that
+                names an object. An empty mask says that the object is absent.
+            length: the number of frames in the video. It matters only below 16, where SAM 2 scales time by it.
+            nearest: the most prompted frames of an object that a frame attends to. Each costs as much as a
+                remembered frame.
+
+        Raises:
+            DataError: there is no prompt or an invalid one, ``frames`` are out of order, or a frame is not such a
+                picture.
+        """
+        if not prompts:
+            raise DataError("SAM 2 follows only prompted objects. Give it a mask, a box or a point.")
+        if nearest < 1:
+            raise DataError(f"nearest={nearest} must be at least 1.")
+        reverse = len(frames) > 1 and frames[1] < frames[0]
+        if any(a == b or (b < a) != reverse for a, b in itertools.pairwise(frames)):
+            raise DataError("The frames to follow must rise or fall. Follow each direction in a call of its own.")
+        prompted = {prompt["frame"] for prompt in prompts}
+        for frame in (*prompted, *frames[:1], *frames[-1:]):
+            if frame < 0 or (length is not None and frame >= length):
+                raise DataError(f"The video has no frame {frame}.")
+        if not len(frames):
+            return iter(())
+        picture = lru_cache(1)(lambda frame: _picture(image(frame), frame))
+        size = picture(min(prompted, key=lambda frame: abs(frame - frames[0]))).shape[-2:]
+        taken: set[tuple[int, int]] = set()
+        for prompt in prompts:
+            check_prompt(prompt, size, taken)
+        _check_masks_alone(prompts)
+
+        side = self.net.image_size
+        mean, std = ([255 * value for value in values] for values in (_MEAN, _STD))
+        timeline = _timeline(frames, prompted, length, self.net.config.max_object_pointers_in_encoder)
+
+        def normalised(frame: int) -> Tensor:
+            return normalize(resize(picture(frame), [side, side]).contiguous().float(), mean, std)
+
+        images = Images(normalised, timeline, side, self.net.dtype)
+        placed = [{**prompt, "frame": bisect_left(timeline, prompt["frame"])} for prompt in prompts]
+        tracker = Tracker(self.net, images, placed, size, nearest)
+        step = torch.inference_mode()(tracker.step)
+        return (replace(step(bisect_left(timeline, n), list(tracker.first), reverse), frame=n) for n in frames)
+
     def _prompts(self, batch: Batch, number: int, frames: Sequence[int]) -> Sequence[Prompt]:
         """The prompts of one clip: given, or taken from its annotation."""
         if "prompts" in batch and batch["prompts"][number]:
-            return _usable(batch["prompts"][number], self.classes, frames, batch["video"].shape[-2:])
+            given: Sequence[Prompt] = batch["prompts"][number]
+            check_prompts(given, self.classes, frames, batch["video"].shape[-2:])
+            _check_masks_alone(given)
+            return given
         if "prompts" not in batch and "mask" in batch:
             known = batch["mask_labelled"][number].tolist() if "mask_labelled" in batch else None
             masks = {frame: batch["mask"][number, frame] for frame in frames if known is None or known[frame]}
@@ -116,121 +178,52 @@ class SAM2Video(nn.Module):
             "prompts (medvid-run predict --prompts FILE), or take a model that needs none."
         )
 
-    def _follow(self, clip: Tensor, frames: Sequence[int], prompts: Sequence[Prompt]) -> dict[int, dict[int, Tensor]]:
-        """The network's low-resolution masks for each prompted class: frame → logits [h,w]."""
-        images = Images(clip, frames, self.net.image_size, self.net.dtype)
-        # one cache for all objects, which are tracked in parallel, so that each frame is encoded once
-        features = _library().Sam2VideoInferenceCache(self.net.device, self.net.device)
-        tracks = {prompt["class"]: _Track(self.net, images, features) for prompt in prompts}
-        for prompt in sorted(prompts, key=lambda prompt: prompt["frame"]):
-            tracks[prompt["class"]].point_out(frames.index(prompt["frame"]), prompt, clip.shape[-2:])
-        found: dict[int, dict[int, Tensor]] = {number: {} for number in tracks}
-        positions = range(len(frames))
-        for reverse in (False, True):
-            for position in reversed(positions) if reverse else positions:
-                for number, track in tracks.items():
-                    if reverse == (position < track.first):
-                        found[number][frames[position]] = track.step(position, reverse)
-        return found
+    def _segment(self, clip: Tensor, frames: Sequence[int], prompts: Sequence[Prompt]) -> Tensor:
+        """Logits [T,K,H,W] of one clip."""
+        size = clip.shape[-2:]
+        found: list[dict[int, Tensor]] = [{} for _ in clip]
+        if prompts:
+            images = Images(clip, frames, self.net.image_size, self.net.dtype)
+            placed = [{**prompt, "frame": frames.index(prompt["frame"])} for prompt in prompts]
+            for each in Tracker(self.net, images, placed, size, len(frames)).both_ways(len(frames)):
+                found[frames[each.frame]].update(zip(each.objects, each.logits, strict=True))
+        return torch.stack([self._logits(small, size) for small in found])
 
-    def _logits(self, clip: Tensor, found: Mapping[int, Mapping[int, Tensor]]) -> Tensor:
-        """Logits [T,K,H,W] from the low-resolution masks."""
-        size = tuple(clip.shape[-2:])
-        absent = torch.full(size, ABSENT, device=self.net.device)
-
-        def logits(number: int, frame: int) -> Tensor:
-            small = found.get(number, {}).get(frame)
-            if small is None:
-                return absent
-            return F.interpolate(small[None, None], size, mode="bilinear", align_corners=False)[0, 0]
-
-        frames = range(len(clip))
-        maps = torch.stack(
-            [torch.stack([logits(number, frame) for number in objects(self.classes)]) for frame in frames]
-        )
-        return maps if self.classes == 1 else torch.cat([torch.zeros_like(maps[:, :1]), maps], 1)
+    def _logits(self, found: Mapping[int, Tensor], size: Sequence[int]) -> Tensor:
+        """Logits [K,H,W] of a frame from the low-resolution logits of the classes that were followed."""
+        maps = [
+            F.interpolate(found[number][None, None], tuple(size), mode="bilinear", align_corners=False)[0, 0]
+            if number in found
+            else torch.full(tuple(size), ABSENT, device=self.net.device)
+            for number in objects(self.classes)
+        ]
+        return torch.stack(maps if self.classes == 1 else [torch.zeros_like(maps[0]), *maps])
 
 
-class _Track:
-    """One object of a clip and SAM 2's memory of it; frame numbers count real frames only.
-
-    Attributes:
-        first: its first prompted frame.
-    """
-
-    def __init__(self, net: Network, images: Images, features: Any) -> None:
-        self.net = net
-        self.session = _library().Sam2VideoInferenceSession(
-            inference_device=net.device, inference_state_device=net.device, dtype=net.dtype
-        )
-        self.session.processed_frames = images
-        self.session.cache = features
-        self.session.obj_id_to_idx(1)
-        self.first = len(images)
-
-    def point_out(self, position: int, prompt: Prompt, size: Sequence[int]) -> None:
-        """Segment a prompted frame and remember it; ``size``: height and width that the prompt refers to."""
-        if prompt.get("mask") is not None:
-            self.session.add_mask_inputs(0, position, _mask_input(prompt["mask"], self.net.image_size))
-        else:
-            self.session.add_point_inputs(0, position, _point_inputs(prompt, size, self.net.image_size))
-        self.session.obj_with_new_inputs = [1]
-        self.first = min(self.first, position)
-        self.step(position)
-
-    def step(self, position: int, reverse: bool = False) -> Tensor:
-        """Return the logits [h,w] of a frame; `reverse`: on the way back. Frames must be requested in order."""
-        step = inspect.unwrap(type(self.net).forward)  # without its inference_mode: gradients may be wanted
-        logits: Tensor = step(self.net, self.session, frame_idx=position, reverse=reverse).pred_masks[0, 0]
-        self._forget(position, reverse)
-        return logits.float()
-
-    def _forget(self, position: int, reverse: bool) -> None:
-        """Drop memory that no later step uses; the way back will begin next to the first prompted frame."""
-        remembered = self.session.output_dict_per_obj[0]
-        tracked = remembered["non_cond_frame_outputs"]
-        reach = max(self.net.config.num_maskmem, self.net.config.max_object_pointers_in_encoder)
-        places = (position,) if reverse else (position, self.first)
-        for old in [other for other in tracked if min(abs(other - place) for place in places) > reach]:
-            del tracked[old]
-        for kept in remembered.values():
-            kept.get(position, {}).pop("high_res_masks", None)  # large, and used only within the step
+def _picture(image: Tensor, frame: int) -> Tensor:
+    """A frame uint8 [H,W,3] as [3,H,W]."""
+    image = torch.as_tensor(image)
+    if image.dtype != torch.uint8 or image.ndim != 3 or image.shape[2] != 3:
+        raise DataError(f"Frame {frame} is {image.dtype} {list(image.shape)}; SAM 2 follows uint8 [H, W, 3].")
+    return image.permute(2, 0, 1)
 
 
-def _mask_input(mask: Tensor, side: int) -> Tensor:
-    """A mask [H,W] as the library's processor makes it: [1,1,S,S], 0 or 1."""
-    resized = F.interpolate(
-        torch.as_tensor(mask).float()[None, None], (side, side), mode="bilinear", align_corners=False, antialias=True
-    )
-    return (resized >= 0.5).float()
+def _timeline(frames: Sequence[int], prompted: Collection[int], length: int | None, least: int) -> Sequence[int]:
+    """The frames of a video without those that a visit skips; ``least``: so many follow if the length is unknown."""
+    low, high = sorted((frames[0], frames[-1]))
+    end = max(high, *prompted) + 1 + least if length is None else length
+    if high - low + 1 == len(frames):
+        return range(end)
+    return sorted({*range(low), *frames, *prompted, *range(high, end)})
 
 
-def _point_inputs(prompt: Prompt, size: Sequence[int], side: int) -> dict[str, Tensor]:
-    """Box and points as the library's processor makes them: [1,1,N,2] in the network's pixels, and labels [1,1,N]."""
-    points, labels = torch.zeros(0, 2), torch.zeros(0, dtype=torch.int32)
-    if prompt.get("box") is not None:
-        points = torch.as_tensor(prompt["box"]).cpu().float().view(2, 2)
-        labels = torch.tensor(_CORNERS, dtype=torch.int32)
-    if prompt.get("points") is not None:
-        points = torch.cat([points, torch.as_tensor(prompt["points"]).cpu().float()])
-        labels = torch.cat([labels, torch.as_tensor(prompt["labels"]).cpu().int()])
-    scale = torch.tensor([side / size[1], side / size[0]])
-    return {"point_coords": (points * scale)[None, None], "point_labels": labels[None, None]}
-
-
-def _usable(prompts: Sequence[Prompt], classes: int, frames: Sequence[int], size: Sequence[int]) -> list[Prompt]:
-    """The prompts of one clip as tensors; invalid ones are refused."""
-    check_prompts(prompts, classes, frames, size)
-    found: list[Prompt] = []
+def _check_masks_alone(prompts: Sequence[Prompt]) -> None:
     for prompt in prompts:
-        parts = {key: torch.as_tensor(prompt[key]) for key in _PARTS if prompt.get(key) is not None}
-        if "mask" in parts and len(parts) > 1:
+        if prompt.get("mask") is not None and any(prompt.get(key) is not None for key in ("points", "labels", "box")):
             raise DataError(
                 f"The prompt of class {prompt['class']} on frame {prompt['frame']}: SAM 2 takes a mask by itself, "
                 "without points and box. Leave out either."
             )
-        found.append({"class": prompt["class"], "frame": prompt["frame"], **parts})
-    return found
 
 
 def prompts_from(masks: Mapping[int, Tensor], objects: Sequence[int], kind: str) -> list[Prompt]:
@@ -260,78 +253,6 @@ def prompts_from(masks: Mapping[int, Tensor], objects: Sequence[int], kind: str)
             prompt |= {"points": [[float(column), float(row)]], "labels": [1]}
         prompts.append(prompt)
     return prompts
-
-
-def _network(config: SAM2Config) -> Network:
-    """The network of a variant, of a local folder, or a tiny one."""
-    if config.variant:
-        return _untrained(HIERAS[config.variant], config.image_size)
-    if config.weights == RANDOM:
-        return _random()
-    folder = wrapping.folder_with(FILES, config.weights, _ADVICE)
-    return wrapping.pretrained(_library().Sam2VideoModel, folder, "SAM 2 for video", _ADVICE)
-
-
-def _untrained(hiera: Hiera, side: int) -> Network:
-    """SAM 2.1 for frames of this side. The library does not derive the sizes of its grids from ``image_size``."""
-    library = _library()
-    widths = [hiera.width * 2**stage for stage in range(4)]
-    config = library.Sam2VideoConfig(
-        image_size=side,
-        vision_config={
-            "backbone_config": {
-                "model_type": "sam2_hiera_det_model",
-                "hidden_size": hiera.width,
-                "image_size": [side, side],
-                "blocks_per_stage": list(hiera.blocks),
-                "embed_dim_per_stage": widths,
-                "num_attention_heads_per_stage": [hiera.heads * 2**stage for stage in range(4)],
-                "window_size_per_stage": list(hiera.windows),
-                "global_attention_blocks": list(hiera.global_blocks),
-                "window_positional_embedding_background_size": [hiera.positions, hiera.positions],
-            },
-            "backbone_channel_list": widths[::-1],
-            "backbone_feature_sizes": [[side // stride, side // stride] for stride in (4, 8, 16)],
-        },
-        prompt_encoder_config={"image_size": side},
-        memory_attention_rope_feat_sizes=[side // 16, side // 16],
-    )
-    return library.Sam2VideoModel(config)
-
-
-def _random() -> Network:
-    """The smallest network that the library's code allows (64 channels of memory, more in the features)."""
-    library = _library()
-    side, width = 64, 128
-    config = library.Sam2VideoConfig(
-        vision_config={
-            "backbone_config": {
-                "model_type": "sam2_hiera_det_model",
-                "hidden_size": 8,
-                "image_size": [side, side],
-                "blocks_per_stage": [1, 1, 2, 1],
-                "embed_dim_per_stage": [8, 16, 24, 32],
-                "num_attention_heads_per_stage": [1, 1, 1, 1],
-                "window_size_per_stage": [4, 4, 2, 2],
-                "global_attention_blocks": [3],
-                "window_positional_embedding_background_size": [4, 4],
-            },
-            "backbone_channel_list": [32, 24, 16, 8],
-            "backbone_feature_sizes": [[side // stride, side // stride] for stride in (4, 8, 16)],
-            "fpn_hidden_size": width,
-        },
-        memory_attention_rope_feat_sizes=[side // 16, side // 16],
-        **wrapping.tiny_tracker(side, width),
-    )
-    net = library.Sam2VideoModel(config)
-    # untrained, the score that decides whether an object is hidden is noise, and hidden objects have no gradient
-    nn.init.constant_(net.mask_decoder.pred_obj_score_head.proj_out.bias, 10.0)
-    return net
-
-
-def _library() -> Any:
-    """The library's module of SAM 2 for video."""
-    return wrapping.modeling("sam2_video")
 
 
 def build_sam2_video(config: SAM2Config, outputs: tuple[OutputSpec, ...]) -> SAM2Video:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import importlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -127,15 +127,21 @@ def real_frames(batch: Batch, clip: int) -> list[int]:
 
 
 class Images:
-    """The real frames of a clip as the network takes them, [3,S,S]; each is made on request."""
+    """Some frames as the network takes them, [3,S,S]; each is made on request.
 
-    def __init__(self, clip: Tensor, frames: Sequence[int], side: int, dtype: torch.dtype) -> None:
+    ``clip`` holds the normalised frames [T,3,H,W], or returns the one of a number.
+    """
+
+    def __init__(
+        self, clip: Tensor | Callable[[int], Tensor], frames: Sequence[int], side: int, dtype: torch.dtype
+    ) -> None:
         self.clip, self.frames, self.side, self.dtype = clip, frames, side, dtype
 
     def __len__(self) -> int:
         return len(self.frames)
 
     def __getitem__(self, position: int) -> Tensor:
-        frame = self.clip[self.frames[position]].to(self.dtype)[None]
+        number = self.frames[position]
+        frame = (self.clip[number] if isinstance(self.clip, Tensor) else self.clip(number)).to(self.dtype)[None]
         size = (self.side, self.side)
         return F.interpolate(frame, size, mode="bilinear", align_corners=False, antialias=True)[0]

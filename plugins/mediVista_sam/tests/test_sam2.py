@@ -12,7 +12,7 @@ import torch.nn.functional as F
 
 from medvid_core.errors import CheckpointError, ConfigError, DataError
 from medvid_core.specs import OutputSpec
-from medvid_medivista_sam import sam2
+from medvid_medivista_sam import sam2_tracking, wrapping
 from medvid_medivista_sam.sam2 import ABSENT, build_sam2_video, prompts_from
 from medvid_medivista_sam.sam2_config import SAM2Config
 
@@ -79,7 +79,7 @@ def run(model, clip, *prompts, **more):
 
 
 def library():
-    return sam2._library()
+    return wrapping.modeling("sam2_video")
 
 
 def processor():
@@ -175,21 +175,93 @@ def test_equals_the_library_on_a_clip_longer_than_its_memory(one):
 def test_memory_does_not_grow_with_the_clip(one, monkeypatch):
     """Of a hundred frames the pictures are made one by one, and a fixed number is remembered."""
     kept, asked = [], []
-    forget, picture = sam2._Track._forget, sam2.Images.__getitem__
+    step, picture = sam2_tracking.Tracker.step, wrapping.Images.__getitem__
 
-    def watched(track, position, reverse):
-        forget(track, position, reverse)
-        outputs = track.session.output_dict_per_obj[0]
-        kept.append(sum(map(len, outputs.values())))
-        assert not any("high_res_masks" in frame for frames in outputs.values() for frame in frames.values())
+    def watched(tracker, *arguments):
+        found = step(tracker, *arguments)
+        memories = [*tracker.given[1].values(), *tracker.tracked[1].values()]
+        kept.append(len(memories))
+        assert not any("high_res_masks" in memory for memory in memories)
+        return found
 
-    monkeypatch.setattr(sam2._Track, "_forget", watched)
-    monkeypatch.setattr(sam2.Images, "__getitem__", lambda images, n: asked.append(n) or picture(images, n))
+    monkeypatch.setattr(sam2_tracking.Tracker, "step", watched)
+    monkeypatch.setattr(wrapping.Images, "__getitem__", lambda images, n: asked.append(n) or picture(images, n))
     run(one, video(frames=100, height=16, width=16), {"class": 1, "frame": 20, "box": [2, 2, 9, 9]})
-    assert len(kept) == 1 + 80 + 20
+    assert len(kept) == 100
     assert max(kept) == 1 + 16 + 17  # the prompted one, those after it, those up to the present one
-    # the prompted frame, those after it (itself known), those before it
-    assert asked == [20, *range(21, 100), *range(19, -1, -1)]
+    # the prompted frame and those that the way back remembers, the way back, the rest
+    assert asked == [*range(20, 37), *range(19, -1, -1), *range(37, 100)]
+
+
+def pictures(frames):
+    return torch.randint(256, (frames, 40, 56, 3), dtype=torch.uint8, generator=torch.Generator().manual_seed(1))
+
+
+@pytest.mark.parametrize("frames", [range(2, 20), range(17, -1, -1)])
+def test_follow_equals_the_library_from_its_own_pictures(one, frames):
+    """One prompt is on the first visited frame, the other outside the visit."""
+    film, (box, theirs), (mask, their_mask) = pictures(22), PROMPTS["box"], PROMPTS["mask"]
+    tools = processor()
+    session = tools.init_video_session(film.numpy(), dtype=torch.float32)
+    for frame, arguments in ((frames[0], theirs), (21, their_mask)):
+        tools.add_inputs_to_inference_session(session, frame, 300, **arguments)
+        one.net(session, frame_idx=frame)
+    prompts = [{"class": 300, "frame": frames[0], **box}, {"class": 300, "frame": 21, **mask}]
+    found = list(one.follow(film.__getitem__, frames, prompts))
+    assert [(each.frame, each.objects) for each in found] == [(frame, (300,)) for frame in frames]
+    predicted = []
+    with one.net.mask_decoder.iou_prediction_head.register_forward_hook(lambda *call: predicted.append(call[2])):
+        for each in found[1:]:
+            expected = one.net(session, frame_idx=each.frame, reverse=frames.step < 0)
+            torch.testing.assert_close(each.logits, expected.pred_masks[:, 0], rtol=0, atol=0)
+            assert each.present.tolist() == expected.object_score_logits.flatten().tolist()
+            assert each.quality.tolist() == [predicted[-1][..., 1:].max().item()]
+
+
+def test_follow_encodes_a_frame_once_and_attends_to_the_nearest_prompts(one):
+    film, asked = pictures(30), []
+    prompts = [{"class": k, "frame": n, "mask": square(left=n + k)} for n in range(0, 30, 3) for k in (7, 2)]
+    found = list(one.follow(lambda n: asked.append(n) or film[n], [12, 13, 14], prompts, nearest=2))
+    assert asked == [12, 15, 13, 14]
+    assert found[0].objects == (2, 7)
+    assert (found[0].present.tolist(), found[0].quality.tolist()) == ([10, 10], [1, 1])
+    near = [prompt for prompt in prompts if prompt["frame"] in (12, 15) and prompt["class"] == 7]
+    *_, alone = one.follow(film.__getitem__, [12, 13, 14], near)
+    assert torch.equal(found[-1].logits[1:], alone.logits)
+
+
+def test_follow_takes_visited_frames_as_neighbours(one):
+    film, prompt = pictures(9), {"class": 1, "frame": 0, "mask": square()}
+    *_, skipping = one.follow(film.__getitem__, range(0, 9, 4), [prompt])
+    *_, dense = one.follow(film[::4].__getitem__, range(3), [prompt])
+    assert skipping.frame == 8
+    assert torch.equal(skipping.logits, dense.logits)
+
+
+def test_follow_knows_an_absent_object(one):
+    (found,) = one.follow(pictures(1).__getitem__, [0], [{"class": 0, "frame": 0, "mask": torch.zeros(40, 56)}])
+    assert found.present < 0
+    assert (found.logits < 0).all()
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        ({"prompts": []}, "only prompted objects"),
+        ({"frames": [0, 2, 1]}, "must rise or fall"),
+        ({"length": 2}, "no frame 2"),
+        ({"image": lambda n: torch.zeros(3, 40, 56)}, r"Frame 0 is torch.float32 \[3, 40, 56\]"),
+        ({"prompts": [{"class": 1, "frame": 0, "mask": square(41)}]}, r"its mask is \[41, 56\]"),
+    ],
+)
+def test_follow_refuses_at_once(one, change, message):
+    usual = {
+        "image": pictures(3).__getitem__,
+        "frames": range(3),
+        "prompts": [{"class": 1, "frame": 0, "mask": square()}],
+    }
+    with pytest.raises(DataError, match=message):
+        one.follow(**usual | change)
 
 
 def test_two_objects_equal_the_library(three):

@@ -39,27 +39,33 @@ def check_prompts(prompts: Sequence[Prompt], classes: int, frames: Collection[in
         DataError: a class or frame does not exist, a shape is wrong, a prompt is empty, or a class has two prompts in
             one frame.
     """
-    known, taken = objects(classes), set()
+    known, taken = objects(classes), set[tuple[int, int]]()
     for prompt in prompts:
         what = f"The prompt of class {prompt['class']} on frame {prompt['frame']}"
-        mask, points, labels, box = (prompt.get(key) for key in ("mask", "points", "labels", "box"))
         if prompt["class"] not in known:
             raise DataError(f"{what}: no such class. Classes for prompts: {', '.join(map(str, known))}.")
         if prompt["frame"] not in frames:
             raise DataError(f"{what}: no such frame. The clip has {', '.join(map(str, frames))}.")
-        if (prompt["class"], prompt["frame"]) in taken:
-            raise DataError(f"{what} is there twice. Put both into one.")
-        taken.add((prompt["class"], prompt["frame"]))
-        if mask is None and points is None and box is None:
-            raise DataError(f"{what} is empty: it needs points with labels, a box or a mask.")
-        if mask is not None and np.shape(mask) != tuple(size):
-            raise DataError(f"{what}: its mask is {list(np.shape(mask))}, the frame {list(size)}.")
-        if box is not None and np.shape(box) != (4,):
-            raise DataError(f"{what}: a box is [x0, y0, x1, y1].")
-        if points is not None and (labels is None or len(points) == 0 or np.shape(points) != (*np.shape(labels), 2)):
-            raise DataError(f"{what}: points are [N, 2], at least one, with as many labels.")
-        if labels is not None and not {int(label) for label in labels} <= {0, 1}:
-            raise DataError(f"{what}: a label is 1, inside, or 0, outside.")
+        check_prompt(prompt, size, taken)
+
+
+def check_prompt(prompt: Prompt, size: Sequence[int], taken: set[tuple[int, int]]) -> None:
+    """Refuse a prompt that is malformed, or whose class and frame are ``taken``; add these."""
+    what = f"The prompt of class {prompt['class']} on frame {prompt['frame']}"
+    mask, points, labels, box = (prompt.get(key) for key in ("mask", "points", "labels", "box"))
+    if (prompt["class"], prompt["frame"]) in taken:
+        raise DataError(f"{what} is there twice. Put both into one.")
+    taken.add((prompt["class"], prompt["frame"]))
+    if mask is None and points is None and box is None:
+        raise DataError(f"{what} is empty: it needs points with labels, a box or a mask.")
+    if mask is not None and np.shape(mask) != tuple(size):
+        raise DataError(f"{what}: its mask is {list(np.shape(mask))}, the frame {list(size)}.")
+    if box is not None and np.shape(box) != (4,):
+        raise DataError(f"{what}: a box is [x0, y0, x1, y1].")
+    if points is not None and (labels is None or len(points) == 0 or np.shape(points) != (*np.shape(labels), 2)):
+        raise DataError(f"{what}: points are [N, 2], at least one, with as many labels.")
+    if labels is not None and not {int(label) for label in labels} <= {0, 1}:
+        raise DataError(f"{what}: a label is 1, inside, or 0, outside.")
 
 
 def drawn_prompts(mask: Tensor, usable: Tensor, classes: int, rate: float) -> list[list[Prompt]]:
