@@ -31,7 +31,8 @@ from medvid_standard.annotations.shapes import Mask, Shape, Size
 
 _START = re.compile(rb"<annotations(\s[^>]*)?>\s*(<!--.*?-->\s*)*<(version|meta|track|image)\b", re.DOTALL)
 _FRAME = re.compile(r"frame_([0-9]{6,9})(\.png)?", re.IGNORECASE)
-_NO_AREAS = ("tag", "polyline", "cuboid", "skeleton")
+_NO_AREAS = ("tag", "polyline", "cuboid", "skeleton", "rectangle", "points")
+"""Types of labels, and elements, that make no class of masks."""
 _LEFT_OUT = Remark("lines, cuboids and skeletons enclose no pixels, and are left out")
 _RUNS_ON = Remark(
     "a track runs on after its last keyframe, where nobody drew it: those frames are unlabelled, unless something else "
@@ -84,18 +85,20 @@ def recognises(file: AnnotationFile, head: bytes) -> bool:
     return bool(_START.search(head.replace(b"\0", b"")))  # editors on Windows may have saved it as UTF-16
 
 
-def read(file: AnnotationFile) -> Iterator[Drawing]:
-    """Yield a drawing for each image of a task of images, and one for each video.
+def read(file: AnnotationFile) -> list[Drawing]:
+    """Return a drawing for each image of a task of images, and one for each video.
 
     Raises:
         DataError: if the file is damaged.
     """
     tasks: dict[str, _Task] = {"": _Task()}
-    classes: tuple[str, ...] = ()
+    declared: tuple[str, ...] = ()
+    drawings: list[Drawing] = []
+    has_area: dict[str | None, bool] = {}
     for element in top_elements(file):
         if element.tag == "meta":
             with _reading(file, "the description of its task"):
-                tasks, classes = _tasks(element), _classes(element)
+                tasks, declared = _tasks(element), _classes(element)
         elif element.tag in ("track", "image"):
             task = next(iter(tasks.values())) if len(tasks) == 1 else tasks.get(element.get("task_id", ""))
             if task is None:
@@ -104,12 +107,33 @@ def read(file: AnnotationFile) -> Iterator[Drawing]:
                 )
             if element.tag == "track":
                 task.tracks.append(_track(file, element, task))
-            elif drawing := _image(file, element, task, classes):
-                yield drawing
+            elif drawing := _image(file, element, task):
+                drawings.append(drawing)
+            for shape in element:
+                label = shape.get("label", element.get("label"))
+                has_area[label] = has_area.get(label, False) or shape.tag not in _NO_AREAS
+    classes = tuple(label for label in declared if has_area.get(label, True))
+    drawings = [replace(drawing, classes=classes) for drawing in drawings]
     for task in tasks.values():
         if any(task.tracks) or task.empty:
             about = Drawing(file=str(file), video=task.source, task=task.name, size=task.size, classes=classes)
-            yield replace(about, fit=functools.partial(_on_video, task, about))
+            drawings.append(replace(about, fit=functools.partial(_on_video, _without_offset(file, task), about)))
+    return drawings
+
+
+def _without_offset(file: AnnotationFile, task: _Task) -> _Task:
+    """Return a task of a project with the frame numbers of its video. Some other programs write these at once."""
+    frames = [*task.empty, *(mark.frame for track in task.tracks for mark in track if not mark.outside)]
+    first = min(frames, default=task.offset)
+    is_own = first < task.offset and all(frame in (task.shown or ()) for frame in frames)
+    if first < (offset := 0 if is_own else task.offset):
+        raise DataError(f"{file}: frame {first} lies before the first frame of its task. Export it again.")
+    return replace(
+        task,
+        offset=offset,
+        tracks=[[mark._replace(frame=mark.frame - offset) for mark in track] for track in task.tracks],
+        empty={frame - offset: by_model for frame, by_model in task.empty.items()},
+    )
 
 
 @contextmanager
@@ -159,14 +183,6 @@ def _tasks(meta: Element) -> dict[str, _Task]:
     return tasks
 
 
-def _frame(text: str, task: _Task) -> int:
-    """Return the number in the video of a frame of the file."""
-    frame = int(text) - task.offset
-    if frame < 0:
-        raise ValueError(f"its task begins with frame {task.offset}")
-    return frame
-
-
 def _track(file: AnnotationFile, track: Element, task: _Task) -> list[_Mark]:
     marks, origin = [], origin_of(track)
     for element in track:
@@ -179,18 +195,18 @@ def _track(file: AnnotationFile, track: Element, task: _Task) -> list[_Mark]:
             keyframe, outside = element.get("keyframe", "1") == "1", element.get("outside") == "1"
             made = origin if keyframe or origin == "model" else "interpolated"
             shape = Shape(track.attrib["label"], geometry, track=track.get("id", ""), origin=made)
-            frame, z_order = _frame(element.attrib["frame"], task), int(element.get("z_order", 0))
+            frame, z_order = int(element.attrib["frame"]), int(element.get("z_order", 0))
             marks.append(_Mark(frame, shape, z_order, keyframe, outside))
     return sorted(marks, key=lambda mark: mark.frame)
 
 
-def _image(file: AnnotationFile, image: Element, task: _Task, classes: tuple[str, ...]) -> Drawing | None:
+def _image(file: AnnotationFile, image: Element, task: _Task) -> Drawing | None:
     """Return the drawing of an image; that of a video's frame is added to its task instead."""
     name, where = image.get("name", ""), f"frame {image.get('id')}"
     with _reading(file, where):
         size = (int(image.attrib["height"]), int(image.attrib["width"])) if "height" in image.attrib else None
         of_video = task.is_video is not False and bool(task.source or task.is_video) and _FRAME.fullmatch(name)
-        frame = _frame(image.attrib["id"], task) if of_video or not name else 0
+        frame = int(image.attrib["id"]) if of_video or not name else 0
     marks, empty = [], []
     for element in image:
         with _reading(file, f"{where}: a {element.tag} on {name}"):
@@ -212,7 +228,6 @@ def _image(file: AnnotationFile, image: Element, task: _Task, classes: tuple[str
         image=name,
         task=task.name,
         size=size,
-        classes=classes,
         frames={0: shapes} if shapes or empty else {},
         empty_by_model=frozenset([0] if empty and all(empty) and not shapes else []),
         notes=tuple(task.notes),
@@ -228,7 +243,7 @@ def _back_to_front(marks: Sequence[_Mark], said_empty: bool) -> tuple[Shape, ...
 def _on_video(task: _Task, about: Drawing, case: Case) -> Drawing:
     """Return what a task says about each frame of its video."""
     places = _places(task, about, case)
-    last = max(places, default=0) if places else case.frames - 1
+    last = max(places) if places else case.frames - 1
     if stray := [mark.frame for track in task.tracks for mark in track if mark.frame > last and not mark.outside]:
         raise DataError(
             f"{about.file}: frame {min(stray)} was drawn on, but the video {case.case_id} ends with frame {last}. Give "

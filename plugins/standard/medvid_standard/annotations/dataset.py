@@ -209,7 +209,6 @@ def _labels(
 def _chosen(drawing: Drawing, labels: dict[str, str], config: AnnotationsConfig) -> Drawing:
     """Return a drawing with the shapes and frames that the settings choose, under the names of their classes."""
     frames: dict[int, tuple[Shape, ...]] = {}
-    by_model = set(drawing.empty_by_model)
     for frame, shapes in drawing.frames.items():
         # the outline of a label that is not used still hides what lies behind it
         kept = tuple(
@@ -223,7 +222,7 @@ def _chosen(drawing: Drawing, labels: dict[str, str], config: AnnotationsConfig)
     if config.mask_empty == "absent" and replace(drawing, frames=frames).outlined:
         shown = range(drawing.length or 0) if drawing.shown is None else drawing.shown
         frames = {frame: () for frame in shown if frame not in drawing.frames} | frames
-    return replace(drawing, frames=frames, empty_by_model=frozenset(by_model))
+    return replace(drawing, frames=frames)
 
 
 def _with_masks(video: AnnotatedVideo, classes: tuple[str, ...]) -> Case:

@@ -74,13 +74,14 @@ class Finder:
                 self.by_name.setdefault(name[-1], set()).add(number)
 
     @functools.cached_property
-    def _by_image(self) -> dict[str, list[tuple[int, int, Name]]]:
-        """The last name of each file that is one frame → its video, its frame and its path."""
-        found: dict[str, list[tuple[int, int, Name]]] = {}
+    def _by_image(self) -> dict[Name, list[tuple[int, int, Name]]]:
+        """The name of each file that is one frame, with and without its folder → its video, frame and path."""
+        found: dict[Name, list[tuple[int, int, Name]]] = {}
         for number, case in enumerate(self.cases):
             if len(set(paths := case.streams["video"].paths)) == case.frames:
                 for frame, name in enumerate(map(_name, paths)):
-                    found.setdefault(name[-1], []).append((number, frame, name))
+                    for end in {name[-1:], name[-2:]}:
+                        found.setdefault(end, []).append((number, frame, name))
         return found
 
     @functools.cached_property
@@ -132,7 +133,12 @@ class Finder:
 
     def _of_image(self, file: AnnotationFile, drawing: Drawing) -> list[Part]:
         name = _name(drawing.image)
-        files = self._by_image.get(name[-1], []) if name else []
+        likely = (
+            [name[-2:]] if len(name) > 1 else [(*each[-1:], *name) for each in (_name(drawing.task), _folder(file))]
+        )
+        # all folders may have a 0001.png, and are compared only if the likely ones have none
+        ends = [*(end for end in likely if len(end) > 1), name[-1:]]
+        files = next((self._by_image[end] for end in ends if end in self._by_image), [])
         fitting = [(video, frame) for video, frame, _ in files]
         best = _best([self._rank(name, path, video, file, drawing) for video, _, path in files])
         numbered = _NUMBERED.fullmatch(name[-1]) if name else None
@@ -230,6 +236,7 @@ def _origin(case: Case) -> str:
     return source.paths[0] if is_file else os.path.commonpath(list({os.path.dirname(path) for path in source.paths}))
 
 
+@functools.lru_cache(maxsize=64)
 def _name(text: str) -> Name:
     """Split a path of any system, or a URL."""
     text = unquote(text.partition("?")[0]) if "://" in text else text

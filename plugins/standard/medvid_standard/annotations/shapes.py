@@ -9,7 +9,7 @@ OpenCV and Pillow also fill every pixel that the outline touches, which makes ob
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass
 from typing import Literal
 
@@ -27,16 +27,28 @@ Origin = Literal["drawn", "interpolated", "model"]
 """Who made a shape: a person, the tool between two keyframes of a person, or a model."""
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, init=False)
 class Polygon:
-    """A closed outline. Where it crosses itself, the even-odd rule applies."""
+    """A closed outline through some points. Where it crosses itself, the even-odd rule applies.
 
-    points: tuple[Point, ...]
+    Attributes:
+        packed: its points as little-endian float64, which take a seventh of the memory of tuples.
+    """
+
+    packed: bytes
+
+    def __init__(self, points: Sequence[Point]) -> None:
+        object.__setattr__(self, "packed", np.asarray(points, "<f8").tobytes())
+
+    @property
+    def points(self) -> tuple[Point, ...]:
+        """Its corners."""
+        return tuple(map(tuple, np.frombuffer(self.packed, "<f8").reshape(-1, 2).tolist()))
 
     def pixels(self, size: Size) -> Pixels:
         """Return the pixels [H,W] that it covers."""
         height, width = size
-        start = np.asarray(self.points, np.float64).reshape(-1, 2) - 0.5
+        start = np.frombuffer(self.packed, "<f8").reshape(-1, 2) - 0.5
         end = np.roll(start, -1, axis=0)
         downwards = start[:, 1:] <= end[:, 1:]
         upper, lower = np.where(downwards, start, end), np.where(downwards, end, start)

@@ -154,6 +154,40 @@ def test_a_project_counts_frames_on_from_task_to_task(root, for_images):
     assert {name: lefts(case) for name, case in cases(root).items()} == {"a": {3: 4}, "more/b": {2: 20}}
 
 
+def test_a_project_whose_tasks_all_count_from_zero_is_read_if_nothing_else_fits(root):
+    video(root / "b.mp4")
+    meta = f"<project><tasks>{task()}{task('b.mp4', number=2)}</tasks></project>"
+    export(root / "x.xml", single(2, task_id=2), meta=meta)
+    assert lefts(cases(root)["b"]) == {2: 4}
+    export(root / "x.xml", single(2, task_id=2), single(15, task_id=2), meta=meta)
+    with pytest.raises(DataError, match="frame 2 lies before"):
+        cases(root)
+
+
+def test_labels_of_tags_lines_and_boxes_are_no_classes(root):
+    kinds = {"view": "any", "roi": "rectangle", "probe": "any", "rare": "polygon", "nodule": "any"}
+    labels = "".join(f"<label><name>{name}</name><type>{kind}</type></label>" for name, kind in kinds.items())
+    others = ('<tag label="view"/>', '<box label="probe" xtl="1" ytl="2" xbr="9" ybr="8"/>')
+    meta = task().replace("</task>", f"<labels>{labels}</labels></task>")
+    export(root / "x.xml", image("frame_000000", NODULE, *others), image("frame_000001", *others, number=1), meta=meta)
+    found = index(root, AnnotationsConfig())
+    assert (found.outputs[0].classes, found.cases[0].labelled) == (("background", "rare", "nodule"), (0,))
+
+
+@pytest.mark.parametrize("name", ["a/{:05d}.png", "shots/a_frame_{}.jpg", "a.mp4_{}.png", "frame_{:06d}.png"])
+def test_images_that_were_saved_from_a_video_are_its_frames(root, name):
+    def labelled(numbers, **settings):
+        body = [image(name.format(number), NODULE) for number in numbers]
+        export(root / "x.xml", *body, meta=task("", mode="annotation"))
+        case = cases(root, **settings)["a"]
+        return case.labelled, any("from 0 or from 1" in note for note in case.notes)
+
+    assert labelled([0, 5]) == ((0, 5), False)
+    assert labelled([5, 12]) == ((4, 11), False)
+    assert labelled([5]) == ((5,), True)
+    assert labelled([5], mask_first_frame=1) == ((4,), False)
+
+
 def test_shapes_lie_in_z_order_and_background_cuts_holes(root):
     shapes = (
         '<mask label="cyst" rle="1, 2, 2, 1" left="10" top="5" width="3" height="2" z_order="2"/>',
