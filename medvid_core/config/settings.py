@@ -424,6 +424,7 @@ class EvaluateConfig:
             ``a+b:c`` merges, ``a:-`` drops, ``~a`` marks a different definition, ``data/a@mm`` gives a unit.
         prevalence: a share between 0 and 1 at which ``evaluate`` also gives the predictive values of each finding.
         consecutive: whether the cases are a consecutive sample of patients, as needed for decision curves.
+        model_labelled: whether masks that a model made are scored like drawn ones. If none is drawn, they always are.
     """
 
     at: str = "source"
@@ -433,6 +434,7 @@ class EvaluateConfig:
     map: tuple[str, ...] = ()
     prevalence: float | None = None
     consecutive: bool = False
+    model_labelled: bool = False
 
     def __post_init__(self) -> None:
         require_choice("evaluate.at", self.at, ("source", "model"))

@@ -282,6 +282,13 @@ class Case:
         frames = range(self.frames) if self.labelled is None else self.labelled
         return altered(self, labelled=tuple(sorted(set(frames) - set(self.model_labelled))), model_labelled=())
 
+    @property
+    def only_model_labelled(self) -> bool:
+        """Whether a model made all of its annotation, so that nothing is left to score it by."""
+        return 0 < self.mask_count <= len(self.model_labelled) and not (
+            self.targets or self.frame_targets or self.points
+        )
+
     @functools.cached_property
     def annotated(self) -> tuple[int, ...] | None:
         """The frames with a mask or, if there are no masks, with points; None if all frames count alike."""

@@ -21,12 +21,13 @@ class Folds:
     """Which cases each fold tests and validates on; it trains on all others that are not held out.
 
     Attributes:
-        test: ids of the test cases of each fold; every case that is not held out is in one of them.
+        test: ids of the test cases of each fold; every case that is not set apart below is in one of them.
         val: ids of the cases each fold chooses its checkpoint by.
         held_out: ids of cases that no fold sees, the test part that the data set fixes.
         left_out: ids of cases that could not be used when the folds were made.
         made_with: the settings they were made with; empty if they were written by hand.
         imbalance: see `imbalance_of`; NaN where unknown.
+        training_only: ids of cases that every fold trains on and none tests, as they have no drawn mask.
     """
 
     test: tuple[tuple[str, ...], ...]
@@ -35,24 +36,26 @@ class Folds:
     left_out: tuple[str, ...] = ()
     made_with: Mapping[str, Any] = field(default_factory=dict)
     imbalance: float = float("nan")
+    training_only: tuple[str, ...] = ()
 
     @property
     def unused(self) -> frozenset[str]:
         """The ids in ``left_out`` that are still in no fold: another model could use them, but does not."""
-        return frozenset(self.left_out).difference(*self.test, self.held_out)
+        return frozenset(self.left_out).difference(*self.test, self.held_out, self.training_only)
 
     def to_dict(self) -> dict[str, Any]:
         """Return plain data, as the file holds it."""
         folds = [{"test": list(test), "val": list(val)} for test, val in zip(self.test, self.val, strict=True)]
         known = {} if np.isnan(self.imbalance) else {"imbalance": round(self.imbalance, 4)}
         apart = {"held_out": list(self.held_out), "left_out": list(self.left_out)}
+        apart |= {"training_only": list(self.training_only)} if self.training_only else {}
         return {"made_with": dict(self.made_with), **known, **apart, "folds": folds}
 
     def ids(self, fold: int | None) -> dict[str, set[str]]:
         """Return the case ids of each part of a fold; for None, all that any fold trains on, and the held-out ones."""
         val, test = (set(), self.held_out) if fold is None else (set(self.val[fold]), self.test[fold])
         out = {*val, *test, *self.held_out}
-        return {"train": {name for names in self.test for name in names} - out, "val": val, "test": set(test)}
+        return {"train": set(self.training_only).union(*self.test) - out, "val": val, "test": set(test)}
 
     def parts(self, cases: Sequence[Case], fold: int | None) -> dict[str, list[Case]]:
         """Return the cases of `ids`, in the order of ``cases``."""
@@ -88,6 +91,8 @@ class Folds:
         held_out, left_out, made = data.get("held_out", []), data.get("left_out", []), data.get("made_with", {})
         if not _is_ids(held_out) or not _is_ids(left_out) or not isinstance(made, dict):
             raise DataError(f"{path}: 'held_out' and 'left_out' must be lists of case ids and 'made_with' an object.")
+        if not _is_ids(training_only := data.get("training_only", [])):
+            raise DataError(f"{path}: 'training_only' must be a list of case ids.")
         return Folds(
             test=tuple(tuple(fold["test"]) for fold in folds),
             val=tuple(tuple(fold["val"]) for fold in folds),
@@ -95,6 +100,7 @@ class Folds:
             left_out=tuple(left_out),
             made_with=made,
             imbalance=float(data.get("imbalance", "nan")),
+            training_only=tuple(training_only),
         )
 
     def check(self, cases: Sequence[Case], config: SplitConfig, where: str) -> None:
@@ -115,7 +121,7 @@ class Folds:
         known = dict(zip(by_id, groups_of(cases, config), strict=True))
         owner: dict[str, str] = {}
         places = [(f"the test part of fold {number}", names) for number, names in enumerate(self.test)]
-        places.append(("held_out", self.held_out))
+        places += [("held_out", self.held_out), ("training_only", self.training_only)]
         for place, names in places:
             for name in names:
                 _check_known(name, known, place, where)

@@ -18,6 +18,7 @@ from medvid_core.config.settings import SplitConfig
 from medvid_core.contract import call, require
 from medvid_core.data.cases import Case, Index, without_mask
 from medvid_core.data.contents import MOST_MASKS, Content, Looking, empty_masks
+from medvid_core.data.drawn import SCORE_THEM, mask_notes, scores_drawn_only
 from medvid_core.data.hashes import hash_of_texts
 from medvid_core.data.identity import identify, is_keyed
 from medvid_core.data.notes import case_notes
@@ -45,6 +46,7 @@ class Data:
         notes: what the parts lack, see `medvid_core.data.splits.remarks`.
         absent: id of each training case of a resumed run that is missing now → its number of clips per epoch.
         fingerprint: of the index, if it has been computed already.
+        drawn_only: whether scores leave model-labelled masks out; validation and test cases are then without them.
     """
 
     index: Index
@@ -53,6 +55,7 @@ class Data:
     notes: tuple[str, ...] = ()
     absent: Mapping[str, int] = field(default_factory=dict)
     fingerprint: str = ""
+    drawn_only: bool = False
 
 
 def index_data(composed: Composed) -> Index:
@@ -228,16 +231,31 @@ def open_data(
     if masks_of(outputs) is not None:
         index = replace(index, skipped={**index.skipped, **damaged_masks(contents)})
     splits, fallen = divide(composed, index, prepared, recorded or {}, outputs, contents)
+    usable = [case for cases in splits.values() for case in cases]
+    if drawn_only := scores_drawn_only(usable, composed.config.evaluate.model_labelled):
+        splits = _held_out_as_drawn(splits)
     check_parts(splits, outputs, contents, learns=composed.config.train.max_steps != 0)
     notes = remarks(splits, outputs, contents, drawn) if contents else []
     if masks_of(outputs) is not None:
         drawn_on, frames = sum(case.mask_count for case in index.cases), sum(case.frames for case in index.cases)
         notes += [f"{drawn_on:,} of {frames:,} frames have masks; the others are unlabelled"] * (drawn_on < frames)
+        notes += mask_notes(usable, drawn_only)
         notes += empty_masks(index.cases, contents, composed.config.dataset.config)
     else:
         splits = {part: list(map(without_mask, cases)) for part, cases in splits.items()}
     splits["train"] += _unlabelled(index, splits, prepared, recorded or {})
-    return Data(index, splits, fallen, tuple(notes))
+    return Data(index, splits, fallen, tuple(notes), drawn_only=drawn_only)
+
+
+def _held_out_as_drawn(splits: Splits) -> Splits:
+    """Return the parts, with only drawn masks in validation and test. DataError: one of these has none."""
+    for part in ("test", "val"):
+        if splits[part] and all(case.only_model_labelled for case in splits[part]):
+            raise DataError(
+                f"None of the {len(splits[part])} {part} case(s) has a drawn mask. Draw or correct a frame in some, "
+                f"divide the cases differently, or {SCORE_THEM}."
+            )
+    return {part: cases if part == "train" else [case.drawn() for case in cases] for part, cases in splits.items()}
 
 
 def check_parts(
@@ -275,8 +293,9 @@ def try_splitting(cases: Sequence[Case], outputs: Sequence[OutputSpec], contents
         DataError: they cannot be divided, or as in `check_parts`.
     """
     splits = split_cases(cases, SplitConfig(), outputs=outputs, contents=contents)
-    check_parts(splits, outputs, contents)
-    return remarks(splits, outputs, contents, drawn=not fixes_parts(cases))
+    drawn_only = scores_drawn_only(cases, model_labelled=False)
+    check_parts(_held_out_as_drawn(splits) if drawn_only else splits, outputs, contents)
+    return [*mask_notes(cases, drawn_only), *remarks(splits, outputs, contents, drawn=not fixes_parts(cases))]
 
 
 def _unlabelled(

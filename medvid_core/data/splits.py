@@ -13,6 +13,7 @@ from medvid_core.config.composition import Composed
 from medvid_core.config.settings import NO_PREPROCESSOR, SplitConfig
 from medvid_core.data.cases import Case, Index
 from medvid_core.data.contents import MOST_MASKS, Content, all_classes, classes_of, need_not_be_learnt
+from medvid_core.data.drawn import scores_drawn_only
 from medvid_core.data.folds import Folds, split_by_file
 from medvid_core.data.strata import Cohort, groups_of, kinship
 from medvid_core.errors import DataError, few
@@ -30,6 +31,7 @@ def split_cases(
     training: bool = True,
     outputs: Sequence[OutputSpec] = (),
     contents: Mapping[str, Content] | None = None,
+    model_labelled: bool = False,
 ) -> Splits:
     """Return the cases of each part: a pure function of the cases, whatever their order, and of the configuration.
 
@@ -44,6 +46,7 @@ def split_cases(
         training: whether there must be a training case; a folder with only test cases can still be scored.
         outputs: all outputs of the data, so that models that predict different things share their parts.
         contents: by case id, what the cases hold; None: taken from their targets.
+        model_labelled: whether such masks are scored. If not, a group that has nothing else stays in training.
 
     Raises:
         DataError: a group in two parts, an unknown part, some cases with a part and some without, no training case, or
@@ -60,9 +63,10 @@ def split_cases(
     if fixed:
         fractions = {} if PARTS.index("val") in parts else {"val": config.val}
     cohort = Cohort.of(ordered, outputs, known, config) if any(fractions.values()) else None
+    staying = Cohort.training_only(ordered, config) if scores_drawn_only(cases, model_labelled) else None
     for number, (part, fraction) in enumerate(fractions.items()):
         if cohort is not None:
-            drawn = cohort.draw_part(parts == 0, fraction, [config.seed, number], max(1, config.attempts))
+            drawn = cohort.draw_part(parts == 0, fraction, [config.seed, number], max(1, config.attempts), staying)
             parts[drawn] = PARTS.index(part)
     if training and config.test and not fixed and len(cases) > 1 and PARTS.index("test") not in parts:
         raise _no_test(ordered, known, config)
@@ -93,12 +97,12 @@ def divide(
     Raises:
         DataError: as in `split_cases`; or without the unusable cases, a part is empty or a class has no training case.
     """
-    config, cases = composed.config.split, index.cases
+    config, cases, by_model = composed.config.split, index.cases, composed.config.evaluate.model_labelled
     if recorded:  # a resumed run keeps its parts
         left = cases if prepared is None else [prepared[c.case_id] for c in cases if c.case_id in prepared]
         return recorded_splits(left, recorded), ()
     if prepared is None and not config.file and not (index.skipped and any(c.case_id in index.skipped for c in cases)):
-        return split_cases(cases, config, True, index.outputs, contents), ()
+        return split_cases(cases, config, True, index.outputs, contents, by_model), ()
     later = prepared is None and composed.config.preprocess.name != NO_PREPROCESSOR
     at_hand = {case.case_id: case for case in cases} if prepared is None else prepared
     usable = {name: case for name, case in at_hand.items() if name not in index.skipped}
@@ -106,16 +110,16 @@ def divide(
     named: set[str] = set()  # in parts that already exist
     if config.file:
         folds = Folds.read(Path(config.file))
-        named = {name for names in (*folds.test, *folds.val, folds.held_out) for name in names}
+        named = {name for names in (*folds.test, *folds.val, folds.held_out, folds.training_only) for name in names}
         # the file does not name cases that could not be used when it was made
         known = named if later else {*named, *usable}
         asked = split_cases([case for case in cases if case.case_id in known], config)
     else:
-        asked = split_cases(cases, config, True, index.outputs, contents)
+        asked = split_cases(cases, config, True, index.outputs, contents, by_model)
     parts = asked
     if gone and not named:
         left = [case for case in cases if case.case_id in usable]
-        parts = split_cases(left, config, False, index.outputs, contents)
+        parts = split_cases(left, config, False, index.outputs, contents, by_model)
     splits = {part: [usable[c.case_id] for c in members if c.case_id in usable] for part, members in parts.items()}
     for part in PARTS:
         kinds = {case.split for case in asked[part]}  # a part that the data set fixes cannot consist of other cases

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -62,7 +63,21 @@ class Cohort:
             weights=np.array([content.annotated for content in contents], np.float64).clip(1),
         )
 
-    def draw_part(self, rest: Bools, fraction: float, seed: Sequence[int], draws: int) -> Bools:
+    @staticmethod
+    def training_only(cases: Sequence[Case], config: SplitConfig) -> Bools:
+        """Return the cases, [N], whose group has model-labelled masks and nothing else to be scored by."""
+        if not any(case.model_labelled for case in cases):
+            return np.zeros(len(cases), bool)
+        groups = groups_of(cases, config)
+        drawn = (case.drawn() for case in cases)
+        known = [bool(case.mask_count or case.targets or case.frame_targets or case.points) for case in drawn]
+        by_model = {group for group, case in zip(groups, cases, strict=True) if case.model_labelled}
+        by_model.difference_update(itertools.compress(groups, known))
+        return np.array([group in by_model for group in groups], bool)
+
+    def draw_part(
+        self, rest: Bools, fraction: float, seed: Sequence[int], draws: int, staying: Bools | None = None
+    ) -> Bools:
         """Return which cases, [N], make a part: whole groups, drawn from the training cases.
 
         Of several draws, the one is kept that leaves the most classes for training, then holds the most, then is the
@@ -73,13 +88,16 @@ class Cohort:
             fraction: of their groups; at least one is drawn if it is above 0, and one is left.
             seed: of the draws.
             draws: how many, at least 1.
+            staying: training cases that are never drawn, and do not count in the fraction, [N].
         """
+        staying = np.zeros(len(rest), bool) if staying is None else staying & rest
+        rest = rest & ~staying
         groups, holds, shares, weights = self.groups[rest], self.holds[rest], self.shares[rest], self.weights[rest]
         names, of_name = np.unique(groups, return_inverse=True)
         held = np.zeros((len(names), holds.shape[1]), bool)
         cases, classes = np.nonzero(holds)
         held[of_name[cases], classes] = True
-        count = min(max(round(fraction * len(names)), 1), len(names) - 1) if fraction > 0 else 0
+        count = min(max(round(fraction * len(names)), 1), len(names) - (not staying.any())) if fraction > 0 else 0
         best, least = np.zeros(len(names), bool), (np.inf, np.inf, np.inf)
         rng = np.random.default_rng(seed)
         for _ in range(draws if count > 0 else 0):
@@ -90,7 +108,7 @@ class Cohort:
             found = ((~(~drawn @ held)).sum(), (~(drawn @ held)).sum(), round(uneven, 9))
             if found < least:
                 best, least = drawn, found
-        learnt = held[~best].any(0)
+        learnt = held[~best].any(0) | self.holds[staying].any(0)
         best &= (held & learnt).any(1) | ~held.any(1)
         part = np.zeros(len(rest), bool)
         part[rest] = best[of_name]

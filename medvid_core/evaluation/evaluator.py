@@ -133,7 +133,8 @@ def score_validation(loaded: Loaded, data: str | None, settings: Sequence[str]) 
         rows = score_cases(
             loaded.model, plan.studies(videos), scorer, accelerator, lambda c: progress.track(c, "validation")
         )
-    for line in (*problems(rows), *(f"left out {name}: {reason}" for name, reason in prepared.skipped.items())):
+    lost = (f"left out {name}: {reason}" for name, reason in prepared.skipped.items())
+    for line in (*(note for note in plan.notes if note == StoredRun.MODEL_LABELLED), *problems(rows), *lost):
         progress.say(f"note     {line}")
     source = f"{plan.composed.config.dataset.name} (fingerprint {fingerprint(plan.index)[:8]})"
     return [row.scored for row in rows if row.scored], source
@@ -281,6 +282,8 @@ def _write(scored: Scored) -> None:
     width = max(28, *map(len, summary))
     for name, value in summary.items():
         print(printable(f"{name:<{width}} {value:.4f}"))
+    if StoredRun.MODEL_LABELLED in scored.record["notes"]:
+        print(f"caution  {StoredRun.MODEL_LABELLED}")  # where the scores go
     Observers(registry()).notify("medvid_scored", scored=scored)
     forget(scored.folder)  # last: until then, the same command goes on
     scored.progress.say(f"wrote    {scored.folder}")

@@ -130,7 +130,8 @@ def _compose(loaded: Loaded, data: str | None, settings: Sequence[str]) -> Compo
         raise ConfigError(f"{loaded.file} has no run beside it, so its data are unknown. Name them with --data.")
     # overlaps are checked against the model's clips, not those of a preset
     own = (f"clip.frames={info.frames}", f"clip.blend={info.blend}")
-    sample = ("evaluate.consecutive=false",) if data else ()  # what the run says holds for its own data
+    # what the run says holds for its own data
+    sample = ("evaluate.consecutive=false", "evaluate.model_labelled=false") if data else ()
     return compose_for(info, data, (*own, *sample, *settings), config_file)
 
 

@@ -11,12 +11,15 @@ from dataclasses import dataclass, field
 from medvid_core.config.composition import Composed
 from medvid_core.config.parsing import parse_overrides, read_config_file
 from medvid_core.data.cases import Case, Index
+from medvid_core.data.drawn import SCORE_THEM, mask_notes, scores_drawn_only
 from medvid_core.data.index import look_at
 from medvid_core.data.memory import Memory
 from medvid_core.data.splits import PARTS, fixes_parts, split_cases
 from medvid_core.errors import ConfigError, DataError, did_you_mean, few
 from medvid_core.inference.loading import Loaded, parts_of
+from medvid_core.models.build import describe
 from medvid_core.runs.stored import StoredRun
+from medvid_core.tasks import masks_of
 
 MOST_PARTS = 40
 """A column with more distinct values cannot divide the cases."""
@@ -133,6 +136,8 @@ def select_cases(
         )
     if not found:
         raise DataError("\n".join([f"The data set has no {part} cases. Choose another --split.", *notes]))
+    if masks_of(describe(loaded.model).outputs) is not None:
+        found = _to_score(found, scores_drawn_only(cases, composed.config.evaluate.model_labelled), notes)
     seen, related = known.learnt(found, cases)
     if seen:
         notes.append(f"the model was trained or validated on {len(seen)} of these recordings: {few(seen)}")
@@ -142,6 +147,21 @@ def select_cases(
             f"their ids: {few(related)}. The result is too optimistic, unless another hospital gave the same ids"
         )
     return Selection(part, found, known.parts, [*seen, *related], notes, known.own)
+
+
+def _to_score(cases: list[Case], drawn_only: bool, notes: list[str]) -> list[Case]:
+    """Return the cases with the masks that are scored, and add notes on those that are model-labelled."""
+    notes += mask_notes(cases, drawn_only, how="")
+    if not drawn_only:
+        notes += [StoredRun.MODEL_LABELLED] * any(case.model_labelled for case in cases)
+        return cases
+    if undrawn := [case.case_id for case in cases if case.only_model_labelled]:
+        notes.append(f"{len(undrawn)} case(s) without a drawn mask are left out: {few(undrawn)}")
+    if len(undrawn) == len(cases):
+        raise DataError(
+            f"None of these {len(cases)} case(s) has a drawn mask. Choose another --split, or {SCORE_THEM}."
+        )
+    return [case.drawn() for case in cases if not case.only_model_labelled]
 
 
 def _known(composed: Composed, loaded: Loaded, cases: Sequence[Case]) -> _Known:
@@ -204,7 +224,9 @@ def _of_others(composed: Composed, index: Index, split: str | None, settings: Se
     if part == "all":
         return part, list(cases)
     contents = {} if fixes_parts(cases) else look_at(cases, index.outputs)
-    return part, split_cases(cases, division, False, index.outputs, contents)[part]
+    return part, split_cases(cases, division, False, index.outputs, contents, composed.config.evaluate.model_labelled)[
+        part
+    ]
 
 
 def values_by(column: str, cases: Sequence[Case], splits: Mapping[str, str]) -> list[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
@@ -11,7 +12,7 @@ from typing import cast
 
 import numpy as np
 import torch
-from PIL import Image
+from PIL import Image, PngImagePlugin
 
 from medvid_core.config.datasets import check_words
 from medvid_core.data.cases import Case
@@ -165,7 +166,8 @@ class _Job:
             unlike = worker.submit(lambda: self.predictor.unlike(case)).result if has_safe_readers(case) else None
             if (masks := masks_of(info.outputs)) is not None:
                 blocks = self.predictor.masks(case, self.windows, self.prompts.get(case.case_id))
-                files, pixels = write_masks(blocks, folder / "masks", len(masks.classes), _frame_names(case))
+                names = _frame_names(case)
+                files, pixels = write_masks(blocks, folder / "masks", len(masks.classes), names, masks.classes)
             found = self.predictor.conclude(case, self.windows, pixels, unlike)
         if frames := found.frame_rows:
             write_rows(folder / StoredRun.FRAMES, frames)
@@ -264,7 +266,7 @@ def _frame_names(case: Case) -> list[str]:
 
 
 def write_masks(
-    blocks: Iterable[FrameBlock], folder: Path, classes: int, names: Sequence[str]
+    blocks: Iterable[FrameBlock], folder: Path, classes: int, names: Sequence[str], class_names: Sequence[str] = ()
 ) -> tuple[list[Path], Integers]:
     """Write masks as they come, ``<name>.png``: the value of a pixel is its class, shown in that class's colour.
 
@@ -275,21 +277,30 @@ def write_masks(
         folder: where to.
         classes: number of classes of the output; with one (binary) the masks hold 0 and 1.
         names: of all frames of the video.
+        class_names: if given, the masks are recorded as model-labelled. Each file gets the names as JSON in a chunk
+            ``mdVD``, which by its name is unsafe to copy: a program that changes the pixels must drop it. And
+            ``<folder>.json`` lists the ``classes``, and under ``crc32`` a checksum of the pixels of each file.
 
     Returns:
         The files, in the order of frames; and how many pixels of each frame belong to which class, [T,K].
     """
     folder.mkdir(parents=True, exist_ok=True)
-    colours = palette(classes).tobytes()
+    colours, mark, checksums = palette(classes).tobytes(), PngImagePlugin.PngInfo(), dict.fromkeys(names, 0)
+    if class_names:
+        mark.add(b"mdVD", json.dumps(list(class_names)).encode())
 
     def write(block: FrameBlock) -> list[tuple[Path, Integers]]:
         written = []
         for frame, mask in while_wanted(block.masks()):
             image, file = Image.fromarray(mask), folder / f"{names[frame]}.png"
             image.putpalette(colours)  # mode L becomes P, its values unchanged
-            image.save(file, compress_type=zlib.Z_RLE)  # masks are runs: faster than the default, and no larger
+            # masks are runs: faster than the default, and no larger
+            image.save(file, compress_type=zlib.Z_RLE, pnginfo=mark)
+            checksums[names[frame]] = zlib.crc32(np.ascontiguousarray(mask).data)
             written.append((file, count_values(mask, max(2, classes))))
         return written
 
     frames = [frame for block in map_behind(write, blocks) for frame in block]
+    if class_names:
+        write_json(folder.with_name(f"{folder.name}.json"), {"classes": list(class_names), "crc32": checksums})
     return [file for file, _ in frames], np.array([pixels for _, pixels in frames])

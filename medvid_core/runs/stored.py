@@ -50,6 +50,9 @@ class StoredRun:
         "the run that made --weights was trained or validated on some of the test cases, or on patients with their "
         "ids: the result is too optimistic"
     )
+    MODEL_LABELLED = (
+        "the scores rest on model-labelled masks: they show agreement with the model that made these, not accuracy"
+    )
     UNTESTED = "no test case holds "
 
     def __init__(self, path: str | os.PathLike[str]) -> None:

@@ -100,7 +100,8 @@ def on_data(session: Session) -> list[str]:
             "no --data was given: this is the built-in phantom with preset=small. "
             "Full size: preset=full; your own data: --data FOLDER"
         )
-    large = sum(parameter.numel() for parameter in session.network.parameters()) > LARGE
+    learns = composed.config.train.max_steps != 0
+    large = learns and sum(parameter.numel() for parameter in session.network.parameters()) > LARGE
     if features := session.clips.of(session.network).features:
         cached = session.training_clips.features is not None
         but = "" if cached else "; not those of training clips, unless augment.preset=none"
@@ -116,15 +117,18 @@ def on_data(session: Session) -> list[str]:
     ):
         quick = "auto" if composed.model.candidates else "small"
         notes.append(f"a network of this size takes days on a CPU: preset={quick} takes minutes")
-    if not splits["val"]:
+    if learns and not splits["val"]:
         notes.append("no validation cases: the last weights are kept, not the best")
-    if splits["val"] and len({case.group_id for case in splits["val"]}) == 1:
+    if learns and splits["val"] and len({case.group_id for case in splits["val"]}) == 1:
         other = "" if composed.config.split.file else ", or test everybody once (medvid-run cv)"
         notes.append(
             "the best weights are chosen on a single patient: validation results are a matter of chance. Validate "
             f"on more (split.val){other}"
         )
-    notes += [*session.data.notes, *on_weights(session.info, composed.original)]
+    notes += session.data.notes
+    if not session.data.drawn_only and any(case.model_labelled for part in splits.values() for case in part):
+        notes.append(StoredRun.MODEL_LABELLED)
+    notes += on_weights(session.info, composed.original)
     notes += choice_notes(composed.config.study, session.data.index.cases, session.info.outputs)
     if straddles(splits):
         notes.append(StoredRun.STRADDLING)

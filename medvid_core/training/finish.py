@@ -38,6 +38,8 @@ def finish(session: Session) -> None:
     if remark := own_alarms(session.scorer.metrics, session.scorer.others, alarms, part):
         session.note(remark)
     baselines = _baselines(session, cases)
+    if not session.state.step and not session.info.weights:  # it is the untrained network that has been scored
+        baselines = {"untrained": summary, **baselines}
     session.observers.notify(
         "medvid_evaluated", run=run, step=session.state.step, final=True, rows=rows, summary=summary
     )
@@ -134,9 +136,8 @@ def _alarms(session: Session, model: nn.Module, what: str) -> Alarms:
     return alarms_of(rows, scorer.others)
 
 
-def _baselines(session: Session, cases: Sequence[Case]) -> dict[str, dict[str, float]]:
-    """Score what any trained model must beat: the untrained network, and the trivial baselines of all plugins."""
-    torch.manual_seed(session.composed.config.seed)
+def _untrained(session: Session) -> nn.Module:
+    """Return the network as it is built, with those parts of the trained one that training has not changed."""
     device = session.accelerator.device
     untrained = build_model(session.info).to(device).eval()
     for name, part in session.network.named_children():  # a frozen encoder has not been trained either
@@ -145,9 +146,16 @@ def _baselines(session: Session, cases: Sequence[Case]) -> dict[str, dict[str, f
     for name, part in session.network.named_modules():  # nor has one further down, whose features are cached
         if getattr(part, "weights_hash", ""):
             untrained.set_submodule(name, part)
-    readable = [case for case in session.data.splits["train"] if case.case_id not in session.state.damaged]
     choose_backends(untrained, device)
-    found = {"untrained": _baseline(session, untrained, cases, "untrained")}
+    return untrained
+
+
+def _baselines(session: Session, cases: Sequence[Case]) -> dict[str, dict[str, float]]:
+    """Score what a model must beat: the untrained network, if this run has trained, and the trivial baselines."""
+    torch.manual_seed(session.composed.config.seed)
+    device = session.accelerator.device
+    readable = [case for case in session.data.splits["train"] if case.case_id not in session.state.damaged]
+    found = {"untrained": _baseline(session, _untrained(session), cases, "untrained")} if session.state.step else {}
     for spec in session.registry.specs(BaselineSpec):
         name = session.registry.name_of("baseline", spec)
         try:
@@ -189,8 +197,10 @@ def _write_results(session: Session, cases: Sequence[Case], rows: Sequence[CaseR
 def _say_result(session: Session, summary: Mapping[str, float], baselines: Mapping[str, Mapping[str, float]]) -> None:
     """Show the first metric beside those of the baselines."""
     name = session.scorer.metrics[0].name
-    ours, untrained = summary.get(name, math.nan), baselines["untrained"].get(name, math.nan)
-    others = "; ".join(f"{baseline} {values.get(name, math.nan):.4f}" for baseline, values in baselines.items())
-    session.progress.say(f"{session.reported} {name} {ours:.4f}; {others}")
+    ours, untrained = summary.get(name, math.nan), baselines.get("untrained", {}).get(name, math.nan)
+    others = "".join(f"; {baseline} {values.get(name, math.nan):.4f}" for baseline, values in baselines.items())
+    session.progress.say(f"{session.reported} {name} {ours:.4f}{others}")
+    if StoredRun.MODEL_LABELLED in session.run.record["notes"]:
+        session.progress.say(f"caution  {StoredRun.MODEL_LABELLED}")
     if session.state.step and (ours <= untrained if session.higher_is_better(name) else ours >= untrained):
         session.progress.say("On these cases, the model is no better than the untrained network.")

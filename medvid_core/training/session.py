@@ -125,6 +125,7 @@ class Session:
     def studies(self, part: str) -> list[Case]:
         """Return the cases of a part as they are scored: one per study if answers are pooled."""
         there = [case for case in self.data.splits[part] if case.case_id not in self.data.absent]
+        there = [case.drawn() for case in there] if self.data.drawn_only else there
         return as_studies(there, self.info.pooling, self.data.index.cases)
 
     def note(self, line: str) -> None:

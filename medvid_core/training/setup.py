@@ -15,6 +15,7 @@ from torch import nn
 from medvid_core.config.composition import Composed
 from medvid_core.config.settings import RunConfig
 from medvid_core.data.cases import Case
+from medvid_core.data.drawn import count_masks
 from medvid_core.data.fan import check_fans
 from medvid_core.data.fingerprints import fingerprint, recordings
 from medvid_core.data.index import Data, index_data, open_data, require_same_data
@@ -240,6 +241,7 @@ def _write_start(session: Session, new: bool) -> None:
     parts = {part: [case.case_id for case in cases] for part, cases in data.splits.items()}
     run.begin(config.to_yaml(), parts, _identities(session), new)
     parameters = list(session.network.parameters())
+    by_model, masks = count_masks(data.splits["train"])
     run.update(
         format=FORMAT,
         status="running",
@@ -267,6 +269,7 @@ def _write_start(session: Session, new: bool) -> None:
             "skipped": {**(run.record.get("dataset") or {}).get("skipped", {}), **data.index.skipped},
             "fingerprint": data.fingerprint or fingerprint(data.index),
             "recordings": recordings(data.index),
+            **({"training_masks": {"all": masks, "model_labelled": by_model}} if by_model else {}),
         },
         key_fingerprint="" if data.index.synthetic else key_fingerprint(),
         weights=initial_weights(session.info.weights, run.record),

@@ -8,6 +8,7 @@ import pytest
 from PIL import Image
 
 from medvid_core.runs.stored import StoredRun
+from medvid_core.training import finish
 
 
 def test_an_unreadable_test_case_costs_that_case(medvid, vtus, tmp_path):
@@ -102,3 +103,13 @@ def test_a_report_that_fails_costs_no_result(refused, tiny_run, monkeypatch, tmp
         "a/masks/0.png",
         "b/masks/0.png",
     ]
+
+
+def test_pretrained_weights_are_scored_once_and_not_called_untrained(medvid, tiny_run, tmp_path, capsys, monkeypatch):
+    scored, score = [], finish.score
+    monkeypatch.setattr(finish, "score", lambda *given, **more: scored.append(given[3]) or score(*given, **more))
+    start = ("--config", tiny_run / "config.yaml", "--weights", tiny_run / "model.safetensors")
+    medvid(*start, "train.max_steps=0", "evaluate.overlays=0", "--out", tmp_path / "run")
+    assert scored == ["test cases", "constant baseline"]
+    assert "untrained" not in capsys.readouterr().err.replace(str(tmp_path), "")
+    assert list(json.loads((tmp_path / "run" / "run.json").read_text())["baselines"]) == ["constant"]

@@ -78,6 +78,8 @@ def test_index_is_sound(spec: DatasetSpec, index: Index) -> None:
         assert "video" in case.streams, f"case {case.case_id!r} has no video"
         outside = [frame for frame in case.labelled or () if not 0 <= frame < case.frames]
         assert not outside, f"case {case.case_id!r} says frame {outside} is labelled, of {case.frames}"
+        bare = [frame for frame in case.model_labelled if not (0 <= frame < case.frames and case.is_labelled(frame))]
+        assert not bare, f"case {case.case_id!r} says frame {bare} is model-labelled, but it has no mask"
     assert index.outputs, "there is nothing to predict"
     strange = [output.task for output in index.outputs if output.task not in spec.tasks]
     assert not strange, f"outputs of {', '.join(strange)}, which the spec does not name"

@@ -30,7 +30,7 @@ from medvid_core.inference.prediction import predict
 from medvid_core.models.build import create_model, planned, save_model
 from medvid_core.models.info import Calibration, ModelInfo
 from medvid_core.specs import OutputSpec
-from medvid_standard.datasets import manifest
+from medvid_standard.datasets import manifest, predicted
 from medvid_standard.prepare.staged import Staged
 from medvid_standard.prepare.stages import Made, Stage
 
@@ -209,6 +209,23 @@ def test_objects_of_a_cine(data, out, format):
         assert bool(re.search(rb"SECRET|1\.2\.826|20010203", path.read_bytes())) == (path.suffix == ".dcm")
     assert_valid(out)
     assert errors("dcentvfy", data / "a.dcm", *written(out)) == []
+
+
+@pytest.mark.parametrize("format", ["dicom", "dicom-labelmap"])
+def test_training_reads_the_results_as_model_labelled(data, out, format):
+    cine(data / "SECRET.dcm")
+    predict(Known(MASKS), data, out, format=format, video=False)
+    read_back(data, out)
+    for index in (
+        predicted.index(out, predicted.PredictedConfig()),
+        manifest.index(out.with_name("drawn"), manifest.ManifestConfig()),
+    ):
+        (case,) = index.cases
+        assert case.model_labelled == tuple(range(case.frames))
+        np.testing.assert_array_equal(read_masks(case.streams["mask"], range(case.frames)), classes(heart()))
+    (case,) = predicted.index(out, predicted.PredictedConfig(videos=str(data))).cases
+    assert predicted.can_read(out)
+    assert "SECRET" not in case.case_id + case.group_id
 
 
 def test_volumes_are_those_of_half_an_ellipsoid_and_stages_stay_apart(data, out, tmp_path):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from huggingface_hub import EvalResult, ModelCardData
 
@@ -50,6 +50,7 @@ class Facts:
         results: its scores.
         requires: distribution → version, of the plugins that it needs.
         needs: sentences about files that it needs, but that are not published with it.
+        masks: the number of ``all`` training masks and of the ``model_labelled`` ones; empty if a model made none.
     """
 
     info: ModelInfo
@@ -60,6 +61,7 @@ class Facts:
     results: Sequence[Result]
     requires: Mapping[str, str]
     needs: Sequence[str]
+    masks: Mapping[str, int] = field(default_factory=dict)
 
     @property
     def data_terms(self) -> str:
@@ -150,6 +152,8 @@ def _model(facts: Facts) -> Iterator[tuple[str, str]]:
     if facts.synthetic:  # initial weights may have learnt from patients
         data = f"{facts.dataset} (synthetic{'; but see the initial weights' if info.weights else ', no patients'})"
     yield "training data", f"{data}; videos: {counts}" if facts.dataset else UNKNOWN
+    if facts.masks:
+        yield "training masks", f"{facts.masks['model_labelled']:,} of {facts.masks['all']:,} are model-labelled"
 
 
 def _result(result: Result) -> list[str]:

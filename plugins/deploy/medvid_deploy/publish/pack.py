@@ -73,6 +73,7 @@ def pack(run: Path, folder: Path, statement: Statement, evaluations: Sequence[Pa
         results=[*results.of_run(loaded.home, record, own), *scored],
         requires=_requires(info),
         needs=needs,
+        masks=data.get("training_masks", {}),
     )
     _describe(folder, facts)
     return predictor.unused_calibrations()

@@ -121,7 +121,12 @@ def _result(folder: Path, record: Mapping[str, Any], part: str, asked: int, cave
     """Return a record's scores; of the cases that were ``asked`` for, only those count that were scored."""
     patients = [row["group_id"] for row in StoredRun(folder).table() if int(row["scored_frames"])]
     lost = asked - len(patients)
-    caveats = {f"{lost} more could not be scored.": lost > 0, **caveats}
+    by_model = StoredRun.MODEL_LABELLED in (record.get("notes") or ())
+    caveats = {
+        f"{StoredRun.MODEL_LABELLED.capitalize()}.": by_model,
+        f"{lost} more could not be scored.": lost > 0,
+        **caveats,
+    }
     scores = {"model": record["results"], **record.get("baselines", {})}
     return Result(
         dataset=record["dataset"]["name"],

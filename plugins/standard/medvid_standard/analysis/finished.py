@@ -249,6 +249,7 @@ def _compared(one: FinishedRun, other: FinishedRun) -> list[tuple[str, Any, Any]
             ("the part of the data they were scored on", lambda run: run.record.get("split")),
             ("what they count (study.pool)", lambda run: "studies" if run.info.pooling else "videos"),
             ("evaluate.at", lambda run: run.settings.get("evaluate.at")),
+            ("evaluate.model_labelled", lambda run: StoredRun.MODEL_LABELLED in (run.record.get("notes") or ())),
         )
     ]
 

@@ -151,6 +151,17 @@ def medvid_datasets() -> list[DatasetSpec]:
             ),
         ),
         DatasetSpec(
+            name="predicted-masks",
+            tasks=DENSE_TASKS,
+            can_read=f"{module}.predicted:can_read",
+            index=f"{module}.predicted:index",
+            config=f"{module}.predicted:PredictedConfig",
+            card=Card(
+                summary="The folder that medvid-run predict wrote: its masks, as model-labelled, with their videos.",
+                code_license=LICENSE,
+            ),
+        ),
+        DatasetSpec(
             name="manifest",
             tasks=TASKS,
             can_read=f"{module}.manifest:can_read",

@@ -260,7 +260,9 @@ def _with_table(
         notes = [*notes, _OVERLAP]
     if len(found) > 1 and _is_drawn_twice(source):
         notes = [*notes, _TWICE]
-    return replace(case, streams={**case.streams, "mask": source}, notes=(*case.notes, *notes))
+    # a frame counts as drawn only if no model has contributed to it
+    by_model = tuple(k for k, parts in enumerate(options.parts) if any(found[part.file].predicted for part in parts))
+    return replace(case, streams={**case.streams, "mask": source}, model_labelled=by_model, notes=(*case.notes, *notes))
 
 
 def _is_plain(segments: Segments, found: Segmentation, masks: MaskPlan) -> bool:

@@ -2,7 +2,7 @@
 
 `with_masks` matches the masks of one case: images by name or number, NIfTI by position, a DICOM Segmentation by its
 references, and videos and TIFF stacks frame by frame. `settle` then decides what needs the whole data set: the classes
-of segments, where frame numbers begin, and whether empty masks were drawn.
+of segments, where frame numbers begin, which masks a model made, and whether empty masks were drawn.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from medvid_standard.datasets.mask_numbers import COUNTED_FROM_0, by_number, fir
 from medvid_standard.datasets.mask_places import OtherSliceError, Placed, images_of, on_stack, place
 from medvid_standard.datasets.mask_segments import segments_source, with_classes
 from medvid_standard.datasets.masks import ABSENT_IN_IMAGES, MaskConfig, MaskPlan, check_masks
+from medvid_standard.datasets.model_masks import are_predicted, with_model_masks
 from medvid_standard.formats import class_masks, dicom, dicom_seg, nifti, series
 from medvid_standard.formats.placed_masks import DICOM_FILES, NIFTI_FILES, PAGES, SEGMENTS, SLICES, Stack, count_pages
 from medvid_standard.formats.planes import Turn
@@ -182,6 +183,9 @@ def _by_name(
     notes: tuple[str, ...] = ()
     if images.reader == "frames":
         paths = pair(images.paths, masks.paths, str(masks), sparse=sparse, remedy=remedy)
+    elif are_predicted(masks.paths) and all(path.stem.isdecimal() for path in masks.paths):
+        first = max(plan.first, 0)  # as predict counts
+        paths, _ = by_number(masks.paths, frames, images.origin, sparse=sparse, first=first, remedy=remedy)
     elif named := _by_file(images.paths, masks.paths):
         if not sparse and "" in named:
             raise DataError(f"{masks}: {named.count('')} of {frames} frames have no mask. Add the masks{remedy}.")
@@ -215,18 +219,23 @@ def settle(cases: Sequence[Case], plan: MaskPlan | None, config: MaskConfig) -> 
     if plan is None:
         return list(cases), []
     cases, plan = with_classes(_counted_alike(cases), plan, config)
-    check_masks([case for case in cases if "mask" in case.streams and case.streams["mask"].reader != SEGMENTS], config)
+    cases, plan, predicted = with_model_masks(cases, plan, config)
+    others = [case for number, case in enumerate(cases) if "mask" in case.streams and number not in predicted]
+    check_masks([case for case in others if case.streams["mask"].reader != SEGMENTS], config)
     # where frames that were not drawn have no file, an empty file was drawn
-    omits = any(case.labelled is not None and _has_file_per_frame(case) for case in cases)
+    omits = any(case.labelled is not None and _has_file_per_frame(case) for case in others)
     for number, case in enumerate(cases):
         if "mask" not in case.streams:
             continue
         declared = (omits and _has_file_per_frame(case)) or (plan.empty == ABSENT_IN_IMAGES and _are_images(case))
         declared |= case.labelled is not None and case.streams["mask"].reader == SEGMENTS
+        declared |= number in predicted or bool(case.model_labelled)  # a model has seen every frame
         if plan.empty == "unlabelled" or (plan.sparse and plan.empty != "absent" and not declared):
             drawn = _drawn(case)
             implied = not plan.empty and _are_images(case) and drawn != case.labelled
-            cases[number] = replace(case, labelled=drawn, notes=(*case.notes, _EMPTY_FILES) if implied else case.notes)
+            by_model = case.model_labelled if drawn is None else tuple(sorted({*case.model_labelled} & {*drawn}))
+            notes = (*case.notes, _EMPTY_FILES) if implied else case.notes
+            cases[number] = replace(case, labelled=drawn, model_labelled=by_model, notes=notes)
         if _is_turned_alone(case):
             cases[number] = replace(cases[number], notes=(*cases[number].notes, _TURNED))
     return _with_shared_noted(cases), [plan.output()]

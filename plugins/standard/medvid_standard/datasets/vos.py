@@ -28,6 +28,7 @@ from medvid_standard.datasets.folders import (
 )
 from medvid_standard.datasets.masks import MaskConfig, MaskPlan, default_classes, plan
 from medvid_standard.datasets.matching import settle
+from medvid_standard.datasets.model_masks import are_predicted
 from medvid_standard.datasets.tables import spelt
 
 LAYOUT = "JPEGImages/<case>/*.jpg with Annotations/<case>/*.png"
@@ -144,7 +145,8 @@ def _scan(config: VOSConfig, masks: dict[str, tuple[str, ...]], skipped: dict[st
     """Determine classes from the values in all annotations; a case with a damaged one is moved to ``skipped``."""
     values: set[int] = set()
     beside: set[int] = set()  # values in masks that contain the value that may mean unlabelled
-    for name in list(masks):
+    drawn = [name for name, paths in masks.items() if not are_predicted(paths)]  # the others name their classes
+    for name in drawn:
         try:
             for found in _values(masks[name], config.mask_nonzero):
                 values |= found
@@ -154,8 +156,8 @@ def _scan(config: VOSConfig, masks: dict[str, tuple[str, ...]], skipped: dict[st
             del masks[name]
     where = f"The annotations in {root / 'Annotations'}"
     if max(values - {_WHITE}, default=0) > _DARK:
-        values = _without_noise(values, [path for paths in masks.values() for path in paths if path], where, config)
-    if masks and not values - {0}:
+        values = _without_noise(values, [path for name in drawn for path in masks.get(name, ()) if path], where, config)
+    if masks and masks.keys() <= {*drawn} and not values - {0}:
         raise DataError(f"{where} are all background. Check that they are the masks.")
     classes, objects = tuple(config.classes), sorted(values - {0, config.mask_ignore})
     if config.mask_ignore in values and not (_are_numbers(objects) and beside & {*objects}):

@@ -29,7 +29,7 @@ _PLACE = ("ImagePositionPatient", "ImageOrientationPatient", "PixelSpacing")
 _MACROS = ("PlanePositionSequence", "PlaneOrientationSequence", "PixelMeasuresSequence")
 _READ = (
     *("SegmentationType", "SegmentSequence", "SegmentsOverlap", "MaximumFractionalValue", "PixelPaddingValue"),
-    *("SourceImageSequence", "ReferencedSeriesSequence", "FrameOfReferenceUID", *_GROUPS),
+    *("SourceImageSequence", "ReferencedSeriesSequence", "FrameOfReferenceUID", "Manufacturer", *_GROUPS),
 )
 _DAMAGED = "The DICOM Segmentation is truncated or damaged. Copy it again from its source, or export it again."
 
@@ -65,6 +65,7 @@ class Segmentation:
         threshold: pixels above this belong to the segment: half of the maximum if they are fractions.
         grounds: the values of a label map that are background.
         start: where uncompressed bits begin in the file; None for all other pixels.
+        predicted: whether ``predict`` wrote it, and no other program has written it since.
     """
 
     size: tuple[int, int]
@@ -76,6 +77,7 @@ class Segmentation:
     threshold: float
     grounds: frozenset[int]
     start: int | None
+    predicted: bool = False
 
 
 def _macro(dataset: Dataset, frame: int, keyword: str) -> Sequence[Dataset]:
@@ -135,6 +137,8 @@ def _header(file: Signature, key: str) -> Segmentation:
             threshold=top[0] / 2 if kind == "FRACTIONAL" else 0,
             grounds=frozenset(grounds),
             start=start,
+            predicted=dataset.get("Manufacturer") == "medvid"
+            and all(each.get("SegmentAlgorithmType") == "AUTOMATIC" for each in dataset.get("SegmentSequence") or ()),
         )
 
 

@@ -6,6 +6,7 @@ import math
 import statistics
 
 from medvid_core.errors import counted
+from medvid_core.runs import StoredRun
 from medvid_core.tasks import task_of
 from medvid_standard.analysis.withheld import reasons_of
 from medvid_standard.render.text import UNDEFINED, esc, joined, metric_name, number, section, tag, with_deviation
@@ -33,7 +34,7 @@ def summary_section(run: RunData) -> str:
         return section("Result", tag("p", esc(_no_result(run))))
     figure = tag("div", number(run.result(name)), class_="figure") + tag("p", esc(_what(run)))
     head = tag("div", tag("div", figure) + _bars(run), class_="result")
-    sentences = [_verdict(run), _spread(run), _trust(run), _small(run)]
+    sentences = [_by_model(run), _verdict(run), _spread(run), _trust(run), _small(run)]
     words = tag("div", "".join(tag("p", sentence) for sentence in sentences if sentence), class_="verdict")
     return section("Result", head, words)
 
@@ -144,6 +145,12 @@ def _spread(run: RunData) -> str:
         f"Over cases, {esc(name)} is {with_deviation(statistics.fmean(values), deviation(values))} (mean ± "
         f"standard deviation), from {number(min(values))} to {number(max(values))}."
     )
+
+
+def _by_model(run: RunData) -> str:
+    """Warn if a model made the masks that were scored."""
+    scored = StoredRun.MODEL_LABELLED in (run.record.get("notes") or ())
+    return f"{tag('strong', 'Caution:')} {StoredRun.MODEL_LABELLED}." if scored else ""
 
 
 def _trust(run: RunData) -> str:

@@ -35,6 +35,8 @@ def overview(found: Findings) -> dict[str, str]:
     patients = len({case.group_id for case in cases})
     drawn = sum(case.mask_count for case in cases)
     masks = f"on {drawn:,} of the frames" + ("; the others are unlabelled" if drawn < sum(frames) else "")
+    if by_model := sum(len(case.model_labelled) for case in cases):
+        masks += f"; {by_model:,} masks are model-labelled, {drawn - by_model:,} drawn"
     return {
         "cases": f"{len(cases)} of {counted(patients, 'patient')}",
         "frames": f"{sum(frames):,}, {frames[0]} to {frames[-1]} a case",

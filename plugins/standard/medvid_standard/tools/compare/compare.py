@@ -156,7 +156,7 @@ def _notes(runs: Sequence[FinishedRun], metrics: Metrics) -> list[str]:
     part = runs[0].record.get("split")
     if part != "test":
         notes.append(f"There were no test cases: these are the {part} cases, and the results are too optimistic.")
-    for leak in (StoredRun.STRADDLING, StoredRun.LEARNT_BEFORE):
+    for leak in (StoredRun.STRADDLING, StoredRun.LEARNT_BEFORE, StoredRun.MODEL_LABELLED):
         if any(leak in (run.record.get("notes") or ()) for run in runs):
             notes.append(f"{leak[0].upper()}{leak[1:]}.")
     notes += [

@@ -61,6 +61,8 @@ class Divided:
         """Describe the folds in words."""
         sizes = " + ".join(str(len(names)) for names in self.folds.test)
         held_out = f"; {len(self.folds.held_out)} held out" if self.folds.held_out else ""
+        if self.folds.training_only:
+            held_out += f"; {len(self.folds.training_only)} without a drawn mask are only trained on"
         untested = lacking(self.folds, self.contents, "test").items()
         return [
             f"folds    {sizes} test cases: {path}{held_out}",
@@ -121,7 +123,7 @@ def _divided(
         contents = _contents(out, cases, outputs, progress)
         # cases that were unusable when the folds were made are not in them; cases that are unusable now may be
         gone = {case.case_id for case in index.cases} - contents.keys()
-        gone -= {name for names in (*folds.test, folds.held_out) for name in names}
+        gone -= {name for names in (*folds.test, folds.held_out, folds.training_only) for name in names}
         folds.check([case for case in index.cases if case.case_id not in gone], config.split, str(source))
     else:
         _check_known(_held_out(cases)[1], outputs)
@@ -130,7 +132,9 @@ def _divided(
         known = [contents[case.case_id] for case in folded]
         left_out = [case.case_id for case in index.cases if case.case_id not in contents]
         count = DEFAULT_FOLDS if wanted is None else wanted
-        folds = make_folds(folded, outputs, known, count, config.split, held_out, left_out)
+        none_drawn = not any(case.drawn().mask_count for case in cases if case.case_id in contents)
+        by_model = config.evaluate.model_labelled or none_drawn
+        folds = make_folds(folded, outputs, known, count, config.split, held_out, left_out, by_model)
         _write(path, folds)  # even if they are refused: then they can be edited
     check_classes(folds, contents, str(source), need_not_be_learnt(outputs))
     if source != path:
@@ -220,7 +224,7 @@ def _check_same(folds: Folds, path: Path, composed: Composed, wanted: int | None
 
 
 def _division(folds: Folds) -> object:
-    return [set(names) for names in (*folds.test, *folds.val, folds.held_out)]
+    return [set(names) for names in (*folds.test, *folds.val, folds.held_out, folds.training_only)]
 
 
 def check_trained(directory: Path, divided: Divided, fold: int | None) -> None:

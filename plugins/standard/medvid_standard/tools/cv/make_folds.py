@@ -7,6 +7,7 @@ labels first, each to the fold that makes the labels most even over the folds.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import compress
 from typing import Any
 
 import numpy as np
@@ -17,6 +18,8 @@ from medvid_core.config import SplitConfig
 from medvid_core.data import Case, Cohort, Content, Folds
 from medvid_core.errors import ConfigError, DataError, few
 from medvid_core.specs import OutputSpec
+
+_DRAW = "Draw or correct a frame in more videos, or score model-labelled masks too (evaluate.model_labelled=true)."
 
 
 def stratified_folds(
@@ -68,6 +71,7 @@ def make_folds(
     config: SplitConfig,
     held_out: Sequence[str] = (),
     left_out: Sequence[str] = (),
+    model_labelled: bool = False,
 ) -> Folds:
     """Divide cases into folds, and take the validation cases of each from the other folds.
 
@@ -83,17 +87,25 @@ def make_folds(
         config: seed, fraction of validation groups, grouping, attempts.
         held_out: ids of cases excluded from all folds.
         left_out: ids of cases that cannot be used.
+        model_labelled: whether such masks are scored. If not, every fold trains on the groups that have nothing else.
 
     Raises:
         ConfigError: fewer than two folds. DataError: fewer groups than folds.
     """
     if count < 2:
         raise ConfigError(f"--folds {count} cannot be used: it must be at least 2.")
+    staying = Cohort.training_only(cases, config) & (not model_labelled)
+    training_only = tuple(case.case_id for case in compress(cases, staying))
+    cases, contents = list(compress(cases, ~staying)), list(compress(contents, ~staying))
+    if not cases and training_only:
+        raise DataError(f"Only cases that are held out have drawn masks. {_DRAW}")
     cohort = Cohort.of(cases, outputs, contents, config)
     groups, weights = cohort.groups, cohort.weights
     if (found := len(np.unique(groups))) < count:
         what = "cases" if config.group == "none" else "patients"
         remedy = "Choose fewer with --folds." if found > 1 else "Add others."
+        if training_only:
+            what, remedy = f"{what} with drawn masks", f"{remedy} {_DRAW}"
         raise DataError(f"{found} {what} cannot be divided into {count} folds. {remedy}")
     seeds: list[int | None] = [config.seed + number for number in range(config.attempts)]
     tried = [stratified_folds(groups, cohort.labels, count, seed, weights) for seed in seeds or [None]]
@@ -108,6 +120,7 @@ def make_folds(
         left_out=tuple(left_out),
         made_with=made_with(count, config),
         imbalance=cohort.imbalance(fold),
+        training_only=training_only,
     )
 
 

@@ -376,8 +376,12 @@ def _notes(
         notes.append(f"{len(runs)} of {len(folds.test)} folds were trained: the cases of the others have no result.")
     if folds.held_out:
         notes.append(f"{len(folds.held_out)} case(s) are held out: they are in no fold.")
+    if folds.training_only:
+        notes.append(
+            f"{len(folds.training_only)} case(s) have no drawn mask: all folds train on them, none tests them."
+        )
     notes += _skipped(runs, divided.lost)
-    for leak in (StoredRun.STRADDLING, StoredRun.LEARNT_BEFORE):
+    for leak in (StoredRun.STRADDLING, StoredRun.LEARNT_BEFORE, StoredRun.MODEL_LABELLED):
         if any(leak in (run.record.get("notes") or ()) for run in runs):
             notes.append(f"{leak[0].upper()}{leak[1:]}.")
     notes += _of_all(runs)
@@ -417,7 +421,7 @@ def _skipped(runs: Sequence[FinishedRun], lost: Mapping[str, frozenset[str]]) ->
 def _of_all(runs: Sequence[FinishedRun]) -> list[str]:
     """Return what every run noted at its start, except what is already said here in other words."""
     first, *others = [[str(note) for note in run.record.get("notes") or ()] for run in runs]
-    told = ("left out ", "… and ", StoredRun.STRADDLING, StoredRun.LEARNT_BEFORE)
+    told = ("left out ", "… and ", StoredRun.STRADDLING, StoredRun.LEARNT_BEFORE, StoredRun.MODEL_LABELLED)
     return [
         f"All folds: {note.rstrip('.')}."
         for note in first
