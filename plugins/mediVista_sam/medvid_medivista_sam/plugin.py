@@ -277,7 +277,7 @@ _SAM_WEIGHTS = (
     _sam_encoder("vit_h", "huge", width=1280),
 )
 
-_SAM2_WEIGHTS = (
+SAM2_WEIGHTS = (
     Weights(
         name="sam2.1-hiera-tiny",
         source="hf",
@@ -388,7 +388,7 @@ def medvid_models() -> list[ModelSpec]:
                 upstream="https://github.com/facebookresearch/sam2",
                 code_license="Apache-2.0",
                 weights_license="none included; Meta's are Apache-2.0, MedSAM2's for research and education only",
-                weights=_SAM2_WEIGHTS,
+                weights=SAM2_WEIGHTS,
                 reproduced="the outputs of transformers' own video sessions, to the bit",
             ),
         ),

@@ -47,12 +47,12 @@ class SAM2Config:
 
     Attributes:
         weights: folder with ``config.json`` and ``model.safetensors`` of a checkpoint for transformers, e.g. those of
-            ``facebook/sam2.1-hiera-tiny``; they also determine the size of the network. ``random`` is a tiny untrained
-            network, for tests. Not needed with ``--weights``.
+            ``facebook/sam2.1-hiera-tiny``; they also determine the size of the network. Or the name of published
+            weights that have been downloaded. ``random`` is a tiny untrained network, for tests. Not needed with ``--weights``.
         variant: the size of SAM 2.1 that ``--weights`` are loaded into: ``tiny``, ``small``, ``base_plus`` or
             ``large``. Published weights set it. Without ``--weights`` the network is untrained.
-        image_size: with ``variant``, the side in pixels that frames are resized to; a multiple of 32. Published weights
-            set it: 1024 for Meta's, 512 for MedSAM2.
+        image_size: the side in pixels that frames are resized to; a multiple of 32. Meta's weights were trained at
+            1024; those of MedSAM2 set 512. With ``weights``, 1024 stands for the size that they were made for.
         prompt_from: the prompt made from the annotation if a batch has no prompts. ``mask`` is the whole mask, as in
             the semi-supervised protocol of video object segmentation; ``box`` its bounding box; ``point`` the pixel
             furthest from its edge. See `medvid_medivista_sam.sam2.SAM2Video`.
@@ -68,10 +68,10 @@ class SAM2Config:
             raise ConfigError(f"model.variant={self.variant!r} is unknown. Choose from: {', '.join(HIERAS)}.")
         if self.image_size < 32 or self.image_size % 32:
             raise ConfigError(f"model.image_size={self.image_size} must be a positive multiple of 32, such as 512.")
-        if self.weights and (self.variant or self.image_size != SAM2Config.image_size):
+        if self.weights and self.variant:
             raise ConfigError(
                 f"model.weights={self.weights} determines the network, so it cannot be combined with published "
-                "--weights, model.variant or model.image_size. Leave out one or the other."
+                "--weights or model.variant. Leave out one or the other."
             )
         if self.prompt_from not in PROMPTS:
             raise ConfigError(

@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
+from functools import partial
+from pathlib import Path
 from typing import Any
 
+import torch
 from torch import nn
 
+from medvid_core.errors import CheckpointError
+from medvid_core.specs import Weights
+from medvid_core.weights import downloads, read_state
 from medvid_medivista_sam import wrapping
+from medvid_medivista_sam.plugin import SAM2_WEIGHTS
 from medvid_medivista_sam.sam2_config import HIERAS, RANDOM, Hiera, SAM2Config
+from medvid_medivista_sam.sam2_importer import import_hf, import_meta
+from medvid_medivista_sam.sam2_savings import economise
 from medvid_medivista_sam.wrapping import FILES, Network
 
 _ADVICE = (
@@ -17,26 +26,60 @@ _ADVICE = (
 
 
 def network(config: SAM2Config) -> Network:
-    """The network of a variant, of a local folder, or a tiny one."""
+    """Return the network of a variant, of a local folder, of published weights, or a tiny one.
+
+    Raises:
+        ConfigError: no weights are named. CheckpointError: they are missing or damaged.
+    """
+    side = None if config.image_size == SAM2Config.image_size else config.image_size
+    named = [weights for weights in SAM2_WEIGHTS if weights.name == config.weights]
     if config.variant:
-        return _untrained(HIERAS[config.variant], config.image_size)
-    if config.weights == RANDOM:
-        return _random()
-    folder = wrapping.folder_with(FILES, config.weights, _ADVICE)
-    return wrapping.pretrained(_library().Sam2VideoModel, folder, "SAM 2 for video", _ADVICE)
+        net = _untrained(HIERAS[config.variant], config.image_size)
+    elif config.weights == RANDOM:
+        net = _random(side or 64)
+    elif named and not Path(config.weights).is_dir():
+        net = _published(named[0], side)
+    else:
+        folder = wrapping.folder_with(FILES, config.weights, _ADVICE)
+        change = partial(_resize, side=side) if side else None
+        net = wrapping.pretrained(_library().Sam2VideoModel, folder, "SAM 2 for video", _ADVICE, change)
+    return economise(net)
+
+
+def _published(named: Weights, side: int | None) -> Network:
+    """The network with published weights, from the folder of downloads, where they may lie in either layout."""
+    same = [each for each in SAM2_WEIGHTS if each.name.replace("hiera-", "") == named.name.replace("hiera-", "")]
+    present = [each for each in (named, *same) if (downloads() / each.file).is_file()]
+    if not present:
+        raise CheckpointError(
+            f"model.weights={named.name} has not been downloaded to {downloads()}. Use --weights {named.name} "
+            "instead, which downloads it."
+        )
+    side = side or named.settings.get("model.image_size", SAM2Config.image_size)
+    net = _untrained(HIERAS[named.settings["model.variant"]], side)
+    if torch.get_default_device().type != "meta":
+        load = import_hf if present[0].source == "hf" else import_meta
+        load(read_state(downloads() / present[0].file), nn.ModuleDict({"net": net}))
+    return net
+
+
+def _resize(config: Any, side: int) -> None:
+    """Set the side of the frames. The library derives none of its grids from ``image_size``; no weight depends on it."""
+    config.image_size = config.prompt_encoder_config.image_size = side
+    config.vision_config.backbone_config.image_size = [side, side]
+    config.vision_config.backbone_feature_sizes = [[side // stride, side // stride] for stride in (4, 8, 16)]
+    config.memory_attention_rope_feat_sizes = [side // 16, side // 16]
 
 
 def _untrained(hiera: Hiera, side: int) -> Network:
-    """SAM 2.1 for frames of this side. The library does not derive the sizes of its grids from ``image_size``."""
+    """SAM 2.1 for frames of this side."""
     library = _library()
     widths = [hiera.width * 2**stage for stage in range(4)]
     config = library.Sam2VideoConfig(
-        image_size=side,
         vision_config={
             "backbone_config": {
                 "model_type": "sam2_hiera_det_model",
                 "hidden_size": hiera.width,
-                "image_size": [side, side],
                 "blocks_per_stage": list(hiera.blocks),
                 "embed_dim_per_stage": widths,
                 "num_attention_heads_per_stage": [hiera.heads * 2**stage for stage in range(4)],
@@ -45,24 +88,21 @@ def _untrained(hiera: Hiera, side: int) -> Network:
                 "window_positional_embedding_background_size": [hiera.positions, hiera.positions],
             },
             "backbone_channel_list": widths[::-1],
-            "backbone_feature_sizes": [[side // stride, side // stride] for stride in (4, 8, 16)],
         },
-        prompt_encoder_config={"image_size": side},
-        memory_attention_rope_feat_sizes=[side // 16, side // 16],
     )
+    _resize(config, side)
     return library.Sam2VideoModel(config)
 
 
-def _random() -> Network:
+def _random(side: int) -> Network:
     """The smallest network that the library's code allows (64 channels of memory, more in the features)."""
     library = _library()
-    side, width = 64, 128
+    width = 128
     config = library.Sam2VideoConfig(
         vision_config={
             "backbone_config": {
                 "model_type": "sam2_hiera_det_model",
                 "hidden_size": 8,
-                "image_size": [side, side],
                 "blocks_per_stage": [1, 1, 2, 1],
                 "embed_dim_per_stage": [8, 16, 24, 32],
                 "num_attention_heads_per_stage": [1, 1, 1, 1],
@@ -71,12 +111,11 @@ def _random() -> Network:
                 "window_positional_embedding_background_size": [4, 4],
             },
             "backbone_channel_list": [32, 24, 16, 8],
-            "backbone_feature_sizes": [[side // stride, side // stride] for stride in (4, 8, 16)],
             "fpn_hidden_size": width,
         },
-        memory_attention_rope_feat_sizes=[side // 16, side // 16],
         **wrapping.tiny_tracker(side, width),
     )
+    _resize(config, side)
     net = library.Sam2VideoModel(config)
     # untrained, the score that decides whether an object is hidden is noise, and hidden objects have no gradient
     nn.init.constant_(net.mask_decoder.pred_obj_score_head.proj_out.bias, 10.0)

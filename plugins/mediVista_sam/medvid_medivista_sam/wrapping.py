@@ -61,17 +61,27 @@ def folder_with(files: Sequence[str], weights: str, advice: str) -> Path:
     return folder
 
 
-def pretrained(kind: Any, folder: Path, name: str, advice: str) -> Network:
+def pretrained(kind: Any, folder: Path, name: str, advice: str, change: Callable[[Any], None] | None = None) -> Network:
     """Load a network of the library's class ``kind`` from a folder; on the meta device only its shapes.
+
+    ``change`` edits the folder's configuration first.
 
     Raises:
         CheckpointError: the files are damaged, incomplete, or those of another model.
     """
     try:
+        config = kind.config_class.from_pretrained(folder, local_files_only=True)
+        if change is not None:
+            change(config)
         if torch.get_default_device().type == "meta":
-            return kind(kind.config_class.from_pretrained(folder, local_files_only=True))
+            return kind(config)
         net, report = kind.from_pretrained(
-            folder, local_files_only=True, use_safetensors=True, dtype=torch.float32, output_loading_info=True
+            folder,
+            config=config,
+            local_files_only=True,
+            use_safetensors=True,
+            dtype=torch.float32,
+            output_loading_info=True,
         )
     except Exception as error:  # damaged or unrelated files fail in many ways
         raise CheckpointError(f"{folder} cannot be read as {name}: {error}. {advice}") from error

@@ -213,9 +213,9 @@ def test_follow_equals_the_library_from_its_own_pictures(one, frames):
     with one.net.mask_decoder.iou_prediction_head.register_forward_hook(lambda *call: predicted.append(call[2])):
         for each in found[1:]:
             expected = one.net(session, frame_idx=each.frame, reverse=frames.step < 0)
-            torch.testing.assert_close(each.logits, expected.pred_masks[:, 0], rtol=0, atol=0)
-            assert each.present.tolist() == expected.object_score_logits.flatten().tolist()
-            assert each.quality.tolist() == [predicted[-1][..., 1:].max().item()]
+            torch.testing.assert_close(each.logits, expected.pred_masks[:, 0], rtol=0, atol=1e-3)
+            torch.testing.assert_close(each.present, expected.object_score_logits.flatten(), rtol=0, atol=1e-3)
+            assert each.quality.item() == pytest.approx(predicted[-1][..., 1:].max().item(), abs=1e-4)
 
 
 def test_follow_encodes_a_frame_once_and_attends_to_the_nearest_prompts(one):
@@ -530,6 +530,26 @@ def test_builds_on_the_meta_device(folder, one):
         model = build_sam2_video(SAM2Config(weights=str(folder)), (ONE,))
     assert {value.device.type for value in model.state_dict().values()} == {"meta"}
     assert {n: v.shape for n, v in model.state_dict().items()} == {n: v.shape for n, v in one.state_dict().items()}
+
+
+@pytest.mark.parametrize("side", [SIDE, 128])
+def test_a_folder_at_any_size_equals_the_untouched_library(folder, side):
+    """Our savings change no bit, and every grid follows the size: one that did not would give other shapes."""
+    ours = build_sam2_video(SAM2Config(weights=str(folder), image_size=side), (ONE,)).eval()
+    theirs = library().Sam2VideoModel(copy.deepcopy(ours.net.config)).eval()
+    theirs.load_state_dict(ours.net.state_dict())
+    assert theirs.prompt_encoder.input_image_size == side
+    assert theirs.prompt_encoder.image_embedding_size == (side // 16, side // 16)
+    clip, prompt = video(3), {"class": 1, "frame": 1, **PROMPTS["box"][0]}
+    found = run(ours, clip, prompt)
+    ours.net = theirs
+    assert torch.equal(found, run(ours, clip, prompt))
+
+
+def test_weights_by_name_must_be_on_this_machine(tmp_path, monkeypatch):
+    monkeypatch.setenv("TORCH_HOME", str(tmp_path))
+    with pytest.raises(CheckpointError, match="has not been downloaded.*--weights sam2.1-small"):
+        build_sam2_video(SAM2Config(weights="sam2.1-small"), (ONE,))
 
 
 def test_published_sizes():

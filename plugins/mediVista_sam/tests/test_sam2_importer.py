@@ -101,7 +101,6 @@ def test_variants_are_as_large_as_metas(variant, numbers):
         ({"variant": "huge"}, "Choose from: tiny, small"),
         ({"variant": "tiny", "image_size": 500}, "multiple of 32"),
         ({"weights": "folder", "variant": "tiny"}, "cannot be combined"),
-        ({"weights": "folder", "image_size": 512}, "cannot be combined"),
     ],
 )
 def test_settings_are_checked(settings, message):
