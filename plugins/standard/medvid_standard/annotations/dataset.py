@@ -39,8 +39,8 @@ READER = f"{__name__}:read_drawn"
 
 _MOST_OPENED = 1000
 """Files that `can_read` looks into, since it is asked about every folder: those of the upper folders."""
-_NOT_DRAWN = "nothing was drawn on it"
-_NO_OUTLINE = "it has boxes or clicks, but no outlines"
+_NOT_DRAWN = "no frame was drawn on"
+_NO_OUTLINE = "only boxes or clicks were drawn"
 _BOXES = "frames with a box or clicks in place of an outline are unlabelled: medvid-run annotate makes masks of them"
 
 
