@@ -61,7 +61,7 @@ def for_layout(root: Path) -> str:
     if root.is_dir():
         return (
             "List your videos in a manifest.csv, with the columns file and mask or label, or sort them into a folder "
-            "for each class. For annotation files elsewhere, add dataset=annotations dataset.annotations=PATH."
+            "for each class."
         )
     if root.suffix.lower() in (".zip", ".7z", ".rar", ".tgz") or root.name.lower().endswith(".tar.gz"):
         return "Unpack the archive, and give its folder."
