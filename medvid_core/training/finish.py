@@ -147,6 +147,8 @@ def _untrained(session: Session) -> nn.Module:
         if getattr(part, "weights_hash", ""):
             untrained.set_submodule(name, part)
     choose_backends(untrained, device)
+    if getattr(untrained, "pretrained", False):
+        session.note("the baseline 'untrained' is the pretrained network, before its training on these data")
     return untrained
 
 

@@ -26,7 +26,7 @@ from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
 from medvid_medivista_sam import wrapping
 from medvid_medivista_sam.network.prompting import Prompt, check_prompt, check_prompts, objects
-from medvid_medivista_sam.sam2_config import SAM2Config
+from medvid_medivista_sam.sam2_config import RANDOM, SAM2Config
 from medvid_medivista_sam.sam2_network import network
 from medvid_medivista_sam.sam2_tracking import NEAREST, Followed, Tracker
 from medvid_medivista_sam.wrapping import ABSENT, Images, Network
@@ -70,6 +70,7 @@ class SAM2Video(nn.Module):
         self.output_name = output.name
         self.classes = len(output.classes)
         self.prompt_from = config.prompt_from
+        self.pretrained = config.weights not in ("", RANDOM)
         self.net: Network = network(config)
         self.net.eval()
 

@@ -15,7 +15,7 @@ from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 from medvid_core.config import compose_data, datasets_for
-from medvid_core.data import Case, Index, video_fingerprint
+from medvid_core.data import Case, Index, Remark, video_fingerprint
 from medvid_core.data.readers.frames import SUFFIXES
 from medvid_core.errors import ConfigError, DataError, counted, few
 from medvid_core.io import read_json, read_rows
@@ -31,6 +31,10 @@ from medvid_standard.datasets.model_masks import are_predicted
 from medvid_standard.datasets.unlabelled import listed
 
 LAYOUT = "what medvid-run predict wrote: a folder for each video, with masks/ and made.json"
+_ONLY_IMAGES = Remark(
+    "only the files in masks/ are read: to learn from corrections made in an annotation tool, put its export beside "
+    "the videos, and train on their folder"
+)
 _UNRECORDED = "an earlier release predicted the masks, so corrections cannot be told: all count as model-labelled"
 
 
@@ -98,7 +102,9 @@ def index(root: Path | None, config: PredictedConfig) -> Index:
     if not any(case.split == "train" for case in cases):  # as when only a test set was predicted
         cases = [replace(case, split=None) for case in cases]
     cases, outputs = settle(cases, masks, config)
-    return make_index(cases, tuple(outputs), skipped, root, LAYOUT)
+    found = make_index(cases, tuple(outputs), skipped, root, LAYOUT)
+    for_tools = any(list_files(each.folder, (".xml", ".nrrd")) for each in predictions)
+    return replace(found, notes=(*found.notes, _ONLY_IMAGES)) if for_tools else found
 
 
 def _prediction(folder: Path) -> _Prediction:
