@@ -80,6 +80,7 @@ PACKAGES = {
             "writer": "dicom, dicom-labelmap",
         },
     ),
+    "medvid-annotate": Package("annotate", {"command": "annotate"}, needs=(SCAN, STANDARD, "medvid-medivista-sam")),
     "medvid-deploy": Package("deploy", {"command": "export, push, pull, serve"}),
 }
 

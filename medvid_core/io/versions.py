@@ -14,7 +14,9 @@ from medvid_core.errors import MedvidError
 Migration = Callable[[dict[str, Any], dict[str, Any]], None]
 """Changes a header and its tensors, in place, into those of the next version. Most readers have no tensors to give."""
 
-MIGRATIONS: Mapping[str, dict[int, Migration]] = {"checkpoint": {}, "run": {}, "shards": {}, "published": {}}
+MIGRATIONS: Mapping[str, dict[int, Migration]] = {
+    name: {} for name in ("checkpoint", "run", "shards", "published", "annotated")
+}
 """Format → version → how it becomes the next. A version that only added optional entries needs none."""
 
 

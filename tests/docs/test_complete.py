@@ -61,6 +61,7 @@ OURS = (
     "medvid-medivista-sam",
     "medvid-two-stream",
     "medvid-encoders",
+    "medvid-annotate",
     "medvid-clinic",
     "medvid-deploy",
 )

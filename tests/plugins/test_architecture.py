@@ -14,7 +14,7 @@ CORE = ROOT / "medvid_core"
 SHIPPED = {
     path.parent.name: path.parent for path in sorted((ROOT / "plugins").glob("*/*/plugin.py"))
 }  # import name → package folder
-SHARED = ("medvid_scan", "medvid_standard", "medvid_encoders", "medvid_clinic", "medvid_deploy")
+SHARED = ("medvid_scan", "medvid_standard", "medvid_encoders", "medvid_annotate", "medvid_clinic", "medvid_deploy")
 PLUGINS = {name: folder for name, folder in SHIPPED.items() if name not in SHARED}
 
 PUBLIC = (

@@ -188,6 +188,15 @@ def medvid_datasets() -> list[DatasetSpec]:
             ),
         ),
         DatasetSpec(
+            name="annotated",
+            tasks=TASKS,
+            can_read="medvid_standard.annotated:can_read",
+            index="medvid_standard.annotated:index",
+            unlabelled="medvid_standard.annotated:unlabelled",
+            config="medvid_standard.annotated:AnnotatedConfig",
+            card=Card(summary="Drawn and model-labelled masks from medvid-run annotate.", code_license=LICENSE),
+        ),
+        DatasetSpec(
             name="shards",
             tasks=TASKS,
             can_read="medvid_standard.shards.dataset:can_read",

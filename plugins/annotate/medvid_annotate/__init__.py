@@ -1,0 +1,8 @@
+"""From a few drawn frames to masks for whole videos.
+
+``project`` is what the command and the page use. ``drawings`` describes what a person drew, ``sources`` reads it from
+the user's files, and ``store`` keeps drawings and masks in the output folder. ``plan`` decides what is followed from
+where, ``tracking`` does it with SAM 2, ``fusion`` joins both directions, and ``review`` ranks the doubtful frames.
+"""
+
+import medvid_core  # noqa: F401  (it sets the environment that PyTorch reads)

@@ -1,0 +1,50 @@
+"""Choose the output folder for some videos, and check that it is theirs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from medvid_core.config import check_words
+from medvid_core.errors import ConfigError, DataError, quoted
+from medvid_core.remedies import for_path
+from medvid_standard.annotated import AnnotatedFolder
+
+
+def open_folder(source: Path, out: Path | None, settings: Sequence[str], prompts: Path | None) -> AnnotatedFolder:
+    """Return the output folder, with what it remembers unless something else is given; nothing is written.
+
+    Raises:
+        DataError: the videos are not there. ConfigError: the folder lies among them, or holds something else.
+    """
+    check_words(settings)
+    folder = AnnotatedFolder.open(source) if out is None else None
+    if folder is None:
+        if not source.exists():
+            raise DataError(f"{for_path(source, 'Check the path.')} There is no file or folder {source} to annotate.")
+        source = source.resolve()
+        name = source.name if source.is_dir() else source.stem
+        folder = _folder_for(source, (out or source.with_name(f"{name}-annotated")).resolve())
+    elif not folder.source.exists():
+        raise DataError(
+            f"The videos of {source} were at {folder.source}, which does not exist. Say where they are now: "
+            f"medvid-run annotate VIDEOS --out {quoted(source)}"
+        )
+    folder.settings = list(settings) or folder.settings
+    folder.prompts = prompts.resolve() if prompts else folder.prompts
+    return folder
+
+
+def _folder_for(source: Path, out: Path) -> AnnotatedFolder:
+    if out.is_relative_to(source):
+        raise ConfigError(f"Give an --out outside {source}: masks inside it would be taken for videos.")
+    if (folder := AnnotatedFolder.open(out)) is None:
+        if out.exists() and (not out.is_dir() or any(not path.name.startswith(".") for path in out.iterdir())):
+            raise ConfigError(f"{out} exists, and annotate did not write it. Give a new or empty folder as --out.")
+        return AnnotatedFolder(out, source)
+    before = folder.source
+    is_same = source in (before, before.parent) or (source.is_file() and source.parent in (before, before.parent))
+    if before.exists() and not is_same:
+        raise ConfigError(f"{out} holds the masks of {before}. Give another --out for {source}.")
+    folder.source = source
+    return folder

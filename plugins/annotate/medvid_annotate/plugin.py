@@ -1,0 +1,15 @@
+"""What this distribution offers. Imports no torch."""
+
+from __future__ import annotations
+
+from medvid_core.hookspecs import hookimpl
+from medvid_core.specs import Card, CommandSpec
+
+MEDVID_PLUGIN_API = (2, 1)
+
+
+@hookimpl
+def medvid_commands() -> list[CommandSpec]:
+    """The command ``annotate``."""
+    card = Card(summary="spread a few drawn frames over whole videos, as a data set", code_license="Apache-2.0")
+    return [CommandSpec(name="annotate", module="medvid_annotate.command", card=card)]

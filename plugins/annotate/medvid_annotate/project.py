@@ -1,0 +1,387 @@
+"""A folder of videos that is being annotated: all that the command and the page do with it."""
+
+from __future__ import annotations
+
+import threading
+import zipfile
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import asdict, dataclass, fields, replace
+from pathlib import Path
+from typing import Any, Literal
+
+from medvid_annotate.drawings import Drawing, Size
+from medvid_annotate.fusion import Fusion
+from medvid_annotate.model import Tracker
+from medvid_annotate.opening import open_folder
+from medvid_annotate.plan import Keyframe, Plan, digest_of
+from medvid_annotate.review import Doubt, worst_frames
+from medvid_annotate.sources import Keyframes, read_sources
+from medvid_annotate.store import Store, checksum
+from medvid_annotate.tracking import Found, Frames, follow, pass_length, read_step, write_pass
+from medvid_core.arrays import Array
+from medvid_core.data import UNLABELLED, Case, hash_of, image_size, read_images
+from medvid_core.errors import DataError, StoppedError, did_you_mean
+from medvid_core.io import NoLocksError, locked, write_paths, write_rows, write_text
+
+Origin = Literal["drawn", "model-labelled", "unlabelled"]
+
+
+@dataclass(frozen=True)
+class Video:
+    """One video of a project.
+
+    Attributes:
+        name: that of its folder of masks; it holds no identifier that ``case.case_id`` does not.
+        case: its frames, rate and patient.
+        size: height and width.
+    """
+
+    name: str
+    case: Case
+    size: Size
+
+    @property
+    def frames(self) -> int:
+        """The number of its frames."""
+        return self.case.frames
+
+
+class Project:
+    """Videos, what people drew on them, and the masks made of that. Every change is saved at once.
+
+    One thread may spread while others read and draw. Methods raise `DataError` for a video or frame that does not
+    exist, and for files that are damaged.
+
+    Args:
+        folder: the videos, a data set or an annotation file; or the output folder of an earlier project. It is not
+            changed.
+        out: the output folder; default: ``FOLDER-annotated`` beside it.
+        settings: words ``dataset.KEY=VALUE`` that say how it is read. Like the next three, they are remembered.
+        prompts: a file of prompts.
+        weights: those of SAM 2, by name or file.
+        image_size: the side in pixels at which SAM 2 sees the frames.
+        agreed: whether the user has agreed to downloading the weights.
+        model: what to use instead of SAM 2; it needs the method ``follow``.
+
+    Attributes:
+        out: the output folder.
+        videos: by name.
+        skipped: id of each video that cannot be used → the reason.
+        notes: what else the user should know.
+        tracker: SAM 2; it is loaded when it is first needed, or by ``tracker.load()``.
+    """
+
+    def __init__(
+        self,
+        folder: Path | str,
+        out: Path | str | None = None,
+        *,
+        settings: Sequence[str] = (),
+        prompts: Path | None = None,
+        weights: str = "",
+        image_size: int = 0,
+        agreed: bool = False,
+        model: Any = None,
+    ) -> None:
+        self.folder = open_folder(Path(folder), None if out is None else Path(out), settings, prompts)
+        self.tracker = Tracker.chosen(self.folder, weights, image_size, agreed, model)
+        self.out, self._lock = self.folder.path, threading.RLock()
+        self.videos: dict[str, Video] = {}
+        self.skipped: dict[str, str] = {}
+        self.notes: list[str] = []
+        self._sources: dict[str, Keyframes] = {}
+        self._open()
+
+    def _open(self) -> None:
+        index, skipped = self.folder.list_source(), dict[str, str]()
+        sources = read_sources(self.folder, index, skipped)
+        for name, case in self.folder.place(index.cases).items():
+            try:
+                self.videos[name] = Video(name, case, image_size(case.streams["video"]))
+                self._sources[name] = sources[case.case_id]
+            except DataError as error:
+                skipped[case.case_id] = str(error)
+        self.skipped = {**index.skipped, **skipped}
+        self.out.mkdir(parents=True, exist_ok=True)
+        self.folder.save()
+        self.notes = [write_paths(self.out, index.paths)] if index.paths else []
+
+    @property
+    def classes(self) -> tuple[str, ...]:
+        """The names of the classes, without the background: the first has the label 1."""
+        return tuple(self.folder.classes)
+
+    def add_class(self, name: str) -> int:
+        """Add a class unless it exists, and return its label."""
+        name = name.strip()
+        if not name or not name.isprintable() or name.lower() == "background":
+            raise DataError(f"{name!r} cannot name a class. Name what you will draw, such as nodule.")
+        with self._lock:
+            if name not in self.classes:
+                if len(self.classes) + 1 >= UNLABELLED:
+                    raise DataError(f"Masks hold {UNLABELLED - 1} classes at most.")
+                self.folder.classes.append(name)
+                self.folder.save()
+            return self.classes.index(name) + 1
+
+    def _store(self, video: str, frame: int = 0) -> Store:
+        if video not in self.videos:
+            raise DataError(f"There is no video {video!r}.{did_you_mean(video, self.videos)}")
+        if not 0 <= frame < (frames := self.videos[video].frames):
+            raise DataError(f"{video} has no frame {frame}: its frames are 0 to {frames - 1}.")
+        return Store(self.folder, video, self.videos[video].size)
+
+    def image(self, video: str, frame: int) -> Array:
+        """Return a frame, uint8 [H,W,3]."""
+        self._store(video, frame)
+        image: Array = read_images(self.videos[video].case.streams["video"], [frame])[0]
+        return image
+
+    def mask(self, video: str, frame: int) -> tuple[Array | None, Origin]:
+        """Return the class of each pixel, uint8 [H,W], and who made it; None if the frame has no mask."""
+        store, drawing = self._store(video, frame), self.drawing(video, frame)
+        found = store.read_mask(frame)
+        if found and checksum(found[0]) != found[1] and store.edited(frame, _checksums(store)) is not None:
+            return found[0], "drawn"
+        if drawing is not None and drawing.is_complete:
+            return drawing.mask, "drawn"
+        return (found[0], "model-labelled") if found else (None, "unlabelled")
+
+    def origins(self, video: str) -> list[Origin]:
+        """Return who made the mask of each frame."""
+        masked = set(self._store(video).masked())
+        drawn = {frame for frame, keyframe in self.plan(video).keyframes.items() if keyframe.is_complete}
+        frames = range(self.videos[video].frames)
+        return ["drawn" if each in drawn else "model-labelled" if each in masked else "unlabelled" for each in frames]
+
+    def keyframes(self, video: str) -> list[int]:
+        """Return the frames on which a person drew anything."""
+        return sorted({*self._store(video).drawn(), *self._sources[video]} & {*range(self.videos[video].frames)})
+
+    def _from_source(self, video: str, frame: int) -> Drawing | None:
+        return load() if (load := self._sources[video].get(frame)) else None
+
+    def drawing(self, video: str, frame: int) -> Drawing | None:
+        """Return what a person drew on a frame; what was drawn here goes before the user's own files."""
+        own = self._store(video, frame).read_drawing(frame)
+        source = None if own and own[0].mask is not None else self._from_source(video, frame)
+        return source if own is None else own[0].over(source) if source else own[0]
+
+    def draw(self, video: str, frame: int, drawing: Drawing | None) -> None:
+        """Set what a person drew on a frame. None removes it, which leaves what the user's own files have there."""
+        store = self._store(video, frame)
+        if drawing is not None:
+            drawing.check(store.size, len(self.classes), f"{video}, frame {frame}")
+        with self._lock:
+            store.write_drawing(frame, drawing, digest_of(self._from_source(video, frame)))
+            drawing, record = self.drawing(video, frame), store.record()
+            drawn, by_model = (set(record.get(kind, ())) for kind in ("drawn", "model_labelled"))
+            checksums = {key: value for key, value in _checksums(store).items() if key != str(frame)}
+            if drawing is not None and drawing.is_complete and drawing.mask is not None:
+                checksums[str(frame)] = store.write_mask(frame, drawing.mask)
+                drawn, by_model = drawn | {frame}, by_model - {frame}
+            elif frame not in by_model:
+                self.folder.mask_file(video, frame).unlink(missing_ok=True)
+                drawn -= {frame}
+            store.update_record(
+                key="",
+                recording=record.get("recording", self.videos[video].case.recording),
+                drawn=sorted(drawn),
+                model_labelled=sorted(by_model),
+                checksums=checksums,
+            )
+
+    def preview(self, video: str, frame: int, drawing: Drawing) -> Array:
+        """Return the class of each pixel [H,W] by this drawing alone; nothing is saved."""
+        size = self._store(video, frame).size
+        drawing.check(size, len(self.classes), f"{video}, frame {frame}")
+        keyframe, frames = Keyframe.of(0, drawing), range(frame, frame + 1)
+        images = Frames(self.videos[video].case, size, frames)
+        found = list(follow(self.tracker.load(), images, frames, drawing)) if keyframe.hinted else []
+        return Fusion(Plan([keyframe], 1), size, lambda *_: found[0]).mask(0, drawing)[0]
+
+    def adopt_edits(self, video: str) -> list[int]:
+        """Take the masks that someone has edited in the output folder for drawings, and return their frames."""
+        store, adopted = self._store(video), []
+        with self._lock:
+            checksums = _checksums(store)
+            for frame in store.masked():
+                if frame < self.videos[video].frames and (mask := store.edited(frame, checksums)) is not None:
+                    self.draw(video, frame, Drawing(mask=mask))
+                    adopted.append(frame)
+        return adopted
+
+    def conflicts(self, video: str) -> list[int]:
+        """Return the frames that were drawn here, and have changed in the user's own files since."""
+        store = self._store(video)
+        own = ((frame, store.read_drawing(frame)) for frame in store.drawn())
+        return [frame for frame, kept in own if kept and digest_of(self._from_source(video, frame)) not in ("", kept[1])]
+
+    def plan(self, video: str) -> Plan:
+        """Return what is to be followed in a video."""
+        drawings = ((frame, self.drawing(video, frame)) for frame in self.keyframes(video))
+        return Plan([Keyframe.of(frame, each) for frame, each in drawings if each], self.videos[video].frames)
+
+    def _key(self, video: str, *parts: object) -> str:
+        """Return a hash of what a result depends on."""
+        return hash_of([self.videos[video].case.recording, self.tracker.identity, *parts])[:32]
+
+    def _plan_key(self, video: str, plan: Plan) -> str:
+        return self._key(video, {frame: keyframe.digest for frame, keyframe in plan.keyframes.items()})
+
+    def _pass_file(self, video: str, plan: Plan, frame: int, direction: int) -> Path:
+        return self._store(video).work / f"{self._key(video, frame, direction, plan.keyframes[frame].digest)}.zip"
+
+    def is_current(self, video: str, plan: Plan | None = None) -> bool:
+        """Whether the masks of a video are those of its present drawings."""
+        store, plan = self._store(video), plan or self.plan(video)
+        record, masked = store.record(), store.masked()
+        if not plan.keyframes:
+            return not masked
+        is_whole = {*record.get("drawn", ()), *record.get("model_labelled", ())} <= set(masked)
+        return is_whole and not record.get("unfinished") and record.get("key") == self._plan_key(video, plan)
+
+    def pending(self, video: str, plan: Plan) -> list[range]:
+        """Return the frames of each pass that SAM 2 has yet to make."""
+        lengths = {start: pass_length(self._pass_file(video, plan, *start)) for start in plan.passes}
+        return [frames for start, frames in plan.passes.items() if lengths[start] < len(frames)]
+
+    def spread(
+        self,
+        video: str,
+        progress: Callable[[int, int], object] = lambda done, total: None,
+        cancelled: Callable[[], bool] = lambda: False,
+    ) -> bool:
+        """Give every frame of a video a mask, computing only what its drawings have changed.
+
+        Args:
+            video: its name.
+            progress: is told the number of frames that SAM 2 has seen, and has to see in all.
+            cancelled: is asked after every frame. Finished passes are kept, and the masks stay as they were.
+
+        Returns:
+            Whether it was finished.
+
+        Raises:
+            DataError: another process is spreading this video. MedvidError: SAM 2 cannot be loaded.
+        """
+        with self._reserved(video), suppress(StoppedError):
+            while True:  # until nobody has drawn meanwhile
+                with self._lock:
+                    self.adopt_edits(video)
+                    plan = self.plan(video)
+                    if self.is_current(video, plan):
+                        self.write_review()
+                        return True
+                    if not (pending := self.pending(video, plan)):
+                        self._write_masks(video, plan)
+                        continue
+                self._follow(video, plan, pending, progress, cancelled)
+        return False
+
+    @contextmanager
+    def _reserved(self, video: str) -> Iterator[None]:
+        (work := self._store(video).work).mkdir(parents=True, exist_ok=True)
+        with ExitStack() as held:
+            with suppress(NoLocksError):
+                if not held.enter_context(locked(work / ".lock")):
+                    raise DataError(f"{video} is being spread by another process. Wait for it, or stop it.")
+            yield
+
+    def _follow(
+        self,
+        video: str,
+        plan: Plan,
+        passes: Sequence[range],
+        progress: Callable[[int, int], object],
+        cancelled: Callable[[], bool],
+    ) -> None:
+        done, total, model = 0, sum(map(len, passes)), self.tracker.load()
+
+        def watched(found: Iterator[Found]) -> Iterator[Found]:
+            nonlocal done
+            for each in found:
+                progress(done := done + 1, total)
+                if cancelled():
+                    raise StoppedError
+                yield each
+
+        progress(0, total)
+        for frames in passes:
+            drawing = self.drawing(video, frames.start)
+            if drawing is None or digest_of(drawing) != plan.keyframes[frames.start].digest:
+                return
+            images = Frames(self.videos[video].case, self.videos[video].size, frames)
+            found = watched(follow(model, images, frames, drawing))
+            write_pass(self._pass_file(video, plan, frames.start, frames.step), found)
+
+    def _write_masks(self, video: str, plan: Plan) -> None:
+        """Replace the masks of a video; it gives up at a file that has just been edited."""
+        store, case = self._store(video), self.videos[video].case
+        files = {start: self._pass_file(video, plan, *start) for start in plan.passes}
+        archives: dict[tuple[int, int], zipfile.ZipFile] = {}
+
+        def found(frame: int, direction: int, step: int) -> Found:
+            if (frame, direction) not in archives:
+                archives[frame, direction] = zipfile.ZipFile(files[frame, direction])
+            return read_step(archives[frame, direction], step)
+
+        drawn = [frame for frame, keyframe in plan.keyframes.items() if keyframe.is_complete]
+        frames = range(case.frames) if plan.tracks else drawn  # without any object, nothing is known of the others
+        fusion, before, checksums, doubts = Fusion(plan, store.size, found), _checksums(store), {}, {}
+        store.update_record(unfinished=True)
+        try:
+            for frame in frames:
+                drawing = self.drawing(video, frame) if frame in plan.keyframes else None
+                mask, doubt, reason = fusion.mask(frame, drawing)
+                if store.edited(frame, before) is not None:
+                    return
+                checksums[str(frame)] = store.write_mask(frame, mask)
+                if drawing is None or not drawing.is_complete:
+                    doubts[frame] = round(doubt, 4), reason
+                for start in [start for start in archives if frame + 1 not in plan.passes[start]]:
+                    archives.pop(start).close()
+        finally:
+            for archive in archives.values():
+                archive.close()
+        for frame in set(store.masked()).difference(frames):
+            self.folder.mask_file(video, frame).unlink()
+        for path in set(store.work.glob("*.zip")).difference(files.values()):
+            path.unlink()
+        store.update_record(
+            unfinished=False,
+            key=self._plan_key(video, plan),
+            recording=case.recording,
+            model=self.tracker.identity,
+            drawn=drawn,
+            model_labelled=list(doubts),
+            checksums=checksums,
+            doubts={frame: f"{doubt} {reason}" for frame, (doubt, reason) in doubts.items()},
+        )
+
+    def doubts(self, video: str) -> dict[int, tuple[float, str]]:
+        """Return the doubt of each model-labelled frame, from 0 to 1, and its main reason."""
+        record = self._store(video).record()
+        texts = {frame: record.get("doubts", {}).get(str(frame), "0") for frame in record.get("model_labelled", ())}
+        return {frame: (float(text.partition(" ")[0]), text.partition(" ")[2]) for frame, text in texts.items()}
+
+    def review(self, video: str | None = None) -> list[Doubt]:
+        """Return the frames to review, of one video or of all, worst first."""
+        names = list(self.videos) if video is None else [video]
+        doubts = {name: self.doubts(name) for name in names}
+        found = [each for name in names for each in worst_frames(name, self.videos[name].frames, doubts[name])]
+        return sorted(found, key=lambda each: -each.doubt)
+
+    def write_review(self) -> Path:
+        """Write `review` as a table, and return its path."""
+        path = self.out / "review.csv"
+        if rows := [asdict(replace(each, doubt=round(each.doubt, 3))) for each in self.review()]:
+            write_rows(path, rows)
+        else:
+            write_text(path, ",".join(column.name for column in fields(Doubt)) + "\n")
+        return path
+
+
+def _checksums(store: Store) -> dict[str, str]:
+    return dict(store.record().get("checksums", {}))

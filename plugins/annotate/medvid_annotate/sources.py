@@ -1,0 +1,154 @@
+"""What people drew in the user's own files: annotation files, the masks of a known layout, and a file of prompts."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from medvid_annotate.drawings import Drawing, Mark, Size
+from medvid_core.data import UNLABELLED, Case, Index, Point, image_size, read_masks
+from medvid_core.errors import DataError
+from medvid_core.io import foreground
+from medvid_core.tasks import masks_of
+from medvid_standard.annotated import AnnotatedFolder
+from medvid_standard.annotations import AnnotatedVideo, Box, Clicks, Shape
+
+Keyframes = dict[int, Callable[[], Drawing | None]]
+"""Frame → what was drawn on it, which is read only when it is needed; None if that turns out to be nothing."""
+
+
+def read_sources(folder: AnnotatedFolder, index: Index, skipped: dict[str, str]) -> dict[str, Keyframes]:
+    """Return the keyframes of each case, and add their classes to the folder's.
+
+    Raises:
+        DataError: a file is damaged or does not fit its video.
+    """
+    found: dict[str, Keyframes] = {case.case_id: {} for case in index.cases}
+    for video in folder.read_annotations(skipped) or ():
+        labels = _labels(folder, video.drawing.classes)
+        found[video.case.case_id] = _annotated(video, labels)
+    if (output := masks_of(index.outputs)) is not None:
+        names = foreground(output.classes)
+        labels, table = _labels(folder, list(names.values())), np.arange(256, dtype=np.uint8)
+        table[list(names)] = [labels[name] for name in names.values()]
+        for case in (case.drawn() for case in index.cases if "mask" in case.streams):
+            frames = range(case.frames) if case.labelled is None else case.labelled
+            found[case.case_id] = {frame: partial(_stored, case, frame, table) for frame in frames}
+    for name, prompts in folder.read_prompts(index.cases).items():
+        for frame in {prompt.frame for prompt in prompts}:
+            here = [prompt for prompt in prompts if prompt.frame == frame]
+            found[name][frame] = partial(_prompted, here, len(folder.classes), found[name].get(frame))
+    return found
+
+
+def _labels(folder: AnnotatedFolder, names: Sequence[str]) -> dict[str, int]:
+    """Return the value of each class in the folder's masks. Values never change, so new classes come last."""
+    folder.classes += [name for name in names if name not in folder.classes]
+    if len(folder.classes) >= UNLABELLED:
+        raise DataError(f"Masks hold {UNLABELLED - 1} classes at most. Choose some with dataset.classes=[…].")
+    return {name: folder.classes.index(name) + 1 for name in names}
+
+
+def _stored(case: Case, frame: int, table: np.ndarray[Any, Any]) -> Drawing | None:
+    mask = table[read_masks(case.streams["mask"], [frame], image_size(case.streams["video"]))[0]]
+    return None if (mask == UNLABELLED).all() else Drawing(mask=mask)
+
+
+def _prompted(prompts: Sequence[Any], classes: int, other: Callable[[], Drawing | None] | None) -> Drawing:
+    """Return the prompts of one frame, for the classes that are not drawn there otherwise.
+
+    The frame counts as drawn if they have a mask for every class.
+    """
+    marks = tuple(
+        Mark(each.label, box=each.box, points=each.points, positive=each.positive)
+        if each.mask is None
+        else Mark(each.label, mask=each.mask)
+        for each in prompts
+    )
+    masks = [(mark.label, mark.mask) for mark in marks if mark.mask is not None]
+    whole = None
+    if len(masks) == classes:
+        whole = np.zeros(masks[0][1].shape, np.uint8)
+        for label, mask in masks:
+            whole[mask] = label
+    drawn = other() if other else None
+    return drawn.over(Drawing(marks)) if drawn else Drawing(marks, whole)
+
+
+def _annotated(video: AnnotatedVideo, labels: Mapping[str, int]) -> Keyframes:
+    """Return the frames on which a person drew, or ended a track; not those that the tool or a model filled in."""
+    frames = video.drawing.frames
+    tracks = sorted({(shape.label, shape.track) for shapes in frames.values() for shape in shapes if shape.track})
+    objects = {track: number for number, track in enumerate(tracks, 1)}
+    ended: dict[int, list[Mark]] = {}
+    for frame, shapes in frames.items():
+        later = {(shape.label, shape.track) for shape in frames.get(frame + 1, ())}
+        for shape in shapes:
+            track = shape.label, shape.track
+            # only a tool that fills in every frame tells by a gap that the object has gone
+            if shape.origin == "interpolated" and track in objects and track not in later and shape.label in labels:
+                ended.setdefault(frame + 1, []).append(Mark(labels[shape.label], objects[track], stays_away=True))
+    shown = getattr(video.drawing, "shown", None)
+    ended = {f: marks for f, marks in ended.items() if f < video.case.frames and (shown is None or f in shown)}
+
+    def load(frame: int) -> Drawing | None:
+        shapes = frames.get(frame, ())
+        own = [shape for shape in shapes if shape.origin == "drawn" and shape.label in labels]
+        outlined = {shape.label for shape in own if shape.is_outline}
+        own = [shape for shape in own if shape.is_outline or shape.label not in outlined]
+        is_complete = frame in frames and all(
+            shape.origin == "drawn" if shape.is_outline else shape.label in outlined
+            for shape in shapes
+            if shape.label in labels
+        )
+        try:
+            marks = _joined([_mark(s, labels[s.label], objects.get((s.label, s.track), 0), video.size) for s in own])
+            mask = None
+            if is_complete:
+                mask = video.drawing.mask(frame, video.size, ("background", *labels))
+                mask = np.array([0, *labels.values()], np.uint8)[mask]
+        except DataError as error:
+            raise DataError(f"{video.drawing.file}, frame {frame}: {error}") from error
+        marks += ended.get(frame, ())
+        return Drawing(tuple(marks), mask) if marks or mask is not None else None
+
+    drawn = {
+        frame
+        for frame, shapes in frames.items()
+        if (any(shape.origin == "drawn" for shape in shapes) if shapes else frame not in video.drawing.empty_by_model)
+    }
+    return {frame: partial(load, frame) for frame in sorted({*drawn, *ended})}
+
+
+def _mark(shape: Shape, label: int, number: int, size: Size) -> Mark:
+    def centred(x: float, y: float) -> Point:
+        return min(max(x - 0.5, 0.0), size[1] - 1.0), min(max(y - 0.5, 0.0), size[0] - 1.0)
+
+    geometry = shape.geometry
+    if isinstance(geometry, Box):
+        box = geometry.upright()
+        return Mark(label, number, box=(*centred(box.left, box.top), *centred(box.right, box.bottom)))
+    if isinstance(geometry, Clicks):
+        points = tuple(centred(*point) for point in (*geometry.inside, *geometry.outside))
+        return Mark(label, number, points=points, positive=tuple(n < len(geometry.inside) for n in range(len(points))))
+    return Mark(label, number, mask=geometry.pixels(size))
+
+
+def _joined(marks: Sequence[Mark]) -> list[Mark]:
+    """Add clicks to the box that they belong to: that of their object, or else one of their class around them."""
+    found = [mark for mark in marks if not mark.points]
+    for clicks in (mark for mark in marks if mark.points):
+        (x, y), is_outside = clicks.points[0], not any(clicks.positive)
+        for place, mark in enumerate(found):
+            around = mark.box is not None and mark.box[0] <= x <= mark.box[2] and mark.box[1] <= y <= mark.box[3]
+            if mark.is_hint and mark.track == clicks.track and (mark.object or around or is_outside):
+                both = {"points": mark.points + clicks.points, "positive": mark.positive + clicks.positive}
+                found[place] = replace(mark, **both)  # type: ignore[arg-type]
+                break
+        else:
+            found.append(clicks)
+    return found

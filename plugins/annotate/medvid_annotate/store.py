@@ -1,0 +1,181 @@
+"""The files of one video in the output folder: masks, drawings, and the record of both. Each is replaced atomically."""
+
+from __future__ import annotations
+
+import base64
+import io
+import zlib
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from PIL import Image, PngImagePlugin
+
+from medvid_annotate.drawings import Drawing, Mark, Size
+from medvid_core.arrays import Array
+from medvid_core.data import UNLABELLED
+from medvid_core.errors import DataError
+from medvid_core.io import palette, parse_json, read_json, whole, write_json
+from medvid_standard.annotated import AnnotatedFolder
+
+_STAMP = "medvid-annotate"
+"""Under this key, a PNG file holds the checksum of the mask that we wrote: if its pixels differ, someone edited it."""
+_COLOURS = np.concatenate([palette(UNLABELLED), np.array([[128, 128, 128]], np.uint8)])
+_WHITE = 0xFFFFFF
+
+
+@dataclass(frozen=True)
+class Store:
+    """The files of one video.
+
+    Attributes:
+        folder: the output folder.
+        name: the name of the video in it.
+        size: height and width of its frames.
+    """
+
+    folder: AnnotatedFolder
+    name: str
+    size: Size
+
+    @property
+    def work(self) -> Path:
+        """The folder of what SAM 2 has computed. It may be deleted."""
+        return self.folder.path / "work" / self.name
+
+    def record(self) -> dict[str, Any]:
+        """Return the record; see `AnnotatedFolder.record_file`. It also has the ``checksums`` of the masks."""
+        return read_json(self.folder.record_file(self.name))
+
+    def update_record(self, **entries: Any) -> None:
+        """Replace some entries of the record."""
+        path = self.folder.record_file(self.name)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        write_json(path, self.record() | entries)
+
+    def masked(self) -> list[int]:
+        """Return the frames that have a file with a mask."""
+        return _frames(self.folder.mask_file(self.name, 0).parent, "png")
+
+    def read_mask(self, frame: int) -> tuple[Array, str] | None:
+        """Return the classes [H,W] in the file of a frame, and the checksum that we left in it; None: there is none.
+
+        Image editors reorder palettes or drop them, so colours count.
+
+        Raises:
+            DataError: it is damaged, has another size, or has a colour of no class.
+        """
+        path, classes = self.folder.mask_file(self.name, frame), len(self.folder.classes)
+        where, height, width = f"{path}, the mask of frame {frame},", *self.size
+        try:
+            with Image.open(io.BytesIO(path.read_bytes())) as image:
+                if image.size != (width, height):
+                    raise DataError(f"{where} has {image.width} x {image.height} pixels, not {width} x {height}.")
+                stamp = str(image.info.get(_STAMP, ""))
+                if image.mode == "P" and checksum(mask := np.asarray(image)) == stamp:
+                    return mask, stamp
+                rgba = np.asarray(image.convert("RGBA")).astype(np.uint32)
+        except FileNotFoundError:
+            return None
+        except (OSError, ValueError, SyntaxError, Image.DecompressionBombError) as error:
+            raise DataError(f"{where} cannot be read ({error}). Save it again, or delete it.") from error
+        known = {0x010101 * label: label for label in range(classes + 1)}  # grey class numbers
+        known |= {int(_packed(_COLOURS[label].astype(np.uint32))): label for label in (*range(classes + 1), UNLABELLED)}
+        if classes == 1:
+            known[_WHITE] = 1
+        colours, places = np.unique(np.where(rgba[..., 3] > 0, _packed(rgba), 0), return_inverse=True)
+        if strange := [colour for colour in colours.tolist() if colour not in known]:
+            raise DataError(
+                f"{where} has the colour #{strange[0]:06x}, which belongs to no class. Paint with the colours of the "
+                "other masks and a hard pencil, or delete the file."
+            )
+        return np.array([known[colour] for colour in colours.tolist()], np.uint8)[places].reshape(self.size), stamp
+
+    def write_mask(self, frame: int, mask: Array) -> str:
+        """Write the classes [H,W] of a frame, and return their checksum."""
+        path, info, image = self.folder.mask_file(self.name, frame), PngImagePlugin.PngInfo(), Image.fromarray(mask)
+        info.add_text(_STAMP, checksum(mask))
+        image.putpalette(_COLOURS.tobytes())
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with whole(path) as temporary:
+            image.save(temporary, "PNG", pnginfo=info)
+        return checksum(mask)
+
+    def edited(self, frame: int, checksums: dict[str, str]) -> Array | None:
+        """Return the mask of a frame if someone else has changed or added its file. Errors: as in `read_mask`."""
+        found = self.read_mask(frame)
+        return None if found is None or checksum(found[0]) in (found[1], checksums.get(str(frame))) else found[0]
+
+    def drawn(self) -> list[int]:
+        """Return the frames whose drawings are kept here."""
+        return _frames(self._drawing_file(0).parent, "json")
+
+    def _drawing_file(self, frame: int) -> Path:
+        return self.folder.path / "drawn" / self.name / f"{frame:06d}.json"
+
+    def read_drawing(self, frame: int) -> tuple[Drawing, str] | None:
+        """Return the drawing of a frame, and the hash of what the user's files had there at the time; None for none.
+
+        Raises:
+            DataError: it is damaged, or does not fit the frame.
+        """
+        path = self._drawing_file(frame)
+        try:
+            content = parse_json(path.read_bytes())
+            drawing = Drawing(tuple(map(_mark, content["marks"])), _decoded(content["mask"]))
+            drawing.check(self.size, len(self.folder.classes), f"{path}, frame {frame}")
+            return drawing, str(content["over"])
+        except FileNotFoundError:
+            return None
+        except (OSError, ValueError, KeyError, TypeError, IndexError, Image.DecompressionBombError) as error:
+            raise DataError(f"{path}, the drawing of frame {frame}, is damaged. Restore it, or delete it.") from error
+
+    def write_drawing(self, frame: int, drawing: Drawing | None, over: str = "") -> None:
+        """Keep the drawing of a frame; None removes it."""
+        path = self._drawing_file(frame)
+        if drawing is None:
+            return path.unlink(missing_ok=True)
+        marks = [asdict(mark) | {"mask": _encoded(mark.mask)} for mark in drawing.marks]
+        path.parent.mkdir(parents=True, exist_ok=True)
+        return write_json(path, {"marks": marks, "mask": _encoded(drawing.mask), "over": over})
+
+
+def checksum(mask: Array) -> str:
+    """Return a checksum of the pixels."""
+    return f"{zlib.crc32(mask.tobytes()):08x}"
+
+
+def _packed(colours: Array) -> Array:
+    packed: Array = colours[..., 0] << 16 | colours[..., 1] << 8 | colours[..., 2]
+    return packed
+
+
+def _frames(folder: Path, ending: str) -> list[int]:
+    names: Iterator[str] = (path.stem for path in folder.glob(f"*.{ending}"))
+    return sorted(int(name) for name in names if name.isdecimal() and name == f"{int(name):06d}")
+
+
+def _encoded(mask: Array | None) -> str | None:
+    if mask is None:
+        return None
+    Image.fromarray(mask.astype(np.uint8)).save(file := io.BytesIO(), "PNG")
+    return base64.b64encode(file.getvalue()).decode()
+
+
+def _decoded(text: str | None) -> Array | None:
+    return None if text is None else np.asarray(Image.open(io.BytesIO(base64.b64decode(text)), formats=["PNG"]))
+
+
+def _mark(content: dict[str, Any]) -> Mark:
+    mask, box = _decoded(content["mask"]), content["box"]
+    return Mark(
+        int(content["label"]),
+        int(content["object"]),
+        None if mask is None else mask > 0,
+        None if box is None else (float(box[0]), float(box[1]), float(box[2]), float(box[3])),
+        tuple((float(x), float(y)) for x, y in content["points"]),
+        tuple(map(bool, content["positive"])),
+        bool(content["stays_away"]),
+    )

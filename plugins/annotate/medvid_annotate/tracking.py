@@ -1,0 +1,131 @@
+"""Follow the objects of one keyframe with SAM 2, and keep what it finds in a file."""
+
+from __future__ import annotations
+
+import io
+import zipfile
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from scipy import ndimage
+
+from medvid_annotate.drawings import Drawing, Mark, Track
+from medvid_core.arrays import Array
+from medvid_core.data import Case, portions, read_images
+from medvid_core.errors import DataError
+from medvid_core.io import whole
+
+_BLOCK_BYTES = 2**27
+"""Memory for the frames that are decoded together."""
+_SPECK = 0.05
+"""A piece of a mask is followed by itself unless it is smaller than this share of the largest."""
+_MOST_PIECES = 8
+_STEP = 0.25
+"""Logits are stored as multiples of this, in a byte."""
+
+
+@dataclass(frozen=True)
+class Found:
+    """What SAM 2 finds in one frame, for each of the N tracks that the keyframe shows.
+
+    Attributes:
+        logits: int8 [N,h,w], in steps of 0.25, over the whole frame.
+        scores: float32 [N,2]: the probability that the object is there, and the IoU that SAM 2 expects of its mask.
+    """
+
+    logits: Array
+    scores: Array
+
+    def probability(self, places: Sequence[int], size: tuple[int, int]) -> Array:
+        """Return for each pixel [H,W] the probability that it belongs to one of these tracks."""
+        logits = torch.from_numpy(self.logits[list(places)].astype(np.float32) * _STEP)
+        return torch.nn.functional.interpolate(logits[None], size, mode="bilinear")[0].amax(0).sigmoid().numpy()
+
+
+class Frames:
+    """The frames of a video, decoded in blocks: going backwards one by one would seek and decode anew for each."""
+
+    def __init__(self, case: Case, size: tuple[int, int], wanted: range) -> None:
+        self.source, self.wanted = case.streams["video"], wanted
+        self.count = max(1, _BLOCK_BYTES // (3 * size[0] * size[1]))
+        self.block: dict[int, Array] = {}
+
+    def __call__(self, frame: int) -> torch.Tensor:
+        """Return a frame, uint8 [H,W,3]."""
+        if frame not in self.block:
+            ahead = self.wanted[self.wanted.index(frame) :][: self.count if self.wanted.step < 0 else 8]
+            self.block = {}
+            for some in portions(self.source, sorted(ahead)):
+                self.block.update(zip(some, read_images(self.source, some), strict=True))
+        return torch.tensor(self.block[frame])
+
+
+def follow(model: Any, image: Callable[[int], torch.Tensor], frames: range, drawing: Drawing) -> Iterator[Found]:
+    """Yield what becomes of the objects that are drawn on the first of some frames, frame by frame."""
+    prompts: list[dict[str, Any]] = []
+    members: dict[Track, list[int]] = {}
+    for mark in drawing.all_marks():
+        for prompt in _prompts(mark) if mark.is_present else ():
+            members.setdefault(mark.track, []).append(len(prompts))
+            prompts.append({"class": len(prompts) + 1, "frame": frames[0], **prompt})
+    for seen in model.follow(image, frames, prompts):
+        logits, present, quality = (each.float().cpu() for each in (seen.logits, seen.present.sigmoid(), seen.quality))
+        joined = torch.stack([logits[own].amax(0) for own in members.values()])
+        steps = ((joined / _STEP).abs().ceil() * joined.sign()).clamp(-127, 127)  # rounding keeps the sign
+        scores = []
+        for own in members.values():
+            visible = [number for number in own if present[number] > 0.5] or own
+            scores.append([float(present[own].max()), float(quality[visible].min())])
+        yield Found(steps.to(torch.int8).numpy(), np.array(scores, np.float32))
+
+
+def _prompts(mark: Mark) -> list[dict[str, Any]]:
+    """Return a prompt for each object of a mark: SAM 2 loses parts of an object that lie far apart."""
+    if mark.mask is None:
+        clicks = {"points": torch.tensor(mark.points), "labels": torch.tensor(mark.positive).long()}
+        return [(clicks if mark.points else {}) | ({"box": torch.tensor(mark.box)} if mark.box else {})]
+    if mark.object:
+        return [{"mask": torch.tensor(mark.mask)}]
+    pieces, _ = ndimage.label(mark.mask, np.ones((3, 3)))
+    areas = np.bincount(pieces.ravel())[1:]
+    kept = [n + 1 for n in np.argsort(-areas, kind="stable")[:_MOST_PIECES] if areas[n] >= _SPECK * areas.max()]
+    if len(kept) < len(areas):  # the others go with the nearest
+        nearest = ndimage.distance_transform_edt(~np.isin(pieces, kept), return_distances=False, return_indices=True)
+        pieces = np.where(mark.mask, pieces[tuple(nearest)], 0)
+    return [{"mask": torch.tensor(pieces == number)} for number in kept]
+
+
+def write_pass(path: Path, found: Iterable[Found]) -> None:
+    """Write what was found, as it comes. The file appears once it is complete."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with whole(path) as temporary, zipfile.ZipFile(temporary, "w", zipfile.ZIP_DEFLATED) as archive:
+        for step, each in enumerate(found):
+            np.save(content := io.BytesIO(), each.logits)
+            np.save(content, each.scores)
+            archive.writestr(str(step), content.getvalue())
+
+
+def pass_length(path: Path) -> int:
+    """Return the number of frames in such a file; 0 if it is missing or truncated."""
+    try:
+        with zipfile.ZipFile(path) as archive:
+            return len(archive.namelist())
+    except (OSError, zipfile.BadZipFile):
+        return 0
+
+
+def read_step(archive: zipfile.ZipFile, step: int) -> Found:
+    """Return what was found so many frames from the keyframe.
+
+    Raises:
+        DataError: the file is damaged.
+    """
+    try:
+        content = io.BytesIO(archive.read(str(step)))
+        return Found(np.load(content), np.load(content))
+    except Exception as error:  # of zipfile, zlib and NumPy
+        raise DataError(f"{archive.filename} is damaged. Delete it, and repeat the command.") from error

@@ -1,0 +1,289 @@
+"""The data set ``annotated``: the folder that ``medvid-run annotate`` writes.
+
+It holds masks only. The videos, their patients and their splits are read from the folder that was annotated, which is
+found by its relative path::
+
+    annotated.json              that path, how it is read, the classes, and a folder name for each video
+    masks/VIDEO/000012.png      the class of each pixel of frame 12, counted from 0
+    masks/VIDEO/record.json     which frames a person drew, and which a model labelled
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from medvid_core.config import compose_data, datasets_for
+from medvid_core.data import UNLABELLED, Case, Index, Source
+from medvid_core.errors import ConfigError, DataError, quoted
+from medvid_core.io import read_json, safe_names, upgraded, write_json
+from medvid_core.plugins import registry
+from medvid_core.specs import OutputSpec, resolve
+from medvid_core.tasks import masks_of
+from medvid_standard.datasets.folders import make_index, require_folder
+
+if TYPE_CHECKING:
+    from medvid_core.specs import DatasetSpec
+    from medvid_standard.annotations import AnnotatedVideo
+    from medvid_standard.prompts.read import Prompt
+
+__all__ = ["AnnotatedFolder"]
+
+FORMAT = 1
+HEAD = "annotated.json"
+LAYOUT = "the folder that medvid-run annotate wrote"
+_STALE = "drawings have changed since the masks were spread: repeat medvid-run annotate"
+
+
+@dataclass(frozen=True, kw_only=True)
+class AnnotatedConfig:
+    """Where the videos are.
+
+    Attributes:
+        videos: the folder or file that was annotated, if it has been moved without its masks.
+    """
+
+    videos: str = ""
+
+
+@dataclass
+class AnnotatedFolder:
+    """The masks of some videos, and where those videos are.
+
+    Attributes:
+        path: the folder.
+        source: the folder or file that was annotated.
+        settings: the words ``dataset.KEY=VALUE`` with which it is read.
+        prompts: a file of prompts for it.
+        classes: their names, without the background; the first has the value 1 in masks.
+        model: the ``weights`` and the ``image_size`` that were last chosen.
+        videos: name of a video's folder → its ``case_id`` and ``recording``.
+    """
+
+    path: Path
+    source: Path
+    settings: list[str] = field(default_factory=list)
+    prompts: Path | None = None
+    classes: list[str] = field(default_factory=list)
+    model: dict[str, Any] = field(default_factory=dict)
+    videos: dict[str, dict[str, str]] = field(default_factory=dict)
+
+    @classmethod
+    def open(cls, path: Path) -> AnnotatedFolder | None:
+        """Return the folder as it was saved; None if it is no such folder.
+
+        Raises:
+            DataError: its head is damaged, or of a later version.
+        """
+        if not can_read(path):
+            return None
+        path = path.resolve()
+        head = upgraded("annotated", read_json(path / HEAD), FORMAT, path / HEAD, DataError)
+        try:
+            return cls(
+                path,
+                (path / head["source"]).resolve(),
+                list(map(str, head["settings"])),
+                (path / head["prompts"]).resolve() if head["prompts"] else None,
+                list(map(str, head["classes"])),
+                dict(head["model"]),
+                {
+                    safe_names([name])[0]: {key: str(video[key]) for key in ("case_id", "recording")}
+                    for name, video in head["videos"].items()
+                },
+            )
+        except (KeyError, TypeError, ValueError, AttributeError) as error:
+            raise DataError(f"{path / HEAD} is damaged ({error!r}). Restore it from a copy.") from error
+
+    def save(self) -> None:
+        """Write the head."""
+        places = {"source": self._relative(self.source), "prompts": self.prompts and self._relative(self.prompts)}
+        known = {"settings": self.settings, "classes": self.classes, "model": self.model, "videos": self.videos}
+        write_json(self.path / HEAD, {"format": FORMAT, **places, **known})
+
+    def _relative(self, path: Path) -> str:
+        try:
+            return Path(os.path.relpath(path, self.path)).as_posix()
+        except ValueError:  # on another drive
+            return path.as_posix()
+
+    def dataset(self) -> tuple[DatasetSpec, Any]:
+        """Return the data set that reads the source, and its settings; ``annotations`` reads videos in no layout.
+
+        Raises:
+            ConfigError: several data sets can read it, or a setting does not fit.
+        """
+        named = any(word.startswith(("dataset=", "dataset.name=")) for word in self.settings)
+        is_known = named or any(not spec.generic for spec in datasets_for(registry(), self.source))
+        words = self.settings if is_known else ["dataset=annotations", *self.settings]
+        spec, _, config = compose_data(registry(), str(self.source), words)
+        if spec.name == "annotated":
+            raise ConfigError(f"{self.source} was itself written by annotate. To go on with it, leave out --out.")
+        return spec, config
+
+    def list_source(self) -> Index:
+        """List all videos of the source, with the masks and labels that their layout gives them.
+
+        Raises:
+            DataError: there are none, or their layout is damaged. ConfigError: as in `dataset`.
+        """
+        spec, config = self.dataset()
+        every: Index | None = resolve(spec.unlabelled)(self.source, config) if spec.unlabelled else None
+        if every is not None and (spec.name == "annotations" or _is_bare(spec, self.source)):
+            return every
+        index: Index = resolve(spec.index)(self.source, config)
+        if every is None:
+            return index
+        names, videos = {case.case_id for case in index.cases}, {case.streams["video"] for case in index.cases}
+        more = [case for case in every.cases if case.case_id not in names and case.streams["video"] not in videos]
+        return replace(index, cases=(*index.cases, *more), paths={**every.paths, **index.paths})
+
+    def read_annotations(self, skipped: dict[str, str]) -> list[AnnotatedVideo] | None:
+        """Return what the source's annotation files say; None if it has another layout. Errors: `annotated_videos`."""
+        from medvid_standard.annotations import dataset
+
+        spec, config = self.dataset()
+        return dataset.chosen_videos(self.source, config, skipped) if spec.name == "annotations" else None
+
+    def read_prompts(self, cases: Sequence[Case]) -> dict[str, tuple[Prompt, ...]]:
+        """Return the prompts of each case that has any; classes that only they name are added.
+
+        Raises:
+            DataError: the file is damaged, or does not fit the videos.
+        """
+        if self.prompts is None:
+            return {}
+        from medvid_standard.prompts.file import entries_in
+        from medvid_standard.prompts.read import read_prompts
+        from medvid_standard.tables.spellings import name_key
+
+        for entry in entries_in(self.prompts):
+            name = entry.get("class") if isinstance(entry, dict) else None
+            if isinstance(name, str) and name_key(name) not in ("", "background", *map(name_key, self.classes)):
+                self.classes.append(name)
+        self.classes = self.classes or ["foreground"]
+        return read_prompts(self.prompts, cases, self.output())
+
+    def output(self) -> OutputSpec:
+        """Return the masks as an output of a model."""
+        classes = ("background", *self.classes) if len(self.classes) > 1 else tuple(self.classes)
+        return OutputSpec(name="mask", task="segmentation", classes=classes)
+
+    def place(self, cases: Sequence[Case]) -> dict[str, Case]:
+        """Return the cases, with their ``recording``, by the names of their folders; new ones are added to ``videos``.
+
+        A video that has another id now, because it was renamed or the pseudonym key differs, is known by its content.
+        """
+        from medvid_core.data import video_fingerprint
+
+        ids = {case.case_id for case in cases}
+        by_id = {video["case_id"]: name for name, video in self.videos.items()}
+        by_content = {video["recording"]: name for name, video in self.videos.items() if video["case_id"] not in ids}
+        taken, placed = {name.casefold() for name in self.videos}, {}
+        for case, free in zip(cases, safe_names([case.case_id for case in cases]), strict=True):
+            recording = video_fingerprint(case)
+            name = by_id.get(case.case_id) or (recording and by_content.pop(recording, ""))
+            while not name and free.casefold() in taken:
+                free += "+"
+            name = name or free
+            taken.add(name.casefold())
+            self.videos[name] = {"case_id": case.case_id, "recording": recording}
+            placed[name] = replace(case, recording=recording)
+        return placed
+
+    def mask_file(self, video: str, frame: int) -> Path:
+        """Return where the mask of a frame belongs."""
+        return self.path / "masks" / video / f"{frame:06d}.png"
+
+    def record_file(self, video: str) -> Path:
+        """Return the JSON file with a video's ``recording``, and its ``drawn`` and ``model_labelled`` frames.
+
+        Its ``key`` is empty if drawings have changed since; while masks are being replaced, it is ``unfinished``.
+        """
+        return self.path / "masks" / video / "record.json"
+
+    def with_masks(self, video: str, case: Case) -> Case:
+        """Return a case that `place` gave, with its masks from this folder.
+
+        Raises:
+            DataError: it has none that can be used.
+        """
+        record = read_json(self.record_file(video))
+        again = f"repeat medvid-run annotate {quoted(self.path)}"
+        if record.get("unfinished"):
+            raise DataError(f"its masks are not finished: {again}")
+        drawn, by_model = record.get("drawn", []), record.get("model_labelled", [])
+        if not drawn and not by_model:
+            raise DataError("it has no masks yet")
+        if record.get("recording") != case.recording:
+            raise DataError(f"the video has changed since its masks were made: {again}")
+        if not all(type(each) is list and all(type(frame) is int for frame in each) for each in (drawn, by_model)):
+            raise DataError(f"{self.record_file(video)} is damaged: remove it, and {again}")
+        labelled = {*drawn, *by_model}
+        paths = tuple(str(self.mask_file(video, frame)) if frame in labelled else "" for frame in range(case.frames))
+        source = Source(reader="frames", paths=paths, values=tuple(range(len(self.classes) + 1)), ignore=UNLABELLED)
+        return replace(
+            case,
+            streams={**case.streams, "mask": source},
+            labelled=None if len(labelled) == case.frames else tuple(sorted(labelled)),
+            model_labelled=tuple(sorted(by_model)),
+            notes=case.notes if record.get("key") else (*case.notes, _STALE),
+        )
+
+
+def _is_bare(spec: DatasetSpec, root: Path) -> bool:
+    """Whether this is a manifest that lists videos, and neither masks nor labels."""
+    from medvid_standard.datasets import manifest
+
+    return spec.name == "manifest" and manifest.is_bare(root)
+
+
+def can_read(root: Path) -> bool:
+    """Whether ``annotate`` has written to this folder."""
+    return (root / HEAD).is_file()
+
+
+def _opened(root: Path | None, config: AnnotatedConfig) -> AnnotatedFolder:
+    if (folder := AnnotatedFolder.open(require_folder(root, LAYOUT))) is None:
+        raise DataError(f"{root} has no {HEAD}. Expected: {LAYOUT}.")
+    if config.videos:
+        folder.source = Path(config.videos).expanduser().resolve()
+    if not folder.source.exists():
+        raise DataError(
+            f"The videos of {root} were at {folder.source}, which does not exist. Move both folders together, or say "
+            "where the videos are now with dataset.videos=PATH."
+        )
+    return folder
+
+
+def unlabelled(root: Path | None, config: AnnotatedConfig) -> Index:
+    """List every video of the folder that was annotated. Errors: as in `index`."""
+    return _opened(root, config).list_source()
+
+
+def index(root: Path | None, config: AnnotatedConfig) -> Index:
+    """List the videos that have masks.
+
+    Raises:
+        DataError: the videos are not there, or none has masks.
+    """
+    folder = _opened(root, config)
+    source, known = folder.list_source(), dict(folder.videos)
+    placed, cases, skipped = folder.place(source.cases), [], dict[str, str]()
+    for name, case in placed.items():
+        try:
+            cases.append(folder.with_masks(name, case))
+        except DataError as error:
+            skipped[case.case_id] = str(error)
+    for name, video in known.items():
+        if name not in placed and folder.record_file(name).is_file():
+            skipped[video["case_id"]] = source.skipped.get(video["case_id"], "its video is no longer there")
+    masks, theirs = folder.output(), masks_of(source.outputs)
+    if theirs is not None and theirs.mask_classes[1:] == masks.mask_classes[1:]:
+        masks = theirs
+    outputs = (masks, *(output for output in source.outputs if output is not theirs))
+    made = make_index(cases, outputs, skipped, folder.path, LAYOUT)
+    return replace(made, notes=(*source.notes, *made.notes), paths=source.paths, synthetic=source.synthetic)
