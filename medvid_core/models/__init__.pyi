@@ -7,3 +7,4 @@ from .clips import plan_clips as plan_clips
 from .info import Calibration as Calibration
 from .info import ModelInfo as ModelInfo
 from .info import answers_for as answers_for
+from .published import find as find

@@ -91,6 +91,7 @@ class Project:
         self.skipped: dict[str, str] = {}
         self.notes: list[str] = []
         self._sources: dict[str, Keyframes] = {}
+        self._reviews: dict[str, tuple[tuple[int, ...], list[Doubt]]] = {}
         self._open()
 
     def _open(self) -> None:
@@ -216,7 +217,9 @@ class Project:
         """Return the frames that were drawn here, and have changed in the user's own files since."""
         store = self._store(video)
         own = ((frame, store.read_drawing(frame)) for frame in store.drawn())
-        return [frame for frame, kept in own if kept and digest_of(self._from_source(video, frame)) not in ("", kept[1])]
+        return [
+            frame for frame, kept in own if kept and digest_of(self._from_source(video, frame)) not in ("", kept[1])
+        ]
 
     def plan(self, video: str) -> Plan:
         """Return what is to be followed in a video."""
@@ -272,7 +275,6 @@ class Project:
                     self.adopt_edits(video)
                     plan = self.plan(video)
                     if self.is_current(video, plan):
-                        self.write_review()
                         return True
                     if not (pending := self.pending(video, plan)):
                         self._write_masks(video, plan)
@@ -359,6 +361,7 @@ class Project:
             checksums=checksums,
             doubts={frame: f"{doubt} {reason}" for frame, (doubt, reason) in doubts.items()},
         )
+        self.write_review()
 
     def doubts(self, video: str) -> dict[int, tuple[float, str]]:
         """Return the doubt of each model-labelled frame, from 0 to 1, and its main reason."""
@@ -369,9 +372,16 @@ class Project:
     def review(self, video: str | None = None) -> list[Doubt]:
         """Return the frames to review, of one video or of all, worst first."""
         names = list(self.videos) if video is None else [video]
-        doubts = {name: self.doubts(name) for name in names}
-        found = [each for name in names for each in worst_frames(name, self.videos[name].frames, doubts[name])]
-        return sorted(found, key=lambda each: -each.doubt)
+        return sorted((each for name in names for each in self._review(name)), key=lambda each: -each.doubt)
+
+    def _review(self, video: str) -> list[Doubt]:
+        path = self.folder.record_file(self._store(video).name)
+        version = (
+            (status.st_mtime_ns, status.st_ino, status.st_size) if path.exists() and (status := path.stat()) else ()
+        )
+        if video not in self._reviews or self._reviews[video][0] != version:
+            self._reviews[video] = version, list(worst_frames(video, self.videos[video].frames, self.doubts(video)))
+        return self._reviews[video][1]
 
     def write_review(self) -> Path:
         """Write `review` as a table, and return its path."""

@@ -92,7 +92,7 @@ def _annotated(video: AnnotatedVideo, labels: Mapping[str, int]) -> Keyframes:
             # only a tool that fills in every frame tells by a gap that the object has gone
             if shape.origin == "interpolated" and track in objects and track not in later and shape.label in labels:
                 ended.setdefault(frame + 1, []).append(Mark(labels[shape.label], objects[track], stays_away=True))
-    shown = getattr(video.drawing, "shown", None)
+    shown = video.drawing.shown
     ended = {f: marks for f, marks in ended.items() if f < video.case.frames and (shown is None or f in shown)}
 
     def load(frame: int) -> Drawing | None:

@@ -24,6 +24,7 @@ from medvid_core.plugins import registry
 from medvid_core.specs import OutputSpec, resolve
 from medvid_core.tasks import masks_of
 from medvid_standard.datasets.folders import make_index, require_folder
+from medvid_standard.datasets.manifest import NOTHING_TO_LEARN
 
 if TYPE_CHECKING:
     from medvid_core.specs import DatasetSpec
@@ -132,9 +133,14 @@ class AnnotatedFolder:
         """
         spec, config = self.dataset()
         every: Index | None = resolve(spec.unlabelled)(self.source, config) if spec.unlabelled else None
-        if every is not None and (spec.name == "annotations" or _is_bare(spec, self.source)):
+        if every is not None and spec.name == "annotations":
             return every
-        index: Index = resolve(spec.index)(self.source, config)
+        try:
+            index: Index = resolve(spec.index)(self.source, config)
+        except DataError as error:
+            if every is None or NOTHING_TO_LEARN not in str(error):
+                raise
+            return every
         if every is None:
             return index
         names, videos = {case.case_id for case in index.cases}, {case.streams["video"] for case in index.cases}
@@ -232,13 +238,6 @@ class AnnotatedFolder:
             model_labelled=tuple(sorted(by_model)),
             notes=case.notes if record.get("key") else (*case.notes, _STALE),
         )
-
-
-def _is_bare(spec: DatasetSpec, root: Path) -> bool:
-    """Whether this is a manifest that lists videos, and neither masks nor labels."""
-    from medvid_standard.datasets import manifest
-
-    return spec.name == "manifest" and manifest.is_bare(root)
 
 
 def can_read(root: Path) -> bool:

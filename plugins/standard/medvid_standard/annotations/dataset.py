@@ -144,6 +144,22 @@ def index(root: Path | None, config: AnnotationsConfig) -> Index:
     return replace(made, notes=(*made.notes, *notes), paths=paths)
 
 
+def chosen_videos(root: Path, config: AnnotationsConfig, skipped: dict[str, str]) -> list[AnnotatedVideo]:
+    """Return every video with the labels that the settings choose, be they outlines or not. Errors: as in `index`."""
+    given = [_located(config.annotations, root)] if config.annotations else []
+    videos = annotated_videos(root, given, skipped=skipped, first_frame=config.mask_first_frame)
+    known = videos[0].drawing.classes if videos else ()
+    asked = [name for name in config.classes if name.lower() != BACKGROUND]
+    if config.mask_nonzero:
+        labels = dict.fromkeys(known, asked[0] if asked else known[0] if len(known) == 1 else "foreground")
+    elif unknown := [name for name in asked if known and name not in known]:
+        raise ConfigError(f"dataset.classes: the files have no label {unknown[0]!r}, but {few(known, 20)}.")
+    else:
+        labels = {label: label for label in asked or known}
+    classes, config = tuple(dict.fromkeys(labels.values())), replace(config, interpolated=True)
+    return [replace(v, drawing=replace(_chosen(v.drawing, labels, config), classes=classes)) for v in videos]
+
+
 def _required(root: Path | None) -> Path:
     return (root if root and root.is_file() else require_folder(root, LAYOUT)).absolute()
 

@@ -63,6 +63,8 @@ _FEW = 3  # more tables in a folder are annotations of single clips
 _VISITS = "several visits of a patient (group_id), each with a visit_time and the number to forecast"
 _REORDERED = "the DICOM file stores its frames in another order: annotations are taken to count them in order of time"
 
+NOTHING_TO_LEARN = "has no mask and no label in any row"
+
 
 def can_read(root: Path) -> bool:
     """Whether this is a table, or a folder with a ``manifest.csv``, ``manifest.xlsx`` or the like."""
@@ -114,7 +116,7 @@ def _annotated(read: Table, rows: Sequence[Row], config: ManifestConfig) -> Inde
     points = find_points(numbered, config.points, table, min_likelihood=config.min_likelihood)
     if masks is None and not columns and points is None:
         raise DataError(
-            f"{table} has no mask and no label in any row: there is nothing to learn. Fill the column mask, label, "
+            f"{table} {NOTHING_TO_LEARN}: there is nothing to learn. Fill the column mask, label, "
             "frame_labels, anomaly or points, or name a column of classes with dataset.label_column=… or columns of "
             f"numbers with dataset.targets=[…]; columns found: {read.listing()}."
         )

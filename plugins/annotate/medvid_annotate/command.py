@@ -1,0 +1,46 @@
+"""Spread a few outlined frames, boxes or clicks over whole videos with SAM 2.1, and write a data set to train on.
+
+The drawings come from annotation files or sparse masks in FOLDER, or from --prompts. Repeat the command to resume it, or
+after a correction: only what has changed is computed again.
+"""
+
+from __future__ import annotations
+
+import argparse
+from pathlib import Path
+
+from medvid_core.cli import add_options
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the options of ``annotate``."""
+    what = "videos with their annotation files, a data set with sparse masks, or an earlier DIR"
+    parser.add_argument("folder", metavar="FOLDER", type=Path, help=what)
+    how = "how FOLDER is read, if its layout does not say: dataset=NAME, dataset.KEY=VALUE"
+    parser.add_argument("settings", metavar="key=value", nargs="*", help=how)
+    parser.add_argument("--out", metavar="DIR", type=Path, help="the data set to write (default: FOLDER-annotated)")
+    parser.add_argument("--prompts", metavar="FILE", type=Path, help="points, boxes and masks (JSON), as for predict")
+    parser.add_argument("--format", metavar="NAME", default="", help="also write this format, such as cvat")
+    weights = "of SAM 2.1 (default: sam2.1-hiera-tiny; see: medvid-run plugins weights)"
+    parser.add_argument("--weights", metavar="NAME|FILE", default="", help=weights)
+    size = "side in pixels at which SAM 2 sees the frames (default: 512; 1024 is finer, and several times slower)"
+    parser.add_argument("--image-size", metavar="N", type=int, default=0, help=size)
+    parser.add_argument("--yes", action="store_true", help="accept the terms of NAME and download it without asking")
+    add_options(parser, "device")
+
+
+def run(arguments: argparse.Namespace) -> None:
+    """Carry out ``annotate``."""
+    from medvid_annotate.project import Project
+    from medvid_annotate.spreading import spread_all
+
+    project = Project(
+        arguments.folder,
+        arguments.out,
+        settings=arguments.settings,
+        prompts=arguments.prompts,
+        weights=arguments.weights,
+        image_size=arguments.image_size,
+        agreed=arguments.yes,
+    )
+    spread_all(project, arguments.format)

@@ -1,0 +1,79 @@
+"""Which SAM 2 follows the objects, and loading it."""
+
+from __future__ import annotations
+
+import threading
+from pathlib import Path
+from typing import Any
+
+from medvid_core import create_model, import_weights, load_model
+from medvid_core.errors import CheckpointError, ConfigError
+from medvid_core.models import find, sha256
+from medvid_core.plugins import registry
+from medvid_core.runtime import accelerator
+from medvid_core.specs import ModelSpec, OutputSpec
+from medvid_standard.annotated import AnnotatedFolder
+
+MODEL = "sam2-video"
+"""Offered by the package medvid_medivista_sam."""
+WEIGHTS, IMAGE_SIZE = "sam2.1-hiera-tiny", 512
+_OUTPUTS = (OutputSpec(name="mask", task="segmentation", classes=("object",)),)
+
+
+class Tracker:
+    """SAM 2, loaded when it is first needed.
+
+    Attributes:
+        weights: a published name, a file, or a folder for transformers.
+        image_size: the side in pixels at which it sees the frames.
+        identity: what its results depend on; it names no path.
+    """
+
+    def __init__(self, weights: str, image_size: int, agreed: bool = False, model: Any = None) -> None:
+        if image_size < 32 or image_size % 32:
+            raise ConfigError(f"--image-size {image_size} must be a positive multiple of 32, such as 512.")
+        path = Path(weights)
+        file = path / "model.safetensors" if path.is_dir() else path
+        self.weights, self.image_size = str(path.resolve()) if path.exists() else weights, image_size
+        self.identity = {"weights": sha256(file) if file.is_file() else weights, "image_size": image_size}
+        self._agreed, self._model, self._lock = agreed, model, threading.Lock()
+
+    @classmethod
+    def chosen(cls, folder: AnnotatedFolder, weights: str, image_size: int, agreed: bool, model: Any) -> Tracker:
+        """Return the one that is asked for, or else that of an output folder, or the default; the folder notes it.
+
+        Raises:
+            ConfigError: the size cannot be used. CheckpointError: there are no such weights.
+        """
+        if weights and not Path(weights).exists():  # a misspelt name must not be remembered
+            find([registry().get(ModelSpec, MODEL)], Path(weights))
+        weights = weights or str(folder.model.get("weights", WEIGHTS))
+        tracker = cls(weights, image_size or int(folder.model.get("image_size", IMAGE_SIZE)), agreed, model)
+        folder.model = {"weights": tracker.weights, "image_size": tracker.image_size}
+        return tracker
+
+    def load(self) -> Any:
+        """Return the network on the chosen device. Missing weights are downloaded if the user agrees.
+
+        Raises:
+            MedvidError: the weights cannot be had, or are not those of SAM 2.
+        """
+        with self._lock:
+            if self._model is None:
+                self._model = self._build().to(accelerator().device).eval()
+            return self._model
+
+    def _build(self) -> Any:
+        if Path(self.weights).is_dir():
+            return create_model(MODEL, outputs=_OUTPUTS, weights=self.weights, image_size=self.image_size)
+        found = find([registry().get(ModelSpec, MODEL)], Path(self.weights))
+        variant = found.listed.settings.get("model.variant") if found.listed else None
+        if not variant:
+            raise CheckpointError(f"{self.weights} holds no SAM 2.1. For the names, see: medvid-run plugins weights")
+        file = found.fetch(self._agreed)
+        model = create_model(MODEL, outputs=_OUTPUTS, variant=variant, image_size=self.image_size)
+        if found.source:
+            import_weights(model, file, found.source)
+        else:  # of a run
+            model.load_state_dict(load_model(file).state_dict())
+        return model

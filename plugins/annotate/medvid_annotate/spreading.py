@@ -1,0 +1,112 @@
+"""Spread all videos of a project, and tell the user how it goes."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+from medvid_annotate.export import export
+from medvid_annotate.project import Project
+from medvid_core.errors import DataError, StoppedError, counted, few, quoted
+from medvid_core.plugins import registry
+from medvid_core.runtime import Progress
+from medvid_core.specs import WriterSpec
+
+_TIMED = range(8, 13)
+"""The frames that are timed for the estimate: before them, SAM 2's memory is not full, and it is faster."""
+_SHOWN = 5
+
+
+def spread_all(project: Project, format_name: str = "") -> None:
+    """Bring the masks of all videos up to date, and write them in a format if one is named.
+
+    Raises:
+        DataError: nothing was drawn, or some videos failed; the others are finished first. StoppedError: after Ctrl-C.
+    """
+    writer = registry().get(WriterSpec, format_name) if format_name else None
+    progress, failed = Progress(), dict[str, str]()
+    work = _survey(project, progress, failed)
+    if total := sum(work.values()):
+        tracker = project.tracker
+        progress.say(f"model    {tracker.weights} at {tracker.image_size} px, for {counted(total, 'frame')} in all")
+        tracker.load()  # it may ask a question, which the bars would hide
+    shown = _shown(progress, total)
+    try:
+        with progress:
+            for name in progress.track(list(work), "videos"):
+                try:
+                    project.spread(name, shown)
+                except DataError as error:
+                    failed[name] = str(error)
+    except KeyboardInterrupt:
+        raise StoppedError(f"Stopped. To resume, type: medvid-run annotate {quoted(project.out)}") from None
+    _summarise(project, progress, [name for name in project.videos if name not in failed])
+    if failed:
+        reasons = "\n".join(f"{name}: {reason}" for name, reason in failed.items())
+        raise DataError(f"{counted(len(failed), 'video')} could not be spread.\n{reasons}")
+    if writer is not None:
+        progress.say(f"export   {export(project, writer, progress)}")
+    progress.say(f"next     medvid-run --model vivim --data {quoted(project.out)}")
+
+
+def _survey(project: Project, progress: Progress, failed: dict[str, str]) -> dict[str, int]:
+    """Return the videos whose masks are not up to date, each with the number of frames that SAM 2 has to see."""
+    for line in (*project.notes, *(f"skipped  {name}: {why}" for name, why in project.skipped.items())):
+        progress.say(line)
+    work, bare = {}, []
+    for name in project.videos:
+        try:
+            if edited := project.adopt_edits(name):
+                progress.say(f"edited   {name}, frame {few(list(map(str, edited)))}: now counted as drawn")
+            if both := project.conflicts(name):
+                progress.say(
+                    f"note     {name}, frame {few(list(map(str, both)))}: drawn both in your files and here. What was "
+                    f"drawn here counts, until you delete its file in {project.out / 'drawn' / name}"
+                )
+            plan = project.plan(name)
+            bare += [name] * (not plan.keyframes)
+            if not project.is_current(name, plan):
+                work[name] = sum(map(len, project.pending(name, plan)))
+        except DataError as error:
+            failed[name] = str(error)
+    if not work and len(bare) == len(project.videos):
+        raise DataError(
+            f"Nothing was drawn on the videos at {project.folder.source}. Put the file that your annotation tool "
+            "exported beside them, or give --prompts FILE."
+        )
+    if bare:
+        progress.say(f"note     nothing was drawn on {counted(len(bare), 'video')}: {few(bare)}")
+    progress.say(
+        f"videos   {len(work)} to spread, {len(project.videos) - len(work) - len(bare) - len(failed)} up to date"
+    )
+    return work
+
+
+def _shown(progress: Progress, total: int) -> Callable[[int, int], None]:
+    """Return what shows the progress within a video, and once estimates the time for all ``total`` frames."""
+    seen, began = 0, 0.0
+
+    def show(done: int, frames: int) -> None:
+        nonlocal seen, began
+        if not done:
+            return
+        seen += 1
+        progress.frames(done, frames)
+        if seen == _TIMED.start:
+            began = time.monotonic()
+        elif seen == _TIMED.stop:
+            each = (time.monotonic() - began) / len(_TIMED)
+            minutes = max(1, round(each * (total - seen) / 60))
+            progress.say(f"time     {each:.2f} s a frame: about {counted(minutes, 'minute')}. Ctrl-C stops it")
+
+    return show
+
+
+def _summarise(project: Project, progress: Progress, names: list[str]) -> None:
+    origins = [origin for name in names for origin in project.origins(name)]
+    counts = f"{origins.count('drawn'):,} drawn and {origins.count('model-labelled'):,} model-labelled frames"
+    progress.say(f"masks    {counts} in {project.out}")
+    doubts = project.review()
+    progress.say(f"review   {counted(len(doubts), 'doubtful frame')} in {project.write_review()}")
+    for doubt in doubts[:_SHOWN]:
+        progress.say(f"         {doubt.video}, frame {doubt.frame}: {doubt.reason}")

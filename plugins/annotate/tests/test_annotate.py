@@ -1,0 +1,219 @@
+import csv
+import json
+import shutil
+
+import numpy as np
+import pytest
+from PIL import Image
+
+import medvid_core
+from medvid_annotate import tracking
+from medvid_annotate.drawings import Drawing, Mark
+from medvid_annotate.project import Project
+from medvid_annotate.review import worst_frames
+from medvid_annotate.store import Store
+from medvid_core.cli.main import main
+from medvid_core.data import read_masks
+from medvid_core.errors import ConfigError, DataError
+
+FRAMES, SIZE = 12, (32, 48)
+
+
+def truth(frame, shift=0):
+    """Two objects of class 1, of which the lower leaves after frame 7, and one of class 2."""
+    mask = np.zeros(SIZE, np.uint8)
+    mask[2:8, 2 + frame + shift : 8 + frame + shift] = 1
+    mask[12:18, 20 + frame : 26 + frame] = frame <= 7
+    mask[22:28, 30 - frame : 36 - frame] = 2
+    return mask
+
+
+def write_frames(folder, shift=0):
+    folder.mkdir(parents=True)
+    for frame in range(FRAMES):
+        Image.fromarray((truth(frame, shift) > 0).astype(np.uint8) * 200).save(folder / f"{frame:03d}.png")
+
+
+@pytest.fixture
+def data(tmp_path):
+    """A manifest of three patients, with frame 4 of each drawn."""
+    root, rows = tmp_path / "home" / "data", ["case_id,file,mask,group_id,split"]
+    for shift, (name, split) in enumerate(zip("abc", ("train", "val", "test"), strict=True)):
+        write_frames(root / name, shift)
+        (root / f"{name}_mask").mkdir()
+        Image.fromarray(truth(4, shift)).save(root / f"{name}_mask" / "004.png")
+        rows.append(f"{name},{name},{name}_mask,patient-{name},{split}")
+    (root / "manifest.csv").write_text("\n".join(rows))
+    return root
+
+
+SETTINGS = ["dataset.classes=[background,cyst,vein]", "dataset.mask_sparse=true"]
+
+
+def annotate(data, *words):
+    main(["annotate", str(data), *words])
+    return data.with_name(f"{data.name}-annotated")
+
+
+def masks(out, name="a"):
+    case = next(case for case in medvid_core.open_dataset(out).cases if case.case_id == name)
+    return case, read_masks(case.streams["mask"], range(case.frames))
+
+
+def contents(folder):
+    return {path.relative_to(folder): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def test_sparse_masks_become_a_data_set_that_moves_with_its_videos(data, stand_in, tmp_path):
+    before = contents(data)
+    annotate(data, *SETTINGS)
+    assert contents(data) == before
+    shutil.move(tmp_path / "home", tmp_path / "elsewhere")
+    out = tmp_path / "elsewhere" / "data-annotated"
+    case, found = masks(out)
+    assert np.array_equal(found, [truth(frame) for frame in range(FRAMES)])
+    assert (case.group_id, case.split, case.drawn().labelled) == ("patient-a", "train", (4,))
+    assert medvid_core.open_dataset(out).outputs[0].classes == ("background", "cyst", "vein")
+    stand_in.seen.clear()
+    main(["annotate", str(out)])
+    assert stand_in.seen == []
+    shutil.move(out, tmp_path / "apart")
+    with pytest.raises(DataError, match=r"dataset\.videos=PATH"):
+        medvid_core.open_dataset(tmp_path / "apart")
+    assert len(medvid_core.open_dataset(tmp_path / "apart", videos=str(tmp_path / "elsewhere" / "data")).cases) == 3
+
+
+@pytest.mark.parametrize("mode", ["P", "RGB"])
+def test_an_edited_mask_is_kept_and_only_followed_itself(data, stand_in, mode):
+    out = annotate(data, *SETTINGS)
+    others, path = contents(out / "masks" / "b"), out / "masks" / "a" / "000009.png"
+    with Image.open(path) as image:
+        image.putpixel((0, 31), 2)
+        image.convert(mode).save(path)
+    stand_in.seen.clear()
+    annotate(data)
+    case, found = masks(out)
+    assert case.drawn().labelled == (4, 9)
+    assert np.argwhere(found[9] != truth(9)).tolist() == [[31, 0]]
+    assert stand_in.seen == [9, 8, 7, 6, 5, 9, 10, 11]
+    assert contents(out / "masks" / "b") == others
+
+
+def test_a_stop_at_any_moment_changes_no_result(data, stand_in, tmp_path, monkeypatch):
+    whole = contents(annotate(data, *SETTINGS) / "masks" / "a")
+    project = Project(data, tmp_path / "out", settings=SETTINGS)
+    stand_in.seen.clear()
+    assert not project.spread("a", cancelled=lambda: len(stand_in.seen) > 7)
+    write = Store.write_mask
+    with monkeypatch.context() as patch:
+        patch.setattr(Store, "write_mask", lambda self, frame, mask: write(self, frame, mask) if frame < 6 else 1 / 0)
+        with pytest.raises(ZeroDivisionError):
+            project.spread("a")
+    with pytest.raises(DataError, match="not finished"):
+        medvid_core.open_dataset(tmp_path / "out")
+    stand_in.seen.clear()
+    assert Project(tmp_path / "out").spread("a")
+    assert stand_in.seen == []
+    assert contents(tmp_path / "out" / "masks" / "a") == whole
+
+
+def test_clicks_boxes_and_absence(tmp_path, stand_in):
+    write_frames(tmp_path / "videos" / "a")
+    project = Project(tmp_path / "videos")
+    label = project.add_class("cyst")
+    clicks = Drawing((Mark(label, 1, points=((6, 4),), positive=(True,)), Mark(label, 2, box=(22, 12, 27, 17))))
+    assert np.array_equal(project.preview("a", 2, clicks), truth(2) == 1)
+    project.draw("a", 2, clicks)
+    project.draw("a", 9, Drawing.nothing(SIZE))
+    assert project.spread("a")
+    assert [frame for frame, origin in enumerate(project.origins("a")) if origin == "drawn"] == [9]
+    for frame in range(FRAMES):
+        assert np.array_equal(project.mask("a", frame)[0], (truth(frame) == 1) & (frame < 9))
+    assert (project.review()[0].frame, project.review()[0].reason[:20]) == (8, "the object is absent")
+    with pytest.raises(DataError, match="a, frame 3: there is no class 2"):
+        project.draw("a", 3, Drawing(mask=truth(3)))
+    for frame in (2, 9):
+        project.draw("a", frame, None)
+    assert project.spread("a")
+    assert set(project.origins("a")) == {"unlabelled"}
+
+
+def cvat(*shapes):
+    labels = "<labels><label><name>cyst</name></label></labels>"
+    meta = f"<meta><task><name>a</name><size>{FRAMES}</size><mode>interpolation</mode>{labels}</task></meta>"
+    track = f'<track id="0" label="cyst" source="manual">{"".join(shapes)}</track>'
+    return f"<annotations><version>1.1</version>{meta}{track}</annotations>"
+
+
+def square(frame, left, keyframe=1, outside=0):
+    points = f"{left},2;{left + 6},2;{left + 6},8;{left},8"
+    return f'<polygon frame="{frame}" keyframe="{keyframe}" outside="{outside}" points="{points}" z_order="0"/>'
+
+
+def test_keyframes_of_cvat_count_and_its_interpolation_does_not(tmp_path, stand_in):
+    write_frames(tmp_path / "videos" / "a")
+    between = [square(frame, 5, keyframe=0) for frame in range(4, 8)]
+    (tmp_path / "videos" / "a.xml").write_text(cvat(square(3, 5), *between, square(8, 5, outside=1)))
+    out = annotate(tmp_path / "videos", "--format", "cvat")
+    case, found = masks(out)
+    assert case.drawn().labelled == (3, 8)
+    for frame in range(FRAMES):
+        assert np.array_equal(found[frame, :10], truth(frame)[:10] * (frame < 8))
+    assert (out / "export" / "a" / "cvat.xml").read_text().count("<mask ") == 8
+    with (out / "review.csv").open() as table:
+        assert next(csv.DictReader(table))["frame"] == "7"
+
+
+def test_a_file_of_prompts_names_the_classes(tmp_path, stand_in):
+    write_frames(tmp_path / "videos" / "a")
+    (tmp_path / "videos" / "manifest.csv").write_text("case_id,file,group_id\na,a,p1\n")
+    (tmp_path / "p.json").write_text(json.dumps({"prompts": [{"frame": 5, "class": "vein", "points": [[27, 24]]}]}))
+    case, found = masks(annotate(tmp_path / "videos", "--prompts", str(tmp_path / "p.json")))
+    assert np.array_equal(found, [truth(frame) == 2 for frame in range(FRAMES)])
+    assert (case.group_id, case.model_labelled) == ("p1", tuple(range(FRAMES)))
+
+
+def test_bad_input_gets_a_sentence_and_loses_nothing(data, stand_in, capsys):
+    with pytest.raises(ConfigError, match="outside"):
+        Project(data, data / "out")
+    with pytest.raises(ConfigError, match="new or empty folder"):
+        Project(data / "a", data / "b")
+    path = annotate(data, *SETTINGS) / "masks" / "a" / "000002.png"
+    Image.new("RGB", SIZE[::-1], "red").save(path)
+    before = path.read_bytes()
+    with pytest.raises(SystemExit):
+        annotate(data)
+    assert "000002.png, the mask of frame 2, has the colour #ff0000" in capsys.readouterr().err
+    assert path.read_bytes() == before
+    path.unlink()
+    assert np.array_equal(masks(annotate(data))[1][2], truth(2))
+
+
+def test_frames_are_read_in_rising_blocks_on_the_way_back(data, monkeypatch):
+    reads, read = [], tracking.read_images
+    monkeypatch.setattr(tracking, "_BLOCK_BYTES", 5 * 3 * SIZE[0] * SIZE[1])
+    monkeypatch.setattr(tracking, "read_images", lambda source, frames: reads.append(frames) or read(source, frames))
+    frames = tracking.Frames(Project(data, settings=SETTINGS).videos["a"].case, SIZE, range(11, -1, -1))
+    assert all(np.array_equal(frames(n)[..., 0] > 0, truth(n) > 0) for n in range(11, -1, -1))
+    assert reads == [[7, 8, 9, 10, 11], [2, 3, 4, 5, 6], [0, 1]]
+
+
+def test_the_review_list_has_one_frame_for_each_stretch():
+    doubts = dict.fromkeys(range(100), (0.1, "")) | dict.fromkeys(range(10, 40), (0.8, "")) | {20: (0.85, "")}
+    found = worst_frames("a", 100, doubts | {70: (0.5, ""), 72: (0.4, "")})
+    assert [(each.frame, each.first, each.last) for each in found] == [(20, 10, 39), (70, 65, 75)]
+
+
+@pytest.mark.slow
+def test_real_weights_follow_a_square_and_the_result_trains(data, tmp_path):
+    from medvid_annotate.model import WEIGHTS
+    from medvid_core.models.build import model_spec
+    from medvid_core.models.published import find
+
+    if not find([model_spec("sam2-video")], type(data)(WEIGHTS)).present:
+        pytest.skip(f"{WEIGHTS} has not been downloaded")
+    out = annotate(data, *SETTINGS, "--image-size", "128")
+    found, true = masks(out)[1][3:6] == 2, np.array([truth(frame) == 2 for frame in range(3, 6)])
+    assert 2 * (found & true).sum() / (found.sum() + true.sum()) > 0.7
+    main(["--model", "vivim", "--data", str(out), "--out", str(tmp_path / "run"), "preset=tiny", "train.max_steps=2"])
+    assert (tmp_path / "run" / "report.html").is_file()
