@@ -1,7 +1,7 @@
 """Spread a few outlined frames, boxes or clicks over whole videos with SAM 2.1, and write a data set to train on.
 
-The drawings come from annotation files or sparse masks in FOLDER, or from --prompts. Repeat the command to resume it, or
-after a correction: only what has changed is computed again.
+The drawings come from annotation files or sparse masks in FOLDER, or from --prompts. Repeat the command to resume it,
+or after a correction: only what has changed is computed again.
 """
 
 from __future__ import annotations

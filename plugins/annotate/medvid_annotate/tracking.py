@@ -86,8 +86,8 @@ def follow(model: Any, image: Callable[[int], torch.Tensor], frames: range, draw
 def _prompts(mark: Mark) -> list[dict[str, Any]]:
     """Return a prompt for each object of a mark: SAM 2 loses parts of an object that lie far apart."""
     if mark.mask is None:
-        clicks = {"points": torch.tensor(mark.points), "labels": torch.tensor(mark.positive).long()}
-        return [(clicks if mark.points else {}) | ({"box": torch.tensor(mark.box)} if mark.box else {})]
+        clicks = {"points": torch.tensor(mark.points).float(), "labels": torch.tensor(mark.positive).long()}
+        return [(clicks if mark.points else {}) | ({"box": torch.tensor(mark.box).float()} if mark.box else {})]
     if mark.object:
         return [{"mask": torch.tensor(mark.mask)}]
     pieces, _ = ndimage.label(mark.mask, np.ones((3, 3)))
