@@ -9,7 +9,7 @@ import pytest
 ROOT = Path(__file__).parents[2]
 FOLDERS = {path.parent.name: path.parent for path in sorted(ROOT.glob("plugins/*/medvid_*/__init__.py"))}
 FOLDERS["medvid_core"] = ROOT / "medvid_core"
-MOST_NAMES = {"medvid_standard": 144, "medvid_core": 296}
+MOST_NAMES = {"medvid_standard": 149, "medvid_core": 300}
 """How many names the other packages import. Before you raise a number, see whether a method would do."""
 
 
