@@ -68,6 +68,7 @@ def medvid_readers() -> list[ReaderSpec]:
     offered = {
         "dicom": (".dcm .dicom", "DICOM cines, compressed or not."),
         "nifti": (".nii .nii.gz", "NIfTI volumes whose last axis is time."),
+        "nrrd": (".nrrd", "NRRD volumes whose last axis is time, and 3D Slicer's sequences."),
     }
     return [
         ReaderSpec(
@@ -88,6 +89,8 @@ def medvid_writers() -> list[WriterSpec]:
     """Formats in which people correct predicted masks."""
     offered = {
         "cvat": ("cvat_writer:CvatWriter", "Masks as XML that CVAT imports."),
+        "coco": ("coco_writer:CocoWriter", "Masks as a COCO file for each video."),
+        "seg-nrrd": ("seg_nrrd_writer:SegNrrdWriter", "Masks and frames as volumes that 3D Slicer opens."),
     }
     return [
         WriterSpec(

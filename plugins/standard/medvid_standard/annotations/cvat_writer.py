@@ -6,25 +6,19 @@ format for images, which it imports into tasks of videos as well.
 
 from __future__ import annotations
 
-import io
 import json
 import re
-import zipfile
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from xml.etree.ElementTree import Element, SubElement, indent, tostring
 
-import numpy as np
-from PIL import Image
-
 from medvid_core.arrays import Array
-from medvid_core.data import Case, image_size, portions, read_images
-from medvid_core.errors import ConfigError
+from medvid_core.data import Case, image_size
 from medvid_core.inference import Predicted, Request
 from medvid_core.io import foreground, palette, to_hex, write_text
-from medvid_core.tasks import masks_of
 from medvid_standard.annotations.cvat_xml import MODEL_GROUP, NO_OBJECT, mask_attributes
 from medvid_standard.annotations.shapes import Mask
+from medvid_standard.annotations.writing import image_name, mask_classes, masks_in, write_frames
 
 FILE, FRAMES, LABELS = "cvat.xml", "cvat-frames.zip", "_cvat-labels.json"
 
@@ -40,22 +34,12 @@ class CvatWriter:
     """
 
     def __init__(self, request: Request) -> None:
-        if (output := masks_of(request.model.outputs)) is None:
-            raise ConfigError(
-                f"--format cvat writes masks, and {request.model.name} predicts none. Leave --format out."
-            )
-        if request.prepared:
-            raise ConfigError(
-                f"{request.model.name} predicts masks of prepared videos, which do not fit the recorded frames. Leave "
-                "--format out."
-            )
-        self.request, self.classes = request, output.classes
+        self.request, self.classes = request, mask_classes(request, "cvat")
 
     def write(self, predicted: Predicted) -> None:
         """Write the masks of a case and, if CVAT cannot open its video, its frames."""
-        write_masks(predicted.folder / FILE, predicted.case, map(_opened, predicted.masks), self.classes)
-        if predicted.case.streams["video"].reader not in ("video", "frames"):
-            _write_frames(predicted.folder / FRAMES, predicted.case)
+        write_masks(predicted.folder / FILE, predicted.case, masks_in(predicted), self.classes)
+        write_frames(predicted.folder / FRAMES, predicted.case)
 
     def finish(self) -> None:
         """Write the labels, as CVAT's editor of raw labels takes them."""
@@ -67,23 +51,10 @@ class CvatWriter:
         )
 
 
-def _opened(path: Path) -> Array:
-    with Image.open(path) as image:
-        return np.asarray(image)
-
-
 def _labels(classes: Sequence[str]) -> list[dict[str, str]]:
     colours = palette(len(classes))
     found = [{"name": name, "color": to_hex(colours[n]), "type": "any"} for n, name in foreground(classes).items()]
     return [*found, {"name": NO_OBJECT, "color": "#808080", "type": "tag"}]
-
-
-def _image_name(case: Case, frame: int) -> str:
-    """Return what a task of this video calls a frame."""
-    source = case.streams["video"]
-    if source.reader == "frames":
-        return Path(source.paths[frame]).name
-    return f"frame_{frame:06d}" if source.reader == "video" else f"{case.case_id}/frame_{frame:06d}.png"
 
 
 def write_masks(path: Path, case: Case, masks: Iterable[Array], classes: Sequence[str]) -> None:
@@ -101,7 +72,7 @@ def write_masks(path: Path, case: Case, masks: Iterable[Array], classes: Sequenc
         file.write('<?xml version="1.0" encoding="utf-8"?>\n<annotations>\n  <version>1.1</version>\n')
         file.write(_text(_meta(case, size, classes)))
         for frame, mask in enumerate(masks):
-            image = Element("image", {"id": str(frame), "name": _image_name(case, frame), **size})
+            image = Element("image", {"id": str(frame), "name": image_name(case, frame), **size})
             for value, label in foreground(classes).items():
                 if (found := Mask.of(mask == value)).runs:
                     about = {"label": label, **_BY_MODEL, "occluded": "0", **mask_attributes(found), "z_order": "0"}
@@ -136,13 +107,3 @@ def _add(parent: Element, tag: str, children: Mapping[str, object]) -> Element:
 def _text(element: Element) -> str:
     indent(element, level=1)
     return "  " + _NOT_XML.sub("\ufffd", tostring(element, encoding="unicode")) + "\n"
-
-
-def _write_frames(path: Path, case: Case) -> None:
-    """Write the frames as an archive of images, of which CVAT makes a task."""
-    source = case.streams["video"]
-    with zipfile.ZipFile(path, "w") as archive:
-        for frames in portions(source, range(case.frames), 16):
-            for frame, pixels in zip(frames, read_images(source, frames), strict=True):
-                Image.fromarray(pixels).save(png := io.BytesIO(), "PNG", compress_level=1)
-                archive.writestr(zipfile.ZipInfo(_image_name(case, frame)), png.getvalue())

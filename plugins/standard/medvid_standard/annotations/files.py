@@ -19,6 +19,11 @@ from medvid_standard.formats.detect import reader_by_name
 
 FORMATS: dict[str, tuple[str, ...]] = {
     "cvat": (".xml",),
+    "label_studio": (".json",),
+    "labelme": (".json",),
+    "coco": (".json",),
+    "seg_nrrd": (".nrrd",),
+    "dicom_seg": (".dcm", ".dicom", ""),
 }
 """The module of each format in this package (see `Format`) → the endings of its files, in lower case.
 

@@ -23,7 +23,6 @@ from medvid_standard.annotations.drawings import Drawing
 from medvid_standard.annotations.files import AnnotationFile
 from medvid_standard.datasets import mask_numbers
 from medvid_standard.formats import series
-from medvid_standard.formats.dicom_frames import instance_name
 
 Name = tuple[str, ...]
 """The folders of a path, then its last name without ending."""
@@ -116,7 +115,7 @@ class Finder:
 
     def _parts(self, file: AnnotationFile, drawing: Drawing, only: bool) -> list[Part]:
         if drawing.uids:
-            videos = {video for uid in drawing.uids for video in self._by_instance.get(instance_name(uid), ())}
+            videos = {video for uid in drawing.uids for video in self._by_instance.get(uid, ())}
             return [Part(file, drawing, video) for video in sorted(videos)]
         if drawing.image:
             return self._of_image(file, drawing)

@@ -13,7 +13,7 @@ from medvid_core.data import Case, CineInfo, Source, format_named
 from medvid_core.errors import DataError
 from medvid_standard.datasets.folders import natural_key
 from medvid_standard.datasets.frame_order import with_order_notes
-from medvid_standard.formats import cines, dicom, nifti, series
+from medvid_standard.formats import cines, dicom, nifti, nrrd, series
 from medvid_standard.formats.detect import clip_reader
 
 _MASKS = "This is a DICOM Segmentation: it holds masks, and is no clip. Name it in the column mask of a manifest."
@@ -100,8 +100,9 @@ class Media:
 
 
 def list_clips(folder: Path) -> list[Path]:
-    """List the files that contain a whole clip, in natural order; hidden files are left out."""
+    """List the files that contain a whole clip, in natural order; hidden files and NRRD masks are left out."""
     found = [path for path in folder.iterdir() if not path.name.startswith(".") and path.is_file()]
+    found = [path for path in found if path.suffix.lower() != ".nrrd" or not nrrd.is_segmentation(str(path))]
     return sorted((path for path in found if clip_reader(path)), key=lambda path: natural_key(path.name))
 
 

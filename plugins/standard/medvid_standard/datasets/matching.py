@@ -18,13 +18,24 @@ from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets.folders import labelled_frames, pair
 from medvid_standard.datasets.mask_files import is_one_per_frame, pair_dicom, place_volumes
+from medvid_standard.datasets.mask_nrrd import place_nrrd
 from medvid_standard.datasets.mask_numbers import COUNTED_FROM_0, by_number, first_frame, frame_numbers
 from medvid_standard.datasets.mask_places import OtherSliceError, Placed, images_of, on_stack, place
 from medvid_standard.datasets.mask_segments import segments_source, with_classes
 from medvid_standard.datasets.masks import ABSENT_IN_IMAGES, MaskConfig, MaskPlan, check_masks
 from medvid_standard.datasets.model_masks import are_predicted, with_model_masks
-from medvid_standard.formats import class_masks, dicom, dicom_seg, nifti, series
-from medvid_standard.formats.placed_masks import DICOM_FILES, NIFTI_FILES, PAGES, SEGMENTS, SLICES, Stack, count_pages
+from medvid_standard.formats import class_masks, dicom, dicom_seg, nifti, nrrd_segments, nrrd_storage, series
+from medvid_standard.formats.placed_masks import (
+    DICOM_FILES,
+    NIFTI_FILES,
+    PAGES,
+    SEGMENTS,
+    SLICES,
+    VOLUME,
+    Stack,
+    Volume,
+    count_pages,
+)
 from medvid_standard.formats.planes import Turn
 
 if TYPE_CHECKING:
@@ -60,6 +71,8 @@ def require_readable(masks: Media) -> None:
     if masks.reader == "nifti":
         for path in masks.paths:
             nifti.layout(str(path))
+    elif masks.reader == "nrrd":
+        nrrd_storage.header(str(masks.paths[0]))
     elif _are_segmentations(masks):
         for path in masks.paths:
             dicom_seg.header(str(path))
@@ -116,6 +129,8 @@ def _match(images: Media, frames: int, masks: Media, plan: MaskPlan, sparse: boo
     if masks.reader == series.READER or (masks.reader == "dicom" and masks.measure().frames == 1 < frames):
         size = image_size(video)
         return _of_files(DICOM_FILES, *pair_dicom(masks, video, frames, size, sparse=sparse, remedy=remedy), size, plan)
+    if masks.reader == "nrrd":
+        return _of_nrrd(video, frames, paths[0], plan)
     if is_one_per_frame(masks, frames):
         paths, notes = _by_name(images, frames, masks, plan, sparse, remedy)
         placed = place_volumes(paths, video, size := image_size(video))
@@ -168,6 +183,18 @@ def _of_volume(video: Source, frames: int, path: str, plan: MaskPlan) -> _Match:
         return _Match(plan.source("nifti", (path,)), notes=notes)
     stack = Stack(plan.source("nifti", ()), size, places, across, turn)
     return _Match(_stacked(SLICES, (path,), stack, plan), notes=notes)
+
+
+def _of_nrrd(video: Source, frames: int, path: str, plan: MaskPlan) -> _Match:
+    """Match an NRRD label map or segmentation, whose values are read like those of any other mask."""
+    found, size = nrrd_storage.header(path), image_size(video)
+    if any(segment.layer for segment in nrrd_segments.segments(found)):
+        raise DataError(
+            f"The segments of {path} overlap, so their values are no classes. Give --data a folder without a "
+            "manifest, in which each segmentation has the name of its clip: each segment's name is then a class."
+        )
+    volume = Volume(plan.source("nrrd", ()), size, placement=place_nrrd(found, video, frames, size))
+    return _Match(_stacked(VOLUME, (path,), volume, plan))
 
 
 def _of_files(reader: str, paths: tuple[str, ...], placed: Placed, size: tuple[int, int], plan: MaskPlan) -> _Match:

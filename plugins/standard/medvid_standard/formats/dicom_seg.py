@@ -66,6 +66,7 @@ class Segmentation:
         grounds: the values of a label map that are background.
         start: where uncompressed bits begin in the file; None for all other pixels.
         predicted: whether ``predict`` wrote it, and no other program has written it since.
+        automatic: the segments that an algorithm made without a person's help.
     """
 
     size: tuple[int, int]
@@ -78,6 +79,7 @@ class Segmentation:
     grounds: frozenset[int]
     start: int | None
     predicted: bool = False
+    automatic: frozenset[int] = frozenset()
 
 
 def _macro(dataset: Dataset, frame: int, keyword: str) -> Sequence[Dataset]:
@@ -139,6 +141,11 @@ def _header(file: Signature, key: str) -> Segmentation:
             start=start,
             predicted=dataset.get("Manufacturer") == "medvid"
             and all(each.get("SegmentAlgorithmType") == "AUTOMATIC" for each in dataset.get("SegmentSequence") or ()),
+            automatic=frozenset(
+                int(each.SegmentNumber)
+                for each in dataset.get("SegmentSequence") or ()
+                if each.get("SegmentAlgorithmType") == "AUTOMATIC"
+            ),
         )
 
 

@@ -1,4 +1,4 @@
-"""Read masks that are not stored as their frames are: slices of a NIfTI volume, pages of a TIFF file, and segments.
+"""Read masks that are not stored as their frames are: slices of a volume, pages of a TIFF file, and segments.
 
 `medvid_standard.datasets.matching` decides which stored picture belongs to which frame. These readers follow its
 decision, which is in `Source.options`, and return class indices.
@@ -20,9 +20,12 @@ from medvid_core.data.readers.frames import grey_if_equal
 from medvid_core.data.readers.masks import fit, to_classes
 from medvid_core.errors import DataError
 from medvid_standard.formats import dicom, dicom_seg, nifti
+from medvid_standard.formats.nrrd_segments import Placement, layers_at
+from medvid_standard.formats.nrrd_storage import header
 from medvid_standard.formats.planes import Turn
 
 SLICES, PAGES, SEGMENTS = (f"{__name__}:read_{name}" for name in ("slices", "pages", "segments"))
+VOLUME = f"{__name__}:read_volume"
 NIFTI_FILES, DICOM_FILES = f"{__name__}:read_nifti_files", f"{__name__}:read_dicom_files"
 """Readers of sources with a path for each frame, which is empty if the frame has no mask."""
 
@@ -44,6 +47,13 @@ class Stack:
     places: tuple[tuple[int, int], ...] = ()
     across: int = 2
     turn: Turn = field(default_factory=Turn)
+
+
+@dataclass(frozen=True)
+class Volume(Stack):
+    """Masks in an NRRD file of one layer, and how it lies on the clip."""
+
+    placement: Placement = field(kw_only=True)
 
 
 class Part(NamedTuple):
@@ -74,6 +84,15 @@ def read_slices(source: Source, frames: Sequence[int]) -> Array:
     stack: Stack = source.options
     raw = nifti.read_slices(source.paths[0], stack.across, [stack.places[frame] for frame in frames])
     return _classes(source, frames, list(raw))
+
+
+def read_volume(source: Source, frames: Sequence[int]) -> Array:
+    """Read masks from an NRRD file, uint8 [T,H,W]; what was cropped off is 0. DataError: as `read_slices`."""
+    volume: Volume = source.options
+    stored = [frame for frame in frames if frame in volume.placement.frames]
+    found = dict(zip(stored, layers_at(header(source.paths[0]), volume.placement, stored), strict=True))
+    empty = np.zeros((1, *volume.size), np.uint8)
+    return _classes(source, frames, [found.get(frame, empty)[0].astype(np.int64) for frame in frames])
 
 
 def read_nifti_files(source: Source, frames: Sequence[int]) -> Array:

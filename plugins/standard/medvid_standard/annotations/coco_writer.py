@@ -1,0 +1,84 @@
+"""``predict --format coco``: a COCO file for each video, with a mask in runs for each class on each frame."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from pycocotools import mask as rle
+
+from medvid_core.arrays import Array
+from medvid_core.data import Case, image_size
+from medvid_core.inference import Predicted, Request
+from medvid_core.io import foreground
+from medvid_standard.annotations.coco import MODEL_LABELLED
+from medvid_standard.annotations.writing import image_name, mask_classes, masks_in, write_frames
+
+FILE, FRAMES = "coco.json", "coco-frames.zip"
+
+
+class CocoWriter:
+    """A `medvid_core.inference.results.Writer`. ConfigError: the model predicts no masks of the recorded frames."""
+
+    def __init__(self, request: Request) -> None:
+        self.request, self.classes = request, mask_classes(request, "coco")
+
+    def write(self, predicted: Predicted) -> None:
+        """Write the masks of a case and, if annotation tools cannot open its video, its frames."""
+        write_masks(predicted.folder / FILE, predicted.case, masks_in(predicted), self.classes)
+        write_frames(predicted.folder / FRAMES, predicted.case)
+
+    def finish(self) -> None:
+        """Say where the files are."""
+        self.request.progress.say(f"coco     {FILE} in the folder of each video")
+
+
+def write_masks(path: Path, case: Case, masks: Iterable[Array], classes: Sequence[str]) -> None:
+    """Write the masks that a model has predicted, one frame at a time.
+
+    Args:
+        path: the JSON file.
+        case: the video.
+        masks: the class of each pixel [H,W], for every frame.
+        classes: as `OutputSpec.classes`.
+    """
+    height, width = image_size(case.streams["video"])
+    size = {"height": height, "width": width}
+    ending = ".png" if case.streams["video"].reader == "video" else ""
+    of_all = {"video_id": 1, **size, MODEL_LABELLED: True}
+    lists: dict[str, Iterable[dict[str, Any]]] = {
+        "licenses": (),
+        "categories": ({"id": n, "name": name, "supercategory": ""} for n, name in foreground(classes).items()),
+        "videos": [{"id": 1, "name": case.case_id, "length": case.frames, **size}],
+        "images": (
+            {"id": frame + 1, "file_name": image_name(case, frame) + ending, "frame_id": frame, **of_all}
+            for frame in range(case.frames)
+        ),
+        "annotations": ({"id": n, **each} for n, each in enumerate(_annotations(masks, classes), 1)),
+    }
+    with path.open("w", encoding="ascii", newline="\n") as file:
+        file.write('{"info": {"description": "Model-labelled masks, predicted with medvid"}')
+        for key, entries in lists.items():
+            file.write(f',\n"{key}": [')
+            file.writelines(f"{',' if place else ''}\n{json.dumps(entry)}" for place, entry in enumerate(entries))
+            file.write("]")
+        file.write("}\n")
+
+
+def _annotations(masks: Iterable[Array], classes: Sequence[str]) -> Iterator[dict[str, Any]]:
+    for frame, mask in enumerate(masks):
+        for value in foreground(classes):
+            if (inside := mask == value).any():
+                runs = rle.encode(np.asfortranarray(inside, np.uint8))
+                yield {
+                    "image_id": frame + 1,
+                    "category_id": value,
+                    "segmentation": {"size": list(mask.shape), "counts": runs["counts"].decode()},
+                    "area": int(rle.area(runs)),
+                    "bbox": rle.toBbox(runs).tolist(),
+                    "iscrowd": 0,
+                    "attributes": {MODEL_LABELLED: True},
+                }

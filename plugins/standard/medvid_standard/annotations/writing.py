@@ -1,0 +1,62 @@
+"""What the writers of annotation files share."""
+
+from __future__ import annotations
+
+import io
+import zipfile
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import numpy as np
+from PIL import Image
+
+from medvid_core.arrays import Array
+from medvid_core.data import Case, portions, read_images
+from medvid_core.errors import ConfigError
+from medvid_core.inference import Predicted, Request
+from medvid_core.tasks import masks_of
+
+
+def mask_classes(request: Request, format_name: str) -> Sequence[str]:
+    """Return the classes of the masks that will be predicted.
+
+    Raises:
+        ConfigError: if the model predicts no masks of the recorded frames.
+    """
+    if (output := masks_of(request.model.outputs)) is None:
+        raise ConfigError(
+            f"--format {format_name} writes masks, and {request.model.name} predicts none. Leave --format out."
+        )
+    if request.prepared:
+        raise ConfigError(
+            f"{request.model.name} predicts masks of prepared videos, which do not fit the recorded frames. Leave "
+            "--format out."
+        )
+    return output.classes
+
+
+def masks_in(predicted: Predicted) -> Iterator[Array]:
+    """Yield the class of each pixel [H,W], frame by frame."""
+    for path in predicted.masks:
+        with Image.open(path) as image:
+            yield np.asarray(image)
+
+
+def image_name(case: Case, frame: int) -> str:
+    """Return what a CVAT task of this video calls a frame."""
+    source = case.streams["video"]
+    if source.reader == "frames":
+        return Path(source.paths[frame]).name
+    return f"frame_{frame:06d}" if source.reader == "video" else f"{case.case_id}/frame_{frame:06d}.png"
+
+
+def write_frames(path: Path, case: Case) -> None:
+    """Write the frames as an archive of images, unless annotation tools open the video as it is."""
+    source = case.streams["video"]
+    if source.reader in ("video", "frames"):
+        return
+    with zipfile.ZipFile(path, "w") as archive:
+        for frames in portions(source, range(case.frames), 16):
+            for frame, pixels in zip(frames, read_images(source, frames), strict=True):
+                Image.fromarray(pixels).save(png := io.BytesIO(), "PNG", compress_level=1)
+                archive.writestr(zipfile.ZipInfo(image_name(case, frame)), png.getvalue())

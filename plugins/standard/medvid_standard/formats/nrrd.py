@@ -1,0 +1,157 @@
+"""NRRD cines, grey or in colour: volumes of the axes (x, y, time), and 3D Slicer's sequences of single slices.
+
+As with NIfTI, x runs along the rows whatever the orientation in the header. Bytes are used unchanged; other types are
+scaled by one linear map per file, its smallest value to 0 and its largest to 255.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+import numpy as np
+
+from medvid_core.arrays import Array
+from medvid_core.data import CineInfo, check_limits, check_range, spread
+from medvid_core.errors import DataError
+from medvid_standard.formats.nrrd_storage import Header, header, sections
+from medvid_standard.formats.nrrd_storage import release as release
+
+by_frame = True
+
+FPS = "frames per second"
+"""The key under which a volume states its frame rate."""
+
+_COLOURS = ("rgb-color", "rgba-color", "3-color", "4-color", "vector", "3-vector", "4-vector")
+_NAMED_AS_MASK = re.compile(r"[-_.](?:label(?:map)?s?|masks?|seg(?:mentation)?)(?:\.seq)?\.nrrd$", re.IGNORECASE)
+_SECONDS = {"s": 1.0, "sec": 1.0, "ms": 1e-3}
+
+
+class Axes(NamedTuple):
+    """Which axes of a file count columns, rows and frames; ``time`` is None for a single picture."""
+
+    x: int
+    y: int
+    time: int | None
+
+
+def axes_of(found: Header) -> Axes:
+    """Tell the axes of a cine apart. DataError: it is no video of one plane, or exceeds the limits."""
+    sizes, path = found.sizes, found.file[0]
+    colour = found.kinds[0] in _COLOURS and sizes[0] in (3, 4)
+    lists = [axis for axis in range(colour, len(sizes)) if axis not in found.spatial and sizes[axis] > 1]
+    kept = found.spatial
+    while len(kept) + len(lists) > 3 and (flat := [axis for axis in kept if sizes[axis] == 1]):
+        kept.remove(flat[-1])
+    if len(kept) < 2 or len(kept) + len(lists) > 3:
+        raise DataError(
+            f"The NRRD file {path} has the axes {sizes}: it is not a video of one plane. Save each slice as a file of "
+            "the axes (x, y, time)."
+        )
+    x, y, *time = (*kept, *lists)
+    check_limits(f"The NRRD file {path}", sizes[y], sizes[x], sizes[time[0]] if time else 1)
+    return Axes(x, y, time[0] if time else None)
+
+
+def is_segmentation(path: str) -> bool:
+    """Whether an NRRD file is named or marked as a segmentation or a label map."""
+    if _NAMED_AS_MASK.search(path):
+        return True
+    with suppress(DataError):
+        fields = header(path).fields
+        return "Segment0_ID" in fields or fields.get("DataNodeClassName") == "vtkMRMLLabelMapVolumeNode"
+    return False
+
+
+def probe(path: str) -> CineInfo:
+    """Read the header. DataError: the file is missing, damaged, or no video of one plane."""
+    found = header(path)
+    axes, affine, spacing = axes_of(found), found.affine, None
+    if affine is not None:
+        steps = np.linalg.norm(affine[:3, :3], axis=0)
+        row, column = (float(steps[found.spatial.index(axis)]) for axis in (axes.y, axes.x))
+        spacing = None if (row, column) == (1, 1) and not affine[:3, 3].any() else (row, column)  # the default
+    return CineInfo(1 if axes.time is None else found.sizes[axes.time], _fps(found, axes.time), spacing)
+
+
+def _fps(found: Header, time: int | None) -> float | None:
+    """The frame rate that a volume states, or that follows from the times of a sequence."""
+    with suppress(ValueError, LookupError, TypeError, ZeroDivisionError):
+        if FPS in found.fields:
+            fps = float(found.fields[FPS])
+        else:
+            times = [float(value) for value in found.fields[f"axis {time} index values"].split()]
+            fps = (len(times) - 1) / (times[-1] - times[0]) / _SECONDS[found.fields["units"][time]]
+        return fps if 0 < fps < math.inf else None
+    return None
+
+
+def size(path: str) -> tuple[int, int]:
+    """Return height and width. DataError: see `probe`."""
+    found = header(path)
+    axes = axes_of(found)
+    return found.sizes[axes.y], found.sizes[axes.x]
+
+
+def recording(path: str) -> bytes:
+    """Return a hash of the values as they are stored."""
+    with open(path, "rb") as file:
+        file.seek(header(path).start)
+        return spread(file)
+
+
+def _pictures(found: Header, frames: Iterable[int]) -> Iterator[Array]:
+    """Yield frames with their own values, [H,W,1] or [H,W,3]."""
+    x, y, time = axes_of(found)
+    for section in sections(found, len(found.sizes) if time is None else time, frames):
+        yield np.moveaxis(section, (y, x), (0, 1)).reshape(found.sizes[y], found.sizes[x], -1)[..., :3]
+
+
+def read(path: str, frames: Sequence[int]) -> Array:
+    """Read the requested frames, in any order and with repeats, as uint8 [T,H,W,3].
+
+    Raises:
+        DataError: the file is missing, truncated or damaged, or holds masks.
+    """
+    found = header(path)
+    if is_segmentation(path):
+        raise DataError(f"{path} holds the masks of 3D Slicer, and is no clip. Give --data its folder, with the clip.")
+    check_range(path, sorted(frames), probe(path).frames)
+    images = np.empty((len(frames), *size(path), 3), np.uint8)
+    for image, picture in zip(images, _pictures(found, frames), strict=True):
+        if found.dtype != np.uint8:
+            low, high = _extremes(found)
+            scaled = np.nan_to_num((picture.astype(np.float64) - low) / (high - low), posinf=0, neginf=0)
+            picture = np.round(255 * scaled)
+        image[:] = picture
+    return images
+
+
+def read_raw(path: str, frames: Sequence[int]) -> Array:
+    """Read the requested frames of a label map as integers, [T,H,W] or [T,H,W,3].
+
+    Raises:
+        DataError: the file is missing, truncated or damaged, or a value is not an integer.
+    """
+    check_range(path, sorted(frames), probe(path).frames)
+    values = np.stack(list(_pictures(header(path), frames)))
+    if values.dtype.kind == "f" and (values != np.rint(values)).any():
+        raise DataError(f"The mask {path} holds values that are not integers. Store class numbers.")
+    values = values if values.dtype == np.uint8 else values.astype(np.int64)
+    return values[..., 0] if values.shape[-1] == 1 else values
+
+
+@functools.lru_cache(maxsize=1024)
+def _extremes(found: Header) -> tuple[float, float]:
+    """The smallest and the largest number in a file. DataError: it shows nothing."""
+    low, high = math.inf, -math.inf
+    for picture in _pictures(found, range(probe(found.file[0]).frames)):
+        if (finite := picture[np.isfinite(picture)]).size:
+            low, high = min(low, float(finite.min())), max(high, float(finite.max()))
+    if not low < high:
+        raise DataError(f"The NRRD file {found.file[0]} shows nothing: it holds one value everywhere. Export it again.")
+    return low, high
