@@ -14,11 +14,10 @@ from medvid_core.arrays import Array
 from medvid_core.data import Case, image_size, portions, read_images
 from medvid_core.inference import Predicted, Request
 from medvid_core.io import foreground, palette
-from medvid_standard.annotations.seg_nrrd import MODEL_TAG, VIDEO_TAG, checksum, file_stem
-from medvid_standard.annotations.shapes import Mask
+from medvid_standard.annotations.seg_nrrd import VIDEO_TAG, file_stem
 from medvid_standard.annotations.writing import mask_classes, masks_in
 from medvid_standard.formats import nrrd, nrrd_storage
-from medvid_standard.formats.nrrd_segments import OFFSET, PARAMETERS, REFERENCE
+from medvid_standard.formats.nrrd_segments import MODEL_TAG, OFFSET, PARAMETERS, REFERENCE, checksum
 
 
 class SegNrrdWriter:
@@ -49,7 +48,7 @@ def write_masks(path: Path, case: Case, masks: Callable[[], Iterable[Array]], cl
     """
     (height, width), (down, across) = image_size(case.streams["video"]), case.spacing or (1, 1)
     names, colours = foreground(classes), palette(len(classes))
-    sums = [[checksum(Mask.of(mask == value)) for value in names] for mask in masks()]
+    sums = [[checksum(mask == value) for value in names] for mask in masks()]
     extent = (0, width - 1, 0, height - 1, 0, case.frames - 1)
     to_ras = (-across, 0, 0, 0, 0, -down, 0, 0, 0, 0, 1, 0, 0, 0, 0, 1)
     pairs = {}

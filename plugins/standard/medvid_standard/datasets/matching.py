@@ -59,11 +59,12 @@ _PIXELS_AT_ONCE = 2**25
 
 
 class _Match(NamedTuple):
-    """The masks of a case, the frames that have one (None for all), and notes on what was assumed."""
+    """The masks of a case, the frames that have one (None for all), what was assumed, and a model's frames."""
 
     source: Source
     labelled: tuple[int, ...] | None = None
     notes: tuple[str, ...] = ()
+    by_model: tuple[int, ...] = ()
 
 
 def require_readable(masks: Media) -> None:
@@ -100,12 +101,13 @@ def with_masks(case: Case, masks: Media, plan: MaskPlan, images: Media, *, optio
     if set(images.paths) <= set(masks.paths):
         raise DataError(f"{images} is both the clip and its mask. Name the files of the masks instead.")
     try:
-        source, labelled, notes = _match(images, case.frames, masks, plan, plan.sparse, SPARSE)
+        source, labelled, notes, by_model = _match(images, case.frames, masks, plan, plan.sparse, SPARSE)
     except OtherSliceError:
         if not optional:
             raise
         return replace(case, notes=(*case.notes, _NOT_ON_SLICE))
-    return replace(case, streams={**case.streams, "mask": source}, labelled=labelled, notes=(*case.notes, *notes))
+    streams = {**case.streams, "mask": source}
+    return replace(case, streams=streams, labelled=labelled, model_labelled=by_model, notes=(*case.notes, *notes))
 
 
 def mask_source(
@@ -188,13 +190,19 @@ def _of_volume(video: Source, frames: int, path: str, plan: MaskPlan) -> _Match:
 def _of_nrrd(video: Source, frames: int, path: str, plan: MaskPlan) -> _Match:
     """Match an NRRD label map or segmentation, whose values are read like those of any other mask."""
     found, size = nrrd_storage.header(path), image_size(video)
-    if any(segment.layer for segment in nrrd_segments.segments(found)):
+    segments = nrrd_segments.segments(found)
+    if any(segment.layer for segment in segments):
         raise DataError(
             f"The segments of {path} overlap, so their values are no classes. Give --data a folder without a "
             "manifest, in which each segmentation has the name of its clip: each segment's name is then a class."
         )
     volume = Volume(plan.source("nrrd", ()), size, placement=place_nrrd(found, video, frames, size))
-    return _Match(_stacked(VOLUME, (path,), volume, plan))
+    source = _stacked(VOLUME, (path,), volume, plan)
+    if not segments:
+        return _Match(source)
+    drawn = {frame: by_model for frame, _, by_model in nrrd_segments.labelled(found, volume.placement, frames)}
+    labelled = None if len(drawn) == frames or plan.empty == "absent" else tuple(drawn)
+    return _Match(source, labelled, by_model=tuple(frame for frame in drawn if drawn[frame]))
 
 
 def _of_files(reader: str, paths: tuple[str, ...], placed: Placed, size: tuple[int, int], plan: MaskPlan) -> _Match:

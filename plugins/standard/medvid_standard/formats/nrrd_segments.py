@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import itertools
 import re
-from collections.abc import Iterator, Mapping
+import zlib
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -18,6 +19,8 @@ from medvid_standard.formats.planes import Turn
 
 OFFSET = "Segmentation_ReferenceImageExtentOffset"
 PARAMETERS, REFERENCE = "Segmentation_ConversionParameters", "Reference image geometry"
+MODEL_TAG = "medvid.ModelLabelled"
+"""A tag of predicted segments, which Slicer keeps: the `checksum` of each frame, so that corrections can be told."""
 
 
 class Segment(NamedTuple):
@@ -119,3 +122,44 @@ def layers_at(found: Header, placement: Placement, frames: list[int]) -> Iterato
         if values.dtype.kind == "f" and not np.array_equal(values, np.rint(values)):
             raise DataError(f"Frame {frame} of {found.file[0]} holds values that are not integers. Store labels.")
         yield placement.turn.of(np.moveaxis(values, (y, x), (-2, -1)).reshape(-1, found.sizes[y], found.sizes[x]))
+
+
+def labelled(
+    found: Header, placement: Placement, count: int
+) -> Iterator[tuple[int, list[tuple[Segment, Array]], bool]]:
+    """Yield the frames on which something was drawn or predicted, among so many.
+
+    Yields:
+        The frame; its segments with their pixels, bool [H,W]; and whether it is still as a model made it.
+
+    Raises:
+        DataError: the file is damaged.
+    """
+    listed = segments(found)
+    sums = [each for segment in listed if len(each := segment.tags.get(MODEL_TAG, "").split()) == count]
+    stored = layers_at(found, placement, [frame for frame in range(count) if frame in placement.frames])
+    for frame in range(count):
+        areas = list(_areas(found, frame, next(stored), listed)) if frame in placement.frames else []
+        if sums:
+            predicted = sorted(each[frame] for each in sums if each[frame] != "-")
+            yield frame, areas, predicted == sorted(checksum(inside) for _, inside in areas)
+        elif areas:
+            yield frame, areas, False
+
+
+def _areas(found: Header, frame: int, layers: Array, listed: Sequence[Segment]) -> Iterator[tuple[Segment, Array]]:
+    """Yield the segments that are on a frame, with their pixels. Those of a label map are named as Slicer does."""
+    named = {(segment.layer, segment.value): segment for segment in listed}
+    for layer, values in enumerate(layers):
+        for value in map(int, np.unique(values[values != 0])):
+            if listed and (layer, value) not in named:
+                raise DataError(
+                    f"Frame {frame} of {found.file[0]} holds the value {value}, which is none of its segments. Save it "
+                    "again in 3D Slicer."
+                )
+            yield named.get((layer, value)) or Segment(f"Segment_{value}", layer, value, {}), values == value
+
+
+def checksum(inside: Array) -> str:
+    """Return what stands for the pixels [H,W] of a segment in `MODEL_TAG`."""
+    return f"{zlib.crc32(np.packbits(inside).tobytes()):x}" if inside.any() else "-"

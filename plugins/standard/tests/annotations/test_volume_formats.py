@@ -1,16 +1,15 @@
 """3D Slicer's files and DICOM Segmentations, and predictions in the formats of other tools."""
 
+import copy
 import shutil
 import tracemalloc
 
-import highdicom as hd
 import nibabel
 import nrrd
 import numpy as np
 import pydicom
 import pytest
 from PIL import Image
-from pydicom.sr.codedict import codes
 
 from medvid_core.data import UNLABELLED, Source, read_images, read_masks
 from medvid_core.errors import DataError
@@ -133,7 +132,7 @@ def test_a_manifest_may_name_a_segmentation(tmp_path):
     clip(tmp_path, "nifti")
     as_slicer_saves(tmp_path / "m.seg.nrrd", OBLIQUE, crop=True)
     (tmp_path / "manifest.csv").write_text("file,mask\nclip.nii.gz,m.seg.nrrd")
-    config = manifest.ManifestConfig(classes=("background", "a", "b"), mask_sparse=True)
+    config = manifest.ManifestConfig(classes=("background", "a", "b"))
     (case,) = manifest.index(tmp_path, config).cases
     assert case.labelled == (1, 3)
     np.testing.assert_array_equal(read_masks(case.streams["mask"], range(FRAMES)), truth())
@@ -213,16 +212,25 @@ def test_seg_nrrd_round_trip(tmp_path, seed):
     read, _, found = indexed(tmp_path)
     assert (read.labelled, read.model_labelled) == (None, (0, 1, 3, 5))
     np.testing.assert_array_equal(found, values.T)
+    (tmp_path / "manifest.csv").write_text(f"file,mask\n{['clip.nii.gz', 'clip.nrrd', 'clip'][seed % 3]},clip.seg.nrrd")
+    (listed,) = manifest.index(tmp_path, manifest.ManifestConfig(mask_nonzero=True)).cases
+    assert listed.model_labelled == read.model_labelled
+
+
+def item(**elements):
+    made = pydicom.Dataset()
+    made.update(elements)
+    return made
 
 
 def ultrasound(path, pixels):
     made = pydicom.Dataset()
-    made.update({f"{level}InstanceUID": hd.UID() for level in ("Study", "Series", "SOP")})
+    made.update({f"{level}InstanceUID": pydicom.uid.generate_uid() for level in ("Study", "Series", "SOP")})
     made.update({"SOPClassUID": pydicom.uid.UltrasoundMultiFrameImageStorage, "Modality": "US", "FrameTime": 40})
     made.update(
         dict.fromkeys(("PatientBirthDate", "PatientSex", "StudyID", "StudyDate", "StudyTime", "AccessionNumber"), "")
     )
-    made.update({"PatientID": "P4711", "PatientName": "Doe^Jane", "FrameOfReferenceUID": hd.UID()})
+    made.update({"PatientID": "P4711", "PatientName": "Doe^Jane"})
     made.file_meta = pydicom.dataset.FileMetaDataset()
     made.set_pixel_data(pixels, "MONOCHROME2", 8, generate_instance_uid=False)
     made.save_as(path, enforce_file_format=True)
@@ -230,17 +238,33 @@ def ultrasound(path, pixels):
 
 
 @pytest.mark.parametrize(
-    ("algorithm", "kind"), [("MANUAL", "BINARY"), ("SEMIAUTOMATIC", "LABELMAP"), ("AUTOMATIC", "BINARY")]
+    ("algorithm", "kind"), [("MANUAL", "FRACTIONAL"), ("SEMIAUTOMATIC", "LABELMAP"), ("AUTOMATIC", "FRACTIONAL")]
 )
 def test_cines_and_their_dicom_segmentations(tmp_path, algorithm, kind):
     cine = ultrasound(tmp_path / "IM1", noise())
-    maker = hd.AlgorithmIdentificationSequence("net", codes.cid7162.ArtificialIntelligence, "1")
-    segments = [
-        hd.seg.SegmentDescription(n, name, codes.SCT.Tissue, codes.SCT.Tissue, algorithm, maker)
-        for n, name in enumerate(("nodule", "cyst"), 1)
+    seg, pixels = copy.deepcopy(cine), truth() if kind == "LABELMAP" else np.uint8([*(truth() > 0), *(truth() == 2)])
+    seg.set_pixel_data(pixels, "MONOCHROME2", 8)
+    seg.update(
+        {
+            "SOPClassUID": pydicom.uid.SegmentationStorage,
+            "Modality": "SEG",
+            "SegmentationType": kind,
+            "MaximumFractionalValue": 1,
+        }
+    )
+    seg.SegmentSequence = [
+        item(SegmentNumber=n, SegmentLabel=name, SegmentAlgorithmType=algorithm)
+        for n, name in ((1, "nodule"), (2, "cyst"))
     ]
-    about = (hd.UID(), 2, hd.UID(), 1, "maker", "model", "1", "1")
-    hd.seg.Segmentation([cine], truth(), kind, segments, *about, omit_empty_frames=False).save_as(tmp_path / "IM2")
+    sources = [item(ReferencedSOPInstanceUID=cine.SOPInstanceUID, ReferencedFrameNumber=n + 1) for n in range(FRAMES)]
+    seg.PerFrameFunctionalGroupsSequence = [
+        item(
+            DerivationImageSequence=[item(SourceImageSequence=[sources[layer % FRAMES]])],
+            SegmentIdentificationSequence=[item(ReferencedSegmentNumber=layer // FRAMES + 1)],
+        )
+        for layer in range(len(pixels))
+    ]
+    seg.save_as(tmp_path / "IM2", enforce_file_format=True)
     if algorithm != "AUTOMATIC":
         return assert_truth(tmp_path)
     case, _, masks = indexed(tmp_path)
@@ -267,6 +291,6 @@ def test_predictions_are_read_back(tmp_path, medvid, tiny_run, name):
             assert not any(word in path.read_bytes() for word in (b"Doe^", b"Doe.", b"P4711"))
         if name == "seg-nrrd":  # the pair is a data set by itself
             pair = shutil.copytree(folder, tmp_path / case.case_id, ignore=shutil.ignore_patterns("masks", "*.json"))
-            copy, _, masks = indexed(pair)
+            twin, _, masks = indexed(pair)
             np.testing.assert_array_equal(masks, predicted)
-            np.testing.assert_array_equal(*(read_images(each.streams["video"], range(FRAMES)) for each in (copy, case)))
+            np.testing.assert_array_equal(*(read_images(each.streams["video"], range(FRAMES)) for each in (twin, case)))
