@@ -66,6 +66,8 @@ def ending_by_content(file: Path) -> str:
         head = content.read(348)
     if head.startswith(b"\x1f\x8b"):
         return ".nii.gz"
+    if head.startswith(b"NRRD"):
+        return ".nrrd"
     is_nifti = head[344:] == b"n+1\0" or head[4:8] == b"n+2\0"
     return ".nii" if is_nifti else ".mp4"  # FFmpeg tells its containers apart by itself
 
@@ -120,8 +122,9 @@ def _check_header(file: Path, reader: str, limits: Limits) -> None:
         limits.check_unpacked(_unpacked(file, limits.bytes))
     if reader == "dicom" and dicom.is_deflated(path):
         raise DataError("The server takes no deflated DICOM file. Export it uncompressed, or as JPEG.")
-    if reader == "nifti":  # memory is taken for all that the header announces, whether it follows or not
-        limits.check_unpacked(nifti.unpacked_bytes(path))
+    if hasattr(module, "unpacked_bytes"):  # memory is taken for all that a header announces, whether it follows or not
+        limits.check_unpacked(module.unpacked_bytes(path))
+    if reader == "nifti":
         _require_one(nifti.count_cines(path))
     limits.check(module.probe(path).frames, *module.size(path))
 

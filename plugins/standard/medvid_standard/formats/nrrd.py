@@ -97,6 +97,12 @@ def size(path: str) -> tuple[int, int]:
     return found.sizes[axes.y], found.sizes[axes.x]
 
 
+def unpacked_bytes(path: str) -> int:
+    """Return the size of the uncompressed values according to the header. DataError: it cannot be read."""
+    found = header(path)
+    return math.prod(found.sizes) * found.dtype.itemsize
+
+
 def recording(path: str) -> bytes:
     """Return a hash of the values as they are stored."""
     with open(path, "rb") as file:
