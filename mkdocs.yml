@@ -38,6 +38,7 @@ nav:
   - Data:
       - Your own data: how-to/own-data.md
       - Annotation files: how-to/annotations.md
+      - Annotate from a few frames: how-to/annotate.md
       - Public data sets: how-to/public-data.md
       - Hospital data: how-to/hospital.md
       - Large data: how-to/large-data.md
