@@ -42,7 +42,10 @@ MOVED: dict[str, dict[str, str]] = {
         "engine.ensemble": "inference.ensemble",
         "engine.evaluate": "evaluation.evaluator",
         "engine.folder": "runs.folder",
-        "engine.inference": ("inference.windows specs OF_CLIPS=PoolingSpec.OF_CLIPS OF_WEIGHTS=PoolingSpec.OF_WEIGHTS"),
+        "engine.inference": (
+            "inference.windows inference.cutting inference.prompted specs "
+            "OF_CLIPS=PoolingSpec.OF_CLIPS OF_WEIGHTS=PoolingSpec.OF_WEIGHTS"
+        ),
         "engine.kept_rows": "evaluation.cache KeptRows=RowCache",
         "engine.load": "inference.loading runs._released",
         "engine.matching": "evaluation.matching",

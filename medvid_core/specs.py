@@ -320,7 +320,7 @@ class ModelSpec:
         unused_parameters: glob patterns of parameters that receive no gradient.
         streaming: whether the module has ``initial_state(batch)`` and ``step(frames, state) -> outputs, state``.
         prompts: the module that lets users point at things in a video (points, boxes, masks), see
-            `medvid_core.inference.windows.Pointing`; empty: it takes no prompts.
+            `medvid_core.inference.prompted.Pointing`; empty: it takes no prompts.
     """
 
     name: str

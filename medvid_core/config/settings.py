@@ -418,8 +418,9 @@ class EvaluateConfig:
         at: ``source`` scores in the pixels of the original video, ``model`` in those the model sees.
         batch_size: windows of one case computed together.
         overlays: number of best and of worst cases shown in the report.
-        prompt: for models that take prompts, what points at each class in a case's first annotated frame: ``point``,
-            ``box``, ``mask``, or ``none``. That frame is not scored: an ejection fraction that needs it is undefined.
+        prompt: for models that take prompts, what points at each class in the first annotated frame that shows it:
+            ``point``, ``box``, ``mask``, or ``none``. Such frames are not scored: an ejection fraction that needs one
+            is undefined.
         map: for the command ``evaluate``, rules that match the model's classes with the data's: ``a:b`` renames,
             ``a+b:c`` merges, ``a:-`` drops, ``~a`` marks a different definition, ``data/a@mm`` gives a unit.
         prevalence: a share between 0 and 1 at which ``evaluate`` also gives the predictive values of each finding.

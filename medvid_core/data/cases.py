@@ -58,7 +58,7 @@ class Batch(TypedDict, total=False):
             from the visit to be forecast, so below 0. NaN if unknown. Apple's GPU has no float64, so there the tensor
             stays on the CPU. Subtract first, then move: ``gaps.to(features)``.
         spacing: float [B,2], mm per source pixel (row, column); NaN if unknown.
-        prompts: what the user points at, for models that take it; see `medvid_core.inference.windows.Pointing`.
+        prompts: what the user points at, for models that take it; see `medvid_core.inference.prompted.Pointing`.
         features: cached features of a frozen encoder, float [B,…]; see `medvid_core.data.loader.ClipPlan.of`.
         problem: in training, why a clip could not be read; such clips never reach a model.
     """

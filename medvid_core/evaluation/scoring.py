@@ -24,17 +24,10 @@ from medvid_core.evaluation.masks import block_masks as block_masks
 from medvid_core.evaluation.masks import seen as seen
 from medvid_core.evaluation.matching import Matching
 from medvid_core.inference.answers import _identity, case_columns, with_truth
+from medvid_core.inference.cutting import Watch, Windows
+from medvid_core.inference.prompted import Pointing, Prompts
 from medvid_core.inference.threads import in_this_order
-from medvid_core.inference.windows import (
-    Answers,
-    FrameBlock,
-    Pointing,
-    Prompts,
-    Watch,
-    Windows,
-    predict_case,
-    segment_case,
-)
+from medvid_core.inference.windows import Answers, FrameBlock, predict_case, segment_case
 from medvid_core.metrics.base import (
     CaseMetric,
     Floats,
@@ -100,7 +93,7 @@ class Scorer:
         return Windows(self.clips, self.settings.batch_size, self.device, self.watch)
 
     def prompts(self, case: Case) -> Prompts | None:
-        """Return the model's prompts: none, or the first annotated frame, as `EvaluateConfig.prompt` says.
+        """Return the model's prompts: none, or those from the annotation, as `EvaluateConfig.prompt` says.
 
         Raises:
             DataError: the frame cannot be read.

@@ -4,6 +4,8 @@ from .answers import case_columns as case_columns
 from .answers import frame_columns as frame_columns
 from .calibration import Decision as Decision
 from .cautions import unlike_in as unlike_in
+from .cutting import WindowBatch as WindowBatch
+from .cutting import Windows as Windows
 from .pooling import as_studies as as_studies
 from .prediction import predict as predict
 from .predictor import Predictor as Predictor
@@ -12,6 +14,4 @@ from .results import Request as Request
 from .windows import Answers as Answers
 from .windows import Blend as Blend
 from .windows import FrameBlock as FrameBlock
-from .windows import WindowBatch as WindowBatch
-from .windows import Windows as Windows
 from .windows import predict_case as predict_case

@@ -24,11 +24,12 @@ from medvid_core.inference.answers import unread_clips
 from medvid_core.inference.case_folders import MADE, CaseFolders
 from medvid_core.inference.cautions import unlike_lines
 from medvid_core.inference.predictor import Predictor, Videos
+from medvid_core.inference.prompted import Prompts
 from medvid_core.inference.results import Predicted, Request, Writer
 from medvid_core.inference.thread_safety import has_safe_readers
 from medvid_core.inference.threads import Worker, map_behind, while_wanted
 from medvid_core.inference.videos import Opened
-from medvid_core.inference.windows import FrameBlock, Prompts, Windows
+from medvid_core.inference.windows import FrameBlock, Windows
 from medvid_core.io.colours import palette
 from medvid_core.io.json import read_json, write_json
 from medvid_core.io.tables import read_rows, write_rows

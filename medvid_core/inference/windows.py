@@ -8,135 +8,36 @@ from __future__ import annotations
 
 import itertools
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from pathlib import Path
-from typing import Any, Protocol, cast
+from typing import Any, cast
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
-from medvid_core.config.settings import ClipConfig
 from medvid_core.contract import Outputs, given
 from medvid_core.data.batches import collate, to_device
-from medvid_core.data.cases import Array, Batch, Case, Sample
-from medvid_core.data.loader import ClipPlan, load_sample
-from medvid_core.data.sampling import centred_starts, covering_starts, spread_starts, window
+from medvid_core.data.cases import Array, Batch, Case
+from medvid_core.data.sampling import window
 from medvid_core.errors import ConfigError
 from medvid_core.inference.calibration import calibrated, uncalibrated
+from medvid_core.inference.cutting import Chunk
+from medvid_core.inference.cutting import WindowBatch as WindowBatch
+from medvid_core.inference.cutting import Windows as Windows
+from medvid_core.inference.cutting import blend_weights as blend_weights
 from medvid_core.inference.enlarging import classes_at_source
 from medvid_core.inference.ensemble import Ensemble
 from medvid_core.inference.pooling import USUAL, pooling_spec
-from medvid_core.inference.sliding import Sliding, of_single_frames, read_interleaved, slides
-from medvid_core.inference.thread_safety import has_safe_readers, thread_safe
-from medvid_core.inference.threads import Reads, read_ahead, while_wanted
+from medvid_core.inference.prompted import Prompts, tracked, tracks
 from medvid_core.models.build import describe
 from medvid_core.models.info import ModelInfo
 from medvid_core.specs import OutputSpec, resolve
 from medvid_core.tasks import task_of
 
-Watch = Callable[[int, int], None]
-Chunk = tuple[list[int], list[Sample]]
-"""First frames and samples of the windows that are computed together."""
-
 UNCALIBRATED = ":uncalibrated"
 """After the name of a calibrated output: its probabilities before calibration."""
-
-
-@dataclass(frozen=True)
-class Windows:
-    """How a video is cut into windows and read for a model.
-
-    Attributes:
-        clips: how a window is made, how many frames neighbours share, and how they are blended.
-        batch_size: windows computed together, whatever the number of processes.
-        device: where they are computed.
-        watch: told how far a video has been read: a frame, and the number of frames.
-        whole_clip: whether they are for answers about the whole clip, so that ``clip.windows`` limits their number.
-    """
-
-    clips: ClipPlan
-    batch_size: int
-    device: torch.device
-    watch: Watch = lambda frame, frames: None
-    whole_clip: bool = False
-
-    @property
-    def clip(self) -> ClipConfig:
-        """Length, stride and size of a window."""
-        return self.clips.config
-
-    @property
-    def limited(self) -> bool:
-        """Whether there are only a few windows, which need not hold every frame."""
-        return self.whole_clip and self.clip.windows > 0
-
-    def starts(self, frames: int) -> list[int]:
-        """Return the first frames, rising, of the windows of a video with this many frames."""
-        if self.limited:
-            return spread_starts(frames, self.clip, self.clip.overlap)
-        if self.clip.blend == "centre":
-            return centred_starts(frames, self.clip)
-        return covering_starts(frames, self.clip, self.clip.overlap)
-
-    @property
-    def weights(self) -> Tensor:
-        """How much each frame of a window counts, [T]: 0 where it is not used."""
-        if self.clip.blend == "centre" and not self.limited:
-            return (torch.arange(self.clip.frames) == (self.clip.frames - 1) // 2).float()
-        return blend_weights(self.clip.frames)
-
-    def batches(self, case: Case) -> Iterator[Chunk]:
-        """Yield first frames and samples of the windows that are computed together, in order.
-
-        The next ones are read meanwhile. If clips contain only the video, a batch reads no frame twice, nor do the
-        batches of windows of neighbouring frames.
-        """
-        return self._ahead(case, self._batch_reads)
-
-    def stretches(self, case: Case) -> Iterator[Chunk]:
-        """Yield single windows without overlap or padding, as a stream needs them; with a stride, phase after phase."""
-        return self._ahead(case, self._stretch_reads)
-
-    def _ahead(self, case: Case, reads: Reads[Chunk]) -> Iterator[Chunk]:
-        code = filter(None, [self.clips.framing, *(getattr(step, "run", step) for step in self.clips.steps)])
-        # features that are not cached yet come from the network, which must stay in its own thread
-        ahead = self.clips.features is None and all(map(thread_safe, code)) and has_safe_readers(case)
-        for chunk in read_ahead(case, (self, reads.__name__), reads) if ahead else (read() for read in reads(case)):
-            self.watch(max(0, chunk[0][0]), case.frames)
-            yield chunk
-
-    def _batch_reads(self, case: Case) -> Iterator[Callable[[], Chunk]]:
-        sliding = Sliding(case, self.clips) if slides(self.clips) and not self.limited else None
-
-        def read(chunk: list[int]) -> Chunk:
-            if sliding is not None:
-                return chunk, sliding.read(chunk)
-            span = self.clip.stride * (self.clip.frames - 1)
-            if of_single_frames(self.clips) and any(b - a <= span for a, b in itertools.pairwise(chunk)):
-                return chunk, read_interleaved(case, self.clips, chunk)
-            return chunk, [self.read(case, start) for start in while_wanted(chunk)]
-
-        starts = self.starts(case.frames)
-        for first in range(0, len(starts), self.batch_size):
-            yield partial(read, starts[first : first + self.batch_size])
-
-    def _stretch_reads(self, case: Case) -> Iterator[Callable[[], Chunk]]:
-        def read(start: int) -> Chunk:
-            return [start], [self.read(case, start, real_only=True)]
-
-        for phase in range(min(self.clip.stride, case.frames)):
-            for start in range(phase, case.frames, self.clip.stride * self.clip.frames):
-                yield partial(read, start)
-
-    def read(self, case: Case, start: int, real_only: bool = False) -> Sample:
-        """Return the window that begins at a frame, without annotation; ``real_only``: cut off where the video ends."""
-        indices, real = window(start, case.frames, self.clip)
-        if real_only:
-            indices, real = indices[real], real[real]
-        return load_sample(case, indices, real, self.clips, masks=False)
 
 
 @dataclass(frozen=True)
@@ -168,63 +69,12 @@ class FrameBlock:
         return classes_at_source(self.probabilities[place], self.affine, self.source_size)
 
 
-@dataclass(frozen=True)
-class WindowBatch:
-    """Some windows of a case and the model's outputs for them.
-
-    Attributes:
-        starts: first frame of each.
-        samples: what was read.
-        outputs: of the model; the first axis is the windows.
-        following: first frame of the next batch's first window; the number of frames after the last.
-    """
-
-    starts: list[int]
-    samples: list[Sample]
-    outputs: Mapping[str, Tensor]
-    following: int
-
-
-class Prompts(Protocol):
-    """What a user points at in one video, and how a model follows it; `predict` prints its ``notes``, if any."""
-
-    @property
-    def frames(self) -> Collection[int]:
-        """The frames pointed at: prompts may reveal their masks."""
-
-    def batches(self, model: nn.Module, output: OutputSpec, case: Case, windows: Windows) -> Iterator[WindowBatch]:
-        """Run the model over all windows of the video."""
-
-
-class Pointing(Protocol):
-    """The interface of the module that `ModelSpec.prompts` names."""
-
-    def read(self, path: Path, cases: Sequence[Case], output: OutputSpec) -> Mapping[str, Prompts]:
-        """Read a file of prompts for the masks of an output; return them by case id, for the cases that have any.
-
-        Raises:
-            DataError: it is not a file of prompts, or names something that does not exist.
-        """
-
-    def annotated(self, case: Case, kind: str) -> Prompts | None:
-        """Return what an annotator would point at in the first annotated frame; None for a case without masks.
-
-        ``kind`` is ``point``, ``box`` or ``mask``. DataError: the frame cannot be read.
-        """
-
-
 class Answers(nn.Module):
     """A baseline that answers from what is known about a case, without looking at any frame."""
 
     def answer(self, case: Case) -> dict[str, Tensor]:
         """Return what it predicts, in the shapes of `ScoredCase.predicted`."""
         raise NotImplementedError
-
-
-def blend_weights(frames: int) -> Tensor:
-    """Return the triangular weights [T] for blending overlapping windows: frames near their ends have less context."""
-    rising = torch.arange(1, frames + 1, dtype=torch.float32)
-    return torch.minimum(rising, rising.flip(0))
 
 
 class Blend:
@@ -259,7 +109,8 @@ def segment_case(
 ) -> Iterator[FrameBlock]:
     """Yield the class probabilities of every frame of a case, in order; for an `Ensemble`, the mean over its models.
 
-    Memory does not grow with the length of the video; with prompts, it grows with the part before the first prompt.
+    Memory does not grow with the length of the video. Only if prompts are carried from window to window, it grows with
+    the part before the first prompt; a `Tracking` network needs no windows.
 
     Raises:
         ConfigError: the output is not a segmentation.
@@ -302,6 +153,12 @@ def _segment(
     chunks: Iterable[Chunk] | None = None,
 ) -> Iterator[FrameBlock]:
     """Yield the blocks of one model; ``chunks``: its windows, if they are read for other models too."""
+    if tracks(model, prompts):
+        for frame, logits, sample in tracked(model, case, windows, prompts):
+            height, width = sample["source_size"].tolist()
+            probabilities = task_of(output).activate(logits[None, None].float())[0].cpu()
+            yield FrameBlock([frame], probabilities, sample["affine"], (height, width))
+        return
     weights, stride, blend = windows.weights, windows.clip.stride, Blend()
     counted = weights.nonzero().flatten().tolist()
     used = slice(counted[0], counted[-1] + 1)  # with clip.blend=centre, one frame of each window
@@ -309,7 +166,7 @@ def _segment(
     def activated(raw: Mapping[str, Tensor]) -> dict[str, Tensor]:
         return {output.name: task_of(output).activate(raw[output.name][:, used].float())}
 
-    if prompts is None:
+    if prompts is None or not prompts.frames:
         batches = _batches(model, case, windows, activated, chunks)
     else:
         followed = prompts.batches(model, output, case, windows)

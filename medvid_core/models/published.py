@@ -87,7 +87,7 @@ def find(models: Sequence[ModelSpec], given: Path, source: str | None = None) ->
 
     Args:
         models: those whose cards are searched; the first that lists a name counts.
-        given: a file, or a name in one of the cards.
+        given: a file, a folder with a ``model.safetensors`` that is not medvid's, or a name in one of the cards.
         source: an importer, or the name in a card of the weights that the file holds; None: judge by its keys.
 
     Raises:
@@ -95,6 +95,8 @@ def find(models: Sequence[ModelSpec], given: Path, source: str | None = None) ->
         ConfigError: several published files have these keys.
     """
     listed = _first((weights for model in models for weights in model.card.weights), "name")
+    if (inside := given / MODEL_FILE).is_file() and given.as_posix() not in listed and not checkpoint.peek(inside):
+        given = inside  # a folder as the Hugging Face Hub has them; that of a run holds several models
     if not given.is_file():
         weights = _named(models, listed, given)
         return Found(downloads() / weights.file, weights.source, weights, named=True)

@@ -222,7 +222,7 @@ def _sam_encoder(variant: str, size: str, *, width: int) -> Weights:
     )
 
 
-def _sam2(variant: str, *, depth: int, megabytes: int, side: int = 1024) -> Weights:
+def _sam2(variant: str, *, depth: int, megabytes: int) -> Weights:
     file = f"sam2.1_hiera_{variant}.pt"
     return Weights(
         name=f"sam2.1-{variant}".replace("_", "-"),
@@ -238,12 +238,12 @@ def _sam2(variant: str, *, depth: int, megabytes: int, side: int = 1024) -> Weig
             rf"image_encoder\.trunk\.blocks\.{depth}\..*": None,
             "no_obj_embed_spatial": (1, 64),  # new in 2.1
         },
-        settings={"model.weights": "", "model.variant": variant, "model.image_size": side, "clip.size": (side, side)},
+        settings={"model.weights": "", "model.variant": variant},
     )
 
 
 def _medsam2(name: str, file: str, trained_on: str) -> Weights:
-    base = _sam2("tiny", depth=12, megabytes=156, side=512)
+    base = _sam2("tiny", depth=12, megabytes=156)
     return Weights(
         name=name,
         source=base.source,
@@ -255,7 +255,7 @@ def _medsam2(name: str, file: str, trained_on: str) -> Weights:
         restricted=True,
         trained_on=trained_on,
         keys=base.keys,
-        settings=base.settings,
+        settings={**base.settings, "model.image_size": 512, "clip.size": (512, 512)},
     )
 
 
@@ -357,6 +357,8 @@ def medvid_models() -> list[ModelSpec]:
             tasks=("segmentation",),
             build="medvid_medivista_sam.sam2:build_sam2_video",
             config="medvid_medivista_sam.sam2_config:SAM2Config",
+            implies="medvid_medivista_sam.sam2_config:implies",
+            recognises="medvid_medivista_sam.sam2_importer:recognises",
             clip=ClipSpec(frames=16, size=(1024, 1024)),
             presets=_TRACKER_PRESETS,
             needs_weights=True,
@@ -397,6 +399,7 @@ def medvid_models() -> list[ModelSpec]:
             tasks=("segmentation",),
             build="medvid_medivista_sam.sam3:build_sam3_video",
             config="medvid_medivista_sam.sam3_config:SAM3Config",
+            implies="medvid_medivista_sam.sam3_config:implies",
             clip=ClipSpec(frames=16, size=(1008, 1008), mean=(0.5, 0.5, 0.5), std=(0.5, 0.5, 0.5)),
             presets=_TRACKER_PRESETS,
             needs_weights=True,

@@ -28,10 +28,15 @@ from medvid_medivista_sam import wrapping
 from medvid_medivista_sam.network.prompting import Prompt, check_prompt, check_prompts, objects
 from medvid_medivista_sam.sam2_config import RANDOM, SAM2Config
 from medvid_medivista_sam.sam2_network import network
-from medvid_medivista_sam.sam2_tracking import NEAREST, Followed, Tracker
+from medvid_medivista_sam.sam2_tracking import NEAREST, Followed, Tracker, in_order
 from medvid_medivista_sam.wrapping import ABSENT, Images, Network
 
 _MEAN, _STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
+
+_UNPROMPTED = (
+    "it has neither a prompt nor an annotated frame, and sam2-video segments only prompted objects. Give it "
+    "prompts (medvid-run predict --prompts FILE), or take a model that needs none."
+)
 
 
 class SAM2Video(nn.Module):
@@ -161,6 +166,26 @@ class SAM2Video(nn.Module):
         step = torch.inference_mode()(tracker.step)
         return (replace(step(bisect_left(timeline, n), list(tracker.first), reverse), frame=n) for n in frames)
 
+    def track_video(
+        self, frame: Callable[[int], Tensor], length: int, size: Sequence[int], prompts: Sequence[Prompt] | None
+    ) -> Iterator[Tensor]:
+        """Yield the logits [K,H,W] of each frame, as if the video were one clip; see the core's `Tracking`.
+
+        Unlike in a clip, a frame attends to at most `NEAREST` prompted frames of an object.
+
+        Raises:
+            DataError: no prompts are given, or an invalid one.
+        """
+        if prompts is None:
+            raise DataError(_UNPROMPTED)
+        if not prompts:
+            return (self._logits({}, size) for _ in range(length))
+        check_prompts(prompts, self.classes, range(length), size)
+        _check_masks_alone(prompts)
+        images = Images(frame, range(length), self.net.image_size, self.net.dtype)
+        tracker = Tracker(self.net, images, prompts, size, NEAREST)
+        return (self._logits(found, size) for found in in_order(tracker.both_ways(length), len(tracker.first)))
+
     def _prompts(self, batch: Batch, number: int, frames: Sequence[int]) -> Sequence[Prompt]:
         """The prompts of one clip: given, or taken from its annotation."""
         if "prompts" in batch and batch["prompts"][number]:
@@ -174,10 +199,7 @@ class SAM2Video(nn.Module):
             masks = {frame: mask for frame, mask in masks.items() if (mask != UNLABELLED).any()}
             if masks:
                 return prompts_from(masks, objects(self.classes), self.prompt_from)
-        raise DataError(
-            "it has neither a prompt nor an annotated frame, and sam2-video segments only prompted objects. Give it "
-            "prompts (medvid-run predict --prompts FILE), or take a model that needs none."
-        )
+        raise DataError(_UNPROMPTED)
 
     def _segment(self, clip: Tensor, frames: Sequence[int], prompts: Sequence[Prompt]) -> Tensor:
         """Logits [T,K,H,W] of one clip."""

@@ -5,9 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from medvid_core.errors import ConfigError
+from medvid_core.specs import Settings
 
 RANDOM = "random"
 """The value of ``model.weights`` for a tiny untrained network."""
+
+SMALL_SIDE = 512
+"""The side at which a new run with ``preset=small`` computes."""
 
 PROMPTS = ("mask", "box", "point")
 
@@ -48,7 +52,8 @@ class SAM2Config:
     Attributes:
         weights: folder with ``config.json`` and ``model.safetensors`` of a checkpoint for transformers, e.g. those of
             ``facebook/sam2.1-hiera-tiny``; they also determine the size of the network. Or the name of published
-            weights that have been downloaded. ``random`` is a tiny untrained network, for tests. Not needed with ``--weights``.
+            weights that have been downloaded. ``random`` is a tiny untrained network, for tests.
+            Not needed with ``--weights``.
         variant: the size of SAM 2.1 that ``--weights`` are loaded into: ``tiny``, ``small``, ``base_plus`` or
             ``large``. Published weights set it. Without ``--weights`` the network is untrained.
         image_size: the side in pixels that frames are resized to; a multiple of 32. Meta's weights were trained at
@@ -78,3 +83,34 @@ class SAM2Config:
                 f"model.prompt_from={self.prompt_from!r} cannot be used: it must be {', '.join(PROMPTS[:-1])} "
                 f"or {PROMPTS[-1]}."
             )
+
+
+def implies(settings: Settings) -> Settings:
+    """Return the sizes that go with the weights and the preset; frames are read at the size that the network takes.
+
+    Only a new run of ``train`` computes ``preset=small`` at `SMALL_SIDE`. Stored configurations, studies that may have
+    been begun earlier, and `create_model` keep the size of the weights.
+
+    Raises:
+        ConfigError: ``--weights`` names a file that tells nothing about the network.
+    """
+    folder, variant = settings.get("model.weights"), settings.get("model.variant")
+    if settings.get("weights") and not (folder or variant):
+        raise ConfigError(
+            "The file given with --weights has the keys of no SAM 2.1 for video that medvid knows. Give Meta's "
+            "sam2.1_hiera_*.pt, MedSAM2's file, or model.safetensors of transformers' Sam2VideoModel."
+        )
+    side = settings.get("model.image_size", SAM2Config.image_size)
+    if settings.get("command") == "train" and folder != RANDOM:
+        if "model.image_size" in settings:
+            return {"clip.size": (side, side)}
+        if _is_small(settings):
+            return {"model.image_size": SMALL_SIDE, "clip.size": (SMALL_SIDE, SMALL_SIDE)}
+    return {"clip.size": (1024, 1024)} if variant and settings.get("source") in ("meta", "hf") else {}
+
+
+def _is_small(settings: Settings) -> bool:
+    """Whether ``preset=small`` is named, or applies because no data are."""
+    if settings.get("preset"):
+        return bool(settings["preset"] == "small")
+    return settings.get("dataset.name") == "echo-phantom" and settings.get("clip.size") == (256, 256)

@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
 
 import torch
+from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
+from medvid_core.errors import CheckpointError
+from medvid_core.specs import Weights
 from medvid_core.weights import ImportReport, load_strictly
+from medvid_medivista_sam import wrapping
 from medvid_medivista_sam.importer import Rename, rename_key
+from medvid_medivista_sam.sam2_config import HIERAS, SAM2Config
 
 _DOWN = r"(?<=mask_downsampler\.)encoder\."
 _HEAD = r"(_head|_mlps\.\d|^object_pointer_proj)\.layers\."
@@ -54,6 +61,7 @@ META: Sequence[Rename] = (
 )
 """Applied in this order."""
 
+_POSITION_TABLE = "vision_encoder.backbone.pos_embed"
 _POINTS = [f"net.prompt_encoder.point_embeddings.{label}.weight" for label in range(4)]
 _POSITIONS = "net.prompt_encoder.shared_embedding.positional_embedding"
 
@@ -84,3 +92,39 @@ def import_hf(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
     ours |= {name: ours[twin] for name in twins for twin in twins if name not in ours and twin in ours}
     hint = "Is it the model.safetensors of transformers' Sam2VideoModel? model.variant must name its size."
     return load_strictly(model, ours, source="transformers SAM 2.1", dead={}, hint=hint)
+
+
+def recognises(given: Path) -> Weights | None:
+    """Describe a file of transformers' ``Sam2VideoModel`` of any size, by its keys and a ``config.json`` beside it.
+
+    Raises:
+        CheckpointError: that ``config.json`` is damaged.
+    """
+    try:
+        with safe_open(given, "pt") as file:
+            keys = list(file.keys())
+            if "no_object_pointer" not in keys or _POSITION_TABLE not in keys:
+                return None
+            width = file.get_slice(_POSITION_TABLE).get_shape()[1]
+    except (SafetensorError, OSError):
+        return None
+    depth = len({key.split(".")[3] for key in keys if key.startswith("vision_encoder.backbone.blocks.")})
+    sizes = [name for name, hiera in HIERAS.items() if (hiera.width, sum(hiera.blocks)) == (width, depth)]
+    side = None
+    if given.name == wrapping.FILES[1] and given.with_name(wrapping.FILES[0]).is_file():
+        configuration = wrapping.modeling("sam2_video").Sam2VideoConfig
+        try:
+            side = configuration.from_pretrained(given.parent, local_files_only=True).image_size
+        except Exception as error:  # damaged files fail in many ways
+            raise CheckpointError(f"The config.json beside {given} cannot be read: {error}") from error
+    settings: dict[str, Any]
+    if sizes and "occlusion_spatial_embedding_parameter" in keys:  # new in 2.1
+        settings = {"model.weights": "", "model.variant": sizes[0]}
+        if side not in (None, SAM2Config.image_size):
+            settings |= {"model.image_size": side, "clip.size": (side, side)}
+    elif side is not None:
+        settings = {"model.weights": str(given.parent.absolute())}
+    else:
+        return None
+    terms = "unknown. Those of Meta's SAM 2 are: Apache-2.0"
+    return Weights(name=f"{given.name}, with the keys of SAM 2", source="hf", file="", terms=terms, settings=settings)

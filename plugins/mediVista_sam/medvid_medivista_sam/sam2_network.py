@@ -64,7 +64,7 @@ def _published(named: Weights, side: int | None) -> Network:
 
 
 def _resize(config: Any, side: int) -> None:
-    """Set the side of the frames. The library derives none of its grids from ``image_size``; no weight depends on it."""
+    """Set the side of the frames. No weight depends on it, and the library derives none of its grids from it."""
     config.image_size = config.prompt_encoder_config.image_size = side
     config.vision_config.backbone_config.image_size = [side, side]
     config.vision_config.backbone_feature_sizes = [[side // stride, side // stride] for stride in (4, 8, 16)]

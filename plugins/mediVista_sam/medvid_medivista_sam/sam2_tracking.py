@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import inspect
+import os
+import tempfile
 import threading
 from bisect import bisect_left
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
@@ -167,6 +169,29 @@ class Tracker:
         memory = outputs["non_cond_frame_outputs" if given else "cond_frame_outputs"][frame]
         memory.pop("high_res_masks", None)  # large, and used only within the step
         return memory | {"quality": qualities[-1]}
+
+
+def in_order(steps: Iterable[Followed], objects: int) -> Iterator[dict[int, Tensor]]:
+    """Yield the logits of all objects frame by frame, from frame 0. Those that come early wait in a temporary file."""
+    waiting: dict[int, dict[int, int]] = {}  # frame → object → place in the file
+    due = 0
+    with tempfile.TemporaryFile() as file:
+        for step in steps:
+            if step.frame == due and len(step.objects) == objects and not waiting:
+                yield dict(zip(step.objects, step.logits, strict=True))
+                due += 1
+                continue
+            for number, logits in zip(step.objects, step.logits.cpu(), strict=True):
+                waiting.setdefault(step.frame, {})[number] = file.seek(0, os.SEEK_END)
+                file.write(logits.numpy().tobytes())
+            while len(waiting.get(due, ())) == objects:
+                found, like = {}, step.logits[0]
+                for number, place in waiting.pop(due).items():
+                    file.seek(place)
+                    stored = torch.frombuffer(bytearray(file.read(like.nbytes)), dtype=like.dtype)
+                    found[number] = stored.view(like.shape).to(like.device)
+                yield found
+                due += 1
 
 
 @contextmanager

@@ -7,7 +7,7 @@ classes into words, and the objects found into logits.
 from __future__ import annotations
 
 import string
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -63,18 +63,28 @@ class SAM3Video(nn.Module):
         segment = self._detect if self.training else self._track
         for number, clip in enumerate(video):
             frames = wrapping.real_frames(batch, number)
-            for frame, found in zip(frames, segment(self._session(clip, frames)), strict=True):
+            for frame, found in zip(frames, segment(self._session(clip, frames, clip.shape[-2:])), strict=True):
                 for channel, masks in enumerate(found):
                     logits[number, frame, channel] = _union(masks, clip.shape[-2:])
         if self.background:
             logits = torch.cat([torch.zeros_like(logits[:, :, :1]), logits], 2)
         return {self.output_name: logits}
 
-    def _session(self, clip: Tensor, frames: Sequence[int]) -> Any:
+    def track_video(
+        self, frame: Callable[[int], Tensor], length: int, size: Sequence[int], prompts: object = None
+    ) -> Iterator[Tensor]:
+        """Yield the logits [K,H,W] of each frame, as if the video were one clip; see the core's `Tracking`."""
+        for found in self._track(self._session(frame, range(length), size)):
+            logits = torch.zeros(self.background + len(found), *size, device=self.net.device)
+            for channel, masks in enumerate(found, self.background):
+                logits[channel] = _union(masks, size)
+            yield logits
+
+    def _session(self, clip: Tensor | Callable[[int], Tensor], frames: Sequence[int], size: Sequence[int]) -> Any:
         """The library's state for one clip, with its frames and the words."""
         session = self.processor.init_video_session(inference_device=self.net.device, dtype=self.net.dtype)
         session.processed_frames = Images(clip, frames, self.net.config.image_size, self.net.dtype)
-        session.video_height, session.video_width = clip.shape[-2:]
+        session.video_height, session.video_width = size
         return self.processor.add_text_prompt(session, self.words)
 
     def _track(self, session: Any) -> Iterator[list[list[Tensor]]]:
@@ -82,6 +92,22 @@ class SAM3Video(nn.Module):
         for output in self.net.propagate_in_video_iterator(session):
             shown = self.processor.postprocess_outputs(session, output)["prompt_to_obj_ids"]
             yield [[output.obj_id_to_mask[number] for number in shown.get(words, [])] for words in self.words]
+            self._forget(session, output.frame_idx)
+
+    def _forget(self, session: Any, frame: int) -> None:
+        """Drop the maps of frames before this one that no later step attends to; their small object pointers stay."""
+        config = self.net.tracker_model.config
+        old = frame - max(config.num_maskmem, config.max_object_pointers_in_encoder)
+        for number, outputs in session.output_dict_per_obj.items():
+            given, masks = outputs["cond_frame_outputs"], session.mask_inputs_per_obj[number]
+            for kept in (outputs["non_cond_frame_outputs"], masks):
+                for other in [other for other in kept if other < old]:
+                    del kept[other]
+            if config.max_cond_frame_num > 0:
+                for other in sorted(other for other in given if other < old)[: -config.max_cond_frame_num]:
+                    given[other] = {"object_pointer": given[other]["object_pointer"]}
+        for other in [other for other in session.obj_id_to_tracker_score_frame_wise if other < old]:
+            del session.obj_id_to_tracker_score_frame_wise[other]  # the library copies all of them in every frame
 
     def _detect(self, session: Any) -> Iterator[list[list[Tensor]]]:
         """Like `_track`, but from the detector alone and with gradients."""

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from medvid_core.errors import ConfigError
+from medvid_core.specs import Settings
+
 
 @dataclass
 class SAM3Config:
@@ -18,3 +21,13 @@ class SAM3Config:
 
     weights: str = ""
     words: tuple[str, ...] = ()
+
+
+def implies(settings: Settings) -> Settings:
+    """Return no defaults. Raises ConfigError for ``--weights`` alone: SAM 3 needs the other files of their folder."""
+    if settings.get("weights") and not settings.get("model.weights"):
+        raise ConfigError(
+            "Give model.weights=FOLDER instead of --weights: besides model.safetensors, SAM 3 reads config.json and "
+            "tokenizer.json from that folder."
+        )
+    return {}

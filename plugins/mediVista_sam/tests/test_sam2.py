@@ -548,7 +548,7 @@ def test_a_folder_at_any_size_equals_the_untouched_library(folder, side):
 
 def test_weights_by_name_must_be_on_this_machine(tmp_path, monkeypatch):
     monkeypatch.setenv("TORCH_HOME", str(tmp_path))
-    with pytest.raises(CheckpointError, match="has not been downloaded.*--weights sam2.1-small"):
+    with pytest.raises(CheckpointError, match=r"has not been downloaded.*--weights sam2.1-small"):
         build_sam2_video(SAM2Config(weights="sam2.1-small"), (ONE,))
 
 

@@ -8,11 +8,14 @@ from pathlib import Path
 
 import pytest
 import torch
+from safetensors.torch import save_file
 
 from medvid_core import CheckpointError, ConfigError, OutputSpec, create_model, load_model
 from medvid_core.cli.main import main
+from medvid_core.config.composition import compose
 from medvid_core.models.build import model_spec
 from medvid_core.models.published import find
+from medvid_core.plugins import registry
 from medvid_medivista_sam.sam2_config import SAM2Config
 from medvid_medivista_sam.sam2_importer import import_hf, import_meta
 
@@ -76,7 +79,7 @@ def test_an_incomplete_file_is_refused(state, model, key):
 def test_the_file_name_decides_size_and_terms(state, tmp_path, file, side, restricted):
     torch.save({"model": state}, tmp_path / file)
     found = find([model_spec("sam2-video"), model_spec("medivista-sam")], tmp_path / file).listed
-    assert (found.settings["model.image_size"], found.restricted) == (side, restricted)
+    assert (found.settings.get("model.image_size", 1024), found.restricted) == (side, restricted)
 
 
 def test_a_renamed_file_is_not_guessed(state, tmp_path):
@@ -106,6 +109,45 @@ def test_variants_are_as_large_as_metas(variant, numbers):
 def test_settings_are_checked(settings, message):
     with pytest.raises(ConfigError, match=message):
         SAM2Config(**settings)
+
+
+@pytest.mark.parametrize(
+    ("words", "command", "sides"),
+    [
+        (["preset=small"], "train", (512, 512)),
+        ([], "train", (512, 512)),
+        (["preset=small"], "", (1024, 1024)),
+        (["preset=full"], "train", (1024, 1024)),
+        (["preset=small", "model.image_size=1024"], "train", (1024, 1024)),
+        (["preset=full", "model.image_size=256"], "train", (256, 256)),
+    ],
+)
+def test_the_size_of_network_and_frames(words, command, sides):
+    weights = find([model_spec("sam2-video")], Path("sam2.1-tiny")).listed
+    config = compose(registry(), "sam2-video", None, words, weights=weights, command=command).config
+    assert (config.model.config.image_size, config.clip.size[0]) == sides
+
+
+def test_a_file_of_transformers_tells_its_size(tmp_path):
+    with torch.device("meta"):
+        own = create_model("sam2-video", outputs=(ONE,), variant="base_plus").net.state_dict()
+    save_file(
+        {key: torch.zeros(x.shape if "pos_embed" in key else 1) for key, x in own.items()},
+        tmp_path / "model.safetensors",
+    )
+    for given in (tmp_path, tmp_path / "model.safetensors"):
+        found = find([model_spec("sam2-video")], given)
+        assert (found.source, found.listed.settings["model.variant"]) == ("hf", "base_plus")
+
+
+@pytest.mark.parametrize(
+    ("name", "advice"), [("sam2-video", "keys of no SAM 2.1"), ("sam3-video", "model.weights=FOLDER")]
+)
+def test_unknown_weights_are_not_called_missing(tmp_path, capsys, name, advice):
+    save_file({"other": torch.zeros(1)}, tmp_path / "model.safetensors")
+    with pytest.raises(SystemExit):
+        main(["--model", name, "--weights", str(tmp_path), "--out", str(tmp_path / "run")])
+    assert advice in capsys.readouterr().err
 
 
 @pytest.mark.slow

@@ -189,6 +189,8 @@ class MediViSTA(nn.Module):
                     channel = value if self.classes > 1 else 0
                     prompted = {prompt["frame"]: prompt for prompt in given if prompt["class"] == value}
                     for frame, prompt in prompted.items():
+                        if "neighbour" in prompt:  # the logits of a frame in the next window
+                            prompt = carried_on_device(log_odds(prompt["neighbour"].to(logits.device), channel))
                         one = features.frame(number * clip.frames + frame)
                         before = unprompted[number, frame, channel]
                         logits[number, frame, channel] = self._prompted(one, prompt, channel, before)

@@ -6,15 +6,19 @@ from collections.abc import Iterator, Sequence, Set
 from dataclasses import dataclass, field
 from pathlib import Path
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
-from medvid_core.data import Case, ClipPlan, collate, image_size, read_case_masks, to_device
+from medvid_core.data import UNLABELLED, Case, ClipPlan, Sample, collate, image_size, read_case_masks, to_device
 from medvid_core.inference import WindowBatch, Windows
 from medvid_core.metrics import to_classes
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 from medvid_standard.prompts.read import ModelPrompt, Prompt, from_mask, read_prompts
+
+_TOGETHER = 16
+"""Masks that are read at once."""
 
 
 @dataclass(frozen=True)
@@ -33,6 +37,20 @@ class Prompted:
         """Run the model over the windows of a case, one by one: see `_followed`."""
         return _followed(model, output, case, windows, self.prompts)
 
+    def for_video(self, sample: Sample) -> list[ModelPrompt]:
+        """Return all prompts in the pixels of a sample, for a network that follows the whole video.
+
+        Raises:
+            DataError: a prompt does not fit the picture.
+        """
+        found = []
+        for prompt in self.prompts:
+            prompt.check(*sample["source_size"].tolist())
+            found.append(prompt.to_model(prompt.frame, sample["affine"], sample["video"].shape[-2:]))
+            if prompt.mask is not None:
+                found[-1]["mask"] = found[-1]["mask"].bool()  # all are held at once
+        return found
+
 
 def read(path: Path, cases: Sequence[Case], output: OutputSpec) -> dict[str, Prompted]:
     """Read a file of prompts; return those of each case that has any. Raises the errors of `read_prompts`."""
@@ -42,17 +60,23 @@ def read(path: Path, cases: Sequence[Case], output: OutputSpec) -> dict[str, Pro
 
 
 def annotated(case: Case, kind: str) -> Prompted | None:
-    """Return points, boxes or masks of all classes in the first annotated frame; None if it contains no class.
+    """Return a point, box or mask for each class, in the first annotated frame that shows it; None without masks.
 
     Raises:
-        DataError: the frame cannot be read.
+        DataError: a frame cannot be read.
     """
     if "mask" not in case.streams:
         return None
-    frame = case.labelled[0] if case.labelled else 0
-    masks, _ = read_case_masks(case, [frame], image_size(case.streams["video"]))
-    prompts = from_mask(masks[0], frame, kind)
-    return Prompted(prompts) if prompts else None
+    frames = range(case.frames) if case.labelled is None else case.labelled
+    size = image_size(case.streams["video"])
+    found: dict[int, Prompt] = {}
+    for start in range(0, len(frames), _TOGETHER):
+        some = frames[start : start + _TOGETHER]
+        for frame, mask in zip(some, read_case_masks(case, some, size)[0], strict=True):
+            if set(np.bincount(mask.ravel()).nonzero()[0].tolist()) - {0, UNLABELLED, *found}:
+                for prompt in from_mask(mask, frame, kind):
+                    found.setdefault(prompt.label, prompt)
+    return Prompted(tuple(found.values()))
 
 
 def _followed(
@@ -64,7 +88,7 @@ def _followed(
     frame of the previous window: first back to the beginning of the video, then forward to its end.
     """
     starts = windows.starts(case.frames)
-    first = min(prompt.frame for prompt in prompts)
+    first = min((prompt.frame for prompt in prompts), default=0)
     home = next(place for place, start in enumerate(starts) if first in _frames(start, case, windows.clips))
     by_frame: dict[int, list[tuple[int, Prompt]]] = {}
     for order, prompt in enumerate(prompts):
@@ -83,13 +107,14 @@ def _followed(
         own = [p.to_model(frames.index(p.frame), sample["affine"], size) for _, p in within]
         neighbour = place + 1 if place < home else place - 1
         if place != home:
-            carried = _carried(found[neighbour], _frames(starts[neighbour], case, windows.clips), frames, labels)
+            there = _frames(starts[neighbour], case, windows.clips)
+            carried = _carried(found[neighbour], output, there, frames, labels)
             here = {(prompt["class"], prompt["frame"]) for prompt in own}
             own += [prompt for prompt in carried if (prompt["class"], prompt["frame"]) not in here]
         labels |= {prompt["class"] for prompt in own}
         with torch.inference_mode():
             outputs = model(to_device(collate([{**sample, "prompts": own}]), windows.device))
-        found[place] = to_classes(task_of(output).activate(outputs[output.name].float())[0]).cpu()
+        found[place] = outputs[output.name][0].float()
         if place != home:
             found = {key: value for key, value in found.items() if key in (home, place)}
         later = [*starts[max(place, home) + 1 : max(place, home) + 2], case.frames]
@@ -103,15 +128,23 @@ def _frames(start: int, case: Case, clips: ClipPlan) -> list[int]:
     return [int(index) if is_real else -1 for index, is_real in zip(indices, real, strict=True)]
 
 
-def _carried(found: Tensor, there: Sequence[int], here: Sequence[int], labels: Set[int]) -> list[ModelPrompt]:
+def _carried(
+    found: Tensor, output: OutputSpec, there: Sequence[int], here: Sequence[int], labels: Set[int]
+) -> list[ModelPrompt]:
     """Return a neighbouring window's prediction for each class as prompts, at the nearest frames of the two.
 
+    If the windows share no frame, the mask shows where the object was, not where it is. The prompt then also holds
+    that frame's logits [K,h,w] as ``neighbour``, so that a model can treat the seam like any step to a next frame.
+
     Args:
-        found: classes predicted by the neighbour, long [T,h,w].
+        found: logits of the neighbour, [T,K,h,w].
+        output: what they stand for.
         there: its source frames.
         here: source frames of the prompted window.
         labels: the classes.
     """
     pairs = [(abs(a - b), i, j) for i, a in enumerate(here) for j, b in enumerate(there) if a >= 0 and b >= 0]
-    _, frame, nearest = min(pairs)
-    return [{"class": label, "frame": frame, "mask": (found[nearest] == label).float()} for label in sorted(labels)]
+    distance, frame, nearest = min(pairs)
+    classes = to_classes(task_of(output).activate(found[None, nearest : nearest + 1])[0])[0].cpu()
+    hint = {"neighbour": found[nearest].cpu()} if distance else {}
+    return [{"class": label, "frame": frame, "mask": (classes == label).float(), **hint} for label in sorted(labels)]

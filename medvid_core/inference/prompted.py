@@ -1,0 +1,105 @@
+"""What a user points at in a video, and networks that follow objects through a whole video with one memory."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from functools import lru_cache
+from pathlib import Path
+from typing import Any, Protocol, cast
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from medvid_core.data.cases import Case, Sample
+from medvid_core.errors import DataError
+from medvid_core.inference.cutting import WindowBatch, Windows
+from medvid_core.specs import OutputSpec
+
+_TOGETHER = 8
+"""Frames that are read at once: a network may walk backwards, and a decoder cannot."""
+
+
+class Prompts(Protocol):
+    """What a user points at in one video, and how a model follows it; `predict` prints its ``notes``, if any.
+
+    For a `Tracking` network, add ``for_video(sample) -> list``: all prompts in the pixels of a sample of the video, as
+    in a batch, but with the frame numbers of the video.
+    """
+
+    @property
+    def frames(self) -> Collection[int]:
+        """The frames pointed at: prompts may reveal their masks."""
+
+    def batches(self, model: nn.Module, output: OutputSpec, case: Case, windows: Windows) -> Iterator[WindowBatch]:
+        """Run the model over all windows of the video."""
+
+
+class Pointing(Protocol):
+    """The interface of the module that `ModelSpec.prompts` names."""
+
+    def read(self, path: Path, cases: Sequence[Case], output: OutputSpec) -> Mapping[str, Prompts]:
+        """Read a file of prompts for the masks of an output; return them by case id, for the cases that have any.
+
+        Raises:
+            DataError: it is not a file of prompts, or names something that does not exist.
+        """
+
+    def annotated(self, case: Case, kind: str) -> Prompts | None:
+        """Return what an annotator would point at where each class first shows; None for a case without masks.
+
+        ``kind`` is ``point``, ``box`` or ``mask``. DataError: the frame cannot be read.
+        """
+
+
+class Tracking(Protocol):
+    """A network with a memory of its own. It is given whole videos, whatever the ``clip`` settings say of windows."""
+
+    def track_video(
+        self, frame: Callable[[int], Tensor], length: int, size: Sequence[int], prompts: Sequence[Any] | None
+    ) -> Iterator[Tensor]:
+        """Yield the logits [K,H,W] of every frame, in order.
+
+        Args:
+            frame: returns the frame of a number as it would be in a clip, [C,H,W] on the CPU.
+            length: the number of frames.
+            size: their height and width.
+            prompts: with the frame numbers of the video. Empty: its annotation shows no object. None: none are given.
+        """
+
+
+def tracks(model: nn.Module, prompts: Prompts | None) -> bool:
+    """Whether a network is `Tracking`, and these prompts can be given to it."""
+    return hasattr(model, "track_video") and (prompts is None or hasattr(prompts, "for_video"))
+
+
+@torch.inference_mode()
+def tracked(
+    model: nn.Module, case: Case, windows: Windows, prompts: Prompts | None
+) -> Iterator[tuple[int, Tensor, Sample]]:
+    """Yield the number and logits [K,h,w] of every frame from a `Tracking` network, and the geometry of the frames.
+
+    Raises:
+        DataError: a frame cannot be read, or the prompts cannot be used.
+    """
+
+    @lru_cache(2)
+    def read(block: int) -> Sample:
+        frames = np.arange(block * _TOGETHER, min(case.frames, (block + 1) * _TOGETHER))
+        return windows.clips.read(case, frames, np.ones(len(frames), bool), masks=False)
+
+    seen = np.zeros(case.frames, bool)
+
+    def frame(number: int) -> Tensor:
+        windows.watch(int(np.count_nonzero(seen)), case.frames)
+        seen[number] = True
+        return read(number // _TOGETHER)["video"][number % _TOGETHER]
+
+    sample = read(min(prompts.frames if prompts else (), default=0) // _TOGETHER)
+    given = None if prompts is None else cast(Any, prompts).for_video(sample)
+    try:
+        found = cast(Tracking, model).track_video(frame, case.frames, sample["video"].shape[-2:], given)
+    except DataError as error:
+        raise DataError(f"Clip {case.case_id}: {error}") from error
+    for number, logits in zip(range(case.frames), found, strict=True):
+        yield number, logits, sample
