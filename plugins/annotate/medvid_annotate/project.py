@@ -175,6 +175,12 @@ class Project:
         if drawing is not None:
             drawing.check(store.size, len(self.classes), f"{video}, frame {frame}")
         with self._lock:
+            if (
+                drawing is not None
+                and drawing.mask is None
+                and (edit := store.edited(frame, _checksums(store))) is not None
+            ):
+                drawing = drawing.over(Drawing(mask=edit))
             store.write_drawing(frame, drawing, digest_of(self._from_source(video, frame)))
             drawing, record = self.drawing(video, frame), store.record()
             drawn, by_model = (set(record.get(kind, ())) for kind in ("drawn", "model_labelled"))
@@ -182,9 +188,9 @@ class Project:
             if drawing is not None and drawing.is_complete and drawing.mask is not None:
                 checksums[str(frame)] = store.write_mask(frame, drawing.mask)
                 drawn, by_model = drawn | {frame}, by_model - {frame}
-            elif frame not in by_model:
+            elif frame not in by_model or store.edited(frame, _checksums(store)) is not None:
                 self.folder.mask_file(video, frame).unlink(missing_ok=True)
-                drawn -= {frame}
+                drawn, by_model = drawn - {frame}, by_model - {frame}
             store.update_record(
                 key="",
                 recording=record.get("recording", self.videos[video].case.recording),

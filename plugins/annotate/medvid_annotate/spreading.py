@@ -64,8 +64,9 @@ def _survey(project: Project, progress: Progress, failed: dict[str, str]) -> dic
                     f"drawn here counts, until you delete its file in {project.out / 'drawn' / name}"
                 )
             plan = project.plan(name)
-            bare += [name] * (not plan.keyframes)
-            if not project.is_current(name, plan):
+            if not plan.keyframes:  # earlier masks stay: their annotation file may only be missing
+                bare.append(name)
+            elif not project.is_current(name, plan):
                 work[name] = sum(map(len, project.pending(name, plan)))
         except DataError as error:
             failed[name] = str(error)

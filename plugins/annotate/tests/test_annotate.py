@@ -1,6 +1,7 @@
 import csv
 import json
 import shutil
+from xml.etree import ElementTree
 
 import numpy as np
 import pytest
@@ -162,6 +163,33 @@ def test_keyframes_of_cvat_count_and_its_interpolation_does_not(tmp_path, stand_
     assert (out / "export" / "a" / "cvat.xml").read_text().count("<mask ") == 8
     with (out / "review.csv").open() as table:
         assert next(csv.DictReader(table))["frame"] == "7"
+
+
+def test_an_export_is_corrected_in_the_tool_and_comes_back(tmp_path, stand_in):
+    videos = tmp_path / "videos"
+    write_frames(videos / "a")
+    (videos / "a.xml").write_text(cvat(square(3, 5)))
+    out = annotate(videos, "--format", "cvat")
+    tree = ElementTree.parse(out / "export" / "a" / "cvat.xml")
+    corrected = tree.find("image[@id='9']/mask")
+    corrected.attrib.update(source="manual", top="3")
+    del corrected.attrib["group_id"]
+    tree.write(videos / "corrected.xml")
+    case, found = masks(annotate(videos))
+    assert case.drawn().labelled == (3, 9)
+    assert np.array_equal(found[9, 1:10], truth(9)[:9])
+    for path in videos.glob("*.xml"):
+        path.unlink()
+    with pytest.raises(SystemExit):
+        annotate(videos)
+    assert np.array_equal(masks(out)[1], found)
+
+
+@pytest.mark.parametrize("name", ["coco", "seg-nrrd"])
+def test_other_formats_are_written_and_leave_the_data_set_readable(data, stand_in, name):
+    out = annotate(data, *SETTINGS, "--format", name)
+    assert list((out / "export" / "a").iterdir())
+    assert masks(out)[0].drawn().labelled == (4,)
 
 
 def test_a_file_of_prompts_names_the_classes(tmp_path, stand_in):
