@@ -16,7 +16,7 @@ from medvid_core.packages import CORE, PACKAGES
 ROOT = Path(__file__).parents[2]
 FOLDERS = {CORE: ROOT} | {name: ROOT / "plugins" / package.folder for name, package in PACKAGES.items()}
 PROJECTS = {name: tomllib.loads((folder / "pyproject.toml").read_text("utf-8")) for name, folder in FOLDERS.items()}
-DISTRIBUTIONS = {"PIL": "pillow", "cv2": "opencv-python-headless", "yaml": "pyyaml"}
+DISTRIBUTIONS = {"nrrd": "pynrrd", "PIL": "pillow", "cv2": "opencv-python-headless", "yaml": "pyyaml"}
 """Import names that differ from the name to install."""
 
 GLIBC = ("2014", *(f"_2_{minor}" for minor in range(5, 29)))

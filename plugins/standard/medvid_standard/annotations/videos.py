@@ -69,6 +69,7 @@ def annotated_videos(
     finder = Finder(index.cases, first_frame, alone=bool(given) or not one_video)
     parts: dict[int, list[Part]] = {}
     missing: dict[str, str] = {}
+    concealed: dict[str, str] = {}  # DICOM files are often named after patients
     for file, format_name in files:
         found, lost = finder.place(file, read_drawings(file, format_name))
         for part in found:
@@ -77,6 +78,8 @@ def annotated_videos(
             name = drawing.video or drawing.image
             key = f"{name} in {file.name}" if name and not drawing.uids else pseudonym("file", file.name)
             missing.setdefault(key, _not_found(drawing, path))
+            if drawing.uids:
+                concealed[key] = str(file)
     # the files beside one video may well be those of others
     if missing and ((given and not parts) if one_video else (skipped is None or not parts)):
         raise DataError(next(iter(missing.values())))
@@ -93,10 +96,11 @@ def annotated_videos(
         videos.append(AnnotatedVideo(case, size, joined(own, case, size), sources))
     used = _classes([video.drawing for video in videos])  # some files tell their classes only when they are fitted
     classes = tuple(dict.fromkeys((*classes, *used)))
+    missing |= dict.fromkeys(concealed, "it is a Segmentation of DICOM files that are not there")
     if skipped is not None:
         skipped.update(unreadable if one_video else unreadable | problems | missing)
     if paths is not None:
-        paths.update(index.paths)
+        paths.update({**index.paths, **concealed})
     return [replace(video, drawing=replace(video.drawing, classes=classes)) for video in videos]
 
 

@@ -223,14 +223,14 @@ def item(**elements):
     return made
 
 
-def ultrasound(path, pixels):
+def ultrasound(path, pixels, **elements):
     made = pydicom.Dataset()
     made.update({f"{level}InstanceUID": pydicom.uid.generate_uid() for level in ("Study", "Series", "SOP")})
     made.update({"SOPClassUID": pydicom.uid.UltrasoundMultiFrameImageStorage, "Modality": "US", "FrameTime": 40})
     made.update(
         dict.fromkeys(("PatientBirthDate", "PatientSex", "StudyID", "StudyDate", "StudyTime", "AccessionNumber"), "")
     )
-    made.update({"PatientID": "P4711", "PatientName": "Doe^Jane"})
+    made.update({"PatientID": "P4711", "PatientName": "Doe^Jane", **elements})
     made.file_meta = pydicom.dataset.FileMetaDataset()
     made.set_pixel_data(pixels, "MONOCHROME2", 8, generate_instance_uid=False)
     made.save_as(path, enforce_file_format=True)
@@ -266,10 +266,28 @@ def test_cines_and_their_dicom_segmentations(tmp_path, algorithm, kind):
     ]
     seg.save_as(tmp_path / "IM2", enforce_file_format=True)
     if algorithm != "AUTOMATIC":
-        return assert_truth(tmp_path)
+        assert_truth(tmp_path)
+        for source in sources:
+            source.ReferencedSOPInstanceUID = "1.2.3"
+        seg.save_as(tmp_path / "Doe.dcm", enforce_file_format=True)
+        (skipped,) = dataset.index(tmp_path, dataset.AnnotationsConfig()).skipped.items()
+        assert "Doe" not in str(skipped)
+        return
     case, _, masks = indexed(tmp_path)
     assert case.model_labelled == tuple(range(FRAMES))
     np.testing.assert_array_equal(masks, truth())
+
+
+@pytest.mark.parametrize("crop", [False, True])
+def test_a_dicom_series_that_slicer_has_loaded_as_a_volume(tmp_path, crop):
+    (tmp_path / "clip").mkdir()
+    same = {"SOPClassUID": pydicom.uid.MRImageStorage, "Modality": "MR", "PixelSpacing": [1.25, 1.5]}
+    same |= {"StudyInstanceUID": "1.2", "SeriesInstanceUID": "1.3", "ImagePositionPatient": [-20, 31, 44]}
+    for frame, pixels in enumerate(noise()):
+        own = {"ImageOrientationPatient": [0.6, 0.8, 0, 0, 0, -1], "TriggerTime": 40 * frame}
+        ultrasound(tmp_path / f"clip/{frame}.dcm", pixels, **same, **own)
+    as_slicer_saves(tmp_path / "clip.seg.nrrd", OBLIQUE, crop=crop)
+    assert_truth(tmp_path)
 
 
 @pytest.mark.parametrize("name", ["coco", "seg-nrrd"])
