@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
+from medvid_annotate.page import server
 from medvid_core.cli import add_options
 
 
@@ -26,6 +27,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     size = "side in pixels at which SAM 2 sees the frames (default: 512; 1024 is finer, and several times slower)"
     parser.add_argument("--image-size", metavar="N", type=int, default=0, help=size)
     parser.add_argument("--yes", action="store_true", help="accept the terms of NAME and download it without asking")
+    server.add_arguments(parser)
     add_options(parser, "device")
 
 
@@ -34,6 +36,7 @@ def run(arguments: argparse.Namespace) -> None:
     from medvid_annotate.project import Project
     from medvid_annotate.spreading import spread_all
 
+    listener = server.open_port(arguments)
     project = Project(
         arguments.folder,
         arguments.out,
@@ -43,4 +46,7 @@ def run(arguments: argparse.Namespace) -> None:
         image_size=arguments.image_size,
         agreed=arguments.yes,
     )
-    spread_all(project, arguments.format)
+    if listener:
+        server.show(project, listener)
+    else:
+        spread_all(project, arguments.format)

@@ -34,7 +34,8 @@ class Tracker:
             raise ConfigError(f"--image-size {image_size} must be a positive multiple of 32, such as 512.")
         path = Path(weights)
         file = path / "model.safetensors" if path.is_dir() else path
-        self.weights, self.image_size = str(path.resolve()) if path.exists() else weights, image_size
+        # A link keeps its name: in the cache of Hugging Face, its target has no ending.
+        self.weights, self.image_size = str(path.parent.resolve() / path.name) if path.exists() else weights, image_size
         self.identity = {"weights": sha256(file) if file.is_file() else weights, "image_size": image_size}
         self._agreed, self._model, self._lock = agreed, model, threading.Lock()
 

@@ -73,7 +73,7 @@ def _survey(project: Project, progress: Progress, failed: dict[str, str]) -> dic
     if not work and len(bare) == len(project.videos):
         raise DataError(
             f"Nothing was drawn on the videos at {project.folder.source}. Put the file that your annotation tool "
-            "exported beside them, or give --prompts FILE."
+            "exported beside them, give --prompts FILE, or draw in your browser with --page."
         )
     if bare:
         progress.say(f"note     nothing was drawn on {counted(len(bare), 'video')}: {few(bare)}")

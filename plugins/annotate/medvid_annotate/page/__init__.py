@@ -1,0 +1,1 @@
+"""The page of ``annotate``: ``routes`` answers the browser's files in ``static``; ``editor`` does the work."""

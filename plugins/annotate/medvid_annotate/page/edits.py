@@ -1,0 +1,174 @@
+"""What each tool of the page does to the drawing of a frame.
+
+The page has (0, 0) at the corner of the first pixel, and a `Mark` at its centre.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+from typing import Annotated, Literal
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+from scipy import ndimage
+
+from medvid_annotate.drawings import Drawing, Mark, Size
+from medvid_annotate.page.pixels import Pixels, from_runs, stroke
+from medvid_core.data import UNLABELLED, Point
+from medvid_core.errors import DataError
+
+_Coordinate = Annotated[float, msgspec.Meta(ge=-1e7, le=1e7)]
+
+
+class Edit(msgspec.Struct):
+    """One gesture, or the press of a button.
+
+    Attributes:
+        label: the chosen class, from 1.
+        path: the click, two corners of the box, or the stroke.
+        radius: of the brush.
+        seen: label → the runs of the mask that the person was looking at.
+        revision: that of the project when this was loaded.
+        tab: tells the browser's tabs apart.
+    """
+
+    tool: Literal["inside", "outside", "box", "brush", "eraser", "nothing", "accept", "clear"]
+    label: int
+    path: list[tuple[_Coordinate, _Coordinate]] = []
+    radius: Annotated[float, msgspec.Meta(gt=0, le=1000)] = 1.0
+    seen: dict[int, list[int]] = {}
+    revision: int = 0
+    tab: str = ""
+
+
+def outlines(drawing: Drawing | None, size: Size, classes: int) -> dict[int, Pixels]:
+    """Return the pixels of each class of which a drawing leaves nothing to the model."""
+    if drawing is None:
+        return {}
+    labels = set(range(1, classes + 1)) if drawing.mask is not None else {mark.label for mark in drawing.marks}
+    mask = np.zeros(size, np.uint8) if drawing.mask is None else drawing.mask.copy()
+    for mark in drawing.marks if drawing.mask is None else ():
+        if mark.mask is not None:
+            mask[mark.mask] = mark.label
+    return {label: mask == label for label in sorted(labels - {mark.label for mark in drawing.marks if mark.is_hint})}
+
+
+@dataclass(frozen=True)
+class Canvas:
+    """A frame before an edit.
+
+    Attributes:
+        own: what was drawn on it in this project.
+        whole: that, together with what the user's own files have there.
+        size: its height and width.
+        aspect: width over height of a pixel.
+        classes: their number.
+    """
+
+    own: Drawing | None
+    whole: Drawing | None
+    size: Size
+    aspect: float
+    classes: int
+
+    def after(self, edit: Edit) -> Drawing | None:
+        """Return what takes the place of ``own``.
+
+        Raises:
+            DataError: the tool cannot be used like this.
+        """
+        if not {edit.label, *edit.seen} <= set(range(1, self.classes + 1)):
+            raise DataError("There is no such class. Reload the page.")
+        if len(edit.path) < {"inside": 1, "outside": 1, "brush": 1, "eraser": 1, "box": 2}.get(edit.tool, 0):
+            raise DataError(f"The tool {edit.tool} needs a place on the frame.")
+        if edit.tool == "clear":
+            return self._without(edit.label)
+        if edit.tool == "accept":
+            return self._accepted(edit)
+        return self._prompted(edit) if edit.tool in ("inside", "outside", "box") else self._painted(edit)
+
+    def adds_to(self, edit: Edit) -> bool:
+        """Whether an edit keeps all that is drawn, even what its author has not seen."""
+        is_outlined = edit.label in self._outlines()
+        return is_outlined if edit.tool in ("brush", "eraser") else edit.tool in ("inside", "outside")
+
+    def _outlines(self) -> dict[int, Pixels]:
+        return outlines(self.whole, self.size, self.classes)
+
+    def _shown(self, edit: Edit, label: int) -> Pixels:
+        drawn = self._outlines().get(label)
+        return from_runs(edit.seen.get(label, []), self.size) if drawn is None else drawn
+
+    def _others(self, label: int) -> tuple[Mark, ...]:
+        return tuple(mark for mark in self.own.marks if mark.label != label) if self.own else ()
+
+    def _without(self, label: int) -> Drawing | None:
+        marks = tuple(mark for mark in self.own.all_marks() if mark.label != label) if self.own else ()
+        return Drawing(marks) if marks else None
+
+    def _base(self) -> NDArray[np.uint8]:
+        """Return a mask to paint on, with the pixels that the drawing has no class for."""
+        drawn = self.whole.mask if self.whole else None
+        return np.zeros(self.size, np.uint8) if drawn is None else ((drawn == UNLABELLED) * UNLABELLED).astype(np.uint8)
+
+    def _accepted(self, edit: Edit) -> Drawing:
+        mask = self._base()
+        for label, pixels in ({label: self._shown(edit, label) for label in edit.seen} | self._outlines()).items():
+            mask[pixels] = label
+        return Drawing(mask=mask)
+
+    def _painted(self, edit: Edit) -> Drawing:
+        """Outline one class. The frame is drawn once no class is left to the model."""
+        pixels = np.zeros(self.size, bool)
+        if edit.tool != "nothing":
+            covered, before = stroke(edit.path, edit.radius, self.size, self.aspect), self._shown(edit, edit.label)
+            if not covered.any():
+                raise DataError("This stroke lies beside the frame.")
+            pixels = before | covered if edit.tool == "brush" else before & ~covered
+        others = {label: each for label, each in self._outlines().items() if label != edit.label}
+        if len(others) + 1 < self.classes and (self.whole is None or self.whole.mask is None):
+            return Drawing((*self._others(edit.label), Mark(edit.label, mask=pixels if pixels.any() else None)))
+        mask = self._base()
+        for label, each in (*others.items(), (edit.label, pixels)):
+            mask[each] = label
+        marks = self.whole.marks if self.whole else ()
+        return Drawing(tuple(mark for mark in marks if mark.label not in (edit.label, *others)), mask)
+
+    def _prompted(self, edit: Edit) -> Drawing:
+        """Add a click to the nearest object of the class. A box goes to the object it touches, or is a new one."""
+        if edit.label in self._outlines() and self._shown(edit, edit.label).any():
+            raise DataError(
+                "This outline is drawn, so clicks do not replace it. Correct it with brush and eraser, or choose "
+                '"Nothing here" to start again.'
+            )
+        marks = [mark for mark in (self.whole.marks if self.whole else ()) if mark.label == edit.label]
+        (x, y), (u, v) = ((x - 0.5, y - 0.5) for x, y in (edit.path[0], edit.path[-1]))
+        nearest = min((mark for mark in marks if mark.is_hint), key=lambda mark: _gap(mark, x, y, u, v), default=None)
+        if edit.tool == "box":
+            nearest = nearest if nearest and not _gap(nearest, x, y, u, v) else None
+            new = replace(nearest or Mark(edit.label), box=(x, y, u, v))
+        else:
+            new = nearest or Mark(edit.label)
+            if nearest is None and edit.tool == "outside":  # SAM 2 must also be told what remains
+                new = replace(new, points=(_deepest(self._shown(edit, edit.label), x, y),), positive=(True,))
+            new = replace(new, points=(*new.points, (x, y)), positive=(*new.positive, edit.tool == "inside"))
+        kept = [mark for mark in marks if mark is not nearest and mark.is_present]
+        return Drawing((*self._others(edit.label), *kept, new), self.own.mask if self.own else None)
+
+
+def _gap(mark: Mark, left: float, top: float, right: float, bottom: float) -> float:
+    """Return the distance from a rectangle to the one around the box and the inside clicks of a mark."""
+    inside = [point for point, positive in zip(mark.points, mark.positive, strict=True) if positive]
+    xs, ys = zip(*([*inside, *((mark.box[:2], mark.box[2:]) if mark.box else ())] or mark.points), strict=True)
+    return math.hypot(max(min(xs) - right, left - max(xs), 0), max(min(ys) - bottom, top - max(ys), 0))
+
+
+def _deepest(mask: Pixels, x: float, y: float) -> Point:
+    """Return the pixel of a mask that is farthest from its edge and from a click."""
+    if not mask.any():
+        raise DataError("Click inside the object first, or drag a box around it.")
+    rows, columns = np.indices(mask.shape)
+    depth = np.minimum(ndimage.distance_transform_edt(np.pad(mask, 1))[1:-1, 1:-1], np.hypot(columns - x, rows - y) / 2)
+    return float(columns.flat[depth.argmax()]), float(rows.flat[depth.argmax()])

@@ -1,0 +1,68 @@
+"""Show the page of a project until it is stopped."""
+
+from __future__ import annotations
+
+import argparse
+import importlib.util
+import secrets
+import signal
+import socket
+from typing import TYPE_CHECKING
+
+from medvid_core.errors import ConfigError, DataError, printable
+from medvid_core.packages import install_command
+from medvid_standard.hosting import listen, on_stop, run_server
+
+if TYPE_CHECKING:
+    from medvid_annotate.project import Project
+
+PORT = 7861
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the options of the page."""
+    parser.add_argument("--page", action="store_true", help="click, follow and correct in a browser on this machine")
+    parser.add_argument("--port", metavar="N", type=int, help=f"of the page (default: {PORT}; 0 takes a free one)")
+
+
+def open_port(arguments: argparse.Namespace) -> socket.socket | None:
+    """Return the socket of the page, which only this machine can reach; None without ``--page``.
+
+    Raises:
+        ConfigError: the port is taken, the page's libraries are missing, or the options do not go together.
+    """
+    if not arguments.page:
+        if arguments.port is not None:
+            raise ConfigError("--port is that of the page. Add --page.")
+        return None
+    if arguments.format:
+        raise ConfigError(
+            "--format does not go with --page. When you have finished, repeat the command without --page."
+        )
+    if not all(map(importlib.util.find_spec, ("starlette", "uvicorn"))):
+        raise ConfigError(f"--page needs Starlette and uvicorn. Type: {install_command('medvid-annotate[page]')}")
+    return listen("127.0.0.1", PORT if arguments.port is None else arguments.port)
+
+
+def show(project: Project, listener: socket.socket) -> None:
+    """Serve the page until Ctrl-C, SIGTERM or the end of the terminal.
+
+    Raises:
+        MedvidError: there is no video, or SAM 2 cannot be loaded.
+    """
+    from medvid_annotate.page.editor import Editor
+    from medvid_annotate.page.routes import application
+
+    for line in (*project.notes, *(f"skipped  {name}: {why}" for name, why in project.skipped.items())):
+        print(printable(line))
+    if not project.videos:
+        raise DataError(f"{project.folder.source} holds no video that can be shown.")
+    project.tracker.load()  # it may ask in the terminal before it downloads
+    editor, token = Editor(project), secrets.token_urlsafe(24)
+    address = f"http://127.0.0.1:{listener.getsockname()[1]}/{token}/"
+    try:
+        run_server(application(editor, token), listener, f"page     {address} (keep it to yourself; Ctrl-C stops it)")
+    finally:
+        listener.close()
+        on_stop(signal.default_int_handler)
+        editor.following.stop(wait=True)

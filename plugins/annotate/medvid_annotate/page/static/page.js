@@ -1,0 +1,346 @@
+// The page: what is chosen, the lists and buttons, and the talk with the server, which stores every edit at once.
+
+import { Stage } from "./stage.js";
+import { Timeline } from "./timeline.js";
+
+const $ = (id) => document.getElementById(id);
+const HINTS = {
+  inside: "Click inside the object. A right click marks what does not belong to it.",
+  outside: "Click on what does not belong to the object.",
+  box: "Drag a box around the object. A box elsewhere marks a second one.",
+  brush: "Paint to add to the mask. It then counts as drawn.",
+  eraser: "Paint to take away from the mask. It then counts as drawn.",
+};
+const ORIGINS = {
+  drawn: ["Drawn", "Following never changes it."],
+  prompted: ["Prompted", "The model made this mask from your clicks or box. Accept it to keep it as drawn."],
+  model: ["Model-labelled", ""],
+  none: ["Unlabelled", ""],
+};
+// Undo takes back only what was done in this tab. A duplicated tab inherits the storage, and needs a name of its own.
+if (performance.getEntriesByType("navigation")[0]?.type !== "reload") delete sessionStorage.tab;
+const tab = (sessionStorage.tab ??= crypto.randomUUID());
+const stage = new Stage($("stage"), mayEdit, edit);
+const timeline = new Timeline($("timeline"), (frame) => (pause(), go({ frame })));
+const chosen = { video: 0, frame: 0, label: 0 };
+let project = null; // the last answer of api/state
+let video = null; // size and timing of the video on the stage
+let shown = null; // the frame on the stage: {video, frame, image, layers, doubt}
+let edits = Promise.resolve(), unsent = 0, offline = false, segmenting = false, playing = null, reviewed = -1;
+
+async function request(path, body) {
+  const options = body && { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(body) };
+  const response = await fetch(`api/${path}`, options).catch(() => {
+    const text = "The page has lost its server. Start medvid-run annotate again, and open the address that it prints.";
+    throw Object.assign(new Error(text), { offline: true });
+  });
+  if (!response.ok) throw new Error(await response.text());
+  return response;
+}
+
+const ask = async (path, body) => (await request(path, body)).json();
+const pathOf = ({ video, frame }) => `videos/${video}/frames/${frame}`;
+const same = (one, other) => one?.video === other.video && one.frame === other.frame;
+
+function complain(problem) {
+  $("problem").hidden = !problem;
+  $("problem").firstChild.textContent = problem?.message ?? problem ?? "";
+}
+
+/** Return a function that runs `work`, never twice at a time, and once more if it was called meanwhile. */
+function latest(work) {
+  let running = null, again = false;
+  return () => {
+    again = true;
+    return (running ??= (async () => {
+      while (again) {
+        again = false;
+        await work().catch((problem) => (pause(), complain(problem)));
+      }
+      running = null;
+    })());
+  };
+}
+
+const loadState = latest(async () => {
+  const before = project, { video } = chosen;
+  try {
+    project = { ...(await ask(`state?video=${video}&tab=${tab}`)), video };
+  } catch (problem) {
+    offline = true;
+    showKept();
+    throw problem;
+  }
+  if (offline) complain(null);
+  offline = false;
+  if (project.job.problem && before && (before.job.running || before.job.turn !== project.job.turn)) complain(project.job.problem);
+  if (before && before.revision !== project.revision) loadFrame();
+  showProject();
+});
+
+const loadFrame = latest(async () => {
+  const place = { video: chosen.video, frame: chosen.frame };
+  if (video?.number !== place.video) {
+    stage.open((shown = video = null));
+    showFrame();
+    video = { ...(await ask(`videos/${place.video}`)), number: place.video };
+    stage.open(video);
+  }
+  const answered = stage.waiting.filter((gesture) => gesture.answered);
+  const picture = async () => createImageBitmap(await (await request(`${pathOf(place)}/image`)).blob());
+  const [image, marks] = await Promise.all([same(shown, place) ? shown.image : picture(), ask(pathOf(place))]);
+  if (stage.drawing && !same(shown, place)) stage.cancel();
+  if (shown?.image !== image) shown?.image.close();
+  stage.waiting = same(shown, place) ? stage.waiting.filter((gesture) => !answered.includes(gesture)) : [];
+  shown = { ...place, image, ...marks };
+  showFrame();
+  if (!playing && marks.layers.some((layer) => layer.pending)) segment();
+});
+
+/** Have the model make the masks of the clicks on this frame. */
+const segment = latest(async () => {
+  if (!shown?.layers.some((layer) => layer.pending)) return;
+  segmenting = true;
+  showFrame();
+  try {
+    await ask(`${pathOf(shown)}/segment`, {});
+    await loadFrame();
+  } finally {
+    segmenting = false;
+    showFrame();
+  }
+});
+
+function go(wanted) {
+  if (!project) return;
+  const within = (value, count) => Math.max(0, Math.min(Math.trunc(value) || 0, count - 1));
+  const before = { ...chosen };
+  Object.assign(chosen, wanted);
+  chosen.video = within(chosen.video, project.videos.length);
+  chosen.label = within(chosen.label, project.classes.length);
+  if (before.video !== chosen.video) pause(), complain(null), (chosen.frame = wanted.frame ?? 0);
+  chosen.frame = within(chosen.frame, project.videos[chosen.video].frames);
+  if (project.video !== chosen.video) loadState();
+  showProject();
+  showFrame();
+  return loadFrame();
+}
+
+function mayEdit() {
+  if (playing) return pause(), false;
+  if (!project.classes.length) return complain("Name a class first, such as nodule."), $("class-name").focus(), false;
+  return shown !== null;
+}
+
+/** Send changes one after the other, in the order in which they were made. */
+function change(work) {
+  unsent++;
+  complain(null);
+  showKept();
+  edits = edits.then(work).catch(complain).then(() => {
+    unsent--;
+    loadFrame();
+    loadState();
+  });
+}
+
+/** Store a gesture or the press of a button. Brush and accepting start from the mask that the person was looking at. */
+function edit(gesture) {
+  const path = pathOf(shown), label = chosen.label + 1, { revision, layers } = shown;
+  const seen = Object.fromEntries(layers.map((layer, number) => [number + 1, layer.runs ?? []]));
+  if (gesture.path) stage.waiting.push(gesture), stage.draw();
+  const { tool, radius } = gesture;
+  change(() => ask(path, { tab, label, tool, path: gesture.path, radius, seen, revision }).finally(() => (gesture.answered = true)));
+}
+
+function retrace(way) {
+  pause();
+  change(async () => void go(await ask(way, { tab })));
+}
+
+function showKept() {
+  $("kept").textContent = offline ? "Not connected" : unsent ? "Storing…" : "Your edits are stored";
+  $("kept").classList.toggle("lost", offline);
+}
+
+/** Fill a list with buttons, keeping those that are there, so that the keyboard's focus stays. */
+function fill(list, rows) {
+  while (list.children.length > rows.length) list.lastChild.remove();
+  rows.forEach(({ title, note, colour, current, action }, number) => {
+    if (!list.children[number]) list.insertAdjacentHTML("beforeend", "<li><button><i></i><span></span><small></small></button></li>");
+    const button = list.children[number].firstChild, [chip, first, second] = button.children;
+    if (current && button.ariaCurrent !== "true") requestAnimationFrame(() => button.scrollIntoView({ block: "nearest" }));
+    Object.assign(button, { ariaCurrent: String(current), onclick: action });
+    chip.hidden = !colour;
+    chip.style.background = colour ?? "";
+    say(first, title);
+    say(second, note ?? "");
+  });
+}
+
+function say(element, text) {
+  if (element.textContent !== text) element.textContent = text; // a screen reader would repeat it
+}
+
+function showProject() {
+  const { videos, classes, review, job } = project, here = project.video === chosen.video, { frames } = videos[chosen.video];
+  say($("folder"), project.folder);
+  fill($("videos"), videos.map(({ name, note }, video) => ({ title: name, note, current: video === chosen.video, action: () => go({ video }) })));
+  fill($("classes"), classes.map(({ name, colour }, label) => ({ title: name, colour, current: label === chosen.label, action: () => go({ label }) })));
+  fill($("review"), review.map((item, number) => ({
+    title: `${videos[item.video].name}, frame ${item.frame}`, note: item.reason, current: same(item, chosen), action: () => toReview(number),
+  })));
+  say($("to-review"), project.doubtful ? `(${project.doubtful})` : "");
+  $("no-review").hidden = review.length > 0;
+  $("undo").disabled = !project.undo;
+  $("redo").disabled = !project.redo;
+  $("follow").hidden = job.running;
+  $("stop").hidden = $("progress").hidden = !job.running;
+  $("stop").disabled = job.stopping;
+  if (job.done) Object.assign($("progress"), { max: job.total, value: job.done });
+  else $("progress").removeAttribute("value");
+  say($("following"), job.running ? job.text : here ? project.advice : "");
+  Object.assign($("frame"), { max: frames - 1 });
+  if (document.activeElement !== $("frame")) $("frame").value = chosen.frame;
+  say($("last"), `of 0–${frames - 1}`);
+  timeline.draw(here ? project.origins : "u".repeat(frames), chosen.frame);
+  showKept();
+}
+
+function showFrame() {
+  const classes = project?.classes ?? [], label = classes[chosen.label];
+  const layer = shown?.layers[chosen.label], origin = layer?.origin ?? "none";
+  for (const [number, each] of (shown?.layers ?? []).entries()) {
+    Object.assign(each, { chosen: each === layer, colour: classes[number]?.colour ?? "#fff" });
+  }
+  Object.assign(stage, { picture: shown, colour: label?.colour ?? "#fff" }).draw();
+  const [title, note] = ORIGINS[origin], [chip, words, more] = $("origin").children, doubt = origin === "model" && shown.doubt;
+  chip.className = doubt ? "doubtful" : origin;
+  say(words, layer?.runs?.length === 1 ? `${title}: nothing here` : title);
+  say(more, doubt ? `Doubtful: ${doubt}.` : origin === "drawn" && !shown.complete ? "Other classes are left to the model until you accept the frame." : note);
+  $("accept").disabled = !shown?.layers.some((each) => each.runs) || shown.complete || shown.layers.some((each) => each.pending);
+  $("nothing").disabled = !shown || !label;
+  $("clear").disabled = !layer?.own;
+  $("stage").classList.toggle("busy", segmenting);
+  $("stage").dataset.shows = shown ? `${shown.video}/${shown.frame}` : "";
+  say($("hint"), segmenting ? "The model is making the mask…" : label ? HINTS[stage.tool] : "Name a class, such as nodule, to begin.");
+}
+
+function useTool(tool) {
+  stage.tool = tool;
+  for (const button of $("tools").children) button.ariaPressed = String(button.dataset.tool === tool);
+  $("width").classList.toggle("unused", tool !== "brush" && tool !== "eraser");
+  showFrame();
+}
+
+function resizeBrush(by) {
+  stage.brush = $("size").value = Math.min(Math.max($("size").valueAsNumber + by, 1), 100);
+  stage.draw();
+}
+
+function toReview(number) {
+  const item = project.review.at((reviewed = number % project.review.length || 0));
+  if (item) pause(), go({ video: item.video, frame: item.frame });
+}
+
+/** Step through the review list. A corrected frame leaves it, and the next one takes its place. */
+function stepReview(way) {
+  const at = project.review.findIndex((item) => same(item, chosen));
+  toReview(at >= 0 ? at + way : Math.max(reviewed, 0) + Math.min(way, 0));
+}
+
+async function play() {
+  if (!video) return;
+  const turn = (playing = {});
+  $("play").textContent = "Pause";
+  while (playing === turn) { // every frame is shown, even if that is slower than life
+    const due = new Promise((done) => setTimeout(done, 1000 / video.fps));
+    await Promise.all([due, go({ frame: (chosen.frame + 1) % project.videos[chosen.video].frames })]);
+  }
+}
+
+function pause() {
+  playing = null;
+  $("play").textContent = "Play";
+}
+
+const step = (by) => (pause(), go({ frame: chosen.frame + by }));
+const CLICKS = {
+  "zoom-in": () => stage.zoom(1.5), "zoom-out": () => stage.zoom(1 / 1.5), fit: () => stage.zoom(0),
+  undo: () => retrace("undo"), redo: () => retrace("redo"),
+  back: () => step(-1), forth: () => step(1), play: () => (playing ? pause() : play()),
+  accept: () => mayEdit() && edit({ tool: "accept" }),
+  nothing: () => mayEdit() && edit({ tool: "nothing" }),
+  clear: () => mayEdit() && edit({ tool: "clear" }),
+  follow: (_, { video } = chosen) => change(() => ask(`videos/${video}/follow`, {})),
+  stop: () => change(() => ask("stop", {})),
+  help: () => $("keys").showModal(),
+  copy: () => navigator.clipboard.writeText($("command").textContent).then(() => say($("copy"), "Copied"), complain),
+  save: () => change(async () => {
+    const { summary, command } = await ask("save", {});
+    say($("summary"), summary);
+    say($("command"), command);
+    say($("copy"), "Copy the command");
+    $("saved").showModal();
+  }),
+};
+for (const [id, action] of Object.entries(CLICKS)) $(id).onclick = action;
+for (const button of $("tools").children) button.onclick = () => useTool(button.dataset.tool);
+$("problem").lastChild.onclick = () => complain(null);
+$("size").oninput = () => resizeBrush(0);
+$("overlay").onchange = () => Object.assign(stage, { overlay: $("overlay").checked }).draw();
+$("frame").onchange = () => (pause(), go({ frame: $("frame").valueAsNumber }));
+$("new-class").onsubmit = (event) => {
+  event.preventDefault();
+  change(async () => {
+    const { label } = await ask("classes", { name: $("class-name").value });
+    $("class-name").value = "";
+    $("stage").focus();
+    await loadState();
+    go({ label: label - 1 });
+  });
+};
+// After a click with the mouse, Space must play, and not press that button again.
+addEventListener("click", ({ detail, target }) => {
+  if (detail && target.closest("button, [type=checkbox], [type=range]") && !document.querySelector("dialog[open]")) $("stage").focus({ preventScroll: true });
+});
+
+const press = (id) => () => $(id).hidden || $(id).click();
+const KEYS = {
+  i: () => useTool("inside"), o: () => useTool("outside"), x: () => useTool("box"), b: () => useTool("brush"), e: () => useTool("eraser"),
+  "[": () => resizeBrush(-2), "]": () => resizeBrush(2),
+  a: press("accept"), n: press("nothing"), delete: press("clear"), backspace: press("clear"), f: press("follow"), h: press("overlay"),
+  "+": press("zoom-in"), "=": press("zoom-in"), "-": press("zoom-out"), 0: press("fit"), "?": press("help"), " ": press("play"),
+  arrowleft: () => step(-1), arrowright: () => step(1), home: () => step(-chosen.frame), end: () => step(Number.MAX_SAFE_INTEGER),
+  pageup: () => go({ video: chosen.video - 1 }), pagedown: () => go({ video: chosen.video + 1 }),
+  r: ({ shiftKey }) => stepReview(shiftKey ? -1 : 1),
+  enter: () => stage.press(),
+  escape: () => (stage.drawing ? stage.cancel() : $("problem").hidden ? press("stop")() : complain(null)),
+};
+const WAYS = { arrowleft: [-1, 0], arrowright: [1, 0], arrowup: [0, -1], arrowdown: [0, 1] };
+
+function actionOf({ key, target, shiftKey, altKey, ctrlKey, metaKey }) {
+  key = key?.toLowerCase();
+  if ((ctrlKey || metaKey) && key === "s") return press("save");
+  if (target.matches("#class-name, #frame") || (target.matches("#size") && key in WAYS)) return null;
+  if (target.matches("button, input") && (key === " " || key === "enter")) return null;
+  // Control with Alt is how some keyboards type brackets.
+  if (metaKey || (ctrlKey && !altKey)) return { z: () => retrace(shiftKey ? "redo" : "undo"), y: () => retrace("redo") }[key];
+  if (shiftKey && key in WAYS) return () => ($("stage").focus(), stage.nudge(...WAYS[key], altKey));
+  if (altKey && !"[]".includes(key)) return null;
+  return /^[1-9]$/.test(key) ? () => go({ label: key - 1 }) : KEYS[key];
+}
+
+addEventListener("keydown", (event) => {
+  const action = project && !document.querySelector("dialog[open]") && actionOf(event);
+  if (action) event.preventDefault(), action(event);
+});
+addEventListener("beforeunload", (event) => unsent && event.preventDefault());
+addEventListener("pagehide", () => (sessionStorage.chosen = JSON.stringify(chosen)));
+
+useTool("inside");
+for (let started = false; ; ) { // other tabs and the model change the project too
+  if (!document.hidden || !started) await loadState();
+  if (project && !started) (started = true), go(JSON.parse(sessionStorage.chosen ?? "{}"));
+  await new Promise((done) => setTimeout(done, project?.job.running ? 400 : 1000));
+}

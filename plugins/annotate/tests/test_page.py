@@ -1,0 +1,224 @@
+"""The page without a browser: its tools, two tabs, and who is let in."""
+
+import sys
+import time
+from fractions import Fraction
+from types import SimpleNamespace
+
+import av
+import numpy as np
+import pytest
+import torch
+from PIL import Image
+
+from medvid_annotate.model import Tracker
+from medvid_annotate.page.editor import Editor
+from medvid_annotate.page.edits import Edit
+from medvid_annotate.page.pixels import from_runs, stroke, to_runs
+from medvid_annotate.project import Project
+from medvid_core.cli.main import main
+from medvid_core.errors import ConfigError, DataError
+
+SIZE = (48, 64)
+
+
+def square(frame):
+    """Return left, top, right and bottom of the red square."""
+    return [10 + frame, 8, 18 + frame, 16]
+
+
+def write_videos(folder):
+    """Write two videos of eight frames without loss, whose pixels are twice as wide as high."""
+    folder.mkdir()
+    for number in range(2):
+        with av.open(str(folder / f"clip{number}.mov"), "w") as file:
+            stream = file.add_stream("png", rate=10, width=SIZE[1], height=SIZE[0], pix_fmt="rgb24")
+            stream.codec_context.sample_aspect_ratio = Fraction(2)
+            for frame in range(8):
+                image, (left, top, right, bottom) = np.full((*SIZE, 3), 60 + number, np.uint8), square(frame)
+                image[top:bottom, left:right] = 255, 0, 0
+                file.mux(stream.encode(av.VideoFrame.from_ndarray(image, "rgb24")))
+            file.mux(stream.encode())
+
+
+def stand_in(monkeypatch, hold):
+    """Replace SAM 2 by a model that finds red, is unsure on frame 5, and waits on frame 3 while a file exists."""
+
+    def follow(image, frames, prompts, **_):
+        for frame in frames:
+            while frame == 3 and hold.exists():
+                time.sleep(0.01)
+            logits, each = torch.where(image(frame)[..., 0] > 200, 9.0, -9.0), torch.ones(len(prompts))
+            quality = each * (0.2 if frame == 5 else 1)
+            yield SimpleNamespace(logits=logits.expand(len(prompts), -1, -1), present=each * 9, quality=quality)
+
+    monkeypatch.setattr(Tracker, "load", lambda self, *_: SimpleNamespace(follow=follow))
+
+
+def editor_of(folder):
+    return Editor(Project(folder / "videos", folder / "out"))
+
+
+@pytest.fixture
+def editor(tmp_path, monkeypatch):
+    write_videos(tmp_path / "videos")
+    stand_in(monkeypatch, tmp_path / "hold")
+    editor = editor_of(tmp_path)
+    editor.add_class("nodule")
+    yield editor
+    (tmp_path / "hold").unlink(missing_ok=True)
+    editor.following.stop(wait=True)
+
+
+def use(editor, tool, *path, frame=0, label=1, shown=None, **more):
+    """Use a tool on the first video, as a tab that shows the frame would, and return what it shows next."""
+    shown = shown or editor.frame(0, frame)
+    seen = {number: layer["runs"] or [] for number, layer in enumerate(shown["layers"], 1)}
+    editor.edit(Edit(tool, label, list(path), seen=seen, revision=shown["revision"], **more), 0, frame)
+    return editor.frame(0, frame)["layers"][label - 1]
+
+
+def finish(editor):
+    while editor.following.running:
+        time.sleep(0.01)
+    assert editor.following.state()["problem"] == ""
+    return editor.state("", 0)["origins"]
+
+
+def followed(editor):
+    use(editor, "box", (10, 8), (18, 16))
+    editor.follow(0)
+    return finish(editor)
+
+
+def test_runs_lose_nothing():
+    random = np.random.default_rng(0)
+    for share in (0, 0.3, 0.9, 1):
+        mask = random.random((5, 7)) < share
+        assert np.array_equal(from_runs(to_runs(mask), mask.shape), mask)
+    assert to_runs(np.array([[True, False, False]])) == [0, 1, 2]
+    with pytest.raises(DataError, match="does not fit"):
+        from_runs([1, 10**12], SIZE)
+
+
+def test_the_brush_is_round_on_the_screen():
+    rows, columns = np.nonzero(stroke([(10.5, 10.5)], 4, SIZE, 2))
+    assert (rows.min(), rows.max(), columns.min(), columns.max()) == (6, 14, 8, 12)
+    assert np.argwhere(stroke([(-9, 3.5), (2.5, 3.5)], 0.5, SIZE, 1)).tolist() == [[3, 0], [3, 1], [3, 2]]
+    assert np.argwhere(stroke([(5.01, 7.01)], 0.5, SIZE, 1)).tolist() == [[7, 5]]
+
+
+def test_clicks_are_stored_before_the_model_answers(editor, tmp_path):
+    assert editor.video(0) == {"width": 64, "height": 48, "aspect": 2, "fps": 10}
+    with pytest.raises(DataError, match="Click inside the object first"):
+        use(editor, "outside", (1, 1))
+    assert use(editor, "inside", (12.5, 9.5))["pending"]
+    assert editor_of(tmp_path).project.drawing("clip0", 0).marks[0].points == ((12, 9),)
+    editor.segment(0, 0)
+    layer = editor.frame(0, 0)["layers"][0]
+    assert (layer["pending"], layer["origin"], from_runs(layer["runs"], SIZE).sum()) == (False, "prompted", 64)
+    use(editor, "box", (9, 7), (20, 20))
+    use(editor, "box", (40, 30), (50, 40))
+    assert sorted(use(editor, "box", (10, 8), (18, 16))["boxes"]) == [[10, 8, 18, 16], [40, 30, 50, 40]]
+    assert use(editor, "clear")["origin"] == "none"
+
+
+def test_what_is_drawn_while_following_stays(editor, tmp_path):
+    use(editor, "box", (10, 8), (18, 16))
+    (tmp_path / "hold").touch()
+    editor.follow(0)
+    with pytest.raises(ConfigError, match="clip0 is still being followed"):
+        editor.follow(0)
+    drawn = use(editor, "brush", (40.5, 30.5), frame=7)["runs"]
+    (tmp_path / "hold").unlink()
+    assert finish(editor)[::7] == "pd"
+    assert editor.frame(0, 7)["layers"][0]["runs"] == drawn
+    with pytest.raises(DataError, match="clicks do not replace it"):
+        use(editor, "inside", (20, 10), frame=7)
+
+
+def test_corrections_and_undo(editor):
+    assert followed(editor) == "pmmmm?mm"
+    assert [item["frame"] for item in editor.state("", 0)["review"]] == [5]
+    (x, y, inside), click = use(editor, "outside", (19.5, 15.5), frame=2)["points"]
+    assert (inside, 12 < x < 18, 8 < y < 14, click) == (True, True, True, (19.5, 15.5, False))
+    spread = editor.frame(0, 5)["layers"][0]["runs"]
+    assert use(editor, "accept", frame=5)["runs"] == spread
+    assert use(editor, "nothing", frame=5)["runs"] == [48 * 64]
+    assert editor.retrace("", back=True) == {"video": 0, "frame": 5}
+    assert editor.frame(0, 5)["layers"][0]["runs"] == spread
+    editor.retrace("", back=False)
+    assert not editor.project.mask("clip0", 5)[0].any()
+    saved = editor.save()["summary"]
+    assert "1 drawn and 7 model-labelled frames" in saved
+    assert "not been followed in clip0" in saved
+
+
+def test_one_class_says_nothing_about_the_others(editor):
+    editor.add_class("vessel")
+    use(editor, "brush", (5.5, 5.5), radius=0.5)
+    assert [layer["origin"] for layer in editor.frame(0, 0)["layers"]] == ["drawn", "none"]
+    assert editor.project.mask("clip0", 0)[1] == "unlabelled"
+    use(editor, "brush", (7.5, 5.5), radius=0.5, label=2)
+    mask, origin = editor.project.mask("clip0", 0)
+    assert (origin, mask[5, 5:8].tolist(), mask.sum()) == ("drawn", [1, 0, 2], 3)
+    use(editor, "clear", label=2)
+    assert [layer["origin"] for layer in editor.frame(0, 0)["layers"]] == ["drawn", "none"]
+
+
+def test_a_tab_does_not_replace_what_it_has_not_seen(editor):
+    stale = editor.frame(0, 0)
+    use(editor, "brush", (5.5, 5.5), radius=0.5, tab="a")
+    with pytest.raises(DataError, match="another tab"):
+        use(editor, "nothing", shown=stale, tab="b")
+    layer = use(editor, "brush", (9.5, 5.5), radius=0.5, shown=stale, tab="b")
+    assert np.argwhere(from_runs(layer["runs"], SIZE)).tolist() == [[5, 5], [5, 9]]
+    with pytest.raises(DataError, match="another tab"):
+        editor.retrace("a", back=True)
+
+
+def test_a_mask_that_was_edited_in_another_program_is_kept(editor):
+    followed(editor)
+    path = editor.project.folder.mask_file("clip0", 4)
+    with Image.open(path) as image:
+        image.putpixel((60, 40), 1)
+        image.save(path)
+    use(editor, "nothing", frame=4)
+    editor.retrace("", back=True)
+    assert editor.project.mask("clip0", 4)[0][40, 60] == 1
+
+
+def test_only_the_page_itself_is_answered(editor):
+    for name in ("starlette", "httpx"):
+        pytest.importorskip(name)
+    from starlette.testclient import TestClient
+
+    from medvid_annotate.page.routes import application
+
+    client = TestClient(application(editor, "secret"), "http://127.0.0.1:7861")
+    for path in ("/", "/api/state", "/secre/", "/secret2/api/state", "/é/"):
+        assert client.get(path).status_code == 403
+    for headers in ({"host": "rebound.example"}, {"origin": "http://127.0.0.1:8000"}):
+        assert client.post("/secret/api/stop", headers=headers).status_code == 403
+    assert client.get("/secret/routes.py").status_code == 404
+    assert client.get("/secret/page.js").headers["content-type"].startswith("text/javascript")
+    image = client.get("/secret/api/videos/0/frames/7/image")
+    assert (image.content[1:4], image.headers["cache-control"]) == (b"PNG", "no-store")
+    assert "no frame 8" in client.get("/secret/api/videos/0/frames/8").text
+    for body, said in (
+        ({"tool": "knife", "label": 1}, "cannot be understood"),
+        ({"tool": "box", "label": 1}, "needs a place"),
+        ({"tool": "nothing", "label": 2}, "no such class"),
+        ({"tool": "inside", "label": 1, "path": [[99, 1]]}, "outside the frame"),
+    ):
+        answer = client.post("/secret/api/videos/0/frames/0", json=body)
+        assert answer.is_client_error
+        assert said in answer.text
+    assert "No frame has a mask" in client.post("/secret/api/save").text
+
+
+def test_without_its_libraries_the_page_says_how_to_install_them(tmp_path, monkeypatch, capsys):
+    monkeypatch.setitem(sys.modules, "uvicorn", None)
+    with pytest.raises(SystemExit):
+        main(["annotate", str(tmp_path), "--page"])
+    assert "[page]" in capsys.readouterr().err
