@@ -16,7 +16,9 @@ from medvid_annotate.page.editor import Editor
 from medvid_annotate.page.edits import Edit
 from medvid_annotate.page.pixels import from_runs, stroke, to_runs
 from medvid_annotate.project import Project
+from medvid_core import open_dataset
 from medvid_core.cli.main import main
+from medvid_core.data import read_masks
 from medvid_core.errors import ConfigError, DataError
 
 SIZE = (48, 64)
@@ -152,6 +154,16 @@ def test_corrections_and_undo(editor):
     saved = editor.save()["summary"]
     assert "1 drawn and 7 model-labelled frames" in saved
     assert "not been followed in clip0" in saved
+
+
+def test_the_shown_command_reads_what_was_saved(editor):
+    followed(editor)
+    assert "accept or correct some in clip0" in editor.save()["summary"]
+    drawn = use(editor, "brush", (40.5, 30.5), frame=3)["runs"]
+    folder = editor.save()["command"].partition("--data ")[2].strip("'\"")
+    (case,) = open_dataset(folder).cases
+    assert list(case.model_labelled) == [0, 1, 2, 4, 5, 6, 7]
+    assert to_runs(read_masks(case.streams["mask"], [3], SIZE)[0] == 1) == drawn
 
 
 def test_one_class_says_nothing_about_the_others(editor):

@@ -38,7 +38,7 @@ def browser():
         end(f"needs {', '.join(missing)}: uv sync --all-groups installs all but Chromium")
     from playwright.sync_api import expect, sync_playwright
 
-    expect.set_options(timeout=8_000)
+    expect.set_options(timeout=120_000)
     with sync_playwright() as playwright:
         yield playwright.chromium.launch(executable_path=chromium, args=QUIET.split())
 

@@ -40,6 +40,7 @@ async function request(path, body) {
 
 const ask = async (path, body) => (await request(path, body)).json();
 const pathOf = ({ video, frame }) => `videos/${video}/frames/${frame}`;
+const paints = (tool) => tool === "brush" || tool === "eraser";
 const same = (one, other) => one?.video === other.video && one.frame === other.frame;
 
 function complain(problem) {
@@ -126,9 +127,11 @@ function go(wanted) {
   return loadFrame();
 }
 
-function mayEdit() {
+function mayEdit(tool) {
   if (playing) return pause(), false;
   if (!project.classes.length) return complain("Name a class first, such as nodule."), $("class-name").focus(), false;
+  const prompting = (segmenting && shown?.layers[chosen.label]?.pending) || stage.waiting.some((each) => !paints(each.tool));
+  if (paints(tool) && prompting) return complain("The model is still making this mask. Paint on it once it shows."), false;
   return shown !== null;
 }
 
@@ -203,7 +206,8 @@ function showProject() {
   Object.assign($("frame"), { max: frames - 1 });
   if (document.activeElement !== $("frame")) $("frame").value = chosen.frame;
   say($("last"), `of 0–${frames - 1}`);
-  timeline.draw(here ? project.origins : "u".repeat(frames), chosen.frame);
+  const listed = review.filter((item) => item.video === chosen.video).map((item) => item.frame);
+  timeline.draw(here ? project.origins : "u".repeat(frames), chosen.frame, listed);
   showKept();
 }
 
@@ -229,7 +233,7 @@ function showFrame() {
 function useTool(tool) {
   stage.tool = tool;
   for (const button of $("tools").children) button.ariaPressed = String(button.dataset.tool === tool);
-  $("width").classList.toggle("unused", tool !== "brush" && tool !== "eraser");
+  $("width").classList.toggle("unused", !paints(tool));
   showFrame();
 }
 

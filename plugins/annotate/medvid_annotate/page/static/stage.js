@@ -55,7 +55,7 @@ export class Stage {
   #gesture = null;
   #panning = null;
 
-  /** `mayStart()` says whether a gesture may begin, and `finished(gesture)` receives it. */
+  /** `mayStart(tool)` says whether a gesture may begin, and `finished(gesture)` receives it. */
   constructor(canvas, mayStart, finished) {
     Object.assign(this, { canvas, mayStart, finished });
     new ResizeObserver(() => this.draw()).observe(canvas);
@@ -132,7 +132,7 @@ export class Stage {
   #start(tool) {
     const [x, y] = this.#pointer, { width, height } = this.#video;
     const beside = x < 0 || y < 0 || x >= width || y >= height;
-    if ((beside && tool.endsWith("side")) || !this.mayStart()) return;
+    if ((beside && tool.endsWith("side")) || !this.mayStart(tool)) return;
     this.#gesture = { tool, path: [this.#pointer], radius: this.brush / 2, colour: this.colour };
     this.draw();
   }

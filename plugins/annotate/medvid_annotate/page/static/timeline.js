@@ -8,6 +8,7 @@ const BARS = { m: ["--model", 0.35], "?": ["--doubtful", 0.6], p: ["--prompted",
 export class Timeline {
   #origins = "";
   #frame = 0;
+  #listed = [];
 
   /** `chosen(frame)` is called while the person scrubs. */
   constructor(canvas, chosen) {
@@ -21,9 +22,9 @@ export class Timeline {
     new ResizeObserver(() => this.draw()).observe(canvas);
   }
 
-  /** Show one letter for each frame, and the current frame. */
-  draw(origins = this.#origins, frame = this.#frame) {
-    [this.#origins, this.#frame] = [origins, frame];
+  /** Show one letter for each frame, the current frame, and a dot over those on the review list. */
+  draw(origins = this.#origins, frame = this.#frame, listed = this.#listed) {
+    [this.#origins, this.#frame, this.#listed] = [origins, frame, listed];
     this.canvas.ariaValueNow = frame;
     this.canvas.ariaValueMax = Math.max(0, origins.length - 1);
     const { pen, width, height } = sharp(this.canvas), step = width / origins.length, gap = step > 5 ? 1 : 0;
@@ -33,6 +34,8 @@ export class Timeline {
         pen.fillRect(at * step, height * (1 - share), Math.max(step - gap, 2), height * share);
       }
     }
+    pen.fillStyle = getComputedStyle(this.canvas).getPropertyValue("--doubtful");
+    for (const at of listed) pen.beginPath(), pen.arc((at + 0.5) * step, height * 0.2, 4, 0, 2 * Math.PI), pen.fill();
     const x = (frame + 0.5) * step;
     pen.fillStyle = "#000";
     pen.fillRect(x - 2, 0, 4, height);
