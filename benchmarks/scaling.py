@@ -17,23 +17,40 @@ from pathlib import Path
 
 import torch
 from measuring import MIB, interleaved, machine, seconds, table
-from systems import SYSTEMS, first_batch
 
 from medvid_core import plugins
 from medvid_core.config.composition import compose
+from medvid_core.data.batches import to_device
+from medvid_core.data.cases import Batch
+from medvid_core.data.training_clips import TrainingClips, training_loader
 from medvid_core.runtime.devices import accelerator
-from medvid_core.training.session import Start
+from medvid_core.training.session import Session, Start
 from medvid_core.training.setup import open_session
 from medvid_core.training.step import train_step
 from medvid_standard.scaling.allocator import reuse_freed_memory
 from medvid_standard.scaling.batch_size import peak_bytes
 
-MODELS = {"unet": SYSTEMS["vivim"], **SYSTEMS}
+MODELS = {
+    "unet": "dataset.cases=8",
+    "vivim": "dataset.cases=8",
+    "medivista-sam": "dataset.cases=8",
+    "two-stream": "dataset.patients=8",
+    "cnn-mamba": "dataset.patients=8",
+}
+"""Model → the setting that keeps its phantom small."""
+
 HEAD = ["model", "train.…=true", "step, ms", "speed-up", "first step, s", "memory, MiB"]
 
 NOTES = """
 Medians of {rounds} steps, measured in turns on one batch; speed-ups refer to the model's first row. The *first step*
 includes compiling. *memory*: the peak of the tensors that a step allocates; not measured for compiled steps."""
+
+
+def first_batch(session: Session) -> Batch:
+    """Return the batch that training would start with."""
+    config = session.composed.config
+    clips = TrainingClips(session.data.splits["train"], session.items, session.clips, config.augment, config.seed)
+    return to_device(next(iter(training_loader(clips, session.batches, 0, pin=False))), session.accelerator.device)
 
 
 def measure(model: str, preset: str, ways: Sequence[str], rounds: int) -> list[list[str]]:

@@ -44,6 +44,7 @@ PLUGIN_TYPES = {
     "evaluation.matching": "Matching",
     "training.session": "Strategy",
     "runtime.devices": "Placeable",
+    "runtime.transfers": "send on_host",
     "cli.options": "add_device",
 }
 """What plugins exchange with the core, by module of ``medvid_core``."""

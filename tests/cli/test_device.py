@@ -13,6 +13,7 @@ from medvid_core.runtime import devices
 from medvid_core.runtime.device_scope import on_device
 
 RUN_A_NETWORK = "train pretrain evaluate predict stream explain calibrate cv compare board preprocess features serve"
+RUN_A_NETWORK += " doctor annotate"
 
 
 @pytest.fixture

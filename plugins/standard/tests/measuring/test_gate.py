@@ -72,7 +72,7 @@ def test_points_have_the_scale_of_their_region(ends, mm):
 
 def test_regions_survive_packing():
     packed = case(regions=PANES, modality="US", shows="a4c")
-    assert case_of({"streams": {}, "case": described(packed)}, "") == packed
+    assert case_of({"streams": {}, "shard": [], "table": [], "case": described(packed)}, "") == packed
 
 
 @pytest.mark.parametrize("rate", [50, 75, 130])
