@@ -93,7 +93,8 @@ def tracked(
     def frame(number: int) -> Tensor:
         windows.watch(int(np.count_nonzero(seen)), case.frames)
         seen[number] = True
-        return read(number // _TOGETHER)["video"][number % _TOGETHER]
+        video: Tensor = read(number // _TOGETHER)["video"]
+        return video[number % _TOGETHER]
 
     sample = read(min(prompts.frames if prompts else (), default=0) // _TOGETHER)
     given = None if prompts is None else cast(Any, prompts).for_video(sample)

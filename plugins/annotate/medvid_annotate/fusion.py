@@ -69,9 +69,10 @@ class Fusion:
         for mark in drawing.all_marks() if drawing else ():
             if mark.mask is not None:
                 mask[mark.mask] = mark.label
-        for label, each in judged.items() if self._before is not None else ():
-            for doubts in each:
-                doubts["jump"] = 1 - dice(mask == label, self._before == label)
+        if self._before is not None:
+            for label, each in judged.items():
+                for doubts in each:
+                    doubts["jump"] = 1 - dice(mask == label, self._before == label)
         self._before = mask
         worst = max((doubts for each in judged.values() for doubts in each), key=combined, default=None)
         return (mask, combined(worst), REASONS[max(worst, key=worst.__getitem__)]) if worst else (mask, 0.0, "")

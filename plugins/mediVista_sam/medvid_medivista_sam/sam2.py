@@ -158,7 +158,8 @@ class SAM2Video(nn.Module):
         timeline = _timeline(frames, prompted, length, self.net.config.max_object_pointers_in_encoder)
 
         def normalised(frame: int) -> Tensor:
-            return normalize(resize(picture(frame), [side, side]).contiguous().float(), mean, std)
+            image: Tensor = normalize(resize(picture(frame), [side, side]).contiguous().float(), mean, std)
+            return image
 
         images = Images(normalised, timeline, side, self.net.dtype)
         placed = [{**prompt, "frame": bisect_left(timeline, prompt["frame"])} for prompt in prompts]

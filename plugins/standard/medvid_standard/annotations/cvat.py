@@ -172,7 +172,7 @@ def _tasks(meta: Element) -> dict[str, _Task]:
         ends = [int(each.text or 0) for each in element.findall("segments/segment/stop")]
         tasks[element.findtext("id", "")] = _Task(
             name=element.findtext("name", ""),
-            source=element.findtext("source") or meta.findtext("source", ""),
+            source=element.findtext("source") or meta.findtext("source") or "",
             is_video={"interpolation": True, "annotation": False}.get(element.findtext("mode", "")),
             size=None if size is None else (int(size.findtext("height", "")), int(size.findtext("width", ""))),
             shown=shown,

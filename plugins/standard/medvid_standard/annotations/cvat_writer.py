@@ -43,7 +43,7 @@ class CvatWriter:
 
     def finish(self) -> None:
         """Write the labels, as CVAT's editor of raw labels takes them."""
-        labels = [label | {"attributes": []} for label in _labels(self.classes)]
+        labels: list[dict[str, object]] = [{**label, "attributes": []} for label in _labels(self.classes)]
         write_text(self.request.out / LABELS, json.dumps(labels, indent=2) + "\n")
         self.request.progress.say(
             f"cvat     give the task of each video the labels in {self.request.out / LABELS}, and upload its {FILE} as "

@@ -51,7 +51,7 @@ def write_masks(path: Path, case: Case, masks: Callable[[], Iterable[Array]], cl
     sums = [[checksum(mask == value) for value in names] for mask in masks()]
     extent = (0, width - 1, 0, height - 1, 0, case.frames - 1)
     to_ras = (-across, 0, 0, 0, 0, -down, 0, 0, 0, 0, 1, 0, 0, 0, 0, 1)
-    pairs = {}
+    pairs: dict[str, str] = {}
     for number, (value, name) in enumerate(names.items()):
         fields = {
             "Color": " ".join(f"{part / 255:.6g}" for part in colours[value]),
