@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import count
 from pathlib import Path
 
 from medvid_annotate.model import MODEL
 from medvid_annotate.project import Project
 from medvid_core.inference import Predicted, Request
-from medvid_core.models import ModelInfo
+from medvid_core.io import read_json, write_json
+from medvid_core.models import ModelInfo, sha256
 from medvid_core.plugins import registry
 from medvid_core.runtime import Progress
 from medvid_core.specs import ClipSpec, WriterSpec, resolve
+
+_WRITTEN = ".written.json"
+"""The hash of each file of an export, as it was written."""
 
 
 def export(project: Project, spec: WriterSpec, progress: Progress) -> Path:
@@ -34,6 +39,7 @@ def export(project: Project, spec: WriterSpec, progress: Progress) -> Path:
         size=(size[0], size[1]),
     )
     made = {"model": model.name, "weights": project.tracker.identity["weights"], "settings": {}}
+    _set_aside_if_changed(out, progress)
     out.mkdir(exist_ok=True)
     request = Request(out=out, cases=cases, model=model, made=made, prepared=False, progress=progress)
     writer = resolve(spec.build)(request)
@@ -42,4 +48,17 @@ def export(project: Project, spec: WriterSpec, progress: Progress) -> Path:
         folder.mkdir(exist_ok=True)
         writer.write(Predicted(folder=folder, case=case, outputs=outputs, masks=masks, scored=None, video=False))
     writer.finish()
+    write_json(out / _WRITTEN, _hashes(out))
     return out
+
+
+def _hashes(out: Path) -> dict[str, str]:
+    return {path.relative_to(out).as_posix(): sha256(path) for path in out.rglob("[!.]*") if path.is_file()}
+
+
+def _set_aside_if_changed(out: Path, progress: Progress) -> None:
+    """Rename an earlier export that may hold corrections: a tool such as 3D Slicer saves to the file that it opened."""
+    if not _hashes(out).items() <= read_json(out / _WRITTEN).items():
+        kept = next(path for n in count(1) if not (path := out.with_name(f"{out.name}-changed-{n}")).exists())
+        out.rename(kept)
+        progress.say(f"note     the last export has changed, and is kept as {kept}. Put corrections beside the videos")

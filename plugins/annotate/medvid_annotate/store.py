@@ -22,6 +22,8 @@ from medvid_standard.annotated import AnnotatedFolder
 
 _STAMP = "medvid-annotate"
 """Under this key, a PNG file holds the checksum of the mask that we wrote: if its pixels differ, someone edited it."""
+_PLACE = "medvid-frame"
+"""Under this one, it holds its frame: a file that someone copied from another frame is a correction too."""
 _COLOURS = np.concatenate([palette(UNLABELLED), np.array([[128, 128, 128]], np.uint8)])
 _WHITE = 0xFFFFFF
 
@@ -73,7 +75,7 @@ class Store:
             with Image.open(io.BytesIO(path.read_bytes())) as image:
                 if image.size != (width, height):
                     raise DataError(f"{where} has {image.width} x {image.height} pixels, not {width} x {height}.")
-                stamp = str(image.info.get(_STAMP, ""))
+                stamp = str(image.info.get(_STAMP, "")) if image.info.get(_PLACE, str(frame)) == str(frame) else ""
                 if image.mode == "P" and checksum(mask := np.asarray(image)) == stamp:
                     return mask, stamp
                 rgba = np.asarray(image.convert("RGBA")).astype(np.uint32)
@@ -97,6 +99,7 @@ class Store:
         """Write the classes [H,W] of a frame, and return their checksum."""
         path, info, image = self.folder.mask_file(self.name, frame), PngImagePlugin.PngInfo(), Image.fromarray(mask)
         info.add_text(_STAMP, checksum(mask))
+        info.add_text(_PLACE, str(frame))
         image.putpalette(_COLOURS.tobytes())
         path.parent.mkdir(parents=True, exist_ok=True)
         with whole(path) as temporary:

@@ -10,6 +10,7 @@ from PIL import Image
 import medvid_core
 from medvid_annotate import tracking
 from medvid_annotate.drawings import Drawing, Mark
+from medvid_annotate.model import Tracker
 from medvid_annotate.project import Project
 from medvid_annotate.review import worst_frames
 from medvid_annotate.store import Store
@@ -98,6 +99,14 @@ def test_an_edited_mask_is_kept_and_only_followed_itself(data, stand_in, mode):
     assert np.argwhere(found[9] != truth(9)).tolist() == [[31, 0]]
     assert stand_in.seen == [9, 8, 7, 6, 5, 9, 10, 11]
     assert contents(out / "masks" / "b") == others
+
+
+def test_a_mask_copied_from_another_frame_is_a_correction(data, stand_in):
+    folder = annotate(data, *SETTINGS) / "masks" / "a"
+    shutil.copy(folder / "000008.png", folder / "000009.png")
+    case, found = masks(annotate(data))
+    assert case.drawn().labelled == (4, 9)
+    assert np.array_equal(found[9], truth(8))
 
 
 def test_a_stop_at_any_moment_changes_no_result(data, stand_in, tmp_path, monkeypatch):
@@ -190,6 +199,29 @@ def test_other_formats_are_written_and_leave_the_data_set_readable(data, stand_i
     out = annotate(data, *SETTINGS, "--format", name)
     assert list((out / "export" / "a").iterdir())
     assert masks(out)[0].drawn().labelled == (4,)
+
+
+def test_an_export_that_was_corrected_in_place_is_kept(data, stand_in):
+    for _ in range(2):
+        out = annotate(data, *SETTINGS, "--format", "cvat")
+    path = out / "export" / "a" / "cvat.xml"
+    written = path.read_bytes()
+    path.write_bytes(corrected := written.replace(b'top="2"', b'top="3"'))
+    annotate(data, "--format", "cvat")
+    assert [folder.name for folder in out.glob("export-*")] == ["export-changed-1"]
+    assert (out / "export-changed-1" / "a" / "cvat.xml").read_bytes() == corrected != written == path.read_bytes()
+    assert masks(out)[0].drawn().labelled == (4,)
+
+
+def test_linked_weights_keep_their_name(tmp_path):
+    (tmp_path / "blob").write_bytes(b"weights")
+    try:
+        (link := tmp_path / "model.safetensors").symlink_to("blob")
+    except OSError:
+        pytest.skip("this user cannot make links")
+    tracker = Tracker(str(link), 512)
+    assert tracker.weights == str(tmp_path.resolve() / "model.safetensors")
+    assert tracker.identity == Tracker(str(tmp_path / "blob"), 512).identity
 
 
 def test_a_file_of_prompts_names_the_classes(tmp_path, stand_in):
