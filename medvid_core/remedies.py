@@ -60,8 +60,8 @@ def for_layout(root: Path) -> str:
         return "Give the folder that holds your videos."
     if root.is_dir():
         return (
-            "List your videos in a manifest.csv, with the columns file and mask or label, or sort them into a folder "
-            "for each class."
+            "List your videos in a manifest.csv (file, mask or label), use class folders, or add dataset=annotations "
+            "dataset.annotations=FILE."
         )
     if root.suffix.lower() in (".zip", ".7z", ".rar", ".tgz") or root.name.lower().endswith(".tar.gz"):
         return "Unpack the archive, and give its folder."

@@ -251,6 +251,7 @@ def _on_video(task: _Task, about: Drawing, case: Case) -> Drawing:
         )
     marks: dict[int, list[tuple[int, _Mark]]] = {frame: [] for frame in task.empty}
     by_model = {frame for frame, model in task.empty.items() if model}
+    ended: dict[int, frozenset[str]] = {}
     shown = task.shown or range(last + 1)
     tracks = [_follow(track, task, range(shown.start, min(shown.stop, last + 1), shown.step)) for track in task.tracks]
     for number, track in enumerate(tracks):
@@ -262,20 +263,26 @@ def _on_video(task: _Task, about: Drawing, case: Case) -> Drawing:
             elif mark.frame not in marks:
                 by_model.add(mark.frame)
             marks.setdefault(mark.frame, [])
+            ended[mark.frame] = ended.get(mark.frame, frozenset()) | {mark.shape.label}
+    # a box that CVAT moves across a frame does not show that anybody looked at it
+    unseen = {f for f, each in marks.items() if not any(m.keyframe or m.shape.is_outline for _, m in each)} - {*ended}
     for number, track in enumerate(tracks):  # whoever drew on a frame saw these there, and left them
         for mark in track.running_on:
-            if mark.frame in marks and mark.frame not in task.empty:
+            is_stale = mark.shape.is_outline and mark.frame in unseen
+            if mark.frame in marks and mark.frame not in task.empty and not is_stale:
                 marks[mark.frame].append((number, mark))
     frames = {
         frame: _back_to_front([mark for _, mark in sorted(each, key=lambda m: m[0])], task.empty.get(frame) is False)
         for frame, each in sorted(marks.items())
     }
     by_model = {frame for frame in by_model if not frames[frame]}
+    ended = {frame: labels for frame, labels in ended.items() if not frames[frame] and frame not in task.empty}
     notes = [*task.notes, *[_RUNS_ON] * any(track.running_on for track in tracks)]
     if places:
         if lacking := [frame for frame in frames if frame not in places]:
             raise DataError(f"{about.file}: frame {lacking[0]} was drawn on, but {case.case_id} has no image of it.")
         frames, by_model = {places[f]: shapes for f, shapes in frames.items()}, {places[f] for f in by_model}
+        ended = {places[frame]: labels for frame, labels in ended.items()}
     elif shown.start > 0 or shown[-1] + shown.step < case.frames:
         notes.append(_PART)
     return replace(
@@ -283,6 +290,7 @@ def _on_video(task: _Task, about: Drawing, case: Case) -> Drawing:
         shown=None if places else task.shown,
         frames=frames,
         empty_by_model=frozenset(by_model),
+        ended=ended,
         notes=tuple(notes),
     )
 

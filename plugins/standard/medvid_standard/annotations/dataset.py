@@ -21,7 +21,7 @@ from medvid_core.errors import ConfigError, DataError, did_you_mean, few
 from medvid_core.specs import OutputSpec
 from medvid_standard.annotations.drawings import BACKGROUND, Drawing
 from medvid_standard.annotations.files import candidates
-from medvid_standard.annotations.shapes import LazyMask, Shape
+from medvid_standard.annotations.shapes import Shape
 from medvid_standard.annotations.videos import (
     AnnotatedVideo,
     annotated_videos,
@@ -134,7 +134,7 @@ def index(root: Path | None, config: AnnotationsConfig) -> Index:
     cases, unwanted = [], {}
     patients = _with_patients([video.case for video in videos], root, list(skipped), notes)
     for video, case in zip(videos, patients, strict=True):
-        drawing = _chosen(video.drawing, labels, config)
+        drawing = _chosen(_without_incomplete(video.drawing, labels), labels, config)
         if drawing.outlined:
             cases.append(_with_masks(replace(video, case=case, drawing=drawing), classes))
         else:
@@ -222,6 +222,15 @@ def _labels(
     return {label: label for label in labels}
 
 
+def _without_incomplete(drawing: Drawing, labels: dict[str, str]) -> Drawing:
+    """Drop the outlines of frames on which a label has a box only; once labels are merged, that cannot be told."""
+    frames = dict(drawing.frames)
+    for frame, shapes in drawing.frames.items():
+        if labels.keys() & ({s.label for s in shapes} - {s.label for s in shapes if s.is_outline}):
+            frames[frame] = tuple(shape for shape in shapes if not shape.is_outline)
+    return replace(drawing, frames=frames)
+
+
 def _chosen(drawing: Drawing, labels: dict[str, str], config: AnnotationsConfig) -> Drawing:
     """Return a drawing with the shapes and frames that the settings choose, under the names of their classes."""
     frames: dict[int, tuple[Shape, ...]] = {}
@@ -231,7 +240,11 @@ def _chosen(drawing: Drawing, labels: dict[str, str], config: AnnotationsConfig)
             replace(s, label=labels.get(s.label, BACKGROUND)) for s in shapes if s.label in labels or s.is_outline
         )
         is_empty = all(shape.label == BACKGROUND for shape in kept)
-        if not config.interpolated and any(s.origin == "interpolated" and s.label != BACKGROUND for s in kept):
+        if not config.interpolated and any(
+            s.origin == "interpolated" and (is_empty or s.label != BACKGROUND) for s in kept
+        ):
+            continue
+        if frame in drawing.ended and drawing.ended[frame].isdisjoint(labels) and config.mask_empty != "absent":
             continue
         if not is_empty or ((kept or not shapes) and not config.mask_empty.startswith("unlabel")):
             frames[frame] = kept
@@ -246,19 +259,13 @@ def _with_masks(video: AnnotatedVideo, classes: tuple[str, ...]) -> Case:
     frames = {frame: tuple(s for s in video.drawing.frames[frame] if s.is_outline) for frame in labelled}
     digest = hashlib.sha256(ascii((video.size, classes)).encode())
     for frame, shapes in frames.items():
-        seen = [
-            (s.label, None if isinstance(s.geometry, LazyMask) else tuple(vars(s.geometry).values())) for s in shapes
-        ]
+        seen = [(shape.label, tuple(vars(shape.geometry).values())) for shape in shapes]
         digest.update(ascii((frame, seen)).encode())
-    is_lazy = any(isinstance(shape.geometry, LazyMask) for shapes in frames.values() for shape in shapes)
-    for path in video.files if is_lazy else ():
-        with path.open("rb") as stream:
-            digest.update(hashlib.file_digest(stream, "sha256").digest())
     outlines = Outlines(digest.hexdigest())
     outlines.drawing = Drawing(file=video.drawing.file, size=video.size, classes=classes, frames=frames)
     source = Source(
         reader=READER,
-        paths=tuple(map(str, video.files)) if is_lazy else (),
+        paths=(),
         values=tuple(range(len(classes))),
         ignore=UNLABELLED,
         options=outlines,
@@ -273,20 +280,13 @@ def _with_masks(video: AnnotatedVideo, classes: tuple[str, ...]) -> Case:
 
 
 def read_drawn(source: Source, frames: Sequence[int]) -> Array:
-    """Return the class of each pixel, uint8 [T,H,W]; `UNLABELLED` on frames without a mask.
-
-    Raises:
-        DataError: if masks that stay in their file cannot be read.
-    """
+    """Return the class of each pixel, uint8 [T,H,W]; `UNLABELLED` on frames without a mask."""
     drawing: Drawing = source.options.drawing
     size = drawing.size or (0, 0)
     masks = np.full((len(frames), *size), UNLABELLED, np.uint8)
     for place, frame in enumerate(frames):
         if frame in drawing.frames:
-            try:
-                masks[place] = drawing.mask(frame, size, drawing.classes)
-            except DataError as error:
-                raise DataError(f"{drawing.file}, frame {frame}: {error}") from error
+            masks[place] = drawing.mask(frame, size, drawing.classes)
     return masks
 
 

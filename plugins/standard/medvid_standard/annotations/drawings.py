@@ -37,6 +37,7 @@ class Drawing:
         frames: frame, from 0 → its shapes, from the back to the front. A frame without shapes was marked as showing no
             object; a frame that is left out is unlabelled.
         empty_by_model: the frames without shapes on which a model, not a person, found nothing.
+        ended: frame that has no shapes only because tracks end there → their labels. It says nothing of other labels.
         notes: what was assumed or left out, see `Case.notes`.
         fit: for files that can be read only once the video is known, such as volumes that are placed by their position:
             returns the finished drawing, and may raise `DataError`.
@@ -53,6 +54,7 @@ class Drawing:
     classes: tuple[str, ...] = ()
     frames: Mapping[int, tuple[Shape, ...]] = field(default_factory=dict)
     empty_by_model: frozenset[int] = frozenset()
+    ended: Mapping[int, frozenset[str]] = field(default_factory=dict)
     notes: tuple[str, ...] = ()
     fit: Callable[[Case], Drawing] | None = None
 

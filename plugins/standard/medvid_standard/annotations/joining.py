@@ -28,6 +28,11 @@ def joined(parts: Sequence[Part], case: Case, size: Size) -> Drawing:
             of_frame.setdefault(frame, []).append(drawing)
     frames = {frame: _shapes(of_frame[frame], frame, case) for frame in sorted(of_frame)}
     by_model = (f for f, each in of_frame.items() if not frames[f] and all(f in d.empty_by_model for d in each))
+    ended = {
+        frame: frozenset(label for drawing in each for label in drawing.ended[frame])
+        for frame, each in of_frame.items()
+        if all(frame in drawing.ended for drawing in each)
+    }
     shown = {drawing.shown for drawing in drawings if drawing.frames}
     return Drawing(
         file=few(list(dict.fromkeys(str(part.file) for part in parts))),
@@ -38,6 +43,7 @@ def joined(parts: Sequence[Part], case: Case, size: Size) -> Drawing:
         classes=tuple(dict.fromkeys(itertools.chain.from_iterable(drawing.classes for drawing in drawings))),
         frames=frames,
         empty_by_model=frozenset(by_model),
+        ended=ended,
         notes=tuple(dict.fromkeys(note for drawing in drawings for note in drawing.notes)),
     )
 

@@ -111,7 +111,23 @@ class Finder:
             parts += found
             if not found and not is_blank:
                 lost.append(drawing)
-        return parts, lost
+        # if a file has p/1.png and q/2.png, and only the folder p is there, the latter is no frame of it
+        fits = [self._common_folders(part) for part in parts]
+        most: dict[int, int] = {}
+        for part, (common, _) in zip(parts, fits, strict=True):
+            most[part.video] = max(common, most.get(part.video, 0))
+        own = []
+        for part, (common, named) in zip(parts, fits, strict=True):
+            if common >= min(named, most[part.video]):
+                own.append(part)
+            elif part.drawing.frames or part.drawing.fit:
+                lost.append(part.drawing)
+        return own, lost
+
+    def _common_folders(self, part: Part) -> tuple[int, int]:
+        """Return how many of the last folders that a drawing names are its video's, and how many it names."""
+        folders, place = _name(part.drawing.image or part.drawing.video)[:-1], self.places[part.video]
+        return max(_common_end(folders, place), _common_end(folders, place[:-1])), len(folders)
 
     def _parts(self, file: AnnotationFile, drawing: Drawing, only: bool) -> list[Part]:
         if drawing.uids:
@@ -212,13 +228,18 @@ class Finder:
             "the file into the folder of its video, or name it after that folder."
         )
 
-    def numbered(self, parts: Sequence[Part]) -> list[Part]:
-        """Return the parts of one video, with the numbers in the names of images turned into frames from 0."""
+    def counted_from(self, parts: Sequence[Part]) -> int | None:
+        """Return 0 or 1 if only counting from there fits the names of the images of one video; else None."""
         numbers = [part.frame for part in parts if part.in_name and part.frame is not None]
-        if not numbers:
-            return list(parts)
-        fitting = mask_numbers.first_frame(numbers, self.cases[parts[0].video].frames)
-        first = self.first_frame if self.first_frame >= 0 else fitting
+        return mask_numbers.first_frame(numbers, self.cases[parts[0].video].frames) if numbers else None
+
+    def numbered(self, parts: Sequence[Part], usual: int | None) -> list[Part]:
+        """Return the parts of one video, with the numbers in the names of images turned into frames from 0.
+
+        Where they may count from 0 or from 1, they count from ``usual``, as those of the other videos do.
+        """
+        fitting = self.counted_from(parts)
+        first = self.first_frame if self.first_frame >= 0 else usual if fitting is None else fitting
         notes = (mask_numbers.COUNTED_FROM_0,) if first is None else ()
         return [
             replace(part, frame=part.frame - (first or 0), notes=(*part.notes, *notes))

@@ -9,14 +9,12 @@ OpenCV and Pillow also fill every pixel that the outline touches, which makes ob
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass
 from typing import Literal
 
 import numpy as np
 from numpy.typing import NDArray
-
-from medvid_core.errors import DataError
 
 Point = tuple[float, float]
 """x and y."""
@@ -151,28 +149,6 @@ class Mask:
 
 
 @dataclass(frozen=True)
-class LazyMask:
-    """Pixels that stay in their file until they are needed, as the frames of a volume do.
-
-    Attributes:
-        load: returns them [H,W]. It is sent to other processes and called from several threads: use a
-            `functools.partial` of a module's function.
-    """
-
-    load: Callable[[], Pixels]
-
-    def pixels(self, size: Size) -> Pixels:
-        """Return the pixels [H,W] that it covers.
-
-        Raises:
-            DataError: if they have another size, or cannot be read.
-        """
-        if (found := self.load()).shape != tuple(size):
-            raise DataError(f"the mask has {found.shape[1]} x {found.shape[0]} pixels, the frame {size[1]} x {size[0]}")
-        return found
-
-
-@dataclass(frozen=True)
 class Clicks:
     """Points on an object, and points that are not on it. They are no mask."""
 
@@ -184,7 +160,7 @@ class Clicks:
         return np.zeros(size, bool)
 
 
-Geometry = Polygon | Box | Ellipse | Mask | LazyMask | Clicks
+Geometry = Polygon | Box | Ellipse | Mask | Clicks
 
 
 @dataclass(frozen=True)

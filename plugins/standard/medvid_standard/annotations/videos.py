@@ -19,6 +19,9 @@ from medvid_standard.datasets.media import clip_reader, list_clips
 from medvid_standard.datasets.unlabelled import listed
 from medvid_standard.formats import dicom
 
+_NO_VIDEO = "it has shapes on a video or image that is not there: add that, or name the file after its video"
+_UNREADABLE = "it may hold annotations, and cannot be read: export or copy it again"
+
 
 @dataclass(frozen=True)
 class AnnotatedVideo:
@@ -29,13 +32,11 @@ class AnnotatedVideo:
         size: its height and width.
         drawing: what all files say, checked against the video; it has no ``frames`` if nothing was drawn. Its
             ``classes`` are those of the whole folder, without the background, and so the same for all videos.
-        files: the annotation files or archives that it is from.
     """
 
     case: Case
     size: Size
     drawing: Drawing
-    files: tuple[Path, ...] = ()
 
 
 def annotated_videos(
@@ -64,12 +65,13 @@ def annotated_videos(
     given = [*([path] if is_annotation and not annotations else []), *(each.absolute() for each in annotations)]
     one_video = path.is_file() and not is_annotation
     index = list_videos(path)
-    problems: dict[str, str] = {}
+    problems: dict[Path, str] = {}
     files = _given(given) if given else _discovered(path.parent if one_video else path, not one_video, problems)
     finder = Finder(index.cases, first_frame, alone=bool(given) or not one_video)
     parts: dict[int, list[Part]] = {}
     missing: dict[str, str] = {}
-    concealed: dict[str, str] = {}  # DICOM files are often named after patients
+    concealed: dict[str, str] = {}  # DICOM files, and so their annotation files, are often named after patients
+    reasons: dict[str, str] = {}
     for file, format_name in files:
         found, lost = finder.place(file, read_drawings(file, format_name))
         for part in found:
@@ -77,28 +79,37 @@ def annotated_videos(
         for drawing in lost:
             name = drawing.video or drawing.image
             key = f"{name} in {file.name}" if name and not drawing.uids else pseudonym("file", file.name)
-            missing.setdefault(key, _not_found(drawing, path))
             if drawing.uids:
-                concealed[key] = str(file)
+                concealed[key], reasons[key] = str(file), "it is a Segmentation of DICOM files that are not there"
+            elif index.paths:
+                key = pseudonym("file", key)
+                concealed[key], reasons[key] = f"{file} ({name})" if name else str(file), _NO_VIDEO
+            missing.setdefault(key, _not_found(drawing, path))
     # the files beside one video may well be those of others
     if missing and ((given and not parts) if one_video else (skipped is None or not parts)):
         raise DataError(next(iter(missing.values())))
     classes = _classes([part.drawing for number in sorted(parts) for part in parts[number]])
     videos, unreadable = [], dict(index.skipped)
+    firsts = set(map(finder.counted_from, parts.values())) - {None}
+    usual = firsts.pop() if len(firsts) == 1 else None
     for number, case in enumerate(index.cases):
         try:
             size = image_size(case.streams["video"])
         except DataError as error:
             unreadable[case.case_id] = str(error)
             continue
-        own = finder.numbered(parts.get(number, []))
-        sources = tuple(dict.fromkeys(part.file.path for part in own))
-        videos.append(AnnotatedVideo(case, size, joined(own, case, size), sources))
+        own = finder.numbered(parts.get(number, []), usual)
+        videos.append(AnnotatedVideo(case, size, joined(own, case, size)))
     used = _classes([video.drawing for video in videos])  # some files tell their classes only when they are fitted
     classes = tuple(dict.fromkeys((*classes, *used)))
-    missing |= dict.fromkeys(concealed, "it is a Segmentation of DICOM files that are not there")
+    for damaged, why in problems.items():
+        if index.paths:
+            key = pseudonym("file", damaged.name)
+            concealed[key], reasons[key] = str(damaged), _UNREADABLE
+        else:
+            reasons[damaged.name] = why
     if skipped is not None:
-        skipped.update(unreadable if one_video else unreadable | problems | missing)
+        skipped.update(unreadable if one_video else unreadable | missing | reasons)
     if paths is not None:
         paths.update({**index.paths, **concealed})
     return [replace(video, drawing=replace(video.drawing, classes=classes)) for video in videos]
@@ -142,6 +153,8 @@ def list_videos(path: Path) -> Index:
     cases = [case for case in index.cases if not _in_result(Path(case.streams["video"].paths[0]), root)]
     if is_frames and not cases:  # beside other videos, such images are previews or screenshots
         return listed(root)
+    if is_frames and any(holds_annotations(image.with_suffix(".json")) for image in list_files(root, IMAGES)):
+        cases = [*listed(root).cases, *cases]  # but not if they were drawn on
     skipped = {name: why for name, why in index.skipped.items() if not _is_segmentation(index.paths.get(name, ""))}
     return replace(index, cases=tuple(cases), skipped=skipped)
 
@@ -167,14 +180,14 @@ def _given(places: Sequence[Path]) -> list[Found]:
     return list(dict.fromkeys(files))
 
 
-def _discovered(folder: Path, deep: bool, problems: dict[str, str]) -> list[Found]:
+def _discovered(folder: Path, deep: bool, problems: dict[Path, str]) -> list[Found]:
     """Return the annotation files of a folder; archives that cannot be opened go into ``problems``."""
     files: list[Found] = []
     for path in candidates(folder, deep=deep):
         try:
             files += recognised(path)
         except DataError as error:
-            problems[path.name] = str(error)
+            problems[path] = str(error)
     return files
 
 

@@ -15,6 +15,7 @@ from PIL import Image
 
 from medvid_core import OutputSpec, create_model, save_model
 from medvid_core.config import datasets_for
+from medvid_core.config.datasets import detect_dataset
 from medvid_core.data import UNLABELLED, fingerprint, read_masks
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.plugins import registry
@@ -135,6 +136,62 @@ def test_a_track_that_runs_on_counts_only_where_somebody_drew(root, between):
     case = cases(root)["a"]
     assert lefts(case) == {0: 4, 1: 6, 8: 6}
     assert any("runs on" in note for note in case.notes)
+
+
+def box(frame, outside=0):
+    return f'<box frame="{frame}" keyframe="1" outside="{outside}" xtl="20" ytl="2" xbr="29" ybr="8"/>'
+
+
+def test_a_track_of_boxes_of_another_label_labels_no_frame(root):
+    probe = track(box(0), box(5), box(6, outside=1), label="probe", number=1)
+    export(root / "x.xml", single(2), probe)
+    assert lefts(cases(root)["a"]) == {2: 4}
+    export(root / "x.xml", track(square(1, 4), square(2, 6)), track(box(0), box(11), label="probe", number=1))
+    assert lefts(cases(root)["a"]) == {1: 4, 2: 6, 11: 6}
+
+
+def test_interpolated_outlines_of_an_unused_label_are_left_out_when_asked(root):
+    export(root / "x.xml", single(0), track(square(8, 20), square(11, 20), label="cyst", number=1))
+    assert lefts(cases(root, classes=("nodule",), interpolated=False)["a"]) == {0: 4, 8: None, 11: None}
+
+
+def test_merging_labels_does_not_turn_a_boxed_object_into_background(root):
+    boxed = track(box(2), box(3, outside=1), label="cyst", number=1)
+    export(root / "x.xml", single(2), boxed, single(7, 20, label="cyst", number=2))
+    assert lefts(cases(root, mask_nonzero=True)["a"]) == {7: 20}
+
+
+def test_numbers_of_images_count_as_those_of_the_other_videos(root):
+    video(root / "b.mp4")
+    body = [image(name, NODULE) for name in ("a_12.png", "b_5.png")]
+    export(root / "x.xml", *body, meta=task("", mode="annotation"))
+    assert {name: case.labelled for name, case in cases(root).items()} == {"a": (11,), "b": (4,)}
+
+
+def test_the_shapes_of_a_missing_folder_do_not_go_to_its_sibling(tmp_path):
+    images(tmp_path / "p", ["1.png", "2.png"])
+    export(tmp_path / "x.xml", image("p/1.png", NODULE), image("q/2.png", NODULE), meta=task("", mode="annotation"))
+    found = index(tmp_path, AnnotationsConfig())
+    assert (found.cases[0].labelled, list(found.skipped)) == ((0,), ["q/2.png in x.xml"])
+
+
+def test_files_that_are_left_out_beside_dicom_are_not_named(tmp_path):
+    pydicom = pytest.importorskip("pydicom")
+    cine = pydicom.Dataset()
+    cine.SOPClassUID, cine.SOPInstanceUID = "1.2.840.10008.5.1.4.1.1.3.1", "1.2.3"
+    cine.set_pixel_data(np.zeros((12, HEIGHT, WIDTH), np.uint8), "MONOCHROME2", 8)
+    cine.save_as(tmp_path / "Doe.dcm", enforce_file_format=True)
+    for name in ("Doe", "Roe"):
+        export(tmp_path / f"{name}.xml", single(2), meta=task(f"{name}.mp4"))
+    (tmp_path / "Poe.zip").write_bytes(b"cut short")
+    found = index(tmp_path, AnnotationsConfig())
+    assert not re.search("[DRP]oe", str([found.skipped, found.notes]))
+    assert sorted(Path(found.paths[name]).name for name in found.skipped) == ["Poe.zip", "Roe.xml (Roe.mp4)"]
+
+
+def test_an_unknown_layout_points_to_annotations_elsewhere(root):
+    with pytest.raises(ConfigError, match=r"dataset=annotations dataset\.annotations=FILE"):
+        detect_dataset(registry(), root)
 
 
 def test_frames_are_those_of_the_video_whatever_the_task_leaves_out(root):

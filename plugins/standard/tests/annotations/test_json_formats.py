@@ -161,6 +161,14 @@ def labelme(*shapes, **more):
     return {"version": "5.5.0", "flags": {}, "shapes": entries, **about, **more}
 
 
+def test_frames_with_labelme_files_stay_a_video_beside_a_subfolder(tmp_path):
+    images(root := tmp_path / "scan")
+    images(root / "overlays")
+    (root / "2.json").write_text(json.dumps({"shapes": [{"label": "cyst", "points": SQUARE}], "imagePath": "2.png"}))
+    found = {each.case.case_id: list(each.drawing.frames) for each in annotated_videos(root)}
+    assert found == {"scan": [2], "overlays": []}
+
+
 def test_labelme(tmp_path):
     images(tmp_path / "clip")
     files = [
