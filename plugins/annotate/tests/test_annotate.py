@@ -1,6 +1,8 @@
 import csv
 import json
 import shutil
+import tarfile
+from pathlib import Path
 from xml.etree import ElementTree
 
 import numpy as np
@@ -277,3 +279,18 @@ def test_real_weights_follow_a_square_and_the_result_trains(data, tmp_path):
     assert 2 * (found & true).sum() / (found.sum() + true.sum()) > 0.7
     main(["--model", "vivim", "--data", str(out), "--out", str(tmp_path / "run"), "preset=tiny", "train.max_steps=2"])
     assert (tmp_path / "run" / "report.html").is_file()
+
+
+def test_a_folder_in_format_1_opens_and_continues(stand_in, tmp_path):
+    """The archive is never made again. It holds `data`, annotated, after frame 9 of video a was painted on."""
+    with tarfile.open(Path(__file__).with_name("stored") / "1.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    wanted = np.array([truth(frame) for frame in range(FRAMES)])
+    wanted[9, 30, 40] = 2
+    wanted[7, 12:18] = 0  # this object is absent from the nearer drawn frame
+    for out in (tmp_path / "data-annotated", None):
+        case, found = masks(out or annotate(tmp_path / "data"))
+        assert np.array_equal(found, wanted)
+        assert (case.group_id, case.split) == ("patient-a", "train")
+        assert set(range(FRAMES)) - set(case.model_labelled) == {4, 9}
+    assert not stand_in.seen
