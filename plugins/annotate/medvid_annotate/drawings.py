@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 import numpy as np
+from scipy import ndimage
 
 from medvid_core.arrays import Array
 from medvid_core.data import UNLABELLED, Point
@@ -15,6 +17,8 @@ Size = tuple[int, int]
 """Height and width."""
 Track = tuple[int, int]
 """The ``label`` and ``object`` of a mark."""
+_NEAR = 2
+"""A click within so many pixels of an outline is on its object."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -55,6 +59,26 @@ class Mark:
         """Whether it shows an object."""
         return self.is_hint or (self.mask is not None and bool(self.mask.any()))
 
+    def repeats(self, marks: Iterable[Mark]) -> bool:
+        """Whether it is a box or clicks for an object that one of these marks outlines, and so adds nothing.
+
+        Clicks on the object decide. Without any, the box must hold half of an outlined piece, or be half filled by it.
+        """
+        masks = [mark.mask for mark in marks if mark.label == self.label and mark.mask is not None]
+        if not self.is_hint or not masks:
+            return False
+        if inside := [point for point, positive in zip(self.points, self.positive, strict=True) if positive]:
+            return any(_window(m, x - _NEAR, y - _NEAR, x + _NEAR, y + _NEAR).any() for m in masks for x, y in inside)
+        if self.box is None:
+            return True
+        for mask in masks:
+            pieces, count = ndimage.label(mask, np.ones((3, 3)))
+            boxed = _window(pieces, *self.box)
+            areas, shared = (np.bincount(each.ravel(), minlength=count + 1)[1:] for each in (pieces, boxed))
+            if (2 * shared >= np.minimum(areas, max(boxed.size, 1))).any():
+                return True
+        return False
+
 
 @dataclass(frozen=True, eq=False)
 class Drawing:
@@ -88,11 +112,28 @@ class Drawing:
         return (*(Mark(label, mask=self.mask == label) for label in labels), *self.marks)
 
     def over(self, other: Drawing) -> Drawing:
-        """Return this drawing with the marks of another for the objects that it says nothing about."""
+        """Return this drawing with the marks of another for the objects that it says nothing about.
+
+        A box or click replaces no outline: it is another object, or is left out.
+        """
         if self.mask is not None:
             return self
-        kept = [old for old in other.all_marks() if not any(overlap(old.track, new.track) for new in self.marks)]
-        return Drawing((*kept, *self.marks))
+        theirs, settled = other.all_marks(), [mark for mark in self.marks if not mark.is_hint]
+        outlines = [old for old in theirs if old.mask is not None and not _speaks_of(settled, old)]
+        if not (own := [mark for mark in self.marks if not mark.repeats(outlines)]):
+            return other
+        return Drawing((*(old for old in theirs if old in outlines or not _speaks_of(own, old)), *own))
+
+    def with_outlines(self, other: Drawing) -> Drawing:
+        """Return this drawing with the outlines of another for the classes that it leaves to the model."""
+        hinted = {mark.label for mark in self.marks if mark.is_hint}
+        outlines = [mark for mark in other.all_marks() if mark.mask is not None and mark.label in hinted]
+        if self.mask is None or not outlines:
+            return self
+        mask = self.mask.copy()
+        for mark in outlines:
+            mask[mark.mask & np.isin(self.mask, (0, UNLABELLED))] = mark.label
+        return Drawing((*outlines, *(mark for mark in self.all_marks() if not mark.repeats(outlines))), mask)
 
     def check(self, size: Size, classes: int, where: str) -> None:
         """Refuse a drawing that does not fit the frame or the number of classes.
@@ -120,6 +161,14 @@ class Drawing:
             for x, y in (*mark.points, *((mark.box[:2], mark.box[2:]) if mark.box else ())):
                 if not (math.isfinite(x + y) and -1 <= x <= width and -1 <= y <= height):
                     raise DataError(f"{where}: ({x:g}, {y:g}) lies outside the frame of {width} x {height} pixels.")
+
+
+def _window(pixels: Array, left: float, top: float, right: float, bottom: float) -> Array:
+    return pixels[max(round(top), 0) : round(bottom) + 1, max(round(left), 0) : round(right) + 1]
+
+
+def _speaks_of(marks: Iterable[Mark], other: Mark) -> bool:
+    return any(overlap(mark.track, other.track) for mark in marks)
 
 
 def overlap(one: Track, other: Track) -> bool:

@@ -164,10 +164,13 @@ class Project:
         return load() if (load := self._sources[video].get(frame)) else None
 
     def drawing(self, video: str, frame: int) -> Drawing | None:
-        """Return what a person drew on a frame; what was drawn here goes before the user's own files."""
-        own = self._store(video, frame).read_drawing(frame)
-        source = None if own and own[0].mask is not None else self._from_source(video, frame)
-        return source if own is None else own[0].over(source) if source else own[0]
+        """Return what a person drew on a frame; what was outlined here goes before the user's own files."""
+        if (kept := self._store(video, frame).read_drawing(frame)) is None:
+            return self._from_source(video, frame)
+        own, replaced = kept
+        if own.is_complete or (source := self._from_source(video, frame)) is None:
+            return own
+        return (own if digest_of(source) == replaced else own.with_outlines(source)).over(source)
 
     def draw(self, video: str, frame: int, drawing: Drawing | None) -> None:
         """Set what a person drew on a frame. None removes it, which leaves what the user's own files have there."""
@@ -224,7 +227,10 @@ class Project:
         store = self._store(video)
         own = ((frame, store.read_drawing(frame)) for frame in store.drawn())
         return [
-            frame for frame, kept in own if kept and digest_of(self._from_source(video, frame)) not in ("", kept[1])
+            frame
+            for frame, kept in own
+            if kept
+            and digest_of(self._from_source(video, frame)) not in ("", kept[1], digest_of(self.drawing(video, frame)))
         ]
 
     def plan(self, video: str) -> Plan:

@@ -59,7 +59,7 @@ def _stored(case: Case, frame: int, table: np.ndarray[Any, Any]) -> Drawing | No
 
 
 def _prompted(prompts: Sequence[Any], classes: int, other: Callable[[], Drawing | None] | None) -> Drawing:
-    """Return the prompts of one frame, for the classes that are not drawn there otherwise.
+    """Return the prompts of one frame, for the objects that are not drawn there otherwise.
 
     The frame counts as drawn if they have a mask for every class.
     """
@@ -75,8 +75,12 @@ def _prompted(prompts: Sequence[Any], classes: int, other: Callable[[], Drawing 
         whole = np.zeros(masks[0][1].shape, np.uint8)
         for label, mask in masks:
             whole[mask] = label
-    drawn = other() if other else None
-    return drawn.over(Drawing(marks)) if drawn else Drawing(marks, whole)
+    if (drawn := other() if other else None) is None:
+        return Drawing(marks, whole)
+    both = drawn.over(Drawing(marks, whole))
+    known, hinted = both.all_marks(), {mark.label for mark in both.marks if mark.is_hint}
+    apart = (mark for mark in marks if mark.is_hint and mark.label not in hinted and not mark.repeats(known))
+    return Drawing((*both.marks, *apart), both.mask)
 
 
 def _annotated(video: AnnotatedVideo, labels: Mapping[str, int]) -> Keyframes:
@@ -96,17 +100,22 @@ def _annotated(video: AnnotatedVideo, labels: Mapping[str, int]) -> Keyframes:
     ended = {f: marks for f, marks in ended.items() if f < video.case.frames and (shown is None or f in shown)}
 
     def load(frame: int) -> Drawing | None:
-        shapes = frames.get(frame, ())
-        own = [shape for shape in shapes if shape.origin == "drawn" and shape.label in labels]
-        outlined = {shape.label for shape in own if shape.is_outline}
-        own = [shape for shape in own if shape.is_outline or shape.label not in outlined]
-        is_complete = frame in frames and all(
-            shape.origin == "drawn" if shape.is_outline else shape.label in outlined
-            for shape in shapes
-            if shape.label in labels
-        )
+        def marked(shape: Shape) -> Mark:
+            return _mark(shape, labels[shape.label], objects.get((shape.label, shape.track), 0), video.size)
+
+        shapes = [shape for shape in frames.get(frame, ()) if shape.label in labels]
         try:
-            marks = _joined([_mark(s, labels[s.label], objects.get((s.label, s.track), 0), video.size) for s in own])
+            own = _joined([marked(shape) for shape in shapes if shape.origin == "drawn"])
+            marks = [mark for mark in own if not mark.repeats(own)]
+            # an outline without a track stands for its whole class, and would end the objects that pass this frame
+            untracked = {mark.label for mark in marks if mark.mask is not None and not mark.object}
+            passing = _joined([marked(s) for s in shapes if s.origin == "interpolated" and not s.is_outline])
+            marks += [mark for mark in passing if mark.label in untracked and not mark.repeats(own)]
+            is_complete = (
+                frame in frames
+                and not any(mark.is_hint for mark in marks)
+                and all(not s.is_outline and marked(s).repeats(own) for s in shapes if s.origin != "drawn")
+            )
             mask = None
             if is_complete:
                 mask = video.drawing.mask(frame, video.size, ("background", *labels))

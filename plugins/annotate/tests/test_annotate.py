@@ -13,6 +13,8 @@ import medvid_core
 from medvid_annotate import tracking
 from medvid_annotate.drawings import Drawing, Mark
 from medvid_annotate.model import Tracker
+from medvid_annotate.page.editor import Editor
+from medvid_annotate.page.edits import Edit
 from medvid_annotate.project import Project
 from medvid_annotate.review import worst_frames
 from medvid_annotate.store import Store
@@ -174,6 +176,87 @@ def test_keyframes_of_cvat_count_and_its_interpolation_does_not(tmp_path, stand_
     assert (out / "export" / "a" / "cvat.xml").read_text().count("<mask ") == 8
     with (out / "review.csv").open() as table:
         assert next(csv.DictReader(table))["frame"] == "7"
+
+
+def box(left, top, right, bottom, frame=3, keyframe=1):
+    edges = f'xtl="{left}" ytl="{top}" xbr="{right}" ybr="{bottom}"'
+    return f'<box frame="{frame}" keyframe="{keyframe}" outside="0" {edges}/>'
+
+
+def click(x, y):
+    return f'<points frame="3" keyframe="1" outside="0" points="{x},{y}"/>'
+
+
+@pytest.mark.parametrize(
+    ("hint", "is_apart"),
+    [
+        (box(23, 12, 29, 18), True),
+        (click(25, 14), True),
+        (box(22, 12, 28, 18, 2) + box(23, 12, 29, 18, keyframe=0) + box(24, 12, 30, 18, 4), True),
+        (box(2, 0, 16, 11), False),
+        (click(7, 4), False),
+    ],
+)
+def test_a_box_or_click_apart_from_the_outlines_is_another_object(tmp_path, stand_in, hint, is_apart):
+    write_frames(tmp_path / "videos" / "a")
+    second = f'</track><track id="1" label="cyst" source="manual">{hint}'
+    (tmp_path / "videos" / "a.xml").write_text(cvat(square(3, 5), second))
+    case, found = masks(annotate(tmp_path / "videos"))
+    assert (3 in case.model_labelled) == is_apart
+    for frame in (3,) if 'keyframe="0"' in hint else (0, 3):
+        assert np.array_equal(found[frame], (truth(frame) == 1) & (is_apart or np.arange(32)[:, None] < 10))
+
+
+@pytest.mark.parametrize(("point", "is_apart"), [([7, 4], False), ([25, 14], True)])
+def test_a_prompt_apart_from_the_outlines_is_another_object(tmp_path, stand_in, point, is_apart):
+    write_frames(tmp_path / "videos" / "a")
+    (tmp_path / "videos" / "a.xml").write_text(cvat(square(3, 5)))
+    (tmp_path / "p.json").write_text(json.dumps({"prompts": [{"frame": 3, "class": "cyst", "points": [point]}]}))
+    case, found = masks(annotate(tmp_path / "videos", "--prompts", str(tmp_path / "p.json")))
+    assert (3 in case.model_labelled, found[3, 14, 25], found[3, 4, 7]) == (is_apart, is_apart, 1)
+
+
+@pytest.mark.parametrize("tools", [["inside"], ["nothing", "inside"]])
+@pytest.mark.parametrize(("point", "origin"), [((8, 4), "drawn"), ((25, 14), "model-labelled")])
+def test_a_click_on_the_page_gives_way_to_a_later_outline(tmp_path, stand_in, tools, point, origin):
+    write_frames(tmp_path / "videos" / "a")
+    editor = Editor(Project(tmp_path / "videos"))
+    editor.add_class("cyst")
+    for tool in tools:
+        editor.edit(Edit(tool, 1, [point]), 0, 3)
+    assert editor.project.spread("a")
+    (tmp_path / "videos" / "a.xml").write_text(cvat(square(3, 6)))
+    project = Project(tmp_path / "videos")
+    assert project.spread("a")
+    mask, found = project.mask("a", 3)
+    assert (found, mask[14, 25]) == (origin, origin != "drawn")
+    assert mask[2:8, 6:12].all()
+    assert mask.sum() == 36 or origin != "drawn"
+
+
+def test_clicks_start_again_where_an_outline_was_taken_away(tmp_path, stand_in):
+    write_frames(tmp_path / "videos" / "a")
+    second = f'</track><track id="1" label="cyst" source="manual">{box(23, 12, 29, 18)}'
+    (tmp_path / "videos" / "a.xml").write_text(cvat(square(3, 6), second))
+    editor = Editor(Project(tmp_path / "videos"))
+    editor.add_class("vein")
+    for tool in ("nothing", "inside"):
+        editor.edit(Edit(tool, 1, [(8, 4)]), 0, 3)
+    assert editor.project.spread("a")
+    assert np.array_equal(editor.project.mask("a", 3)[0][:10], truth(3)[:10])
+
+
+@pytest.mark.parametrize("place", ["../weights.pt", "./weights.pt"])
+def test_the_path_of_weights_is_relative_and_moves_along(data, stand_in, tmp_path, place):
+    out = Project(data, settings=SETTINGS).out
+    (out / place).write_bytes(b"weights")
+    annotate(data, "--weights", str(out / place))
+    assert json.loads((out / "annotated.json").read_text())["model"]["weights"] == place
+    assert not any(tmp_path.name.encode() in content for content in contents(out).values())
+    shutil.move(tmp_path / "home", tmp_path / "elsewhere")
+    project = Project(tmp_path / "elsewhere" / out.name)
+    assert Path(project.tracker.weights) == (project.out / place).resolve()
+    assert project.is_current("a")
 
 
 def test_an_export_is_corrected_in_the_tool_and_comes_back(tmp_path, stand_in):

@@ -60,7 +60,7 @@ class AnnotatedFolder:
         settings: the words ``dataset.KEY=VALUE`` with which it is read.
         prompts: a file of prompts for it.
         classes: their names, without the background; the first has the value 1 in masks.
-        model: the ``weights`` and the ``image_size`` that were last chosen.
+        model: the ``weights`` and the ``image_size`` that were last chosen; a path is saved as a relative one.
         videos: name of a video's folder → its ``case_id`` and ``recording``.
     """
 
@@ -84,13 +84,16 @@ class AnnotatedFolder:
         path = path.resolve()
         head = upgraded("annotated", read_json(path / HEAD), FORMAT, path / HEAD, DataError)
         try:
+            model = dict(head["model"])
+            if str(model.get("weights")).startswith(("./", "../")):  # not resolved: a link keeps its name
+                model["weights"] = os.path.normpath(path / model["weights"])
             return cls(
                 path,
                 (path / head["source"]).resolve(),
                 list(map(str, head["settings"])),
                 (path / head["prompts"]).resolve() if head["prompts"] else None,
                 list(map(str, head["classes"])),
-                dict(head["model"]),
+                model,
                 {
                     safe_names([name])[0]: {key: str(video[key]) for key in ("case_id", "recording")}
                     for name, video in head["videos"].items()
@@ -102,7 +105,11 @@ class AnnotatedFolder:
     def save(self) -> None:
         """Write the head."""
         places = {"source": self._relative(self.source), "prompts": self.prompts and self._relative(self.prompts)}
-        known = {"settings": self.settings, "classes": self.classes, "model": self.model, "videos": self.videos}
+        model = dict(self.model)
+        if (weights := Path(str(model.get("weights", "")))).is_absolute():
+            place = self._relative(weights)  # its dots tell it from a published name
+            model["weights"] = place if place.startswith("../") or Path(place).is_absolute() else f"./{place}"
+        known = {"settings": self.settings, "classes": self.classes, "model": model, "videos": self.videos}
         write_json(self.path / HEAD, {"format": FORMAT, **places, **known})
 
     def _relative(self, path: Path) -> str:

@@ -154,8 +154,12 @@ class Canvas:
             if nearest is None and edit.tool == "outside":  # SAM 2 must also be told what remains
                 new = replace(new, points=(_deepest(self._shown(edit, edit.label), x, y),), positive=(True,))
             new = replace(new, points=(*new.points, (x, y)), positive=(*new.positive, edit.tool == "inside"))
-        kept = [mark for mark in marks if mark is not nearest and mark.is_present]
-        return Drawing((*self._others(edit.label), *kept, new), self.own.mask if self.own else None)
+        # the mark of "Nothing here" stays, or the outline that it took away would come back from the user's file
+        kept = [mark for mark in marks if mark is not nearest and (mark.is_present or not mark.object)]
+        if self.own and self.own.mask is not None and self.whole:
+            others = (mark for mark in self.whole.marks if mark.label != edit.label)
+            return Drawing((*others, *kept, new), self.whole.mask)
+        return Drawing((*self._others(edit.label), *kept, new))
 
 
 def _gap(mark: Mark, left: float, top: float, right: float, bottom: float) -> float:
