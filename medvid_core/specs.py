@@ -366,6 +366,8 @@ class DatasetSpec:
         defaults: settings this data set suggests, by dotted key.
         urls: whether ``root`` may also be a URL, as text. A URL is read by the first such data set with ``can_read``.
         origin: ``(root) -> DatasetSpec``, for copies of other data: the name, tasks and defaults of the original.
+        sidecars: whether the layout is only annotation files among loose videos. Unless a setting asks for the data
+            set, prediction then finds the videos that it would find without these files, if there are any.
     """
 
     name: str
@@ -380,6 +382,7 @@ class DatasetSpec:
     defaults: Settings = field(default_factory=dict)
     urls: bool = False
     origin: str = ""
+    sidecars: bool = False
     card: Card = Card()
 
 

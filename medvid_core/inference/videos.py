@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import cast
@@ -110,8 +111,13 @@ def find_videos(info: ModelInfo, place: Path | str, settings: Sequence[str], con
     """
     path = Path(place)
     generated = not path.exists() and normalise(path.as_posix()) in registry().names("dataset")
-    if not generated and not settings and not datasets_for(registry(), located(place)):
-        return loose_videos(path)
+    if not generated and not settings:
+        if not (able := datasets_for(registry(), located(place))):
+            return loose_videos(path)
+        if path.is_dir() and all(spec.sidecars for spec in able):
+            with suppress(DataError):  # the data set looks further
+                if (loose := loose_videos(path)).cases:
+                    return loose
     composed = compose_for(info, path.as_posix() if generated else str(located(place)), settings, config_file)
     if composed.dataset.unlabelled:
         config = composed.config

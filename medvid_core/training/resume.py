@@ -98,6 +98,15 @@ class ResumeState:
         )
         return dataclasses.replace(index, cases=cases, unlabelled=unlabelled)
 
+    def as_begun(self, index: Index) -> Index:
+        """Return the data with the run's ids, and with all masks as drawn if the run began with them so."""
+        index = self.renamed(index)
+        if not any(case.model_labelled for case in index.cases):
+            return index
+        cases = tuple(dataclasses.replace(case, model_labelled=()) for case in index.cases)
+        as_drawn = dataclasses.replace(index, cases=cases)
+        return as_drawn if fingerprint(as_drawn) == self.fingerprint else index
+
     @collector_paused()
     def restored(self, data: Data) -> tuple[Data, list[str]]:
         """Return the data with a placeholder for every missing training case, and notes on what has changed.

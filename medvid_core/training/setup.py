@@ -132,7 +132,7 @@ def _open(start: Start, accelerator: Accelerator, progress: Progress) -> tuple[D
     composed, parts = start.composed, start.past.parts if start.past is not None else None
     index = index_data(composed)
     require_same_data(accelerator, index.cases)
-    data = open_data(composed, index if start.past is None else start.past.renamed(index), recorded=parts)
+    data = open_data(composed, index if start.past is None else start.past.as_begun(index), recorded=parts)
     info = _info(start, data)
     clips, preparation = plan_reading(composed, info, data, start.registry)
     built = _build(start, accelerator, info, clips, data.index.cases)

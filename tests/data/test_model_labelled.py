@@ -14,6 +14,9 @@ from medvid_core.data.index import try_splitting
 from medvid_core.data.splits import split_cases
 from medvid_core.errors import DataError
 from medvid_core.io import write_json
+from medvid_core.runs import StoredRun
+from medvid_core.training.resume import ResumeState
+from medvid_standard.tools.continuing import check_same_data
 from medvid_standard.tools.cv.make_folds import make_folds
 
 MASK = OutputSpec(name="mask", task="segmentation", classes=("lesion",))
@@ -81,3 +84,14 @@ def test_every_fold_trains_on_them(tmp_path):
     with pytest.raises(DataError, match="2 patients with drawn masks cannot be divided into 3 folds"):
         make_folds(cases, (MASK,), [CONTENT] * 4, 3, SplitConfig())
     assert not make_folds(cases, (MASK,), [CONTENT] * 4, 3, SplitConfig(), model_labelled=True).training_only
+
+
+def test_a_run_that_took_them_for_drawn_resumes_so_and_is_joined_with_no_new_one(tmp_path, monkeypatch):
+    now = Index(cases=tuple(cohort(2, 1)), outputs=(MASK,))
+    then = replace(now, cases=tuple(replace(case, model_labelled=()) for case in now.cases))
+    for begun in (then, now):
+        past = ResumeState(tmp_path, {}, frozenset(), frozenset(), None, fingerprint(begun))
+        assert past.as_begun(now).cases == begun.cases
+    monkeypatch.setattr(StoredRun, "training_record", {"dataset": {"fingerprint": fingerprint(then)}})
+    with pytest.raises(DataError, match=r"model-labelled.*another --out"):
+        check_same_data(tmp_path, fingerprint(now), now.cases)

@@ -131,14 +131,20 @@ def index(root: Path | None, config: AnnotationsConfig) -> Index:
     videos = annotated_videos(root, given, skipped=skipped, paths=paths, first_frame=config.mask_first_frame)
     labels = _labels(videos, config, root, notes)
     classes = (BACKGROUND, *dict.fromkeys(labels.values()))
-    cases, unwanted = [], {}
+    cases, unwanted, lacking = [], {}, list[str]()
     patients = _with_patients([video.case for video in videos], root, list(skipped), notes)
     for video, case in zip(videos, patients, strict=True):
         drawing = _chosen(_without_incomplete(video.drawing, labels), labels, config)
         if drawing.outlined:
             cases.append(_with_masks(replace(video, case=case, drawing=drawing), classes))
+            lacking += [f"{label} in {case.case_id}" for label in _lacking_between(drawing)]
         else:
             unwanted[case.case_id] = _NO_OUTLINE if drawing.frames else _NOT_DRAWN
+    if lacking:
+        notes.append(
+            f"frames with an interpolated outline count as showing no class that is drawn only on other frames "
+            f"({few(lacking)}): if it is visible there, draw it as a track too, or set dataset.interpolated=false"
+        )
     output = OutputSpec(name="mask", task="segmentation", classes=classes if len(classes) > 2 else classes[1:])
     made = make_index(cases, (output,), skipped if cases else skipped | unwanted, root, LAYOUT, unwanted)
     return replace(made, notes=(*made.notes, *notes), paths=paths)
@@ -248,10 +254,21 @@ def _chosen(drawing: Drawing, labels: dict[str, str], config: AnnotationsConfig)
             continue
         if not is_empty or ((kept or not shapes) and not config.mask_empty.startswith("unlabel")):
             frames[frame] = kept
-    if config.mask_empty == "absent" and replace(drawing, frames=frames).outlined:
+    chosen = replace(drawing, frames=frames)
+    if config.mask_empty == "absent" and chosen.outlined:
         shown = range(drawing.length or 0) if drawing.shown is None else drawing.shown
-        frames = {frame: () for frame in shown if frame not in drawing.frames} | frames
-    return replace(drawing, frames=frames)
+        undrawn: dict[int, tuple[Shape, ...]] = {frame: () for frame in shown if frame not in drawing.frames}
+        by_model = undrawn.keys() if chosen.outlined == chosen.model_labelled else ()
+        return replace(drawing, frames=undrawn | frames, empty_by_model=drawing.empty_by_model.union(by_model))
+    return chosen
+
+
+def _lacking_between(drawing: Drawing) -> list[str]:
+    """Return the classes that are outlined in a video, but not on every frame with an interpolated outline."""
+    frames = [[s for s in drawing.frames[frame] if s.label != BACKGROUND] for frame in drawing.outlined]
+    between = [{s.label for s in shapes} for shapes in frames if any(s.origin == "interpolated" for s in shapes)]
+    used = {shape.label for shapes in frames for shape in shapes}
+    return sorted(label for label in used if any(label not in there for there in between))
 
 
 def _with_masks(video: AnnotatedVideo, classes: tuple[str, ...]) -> Case:

@@ -127,7 +127,7 @@ def holds_annotations(path: Path) -> bool:
 def folder_of(path: Path) -> Path:
     """Return where the videos of an annotation file are: in its folder or, if that has only such files, one above."""
     folder = path.parent
-    is_apart = not (list_folders(folder) or list_clips(folder) or list_files(folder, IMAGES))
+    is_apart = not (list_folders(folder) or list_clips(folder, volumes=True) or list_files(folder, IMAGES))
     return folder.parent if is_apart and folder.name.lower() in ("annotations", "labels") else folder
 
 
@@ -138,9 +138,9 @@ def list_videos(path: Path) -> Index:
         DataError: if there is none.
     """
     root = folder_of(path) if holds_annotations(path) else path
-    is_frames = root.is_dir() and bool(list_files(root, IMAGES)) and not list_clips(root)
+    is_frames = root.is_dir() and bool(list_files(root, IMAGES)) and not list_clips(root, volumes=True)
     try:
-        index = listed(root, nested=True)
+        index = listed(root, nested=True, volumes=True)
     except DataError as error:
         if not root.is_dir():
             raise

@@ -179,6 +179,7 @@ def medvid_datasets() -> list[DatasetSpec]:
             tasks=DENSE_TASKS,
             can_read=f"{drawn}:can_read",
             generic=True,
+            sidecars=True,
             index=f"{drawn}:index",
             unlabelled=f"{drawn}:unlabelled",
             config=f"{drawn}:AnnotationsConfig",

@@ -84,16 +84,18 @@ def can_read(root: Path) -> bool:
     if any(folder.name.lower() in (*_PARTS, *_NO_CLASSES) for folder in folders):
         return False
     counts = [_count(folder) for folder in folders]
+    if not any(counts):
+        counts = [_count(folder, volumes=True) for folder in folders]
     return sum(count > 0 for count in counts) > 1 and max(counts) > 1
 
 
-def _count(folder: Path) -> int:
+def _count(folder: Path, volumes: bool = False) -> int:
     """The apparent number of clips in a class, judged by names; the files of a DICOM series count as one."""
-    count = 0
+    count, unused = 0, ".seg.nrrd" if volumes else ".nrrd"
     for path in folder.iterdir():
         if not path.name.startswith("."):
             names = [inside.name for inside in path.iterdir()] if path.is_dir() else [path.name]
-            kinds = {reader_by_name(name) for name in names}
+            kinds = {reader_by_name(name) for name in names if not name.lower().endswith(unused)}
             count += bool(kinds - {"", "frames"} or (path.is_dir() and "frames" in kinds))
     return 1 if count > 1 and is_one_series(folder) else count
 
@@ -120,7 +122,11 @@ def index(root: Path | None, config: ClassFoldersConfig) -> Index:
         )
     skipped: dict[str, str] = {}
     masks: list[Path] = []
-    found = {name: _cases(folders[name], skipped, masks) for name in config.classes or class_order(folders)}
+    chosen = config.classes or class_order(folders)
+    found = {name: _cases(folders[name], skipped, masks) for name in chosen}
+    if not any(found.values()):  # NRRD files count only if there are no other clips
+        skipped, masks = {}, []
+        found = {name: _cases(folders[name], skipped, masks, volumes=True) for name in chosen}
     shown = few([path.relative_to(root).as_posix() for path in masks], 3)
     if masks and not config.classes and _are_numbered(folders):
         raise DataError(
@@ -186,10 +192,10 @@ def unlabelled(root: Path | None, config: ClassFoldersConfig) -> Index:
     return index(root, config)
 
 
-def _cases(folder: Path, skipped: dict[str, str], masks: list[Path]) -> list[Case]:
+def _cases(folder: Path, skipped: dict[str, str], masks: list[Path], volumes: bool = False) -> list[Case]:
     """The clips of one class."""
     cases = []
-    for name, group, media in _media(folder, skipped, masks):
+    for name, group, media in _media(folder, skipped, masks, volumes):
         try:
             cases.append(media.case(name, group))
         except DataError as error:
@@ -197,9 +203,9 @@ def _cases(folder: Path, skipped: dict[str, str], masks: list[Path]) -> list[Cas
     return cases
 
 
-def _listed(folder: Path, masks: list[Path]) -> tuple[list[Path], list[Path], list[Path]]:
+def _listed(folder: Path, masks: list[Path], volumes: bool = False) -> tuple[list[Path], list[Path], list[Path]]:
     """Return the files of clips, the images and the subfolders of a folder; those with masks are added to ``masks``."""
-    kinds = list_clips(folder), list_files(folder, IMAGES), list_folders(folder)
+    kinds = list_clips(folder, volumes), list_files(folder, IMAGES), list_folders(folder)
     paths = [path for kind in kinds for path in kind]
     found = masks_among(paths)
     masks += [path for path in paths if path in found]
@@ -207,9 +213,11 @@ def _listed(folder: Path, masks: list[Path]) -> tuple[list[Path], list[Path], li
     return clips, images, folders
 
 
-def _media(folder: Path, skipped: dict[str, str], masks: list[Path]) -> Iterator[tuple[str, str, Media]]:
+def _media(
+    folder: Path, skipped: dict[str, str], masks: list[Path], volumes: bool = False
+) -> Iterator[tuple[str, str, Media]]:
     """Yield name, group (empty for none) and files of the clips of one class, in natural order, folders last."""
-    files, pictures, folders = _listed(folder, masks)
+    files, pictures, folders = _listed(folder, masks, volumes)
     for media in clips_of(files):
         yield f"{folder.name}/{name_in(folder, media)}", "", media
     runs = sequences(pictures)
@@ -217,7 +225,7 @@ def _media(folder: Path, skipped: dict[str, str], masks: list[Path]) -> Iterator
         yield f"{folder.name}/{run or folder.name}", "", Media("frames", tuple(runs[run]))
     for inside in folders:
         name = f"{folder.name}/{inside.name}"
-        files, images, within = _listed(inside, masks)
+        files, images, within = _listed(inside, masks, volumes)
         if images:
             yield from _frames(name, "", inside, images, skipped)
             continue

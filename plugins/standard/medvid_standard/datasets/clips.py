@@ -99,10 +99,13 @@ class Media:
         return f"{self.origin} ({self.label})" if self.label else str(self.origin)
 
 
-def list_clips(folder: Path) -> list[Path]:
-    """List the files that contain a whole clip, in natural order; hidden files and NRRD masks are left out."""
+def list_clips(folder: Path, volumes: bool = False) -> list[Path]:
+    """List the files that contain a whole clip, in natural order; hidden files are left out.
+
+    NRRD files are often working copies beside the clips, so they count only with ``volumes``; NRRD masks never do.
+    """
     found = [path for path in folder.iterdir() if not path.name.startswith(".") and path.is_file()]
-    found = [path for path in found if path.suffix.lower() != ".nrrd" or not nrrd.is_segmentation(str(path))]
+    found = [p for p in found if p.suffix.lower() != ".nrrd" or (volumes and not nrrd.is_segmentation(str(p)))]
     return sorted((path for path in found if clip_reader(path)), key=lambda path: natural_key(path.name))
 
 

@@ -214,7 +214,7 @@ def locate_masks(base: Path, text: str) -> Media:
     path = base / text
     globbed = not path.exists() and glob.has_magic(text)
     files = [base / name for name in sorted(glob.glob(text, root_dir=base), key=natural_key)] if globbed else []
-    files = list_clips(path) if path.is_dir() else files
+    files = (list_clips(path) or list_clips(path, volumes=True)) if path.is_dir() else files
     if files and all(clip_reader(file) == "dicom" and dicom.is_segmentation(str(file)) for file in files):
         return Media("dicom", tuple(files))
     files = [path] if path.is_file() else files

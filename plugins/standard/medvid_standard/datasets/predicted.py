@@ -65,7 +65,7 @@ def can_read(root: Path) -> bool:
     folders = [folder for folder in list_folders(root) if not folder.name.startswith("_")]
     if not all((folder / "made.json").is_file() for folder in folders):
         return False
-    return any((folder / "masks").is_dir() for folder in folders) and not (manifests_in(root) or list_clips(root))
+    return any((folder / "masks").is_dir() for folder in folders) and not (manifests_in(root) or list_clips(root, True))
 
 
 def index(root: Path | None, config: PredictedConfig) -> Index:

@@ -44,12 +44,13 @@ def is_loose(path: Path, settings: Sequence[str]) -> bool:
     return not named and path.exists() and not datasets_for(registry(), path)
 
 
-def listed(path: Path, nested: bool = False) -> Index:
+def listed(path: Path, nested: bool = False, volumes: bool = False) -> Index:
     """List what `find_cases` finds, with DICOM under pseudonyms: exports name files and folders after patients.
 
     A pseudonym stands for the study and the path within ``path``, so it stays the same if the folder is moved.
+    The NRRD files of a folder count if it has no other clips, or with ``volumes``.
     """
-    found, unreadable = _find(path, nested)
+    found, unreadable = _find(path, nested, volumes)
     base = path if path.is_dir() else path.parent
     cases, skipped, paths, groups = [], {}, {}, dict[str, str]()
 
@@ -100,7 +101,9 @@ def find_cases(path: Path, nested: bool = False) -> tuple[list[Case], dict[str, 
     return [case for case, _ in found], {name: reason for name, (reason, _) in skipped.items()}
 
 
-def _find(path: Path, nested: bool) -> tuple[list[tuple[Case, Media]], dict[str, tuple[str, Media]]]:
+def _find(
+    path: Path, nested: bool, volumes: bool = False
+) -> tuple[list[tuple[Case, Media]], dict[str, tuple[str, Media]]]:
     """As `find_cases`, with the files of each case and of each reason."""
     if not path.exists():
         raise DataError(f"{for_path(path, 'Check the path.')} There is no file or folder {path} to predict on.")
@@ -111,9 +114,11 @@ def _find(path: Path, nested: bool) -> tuple[list[tuple[Case, Media]], dict[str,
         media = _of_frames(path)
         return [(media.case(path.name), media)], {}
     else:
-        clips = [] if disc else list(_videos(path, nested))
+        clips = [] if disc else list(_videos(path, nested, volumes))
         if all(media.reader in series.DICOM_READERS and media.paths[0].parent != path for media in clips):
             clips = [media for media in _videos(path, nested=True) if media.reader in series.DICOM_READERS]
+        if not (clips or disc or volumes):
+            clips = list(_videos(path, nested, volumes=True))
     clips = join_folders(clips)
     if not clips:
         raise DataError(
@@ -133,19 +138,19 @@ def _find(path: Path, nested: bool) -> tuple[list[tuple[Case, Media]], dict[str,
     return found, skipped
 
 
-def _videos(folder: Path, nested: bool, above: tuple[Path, ...] = ()) -> Iterator[Media]:
+def _videos(folder: Path, nested: bool, volumes: bool = False, above: tuple[Path, ...] = ()) -> Iterator[Media]:
     """Yield the clips and folders of frames that are not masks, subfolders last; circular links are not followed."""
     here = folder.resolve()
     if here in above:
         return
-    folders, files = list_folders(folder), list_clips(folder)
+    folders, files = list_folders(folder), list_clips(folder, volumes)
     of_frames: dict[Path, list[Media]] = {}
     for inside in folders:
         if not list_files(inside, frames.SUFFIXES):
             clips = _dicom_in(inside)
             if any(media.origin == inside for media in clips):
                 of_frames[inside] = clips
-        elif not (nested and list_clips(inside)):
+        elif not (nested and list_clips(inside, volumes)):
             of_frames[inside] = [_of_frames(inside)]
     masks = masks_among([*files, *folders])
     yield from clips_of([file for file in files if file not in masks])
@@ -154,7 +159,7 @@ def _videos(folder: Path, nested: bool, above: tuple[Path, ...] = ()) -> Iterato
             yield from clips
     for inside in folders if nested else ():
         if inside not in masks and (inside not in of_frames or of_frames[inside][0].reader != "frames"):
-            found = _videos(inside, nested, (*above, here))
+            found = _videos(inside, nested, volumes, (*above, here))
             yield from (media for media in found if inside not in of_frames or media.paths[0].parent != inside)
 
 

@@ -5,11 +5,13 @@ from __future__ import annotations
 import dataclasses
 import re
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from medvid_core.config import Composed, as_word, compose, read_config_file
-from medvid_core.data import Case, Memory, key_fingerprint, other_key
+from medvid_core.data import Case, Index, Memory, key_fingerprint, other_key
+from medvid_core.data import fingerprint as fingerprint_of
 from medvid_core.errors import ConfigError, DataError, few
 from medvid_core.plugins import Registry
 from medvid_core.runs import StoredRun
@@ -88,7 +90,13 @@ def check_same_data(directory: Path, fingerprint: str, cases: Sequence[Case]) ->
     """
     run = StoredRun(directory)
     record = run.training_record
-    if (record.get("dataset") or {}).get("fingerprint") != fingerprint:
+    if (recorded := (record.get("dataset") or {}).get("fingerprint")) != fingerprint:
+        as_drawn = tuple(replace(case, model_labelled=()) for case in cases)
+        if recorded == fingerprint_of(Index(cases=as_drawn, outputs=())):
+            raise DataError(
+                f"{directory} took masks for drawn that medvid now knows to be model-labelled, so its scores cannot "
+                "be joined with new ones. Choose another --out; add evaluate.model_labelled=true to score all masks."
+            )
         keys = "" if run.synthetic else other_key(record.get("key_fingerprint"), key_fingerprint())
         raise DataError(
             f"{directory} was trained on different data: cases or their annotations have changed since. "

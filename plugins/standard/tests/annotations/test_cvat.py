@@ -6,6 +6,7 @@ import re
 import shutil
 import zipfile
 from pathlib import Path
+from types import SimpleNamespace
 from xml.etree import ElementTree
 
 import av
@@ -18,12 +19,15 @@ from medvid_core.config import datasets_for
 from medvid_core.config.datasets import detect_dataset
 from medvid_core.data import UNLABELLED, fingerprint, read_masks
 from medvid_core.errors import ConfigError, DataError
+from medvid_core.inference.videos import find_videos
 from medvid_core.plugins import registry
 from medvid_standard.annotations import Box, Clicks, annotated_videos
 from medvid_standard.annotations.cvat_writer import write_masks
 from medvid_standard.annotations.dataset import AnnotationsConfig, index, index_class_folders
+from medvid_standard.datasets import class_folders
 from medvid_standard.datasets.class_folders import ClassFoldersConfig
 from medvid_standard.datasets.unlabelled import listed
+from medvid_standard.formats import nrrd_storage
 
 HEIGHT, WIDTH = 32, 48
 
@@ -461,3 +465,53 @@ def test_an_export_is_checked_packed_trained_on_and_cross_validated(medvid, root
         assert (tmp_path / "runs" / data.name / "report.html").is_file()
     medvid("cv", *short, "--data", root, "--folds", "2", "--out", tmp_path / "cv")
     assert "56 of 96 frames have masks" in capsys.readouterr().out
+
+
+def test_undrawn_frames_among_a_models_masks_are_model_labelled(root):
+    video(root / "b.mp4")
+    export(root / "a.xml", single(2, source="auto"))
+    export(root / "b.xml", single(2), meta=task("b.mp4"))
+    found = cases(root, mask_empty="absent")
+    assert found["a"].model_labelled == tuple(range(12))
+    assert (found["b"].labelled, found["b"].model_labelled) == (None, ())
+
+
+def test_a_class_that_interpolated_frames_lack_is_noted(root):
+    def noted(**settings):
+        return [note for note in index(root, AnnotationsConfig(**settings)).notes if "interpolated outline" in note]
+
+    export(root / "a.xml", track(square(2), square(5), square(6, outside=1)), single(2, 20, label="vein", number=1))
+    assert "(vein in a)" in noted()[0]
+    assert noted(interpolated=False) == noted(classes=("nodule",)) == noted(mask_nonzero=True) == []
+
+
+def test_annotation_files_do_not_change_what_predict_finds(root):
+    def names(*settings):
+        return [case.case_id for case in find_videos(info, root, settings, None).cases]
+
+    info = SimpleNamespace(name="vivim", spec=SimpleNamespace(implies=None))
+    video(root / "old" / "b.mp4")
+    export(root / "a.xml", single(2))
+    assert (names(), names("dataset=annotations")) == (["a"], ["a", "old/b"])
+    (root / "a.mp4").rename(root / "old" / "a.mp4")
+    assert names() == ["old/a", "old/b"]
+
+
+def test_nrrd_volumes_are_clips_only_where_there_are_no_others(tmp_path):
+    def names(found):
+        return [case.case_id for case in found.cases]
+
+    volumes = ["ill/v", "ill/w", "scans/v", "well/v"]
+    for number, name in enumerate([*volumes, "well/f/v"]):
+        (path := tmp_path / f"{name}.nrrd").parent.mkdir(exist_ok=True)
+        frames = np.random.default_rng(number).integers(0, 255, (6, HEIGHT, WIDTH), np.uint8)
+        nrrd_storage.write(path, frames, frames.shape, (1, 1), {})
+    assert class_folders.can_read(tmp_path)
+    assert names(class_folders.index(tmp_path, ClassFoldersConfig())) == [*volumes, "well/f/v"]
+    assert names(listed(tmp_path / "ill")) == ["v", "w"]
+    video(tmp_path / "ill" / "a.mp4")
+    images(tmp_path / "well" / "f", ["0.png", "1.png"])
+    assert not class_folders.can_read(tmp_path)  # a clip in each folder
+    assert names(class_folders.index(tmp_path, ClassFoldersConfig())) == ["ill/a", "well/f"]
+    assert names(listed(tmp_path, nested=True)) == ["ill/a", "well/f"]
+    assert names(listed(tmp_path / "ill", volumes=True)) == ["a", "v", "w"]

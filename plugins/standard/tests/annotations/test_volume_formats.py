@@ -297,7 +297,7 @@ def test_predictions_are_read_back(tmp_path, medvid, tiny_run, name):
     ultrasound(data / "Doe.dcm", noise())
     medvid("predict", tiny_run, data, "--format", name, "--out", out, "--no-video")
     nrrd.write(str(data / "clip.nrrd"), noise(3).T, {"kinds": ["RGB-color"] + ["domain"] * 3})
-    medvid("predict", tiny_run, data, "--format", name, "--out", out, "--no-video")
+    medvid("predict", tiny_run, data / "clip.nrrd", "--format", name, "--out", out, "--no-video")
     cases = dataset.index(data, dataset.AnnotationsConfig(annotations=str(out))).cases
     assert len(cases) == 2
     for case in cases:
