@@ -16,7 +16,7 @@ from medvid_core.remedies import meant_key
 
 JOBS = {
     "train and use a model": ("train", "predict", "evaluate", "report"),
-    "prepare data": ("data", "data collect", "data pack", "preprocess", "features"),
+    "prepare data": ("data", "data collect", "data pack", "annotate", "preprocess", "features"),
     "examine and compare models": ("cv", "compare", "calibrate", "explain", "board", "cardiobench"),
     "obtain weights": ("pull", "import", "pretrain"),
     "deploy a model": ("serve", "stream", "export", "push"),

@@ -21,7 +21,12 @@ READERS = {
 }
 
 
-@pytest.mark.parametrize("name", formats.MIGRATIONS)
+def test_every_format_is_tested():
+    """The folder of ``annotate`` is in no release, and is tested beside its package."""
+    assert set(formats.MIGRATIONS) == {*READERS, "annotated"}
+
+
+@pytest.mark.parametrize("name", READERS)
 def test_an_earlier_version_is_migrated_step_by_step(name, stored, monkeypatch):
     module, place, read = READERS[name]
     today, steps = module.FORMAT, []
@@ -32,7 +37,7 @@ def test_an_earlier_version_is_migrated_step_by_step(name, stored, monkeypatch):
     assert steps == [today, today + 2]
 
 
-@pytest.mark.parametrize("name", formats.MIGRATIONS)
+@pytest.mark.parametrize("name", READERS)
 def test_a_later_version_is_refused(name, stored, monkeypatch):
     module, place, read = READERS[name]
     monkeypatch.setattr(module, "FORMAT", 0)

@@ -132,7 +132,7 @@ class Drawing:
             return self
         mask = self.mask.copy()
         for mark in outlines:
-            mask[mark.mask & np.isin(self.mask, (0, UNLABELLED))] = mark.label
+            mask[np.logical_and(np.asarray(mark.mask), np.isin(self.mask, (0, UNLABELLED)))] = mark.label
         return Drawing((*outlines, *(mark for mark in self.all_marks() if not mark.repeats(outlines))), mask)
 
     def check(self, size: Size, classes: int, where: str) -> None:

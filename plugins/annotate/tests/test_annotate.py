@@ -1,11 +1,13 @@
 import csv
 import json
+import re
 import shutil
 import tarfile
 from pathlib import Path
 from xml.etree import ElementTree
 
 import numpy as np
+import pydicom
 import pytest
 from PIL import Image
 
@@ -377,3 +379,25 @@ def test_a_folder_in_format_1_opens_and_continues(stand_in, tmp_path):
         assert (case.group_id, case.split) == ("patient-a", "train")
         assert set(range(FRAMES)) - set(case.model_labelled) == {4, 9}
     assert not stand_in.seen
+
+
+def test_a_folder_of_a_later_version_is_refused(data, stand_in):
+    head = annotate(data, *SETTINGS) / "annotated.json"
+    head.write_text(json.dumps(json.loads(head.read_text()) | {"format": 99}))
+    with pytest.raises(DataError, match="later version of medvid: its format is 99"):
+        medvid_core.open_dataset(head.parent)
+
+
+def test_only_the_table_of_paths_names_the_patient_of_a_cine(stand_in, tmp_path):
+    (data := tmp_path / "data").mkdir()
+    cine = pydicom.Dataset()
+    cine.set_pixel_data(np.array([truth(frame) > 0 for frame in range(FRAMES)], np.uint8) * 200, "MONOCHROME2", 8)
+    cine.SOPClassUID, cine.Modality = pydicom.uid.UltrasoundMultiFrameImageStorage, "US"
+    cine.PatientName, cine.PatientID = "Quillfeather^Ada", "90817263"
+    cine.save_as(data / "Quillfeather.dcm", enforce_file_format=True)
+    prompts = tmp_path / "prompts.json"
+    prompts.write_text(json.dumps({"prompts": [{"frame": 0, "class": "cyst", "box": [2, 2, 8, 8]}]}))
+    written = contents(annotate(data, "--prompts", str(prompts)))
+    assert sum(path.suffix == ".png" and path.parts[0] == "masks" for path in written) == FRAMES
+    telling = [path for path, held in written.items() if re.search(b"Quillfeather|90817263", bytes(path) + held)]
+    assert telling == [Path("paths.csv")]

@@ -124,7 +124,7 @@ class AnnotatedFolder:
         Raises:
             ConfigError: several data sets can read it, or a setting does not fit.
         """
-        named = any(word.startswith(("dataset=", "dataset.name=")) for word in self.settings)
+        named = any(word.partition("=")[0] in ("dataset", "dataset.name") for word in self.settings)
         is_known = named or any(not spec.generic for spec in datasets_for(registry(), self.source))
         words = self.settings if is_known else ["dataset=annotations", *self.settings]
         spec, _, config = compose_data(registry(), str(self.source), words)

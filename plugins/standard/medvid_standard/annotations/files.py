@@ -14,6 +14,7 @@ from pathlib import Path, PurePosixPath
 from typing import IO, Protocol, cast
 
 from medvid_core.errors import DataError
+from medvid_core.runs import StoredRun
 from medvid_standard.annotations.drawings import Drawing
 from medvid_standard.formats.detect import reader_by_name
 
@@ -32,7 +33,7 @@ The ending ``""`` stands for files without a known one, as DICOM files often are
 HEAD_BYTES = 65536
 
 _UNREADABLE = (OSError, EOFError, zipfile.BadZipFile, zlib.error)
-_RESULTS = frozenset(("run.json", "cv.json", "made.json"))
+_RESULTS = frozenset((StoredRun.RECORD, StoredRun.CV, "made.json"))
 """Files that mark the folder of a run or of a prediction."""
 
 

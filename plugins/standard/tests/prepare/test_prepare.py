@@ -10,7 +10,7 @@ import psutil
 import pytest
 import torch
 
-from medvid_core.config.settings import SplitConfig, TrainConfig
+from medvid_core.config.settings import EvaluateConfig, SplitConfig, TrainConfig
 from medvid_core.data.cases import Case, Index, Source
 from medvid_core.data.index import open_data
 from medvid_core.errors import CacheError, DataError
@@ -209,6 +209,7 @@ def data(fixed: str = "", lost: str = "", classes: str = "", recorded=None, **sp
         outputs=(),
         preprocess=SimpleNamespace(name="stub"),
         train=TrainConfig(),
+        evaluate=EvaluateConfig(),
     )
     model = SimpleNamespace(name="stub", tasks=("classification",))
     composed = SimpleNamespace(model=model, config=config, outputs=tuple)
