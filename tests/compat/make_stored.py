@@ -9,6 +9,7 @@ and ``answers/NAME``: the tables and weights that the command wrote. An archive 
 import contextlib
 import json
 import os
+import runpy
 import shutil
 import sys
 import tarfile
@@ -19,6 +20,7 @@ from unittest import mock
 import numpy as np
 from PIL import Image
 
+from medvid_annotate.model import Tracker
 from medvid_core import plugins
 from medvid_core.cli.main import main
 from medvid_core.io import checkpoint
@@ -26,6 +28,7 @@ from medvid_core.specs import PLUGIN_API
 from medvid_core.testing.installed import install
 from medvid_core.training import checkpoint as training_checkpoint
 
+ROOT = Path(__file__).resolve().parents[2]
 TINY = "preset=tiny train.workers=0 evaluate.overlays=0 train.batch_size=2 train.epochs=100 train.evaluate_every=100"
 # mae reads probabilities, so it changes even where the masks of a barely trained model do not
 MASKS = f"--data data/masks {TINY} metrics=[dice,mae] optimizer.lr=3e-3"
@@ -40,6 +43,14 @@ MODELS = {
 }
 CV = f"cv --model unet {SHORT} --folds 3 --resamples 100 --out cv"
 COMPARE = f"compare --models unet --seeds 3 {SHORT} --no-cost --resamples 100 --out comparison"
+PLANNED = (
+    "--model unet --data data/masks preset=auto --weights random metrics=[dice,mae] train.max_steps=4 "
+    "train.save_every_s=0 train.workers=0 evaluate.overlays=0 "
+    "model.encoder='' model.standardise=false model.channels=[4,8]"  # the planned encoder would fill the archive
+)
+PLANNED_CV = f"cv {PLANNED} --folds 3 --resamples 100 --out planned-cv"
+CONTINUED = ("interrupted", "cv", "comparison", "planned-interrupted", "planned-cv", "annotate")
+"""The commands that continue a stored folder. They name it last."""
 
 
 def medvid(command):
@@ -100,6 +111,37 @@ def write_plugin():
     plugins.registry.cache_clear()
 
 
+def write_plans():
+    """Write a finished run, a stopped run and a stopped cross-validation of ``preset=auto``."""
+    medvid(f"{PLANNED} --out planned")
+    Path("planned/report.html").unlink()  # it is large, and no command reads it
+    stopped(f"{PLANNED} --out planned-interrupted", "planned-interrupted")
+    stopped(PLANNED_CV, "planned-cv/fold1")
+    return {
+        "planned": "evaluate planned --data data/masks evaluate.overlays=0",
+        "planned-again": "train --config planned/config.yaml --data data/masks",
+        "planned-interrupted": "train --data data/masks --resume planned-interrupted",
+        "planned-cv": PLANNED_CV,
+    }
+
+
+def write_model_labelled():
+    """Write a folder of ``predict`` and one of ``annotate``. Both are data sets of model-labelled masks."""
+    medvid("predict models/unet.safetensors data/masks --no-video --out predictions")
+    shutil.copytree("data/masks", "data/sparse")
+    for mask in Path("data/sparse/Annotations").glob("*/[023].png"):
+        mask.unlink()
+    stand_in = runpy.run_path(str(ROOT / "plugins/annotate/tests/conftest.py"))["Brightness"]
+    with mock.patch.object(Tracker, "load", return_value=stand_in()):
+        medvid("annotate data/sparse dataset.mask_sparse=true --out annotated")
+    score = "evaluate models/vivim.safetensors metrics=[dice,mae] evaluate.overlays=0 evaluate.model_labelled=true"
+    return {
+        "predictions": f"{score} --split all --data predictions dataset.videos=data/masks",
+        "annotated": f"{score} --split all --data annotated",
+        "annotate": "annotate annotated",
+    }
+
+
 def write_things():
     """Write everything, and return the commands that use it."""
     write_data()
@@ -122,6 +164,7 @@ def write_things():
     medvid("push scratch/unet pushed --license apache-2.0 --yes")
     checks["pushed"] = checks["unet"].replace("models/unet.safetensors", "pushed")
     medvid("export scratch/unet --out onnx")
+    checks |= write_plans() | write_model_labelled()
     write_plugin()
     checks["plugin"] = f"--model pulse {TINY} train.max_steps=4 --strict-plugins"  # its data, loss and metric too
     return checks
@@ -129,7 +172,7 @@ def write_things():
 
 def answer(name, command):
     """Keep the tables and weights that a command writes, and leave everything else as it was."""
-    own = command.split()[-1] if name in ("interrupted", "cv", "comparison") else None
+    own = command.split()[-1] if name in CONTINUED else None
     check = {"words": command.split() + ([] if own else ["--out", f"found/{name}"]), "writes": own or f"found/{name}"}
     if own:
         shutil.copytree(own, f"scratch/before/{own}")

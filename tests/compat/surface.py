@@ -6,6 +6,7 @@ A description maps each section to its entries: name → plain data. `RULES` say
 """
 
 import argparse
+import ast
 import dataclasses
 import importlib
 import inspect
@@ -14,6 +15,7 @@ import lzma
 import pkgutil
 import sys
 from collections.abc import Mapping
+from unittest import mock
 
 from medvid_core import hookspecs, plugins, specs
 from medvid_core.cli import main
@@ -49,12 +51,26 @@ def signature(thing):
 
 
 def _ours(thing):
-    return str(getattr(thing, "__module__", "")).startswith("medvid_")
+    return _is_our_module(str(getattr(thing, "__module__", "")))
+
+
+def _is_our_module(name):
+    return name.partition(".")[0].partition("_")[0] == "medvid"
+
+
+def _constants(module):
+    """Return the names that the source of a module assigns to at its top level."""
+    statements = ast.parse(inspect.getsource(module)).body
+    assignments = [each for each in statements if isinstance(each, ast.Assign | ast.AnnAssign)]
+    names = [node for each in assignments for node in ast.walk(each) if isinstance(node, ast.Name)]
+    return [node.id for node in names if isinstance(node.ctx, ast.Store) and node.id in vars(module)]
 
 
 def python_names():
     """Yield ``module:name`` of all that a module exports or defines, and ``module:Class.member``."""
-    packages = sorted({name.partition(".")[0] for name in sys.modules if name.startswith("medvid_")} | {"medvid_scan"})
+    packages = sorted(
+        {name.partition(".")[0] for name in sys.modules if _is_our_module(name)} | {"medvid", "medvid_scan"}
+    )
     for package in map(importlib.import_module, packages):
         below = (each.name for each in pkgutil.walk_packages(package.__path__, f"{package.__name__}."))
         for name in (package.__name__, *below):
@@ -65,7 +81,7 @@ def python_names():
             except ImportError:  # it needs an optional library
                 continue
             defined = [key for key, item in vars(module).items() if getattr(item, "__module__", "") == name]
-            for key in {*defined, *getattr(module, "__all__", ())}:
+            for key in {*defined, *_constants(module), *getattr(module, "__all__", ())}:
                 if not key.startswith("_"):
                     yield f"{name}:{key}"
                     if key in defined and inspect.isclass(cls := getattr(module, key)):
@@ -82,7 +98,7 @@ def python(names):
         except AttributeError:
             continue
         except ModuleNotFoundError as error:
-            if not error.name.startswith("medvid_"):
+            if not _is_our_module(error.name):
                 found[name] = names[name]
             continue
         found[name] = None if hasattr(thing, "medvid_spec") or not _ours(thing) else signature(thing)
@@ -137,6 +153,30 @@ def commands():
             for each in sub._actions
             for flag in each.option_strings or [f"argument {positions.index(each) + 1}"]
         }
+    return found
+
+
+def api_routes():
+    """Return the parameters of each route of the HTTP API of ``serve``, and the fields of each JSON object."""
+    from medvid_deploy.serve.api import openapi
+
+    document = openapi.description(mock.Mock(), password=False)
+    routes = {
+        f"{method.upper()} {path}": [parameter["name"] for parameter in operation.get("parameters", ())]
+        for path, operations in document["paths"].items()
+        for method, operation in operations.items()
+    }
+    return routes | {name: list(schema["properties"]) for name, schema in document["components"]["schemas"].items()}
+
+
+def annotate_routes():
+    """Return the methods of each route of the page of ``annotate``."""
+    from medvid_annotate.page.routes import application
+
+    (mount,) = application(mock.Mock(), "token").app.routes
+    found = {}
+    for route in mount.routes:
+        found.setdefault(route.path, []).extend(sorted(route.methods))
     return found
 
 
@@ -202,6 +242,8 @@ RULES = {
     "settings": _of_setting,
     "presets": _of_preset,
     "commands": _of_command,
+    "api routes": _of_names,
+    "annotate routes": _of_names,
 }
 
 
@@ -215,7 +257,7 @@ def losses(section, then, now):
 
 
 if __name__ == "__main__":
-    described = offered() | {"commands": commands()}
+    described = offered() | {"commands": commands(), "api routes": api_routes(), "annotate routes": annotate_routes()}
     described["python"] = python(dict.fromkeys(python_names()))
     with lzma.open(sys.argv[1], "xt", encoding="utf-8") as file:
         json.dump(described, file, sort_keys=True)

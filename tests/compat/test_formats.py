@@ -22,7 +22,7 @@ READERS = {
 
 
 def test_every_format_is_tested():
-    """The folder of ``annotate`` is in no release, and is tested beside its package."""
+    """The folder of ``annotate`` is not in the first release, and its versions are tested beside its package."""
     assert set(formats.MIGRATIONS) == {*READERS, "annotated"}
 
 

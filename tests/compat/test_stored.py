@@ -17,7 +17,7 @@ from medvid_core.inference.loading import load
 from medvid_standard.analysis.finished import read_settings
 
 OF_THE_MACHINE = ("seconds", "memory", "version")
-TRAINED = ("interrupted", "cv", "comparison", "plugin")
+TRAINED = ("interrupted", "cv", "comparison", "plugin", "planned-again", "planned-interrupted", "planned-cv")
 """Answers that come from further training, which magnifies rounding."""
 
 
@@ -73,9 +73,18 @@ def assert_same_answers(name, folder):
         "interrupted",
         "shards",
         slow("comparison"),
+        "planned",
+        "planned-again",
+        "planned-interrupted",
+        slow("planned-cv"),
+        "predictions",
+        "annotated",
+        "annotate",
     ],
 )
 def test_the_answers_are_the_same(name, checks, medvid):
+    if name not in checks:
+        pytest.skip("this release stored no such thing")
     medvid(*checks[name]["words"])
     assert_same_answers(name, checks[name]["writes"])
 

@@ -46,6 +46,15 @@ def test_commands_and_flags(released):
     assert surface.losses("commands", released["commands"], surface.commands()) == []
 
 
+def test_the_routes_of_the_api(released):
+    assert surface.losses("api routes", released.get("api routes", {}), surface.api_routes()) == []
+
+
+def test_the_routes_of_annotate(released):
+    pytest.importorskip("starlette")
+    assert surface.losses("annotate routes", released.get("annotate routes", {}), surface.annotate_routes()) == []
+
+
 def test_the_routes_of_the_page_are_let_through(tmp_path):
     reached, asked = [], [(method, path) for method, paths in ROUTES.items() for path in paths.split()]
 
