@@ -49,8 +49,8 @@ def planned_session(model: str, folder: Path) -> Session:
     from medvid_core.config import compose
     from medvid_core.plan import Choice, Plan
     from medvid_core.specs import ModelSpec
-    from medvid_core.training.session import Start
     from medvid_core.training.setup import open_session
+    from medvid_core.training.start import Start
 
     (summary, clips, frames, size), registry = RECIPES[model], plugins.registry()
     spec = registry.get(ModelSpec, model)

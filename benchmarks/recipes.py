@@ -16,7 +16,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.flop_counter import flop_registry
 
 from medvid_core import plugins
-from medvid_core.config.composition import Composed, compose
+from medvid_core.config.composition import compose
+from medvid_core.config.resolved import Composed
 from medvid_core.data.batches import to_device
 from medvid_core.models.build import create_model
 from medvid_core.runtime.devices import choose_backends

@@ -24,8 +24,9 @@ from medvid_core.data.batches import to_device
 from medvid_core.data.cases import Batch
 from medvid_core.data.training_clips import TrainingClips, training_loader
 from medvid_core.runtime.devices import accelerator
-from medvid_core.training.session import Session, Start
+from medvid_core.training.session import Session
 from medvid_core.training.setup import open_session
+from medvid_core.training.start import Start
 from medvid_core.training.step import train_step
 from medvid_standard.scaling.allocator import reuse_freed_memory
 from medvid_standard.scaling.batch_size import peak_bytes

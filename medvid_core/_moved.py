@@ -21,18 +21,21 @@ MOVED: dict[str, dict[str, str]] = {
     "medvid_core": {
         "cli.predict": "cli.options",
         "cli.weights": "cli.options",
-        "compose": "config.composition config.sections config.parsing config.datasets",
+        "compose": "config.composition config.sections config.parsing config.datasets config.resolved config.values",
         "config": "config.settings",
+        "config.composition": "config.resolved",
+        "config.parsing": "config.values",
         "data.contents": (
-            "data.contents content_of=Content.of contents_of=Content.of_each "
-            "masks_key=Content.key_of remember=Content.remember"
+            "data.contents data.parts content_of=Content.of contents_of=Content.of_each masks_key=Content.key_of "
+            "remember=Content.remember"
         ),
         "data.folds": "data.folds data._released read_folds=Folds.read",
         "data.identity": "runs._released data.identity data.memory fingerprint=video_fingerprint",
+        "data.index": "data.parts",
         "data.loader": "data.training_clips data.batches",
-        "data.splits": "runs.stored STRADDLING=StoredRun.STRADDLING UNTESTED=StoredRun.UNTESTED",
+        "data.splits": "runs.stored data.parts STRADDLING=StoredRun.STRADDLING UNTESTED=StoredRun.UNTESTED",
         "data.strata": "data._released",
-        "engine.advice": ("training.advice data.identity inference.cautions LEARNT_BEFORE=StoredRun.LEARNT_BEFORE"),
+        "engine.advice": "training.advice data.identity inference.cautions LEARNT_BEFORE=StoredRun.LEARNT_BEFORE",
         "engine.asked": "evaluation.plan Asked=EvaluationPlan ask=plan_evaluation",
         "engine.calibration": "inference.calibration",
         "engine.case_folders": "inference.case_folders errors",
@@ -43,8 +46,8 @@ MOVED: dict[str, dict[str, str]] = {
         "engine.evaluate": "evaluation.evaluator",
         "engine.folder": "runs.folder",
         "engine.inference": (
-            "inference.windows inference.cutting inference.prompted specs "
-            "OF_CLIPS=PoolingSpec.OF_CLIPS OF_WEIGHTS=PoolingSpec.OF_WEIGHTS"
+            "inference.windows inference.cutting inference.prompted specs OF_CLIPS=PoolingSpec.OF_CLIPS "
+            "OF_WEIGHTS=PoolingSpec.OF_WEIGHTS"
         ),
         "engine.kept_rows": "evaluation.cache KeptRows=RowCache",
         "engine.load": "inference.loading runs._released",
@@ -56,18 +59,19 @@ MOVED: dict[str, dict[str, str]] = {
         "engine.prepare_videos": "data.preparation models.clips",
         "engine.progress": "runtime.progress",
         "engine.record": (
-            "runs.record data.fingerprints runtime.environment runs.header io.json "
-            "runs.stored runs._released training.header"
+            "runs.record data.fingerprints runtime.environment runs.header io.json runs.stored runs._released "
+            "training.header runtime.estimate"
         ),
         "engine.results": "inference.results evaluation.scored",
-        "engine.resume": "training.resume runs._released Past=ResumeState",
-        "engine.scoring": ("evaluation.scoring evaluation.alarms inference.answers evaluation.tables runs._released"),
-        "engine.session": "training.session training.optim training.setup",
+        "engine.resume": "training.resume runs._released training.checkpoint Past=ResumeState",
+        "engine.scoring": "evaluation.scoring evaluation.alarms inference.answers evaluation.tables runs._released",
+        "engine.session": "training.session training.optim training.setup training.start",
         "engine.sliding": "inference.sliding",
         "engine.strategy": "training.session",
         "engine.train": "training.trainer training.validate runtime.stopping training.optim training.step",
         "files": "io.files",
         "hashes": "data.hashes",
+        "inference.pooling": "inference.studies",
         "metrics.base": "metrics.base CURVE=Metric.CURVE",
         "model_info": "models.info config.outputs",
         "models": "models.build runs._released",
@@ -75,7 +79,11 @@ MOVED: dict[str, dict[str, str]] = {
         "plain": "io.json",
         "pseudonyms": "data.pseudonyms",
         "published": "models.published",
+        "runtime.devices": "runtime.processes",
+        "runtime.environment": "runtime.estimate",
         "tables": "io.tables",
+        "training.resume": "training.checkpoint",
+        "training.session": "training.start",
     },
     "medvid_encoders": {
         "features": "medvid_standard.prepare.features",

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
 from medvid_core import plugins
-from medvid_core.config.parsing import flatten
+from medvid_core.config.values import flatten
 from medvid_core.config.yaml_text import as_plain, as_word
 from medvid_core.errors import ConfigError, MedvidError, StoppedError, in_python
 from medvid_core.runs.stored import StoredRun

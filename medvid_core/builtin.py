@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import Card, ReaderSpec
 
-MEDVID_PLUGIN_API = (2, 0)
+if TYPE_CHECKING:
+    from medvid_core.config.settings import ClipConfig
+    from medvid_core.data.box import Box
+    from medvid_core.data.cases import Case
+
+MEDVID_PLUGIN_API = (2, 4)
 
 
 @hookimpl
@@ -21,3 +28,11 @@ def medvid_readers() -> list[ReaderSpec]:
             card=Card(summary="Whatever FFmpeg decodes.", code_license="Apache-2.0"),
         )
     ]
+
+
+@hookimpl(trylast=True)
+def medvid_crop(case: Case, clip: ClipConfig) -> Box | None:
+    """Return the rectangle around the ultrasound sector."""
+    from medvid_core.data.fan import fan_box
+
+    return fan_box(case, clip.fan_crop)

@@ -35,8 +35,9 @@ if TYPE_CHECKING:
 
     from accelerate import Accelerator
 
-    from medvid_core.config.composition import Composed
+    from medvid_core.config.resolved import Composed
     from medvid_core.config.settings import ClipConfig, RunConfig
+    from medvid_core.data.box import Box
     from medvid_core.data.cases import Case, Index
     from medvid_core.data.loader import FrameCache
     from medvid_core.evaluation.matching import Matching
@@ -139,6 +140,16 @@ def medvid_match(outputs: Sequence[OutputSpec], index: Index, composed: Composed
 @hookspec(firstresult=True)
 def medvid_plan(request: PlanRequest) -> Plan | None:
     """Choose the settings of ``preset=auto``. Every process calls it, and all must get the same plan."""
+
+
+@hookspec(firstresult=True)
+def medvid_crop(case: Case, clip: ClipConfig) -> Box | None:
+    """Return the rectangle to which all frames of a video are cropped, or None to leave that to other plugins.
+
+    It is asked only if ``clip.fan_crop`` is not ``none``, and medvid itself answers last, with the ultrasound sector.
+    It is called for every clip, from any thread or loader worker. The answer may depend only on the case and on
+    ``clip.fan_crop``, because reports and caches must find the same rectangle.
+    """
 
 
 @hookspec(firstresult=True)

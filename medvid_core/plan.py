@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from medvid_core.specs import Settings
 
 if TYPE_CHECKING:
-    from medvid_core.config.composition import Composed
+    from medvid_core.config.resolved import Composed
 
 __all__ = ["Choice", "Plan", "PlanRequest"]
 

@@ -44,7 +44,7 @@ __all__ = [
     "resolve",
 ]
 
-PLUGIN_API = (2, 3)
+PLUGIN_API = (2, 4)
 """The version (major, minor) of this core's plugin API; CHANGELOG.md says what changed in each."""
 
 RANDOM = "random"

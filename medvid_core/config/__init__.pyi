@@ -1,17 +1,16 @@
 """What other packages may import. Each name is loaded when it is first used."""
 
 from .composition import DEFAULT_DATASET as DEFAULT_DATASET
-from .composition import Composed as Composed
 from .composition import chosen_model as chosen_model
 from .composition import compose as compose
 from .composition import compose_data as compose_data
-from .composition import implied as implied
 from .datasets import check_words as check_words
 from .datasets import datasets_for as datasets_for
 from .datasets import located as located
-from .parsing import MAPPINGS as MAPPINGS
 from .parsing import parse_overrides as parse_overrides
 from .parsing import read_config_file as read_config_file
+from .resolved import Composed as Composed
+from .resolved import implied as implied
 from .sections import build_section as build_section
 from .sections import default_settings as default_settings
 from .settings import CHOSEN as CHOSEN
@@ -21,6 +20,7 @@ from .settings import SplitConfig as SplitConfig
 from .settings import check_setting as check_setting
 from .settings import require_choice as require_choice
 from .settings import with_lists as with_lists
+from .values import MAPPINGS as MAPPINGS
 from .values import SMART_QUOTES as SMART_QUOTES
 from .yaml_text import as_word as as_word
 from .yaml_text import parse_yaml_nodes as parse_yaml_nodes

@@ -10,17 +10,15 @@ unless it is marked as text or is part of an existing path; from any other sourc
 from __future__ import annotations
 
 import dataclasses
-import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from medvid_core import remedies
 from medvid_core.config.datasets import choose_dataset, located
 from medvid_core.config.layers import Layers, user_layers
-from medvid_core.config.outputs import input_of, usable_outputs
-from medvid_core.config.parsing import flatten, is_complete, read_config_file, with_names
+from medvid_core.config.parsing import is_complete, read_config_file, with_names
+from medvid_core.config.resolved import Composed, format_value, implied, preset_settings
 from medvid_core.config.sections import build_section, typed_section
 from medvid_core.config.settings import (
     AUTO_PRESET,
@@ -35,17 +33,15 @@ from medvid_core.config.settings import (
     RunConfig,
     check_setting,
 )
-from medvid_core.config.values import converted, with_types
-from medvid_core.errors import ConfigError, did_you_mean, quoted
-from medvid_core.plan import Plan, plan_lines
+from medvid_core.config.values import converted, flatten
+from medvid_core.errors import ConfigError, quoted
+from medvid_core.plan import Plan
 from medvid_core.plugins import Registry, normalise
 from medvid_core.specs import (
     NO_SETTINGS,
-    ClipSpec,
     DatasetSpec,
     LossSpec,
     ModelSpec,
-    OutputSpec,
     PreprocessorSpec,
     Settings,
     Weights,
@@ -54,50 +50,6 @@ from medvid_core.specs import (
 from medvid_core.tasks import Task, task_named
 
 DEFAULT_DATASET = "echo-phantom"
-
-
-@dataclass
-class Composed:
-    """A validated configuration, where each value came from, and the specs it names."""
-
-    config: RunConfig
-    origins: dict[str, str]
-    model: ModelSpec
-    dataset: DatasetSpec
-    loss: LossSpec
-    weights: Weights | None = None
-    original: str = ""  # the data set's name; for a copy, that of its original
-    plan: Plan | None = None
-
-    @property
-    def input_spec(self) -> ClipSpec:
-        """The model's input, with the streams and the normalisation that the settings ask for. Errors: `input_of`."""
-        return input_of(self.model, self.config.model.config, self.config.clip.mean, self.config.clip.std)
-
-    @property
-    def settings(self) -> dict[str, Any]:
-        """All values by dotted key, as plain data."""
-        return flatten(self.config.to_dict())
-
-    def outputs(self, offered: Sequence[OutputSpec]) -> tuple[OutputSpec, ...]:
-        """Return those outputs of the data that the run predicts; see `usable_outputs`."""
-        return usable_outputs(self.model, offered, self.config.outputs)
-
-    def explain(self) -> str:
-        """Return every value with its origin, one per line (``--print-config``)."""
-        words = {key: f"{key}={_yaml(value)}" for key, value in self.settings.items()}
-        width = max(map(len, words.values()))
-        plan = [f"# {line}" for line in plan_lines(self.plan.to_dict() if self.plan else None)]
-        return "\n".join([*plan, *(f"{word:<{width}}  # {self.origins[key]}" for key, word in words.items())])
-
-
-def _yaml(value: Any) -> str:
-    """Write a value as the command line reads it."""
-    if isinstance(value, list | tuple):
-        return f"[{','.join(map(_yaml, value))}]"
-    if isinstance(value, Mapping):
-        return f"{{{', '.join(f'{json.dumps(key)}: {_yaml(item)}' for key, item in value.items())}}}"
-    return "null" if value is None else str(value).lower() if isinstance(value, bool) else str(value)
 
 
 def _check_keys(layers: Layers, classes: Mapping[str, type]) -> None:
@@ -115,19 +67,6 @@ def _check_keys(layers: Layers, classes: Mapping[str, type]) -> None:
             )
 
 
-def preset_settings(spec: ModelSpec, name: str) -> Settings:
-    """Return the settings of a model's preset; empty for a usual preset that the model leaves out.
-
-    Raises:
-        ConfigError: there is no preset of that name.
-    """
-    known = dict.fromkeys((*spec.presets, *PRESETS))
-    if name not in known:
-        remedy = did_you_mean(name, known).strip() or f"Choose one of {', '.join(known)}."
-        raise ConfigError(f"{remedy} Model {spec.name!r} has no preset {name!r}.")
-    return spec.presets.get(name, {})
-
-
 def chosen_model(
     registry: Registry, model: str | None, overrides: Sequence[str], config_file: Path | None
 ) -> ModelSpec:
@@ -138,16 +77,6 @@ def chosen_model(
     return registry.get(ModelSpec, str(name))
 
 
-def implied(model: ModelSpec, settings: Settings) -> Settings:
-    """Return the defaults that follow from a model's settings."""
-    return resolve(model.implies)(typed_for(model, settings)) if model.implies else {}
-
-
-def typed_for(model: ModelSpec, settings: Settings) -> dict[str, Any]:
-    """Return settings with those of the model in their types, so that ``model.frozen=no`` is false."""
-    return with_types(settings, {"model": resolve(model.config)})
-
-
 def _check_file(file: Path, model: ModelSpec, user: Layers, called_for: Settings, weights: bool) -> None:
     """Refuse a run's full configuration if it would silently override what other weights or settings now call for."""
     if not is_complete(file):  # every value in it is meant
@@ -155,9 +84,10 @@ def _check_file(file: Path, model: ModelSpec, user: Layers, called_for: Settings
     stored = read_config_file(file)
     before = implied(model, {**stored, "weights": weights})
     lost = [
-        quoted(f"{key}={_yaml(value)}")
+        quoted(f"{key}={format_value(value)}")
         for key, value in called_for.items()
-        if user.origin(key) == str(file) and _yaml(value) not in (_yaml(stored[key]), _yaml(before.get(key)))
+        if user.origin(key) == str(file)
+        and format_value(value) not in (format_value(stored[key]), format_value(before.get(key)))
     ]
     if lost:
         raise ConfigError(

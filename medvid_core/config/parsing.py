@@ -5,7 +5,7 @@ from __future__ import annotations
 import codecs
 import os
 import re
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -13,34 +13,11 @@ import yaml
 
 from medvid_core import remedies
 from medvid_core.config.settings import CHOSEN, SECTIONS, TOP_LEVEL
-from medvid_core.config.values import BACKSLASHES, SMART_QUOTES, check_text, with_types
+from medvid_core.config.values import BACKSLASHES, SMART_QUOTES, check_text, flatten, with_texts, with_types
 from medvid_core.config.yaml_text import parse_yaml
 from medvid_core.errors import ConfigError
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import Settings
-
-MAPPINGS = ("optimizer.lr_scale",)
-"""Keys whose value is a mapping, set as a whole: its entries are not configuration keys."""
-
-
-def flatten(nested: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Return ``{"a": {"b": 1}}`` as ``{"a.b": 1}``; the values of `MAPPINGS` stay whole."""
-    flat: dict[str, Any] = {}
-    for key, value in nested.items():
-        if isinstance(value, Mapping) and f"{prefix}{key}" not in MAPPINGS:
-            flat.update(flatten(value, f"{prefix}{key}."))
-        else:
-            flat[f"{prefix}{key}"] = value
-    return flat
-
-
-def with_texts(value: Any, change: Callable[[str], str]) -> Any:
-    """Return a value with every text in it changed, and lists for tuples."""
-    if isinstance(value, Mapping):
-        return {key: with_texts(item, change) for key, item in value.items()}
-    if isinstance(value, list | tuple):
-        return [with_texts(item, change) for item in value]
-    return change(value) if isinstance(value, str) else value
 
 
 def _refuse_interpolation(settings: Settings, origin: str, marked: Collection[str] = ()) -> None:

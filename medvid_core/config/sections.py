@@ -13,9 +13,8 @@ from omegaconf import OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
 from medvid_core import plugins, remedies
-from medvid_core.config.parsing import flatten, with_texts
 from medvid_core.config.settings import CHOSEN, SECTIONS, TOP_LEVEL, with_lists
-from medvid_core.config.values import converted, why_not
+from medvid_core.config.values import converted, flatten, why_not, with_texts
 from medvid_core.errors import ConfigError, MedvidError, PluginError
 from medvid_core.specs import Settings, resolve
 

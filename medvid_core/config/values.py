@@ -8,13 +8,16 @@ import math
 import re
 import types
 import typing
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from medvid_core.errors import ConfigError
 
 SMART_QUOTES = "\u201c\u201d\u201e\u2018\u2019\u201a\u00ab\u00bb"
 """What word processors and web pages put in place of straight quotes."""
+
+MAPPINGS = ("optimizer.lr_scale",)
+"""Keys whose value is a mapping, set as a whole: its entries are not configuration keys."""
 
 BACKSLASHES = "in double quotes, a backslash starts an escape: write the path with / or in single quotes"
 
@@ -121,3 +124,23 @@ def check_text(key: str, value: Any, origin: str) -> None:
             raise ConfigError(f"Use straight quotes, or none: {key}={text} ({origin}) has typographic quotes.")
         if _MANGLED_PATH.match(text) or (_PATH_KEY.search(key) and re.search("[\x00-\x1f\x85\u2028\u2029]", text)):
             raise ConfigError(f"{key}={text!r} ({origin}) cannot be used: {BACKSLASHES}.")
+
+
+def flatten(nested: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+    """Return ``{"a": {"b": 1}}`` as ``{"a.b": 1}``; the values of `MAPPINGS` stay whole."""
+    flat: dict[str, Any] = {}
+    for key, value in nested.items():
+        if isinstance(value, Mapping) and f"{prefix}{key}" not in MAPPINGS:
+            flat.update(flatten(value, f"{prefix}{key}."))
+        else:
+            flat[f"{prefix}{key}"] = value
+    return flat
+
+
+def with_texts(value: Any, change: Callable[[str], str]) -> Any:
+    """Return a value with every text in it changed, and lists for tuples."""
+    if isinstance(value, Mapping):
+        return {key: with_texts(item, change) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [with_texts(item, change) for item in value]
+    return change(value) if isinstance(value, str) else value

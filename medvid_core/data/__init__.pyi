@@ -42,6 +42,7 @@ from .index import try_splitting as try_splitting
 from .loader import ClipPlan as ClipPlan
 from .loader import Decoded as Decoded
 from .loader import FrameCache as FrameCache
+from .loader import find_crop as find_crop
 from .loader import read_case_masks as read_case_masks
 from .memory import Memory as Memory
 from .notes import Remark as Remark

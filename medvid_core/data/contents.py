@@ -16,6 +16,7 @@ import numpy as np
 from medvid_core.data.cases import UNLABELLED, Case, Source
 from medvid_core.data.hashes import hash_of, reader_name
 from medvid_core.data.loader import read_case_masks
+from medvid_core.data.parts import all_classes
 from medvid_core.data.readers import frame_size
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
@@ -249,13 +250,6 @@ def empty_masks(cases: Sequence[Case], contents: Mapping[str, Content], settings
     return [said + remedy if hasattr(settings, "mask_empty") else said]
 
 
-def classes_of(case: Case, outputs: Sequence[OutputSpec]) -> frozenset[str]:
-    """Return the true classes of a case or of its frames, as ``output: class``; none for masks."""
-    return frozenset(
-        f"{output.name}: {name}" for output in outputs for name in task_of(output).classes_in(case, output)
-    )
-
-
 def _classes_of_each(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> Iterator[frozenset[str]]:
     """Yield `classes_of` each case; equal sets are the same object."""
     asked = [(output, task) for output in outputs if type(task := task_of(output)).classes_in is not Task.classes_in]
@@ -269,11 +263,6 @@ def _classes_of_each(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> It
         )
 
     return map(named, *(map(tuple, map(task.classes_in, cases, itertools.repeat(output))) for output, task in asked))
-
-
-def all_classes(outputs: Sequence[OutputSpec]) -> list[str]:
-    """Return every class that a case could hold, as ``output: class``; numbers have none."""
-    return [f"{output.name}: {name}" for output in outputs for name in task_of(output).classes(output)]
 
 
 def need_not_be_learnt(outputs: Sequence[OutputSpec]) -> frozenset[str]:

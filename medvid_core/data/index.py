@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -12,8 +12,8 @@ import numpy as np
 from accelerate import Accelerator
 from torch import distributed
 
-from medvid_core.config.composition import Composed
 from medvid_core.config.datasets import located
+from medvid_core.config.resolved import Composed
 from medvid_core.config.settings import SplitConfig
 from medvid_core.contract import call, require
 from medvid_core.data.cases import Case, Index, without_mask
@@ -22,40 +22,18 @@ from medvid_core.data.drawn import SCORE_THEM, mask_notes, scores_drawn_only
 from medvid_core.data.hashes import hash_of_texts
 from medvid_core.data.identity import identify, is_keyed
 from medvid_core.data.notes import case_notes
+from medvid_core.data.parts import Data, Splits
 from medvid_core.data.pseudonyms import KEY_FILE, key_fingerprint
 from medvid_core.data.reuse import reused
 from medvid_core.data.sharing import collector_paused
-from medvid_core.data.splits import Splits, divide, few_reasons, fixes_parts, remarks, split_cases
+from medvid_core.data.splits import divide, few_reasons, fixes_parts, remarks, split_cases
 from medvid_core.errors import ConfigError, DataError, counted, few, together
 from medvid_core.packages import install_command
 from medvid_core.plugins import registry
-from medvid_core.runtime.devices import gathered, waiting_group
+from medvid_core.runtime.processes import gathered, waiting_group
 from medvid_core.runtime.progress import Progress
 from medvid_core.specs import DatasetSpec, OutputSpec, resolve
 from medvid_core.tasks import masks_of, task_of
-
-
-@dataclass(frozen=True)
-class Data:
-    """The indexed data set of a run.
-
-    Attributes:
-        index: all cases as the data set has them.
-        splits: the cases of each part, prepared where they have been.
-        fallen: ids of cases that cannot be used but belong to a part of the resumed run or of the file of folds.
-        notes: what the parts lack, see `medvid_core.data.splits.remarks`.
-        absent: id of each training case of a resumed run that is missing now → its number of clips per epoch.
-        fingerprint: of the index, if it has been computed already.
-        drawn_only: whether scores leave model-labelled masks out; validation and test cases are then without them.
-    """
-
-    index: Index
-    splits: Splits
-    fallen: tuple[str, ...] = ()
-    notes: tuple[str, ...] = ()
-    absent: Mapping[str, int] = field(default_factory=dict)
-    fingerprint: str = ""
-    drawn_only: bool = False
 
 
 def index_data(composed: Composed) -> Index:

@@ -16,11 +16,11 @@ from medvid_core.config.settings import AugmentConfig, ClipConfig
 from medvid_core.data import geometry
 from medvid_core.data.box import Box
 from medvid_core.data.cases import LATEST, UNLABELLED, Array, Case, Sample
-from medvid_core.data.fan import fan_box
 from medvid_core.data.readers import each_image, image_size, portions, read_masks, read_numbers, read_stream
 from medvid_core.data.sampling import window
 from medvid_core.data.streams import Step
-from medvid_core.errors import DataError
+from medvid_core.errors import DataError, PluginError
+from medvid_core.plugins import registry
 from medvid_core.specs import ClipSpec
 
 if TYPE_CHECKING:
@@ -59,6 +59,20 @@ def read_case_masks(case: Case, indices: Sequence[int], size: tuple[int, int]) -
         frames = [frame for frame, known in zip(indices, labelled, strict=True) if known]
         masks[labelled] = read_masks(case.streams["mask"], frames, size)
     return masks, labelled
+
+
+def find_crop(case: Case, clip: ClipConfig) -> Box | None:
+    """Return the rectangle to which the frames of a video are cropped, or None if ``clip.fan_crop`` is ``none``.
+
+    Raises:
+        DataError: the video or its fan mask cannot be used. PluginError: no plugin answers the hook ``medvid_crop``.
+    """
+    if clip.fan_crop == "none":
+        return None
+    box: Box | None = registry().manager.hook.medvid_crop(case=case, clip=clip)
+    if box is None:
+        raise PluginError(f"No plugin can crop videos, as clip.fan_crop={clip.fan_crop} asks. See: medvid-run plugins")
+    return box
 
 
 class Framing(Protocol):
@@ -151,7 +165,7 @@ class ClipPlan:
         videos, masks = [], []
         for numbers in portions(source, indices.tolist()) if self.framing is None else [indices.tolist()]:
             if self.framing is None:
-                fan = fan_box(case, clip.fan_crop)
+                fan = find_crop(case, clip)
                 video, source_size = transforms.resize_each(each_image(source, numbers), len(numbers), fan, clip.size)
                 box = fan or Box(0, 0, *source_size)
             else:

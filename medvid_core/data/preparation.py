@@ -8,7 +8,7 @@ from typing import Any, Protocol, cast
 
 from accelerate import Accelerator
 
-from medvid_core.config.composition import Composed
+from medvid_core.config.resolved import Composed
 from medvid_core.config.settings import NO_PREPROCESSOR, Chosen
 from medvid_core.data.cases import Case, Index
 from medvid_core.data.splits import check_classes_left

@@ -9,20 +9,19 @@ from pathlib import Path
 
 import numpy as np
 
-from medvid_core.config.composition import Composed
+from medvid_core.config.resolved import Composed
 from medvid_core.config.settings import NO_PREPROCESSOR, SplitConfig
 from medvid_core.data.cases import Case, Index
-from medvid_core.data.contents import MOST_MASKS, Content, all_classes, classes_of, need_not_be_learnt
+from medvid_core.data.contents import MOST_MASKS, Content, need_not_be_learnt
 from medvid_core.data.drawn import scores_drawn_only
 from medvid_core.data.folds import Folds, split_by_file
+from medvid_core.data.parts import Splits, all_classes, classes_of
 from medvid_core.data.strata import Cohort, groups_of, kinship
 from medvid_core.errors import DataError, few
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
 PARTS = ("train", "val", "test")
-
-Splits = dict[str, list[Case]]
 
 
 def split_cases(

@@ -11,7 +11,7 @@ from typing import Any
 
 from accelerate import Accelerator
 
-from medvid_core.config.composition import Composed
+from medvid_core.config.resolved import Composed
 from medvid_core.data.cases import Case
 from medvid_core.data.fingerprints import fingerprint
 from medvid_core.data.index import require_same_data
@@ -46,9 +46,9 @@ from medvid_core.plugins import Observers, registry
 from medvid_core.runs.folder import LOCK, from_main, reserved
 from medvid_core.runs.header import prepare_lines, scan_lines, weights_lines
 from medvid_core.runs.stored import StoredRun
-from medvid_core.runtime.devices import gathered, waiting_group
 from medvid_core.runtime.environment import environment, now
 from medvid_core.runtime.nvidia import card_lines
+from medvid_core.runtime.processes import gathered, waiting_group
 from medvid_core.runtime.progress import Progress
 from medvid_core.specs import MetricSpec, OutputSpec
 

@@ -6,8 +6,8 @@ import dataclasses
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from medvid_core.config.composition import Composed
 from medvid_core.config.parsing import parse_overrides
+from medvid_core.config.resolved import Composed
 from medvid_core.data.cases import Case, Index
 from medvid_core.data.index import index_data
 from medvid_core.data.readers.formats import format_notes
@@ -18,7 +18,8 @@ from medvid_core.evaluation.selection import select_cases, values_by
 from medvid_core.inference.calibration import calibration_notes
 from medvid_core.inference.cautions import on_rates, on_weights
 from medvid_core.inference.loading import Loaded
-from medvid_core.inference.pooling import as_studies, other_views, study_notes, use_pooling
+from medvid_core.inference.pooling import as_studies
+from medvid_core.inference.studies import other_views, study_notes, use_pooling
 from medvid_core.inference.videos import compose_for
 from medvid_core.models.build import describe
 from medvid_core.models.info import SYNTHETIC, ModelInfo

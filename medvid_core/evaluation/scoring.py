@@ -16,8 +16,8 @@ from torch import Tensor, nn
 from medvid_core.config.settings import EvaluateConfig
 from medvid_core.contract import mapping_of
 from medvid_core.data.cases import Case
-from medvid_core.data.contents import all_classes, classes_of
 from medvid_core.data.loader import ClipPlan
+from medvid_core.data.parts import all_classes, classes_of
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.evaluation.masks import FrameScorer
 from medvid_core.evaluation.masks import block_masks as block_masks
@@ -38,7 +38,7 @@ from medvid_core.metrics.base import (
     mean,
 )
 from medvid_core.plugins import Registry
-from medvid_core.runtime.devices import gathered, waiting_group
+from medvid_core.runtime.processes import gathered, waiting_group
 from medvid_core.specs import MetricSpec, ModelSpec, OutputSpec, check_tasks, load_module
 from medvid_core.tasks import masks_of, task_of, without_masks
 

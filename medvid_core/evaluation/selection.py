@@ -8,8 +8,8 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from medvid_core.config.composition import Composed
 from medvid_core.config.parsing import parse_overrides, read_config_file
+from medvid_core.config.resolved import Composed
 from medvid_core.data.cases import Case, Index
 from medvid_core.data.drawn import SCORE_THEM, mask_notes, scores_drawn_only
 from medvid_core.data.index import look_at

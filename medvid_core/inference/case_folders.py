@@ -25,7 +25,7 @@ from medvid_core.io.tables import write_paths
 from medvid_core.models.build import describe, weights_hash
 from medvid_core.plugins import registry
 from medvid_core.runs.folder import alone, from_main, make_folder
-from medvid_core.runtime.devices import gathered, waiting_group
+from medvid_core.runtime.processes import gathered, waiting_group
 from medvid_core.runtime.progress import Progress
 
 MADE = "made.json"

@@ -16,7 +16,7 @@ from PIL import Image, PngImagePlugin
 
 from medvid_core.config.datasets import check_words
 from medvid_core.data.cases import Case
-from medvid_core.data.fan import fan_box
+from medvid_core.data.loader import find_crop
 from medvid_core.data.notes import case_notes
 from medvid_core.data.readers import image_size
 from medvid_core.errors import ReportError, counted, report_failed, trouble
@@ -40,8 +40,8 @@ from medvid_core.models.info import answers_for
 from medvid_core.plugins import Observers, registry
 from medvid_core.runs.header import scan_lines
 from medvid_core.runs.stored import StoredRun
-from medvid_core.runtime.devices import gathered, waiting_group
 from medvid_core.runtime.nvidia import card_lines
+from medvid_core.runtime.processes import gathered, waiting_group
 from medvid_core.runtime.progress import Progress
 from medvid_core.specs import WriterSpec, resolve
 from medvid_core.tasks import masks_of
@@ -157,7 +157,7 @@ class _Job:
 
     def _write_files(self, case: Case, folder: Path) -> Predicted:
         info = self.predictor.info
-        if (crop := fan_box(case, info.fan_crop)) is not None:
+        if (crop := find_crop(case, info.clip_config())) is not None:
             height, width = image_size(case.streams["video"])
             told = {"fan_crop": info.fan_crop, **crop._asdict(), "source_height": height, "source_width": width}
             write_json(folder / "crop.json", told)

@@ -27,8 +27,9 @@ from medvid_core.inference.cautions import on_rates, unlike_training
 from medvid_core.inference.ensemble import Ensemble
 from medvid_core.inference.loading import Loaded, load, unused_calibrations
 from medvid_core.inference.outcome import Prediction, draw_stills, gather_masks
-from medvid_core.inference.pooling import as_studies, other_views, study_notes, use_pooling
+from medvid_core.inference.pooling import as_studies
 from medvid_core.inference.prompted import Pointing, Prompts
+from medvid_core.inference.studies import other_views, study_notes, use_pooling
 from medvid_core.inference.videos import Opened, open_videos, prepared
 from medvid_core.inference.windows import FrameBlock, Windows, predict_case, segment_case, stream_step
 from medvid_core.io.files import safe_names, scratch

@@ -12,8 +12,9 @@ from typing import cast
 import torch
 from accelerate import Accelerator
 
-from medvid_core.config.composition import Composed, compose
+from medvid_core.config.composition import compose
 from medvid_core.config.datasets import datasets_for, located
+from medvid_core.config.resolved import Composed
 from medvid_core.data.cases import Case, Index
 from medvid_core.data.index import index_data, loose_videos
 from medvid_core.data.notes import case_notes

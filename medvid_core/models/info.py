@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from medvid_core import plugins
-from medvid_core.config.composition import Composed, implied
 from medvid_core.config.outputs import usable_outputs
+from medvid_core.config.resolved import Composed, implied
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case
 from medvid_core.errors import CheckpointError, ConfigError, DataError

@@ -4,20 +4,17 @@ from __future__ import annotations
 
 import atexit
 import os
-from collections.abc import Mapping
 from types import SimpleNamespace
-from typing import Any, Protocol, TypeVar, cast
+from typing import Protocol, cast
 
 import torch
 from accelerate.state import AcceleratorState, PartialState
-from torch import distributed, nn
+from torch import nn
 
 from medvid_core.errors import ConfigError, counted
 from medvid_core.runtime.device_choice import wanted_device
 from medvid_core.runtime.nvidia import cuda_works, need_no_compiler, unusable_card
-from medvid_core.runtime.processes import PATIENCE, Accelerator, host_group, leave_groups
-
-T = TypeVar("T")
+from medvid_core.runtime.processes import Accelerator, leave_groups
 
 
 def accelerator(precision: str = "no") -> Accelerator:
@@ -83,24 +80,6 @@ def require_device(name: str) -> None:
         raise ConfigError(f"Use --device {known}: PyTorch finds {counted(count, 'GPU')}, so there is no {name}.")
     if kind == "cuda" and not cuda_works(int(number or 0)):
         raise ConfigError(f"Use another --device: this PyTorch has no kernels for {name}. {unusable_card()}".strip())
-
-
-def waiting_group(processes: int) -> Any:
-    """Return a group of all processes in which one may wait very long for another; None for a single one."""
-    if processes == 1:
-        return None
-    distributed.all_reduce(torch.zeros(1, device="cpu"), group=host_group())  # making a group has a time limit too
-    return distributed.new_group(backend="gloo", timeout=PATIENCE)
-
-
-def gathered(own: Mapping[str, T], processes: int, group: Any) -> dict[str, T]:
-    """Return the results of all processes on each of them, and close their `waiting_group`."""
-    if processes == 1:
-        return dict(own)
-    shares: list[Any] = [None] * processes
-    distributed.all_gather_object(shares, dict(own), group=group)
-    distributed.destroy_process_group(group)
-    return {name: found for share in shares for name, found in share.items()}
 
 
 class Placeable(Protocol):

@@ -8,11 +8,9 @@ import os
 import platform
 import re
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -118,14 +116,3 @@ def linux_kib(path: str, field: str) -> float:
     except OSError:
         return 0.0
     return float(found[1]) if found else 0.0
-
-
-@dataclass
-class Clock:
-    """Measures the seconds since it was made."""
-
-    started: float = field(default_factory=time.perf_counter)
-
-    def seconds(self) -> float:
-        """Return the seconds since the clock was made."""
-        return time.perf_counter() - self.started

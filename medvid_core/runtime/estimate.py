@@ -7,10 +7,22 @@ import time
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass, field
 from itertools import pairwise
 
 FEWEST_STEPS = 6
 """Steps before the first estimate. The earlier half is left out: there, kernels are compiled and workers start."""
+
+
+@dataclass
+class Clock:
+    """Measures the seconds since it was made."""
+
+    started: float = field(default_factory=time.perf_counter)
+
+    def seconds(self) -> float:
+        """Return the seconds since the clock was made."""
+        return time.perf_counter() - self.started
 
 
 class _Filling(threading.local):

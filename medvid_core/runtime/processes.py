@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import datetime
 import weakref
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, TypeVar
 
 import accelerate
@@ -71,3 +71,21 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         if self.num_processes > 1:
             distributed.all_gather_object(shares, own, group=host_group())
         return shares
+
+
+def waiting_group(processes: int) -> Any:
+    """Return a group of all processes in which one may wait very long for another; None for a single one."""
+    if processes == 1:
+        return None
+    distributed.all_reduce(torch.zeros(1, device="cpu"), group=host_group())  # making a group has a time limit too
+    return distributed.new_group(backend="gloo", timeout=PATIENCE)
+
+
+def gathered(own: Mapping[str, T], processes: int, group: Any) -> dict[str, T]:
+    """Return the results of all processes on each of them, and close their `waiting_group`."""
+    if processes == 1:
+        return dict(own)
+    shares: list[Any] = [None] * processes
+    distributed.all_gather_object(shares, dict(own), group=group)
+    distributed.destroy_process_group(group)
+    return {name: found for share in shares for name, found in share.items()}

@@ -15,8 +15,9 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from medvid_core.config.composition import Composed, compose
+from medvid_core.config.composition import compose
 from medvid_core.config.outputs import input_of
+from medvid_core.config.resolved import Composed
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.batches import collate
 from medvid_core.data.cases import UNLABELLED, Array, Batch, Case, Point, Sample, Source, Target

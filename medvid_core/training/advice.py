@@ -17,10 +17,11 @@ from medvid_core.data.sampling import RankBatches, steps_per_epoch
 from medvid_core.data.splits import straddles
 from medvid_core.errors import few
 from medvid_core.inference.cautions import on_weights
-from medvid_core.inference.pooling import choice_notes
+from medvid_core.inference.studies import choice_notes
 from medvid_core.losses.base import ChecksTraining
 from medvid_core.runs.stored import StoredRun
-from medvid_core.training.session import Session, Start
+from medvid_core.training.session import Session
+from medvid_core.training.start import Start
 
 
 def on_training(session: Session, start: Start) -> list[str]:

@@ -14,8 +14,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from medvid_core.errors import CheckpointError
+from medvid_core.errors import CheckpointError, quoted
 from medvid_core.io.checkpoint import read, write
+from medvid_core.runs.stored import StoredRun
 
 
 def _prefixed(prefix: str, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -83,3 +84,9 @@ def load_training(
     if not isinstance(state, dict):
         raise CheckpointError(f"{path} is damaged: its header holds no state.")
     return state
+
+
+def begin_with(directory: Path) -> str:
+    """Return the words that let a new run begin with the best weights of another; empty if it has none yet."""
+    best = directory / StoredRun.BEST
+    return f"--weights {quoted(best)}" if best.is_file() else ""

@@ -19,7 +19,8 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset
 
 from medvid_core import plugins
-from medvid_core.config.composition import Composed, compose
+from medvid_core.config.composition import compose
+from medvid_core.config.resolved import Composed
 from medvid_core.config.settings import NO_PREPROCESSOR, AugmentConfig, RunConfig
 from medvid_core.config.yaml_text import as_word
 from medvid_core.data.cases import LATEST, Case, Index, Sample

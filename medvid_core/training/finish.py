@@ -16,7 +16,8 @@ from medvid_core.evaluation.alarms import alarms_of, need_alarms, own_alarms
 from medvid_core.evaluation.scored import Scored
 from medvid_core.evaluation.scoring import CaseRow
 from medvid_core.evaluation.tables import write_tables
-from medvid_core.inference.pooling import Pooling, choose_pooling, count_studies, pooling_spec, set_pooling, study_notes
+from medvid_core.inference.pooling import Pooling, count_studies, pooling_spec
+from medvid_core.inference.studies import choose_pooling, set_pooling, study_notes
 from medvid_core.io import checkpoint
 from medvid_core.models.build import build_model, describe, save_model
 from medvid_core.runs.stored import StoredRun

@@ -5,16 +5,17 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping, Sequence
 
-from medvid_core.config.composition import Composed
+from medvid_core.config.resolved import Composed
 from medvid_core.data.cases import Case
 from medvid_core.data.fan import check_fans
-from medvid_core.data.index import Data
 from medvid_core.data.loader import ClipPlan
+from medvid_core.data.parts import Data
 from medvid_core.data.preparation import Preparation
 from medvid_core.data.sampling import ClipItem, training_items
 from medvid_core.data.sharing import collector_paused
 from medvid_core.errors import ConfigError
-from medvid_core.inference.pooling import USUAL, as_studies, choose_pooling, pooling_spec
+from medvid_core.inference.pooling import as_studies, pooling_spec
+from medvid_core.inference.studies import USUAL, choose_pooling
 from medvid_core.models.clips import plan_clips
 from medvid_core.models.info import ModelInfo, model_info
 from medvid_core.plugins import Registry

@@ -19,8 +19,7 @@ from medvid_core.data.cases import Batch, Sample
 from medvid_core.data.sampling import steps_per_epoch
 from medvid_core.data.training_clips import default_workers, started, training_loader
 from medvid_core.errors import MedvidError
-from medvid_core.runtime.environment import Clock
-from medvid_core.runtime.estimate import TimeLeft
+from medvid_core.runtime.estimate import Clock, TimeLeft
 from medvid_core.training.optim import learning_rate
 from medvid_core.training.session import Session
 from medvid_core.training.step import train_step

@@ -26,7 +26,7 @@ from medvid_core.models.build import (
 from medvid_core.models.info import ModelInfo
 from medvid_core.runs.stored import StoredRun, weights_named
 from medvid_core.specs import RANDOM
-from medvid_core.training.session import Start
+from medvid_core.training.start import Start
 from medvid_core.weights import EXAMPLES, ImportReport, compare, normalised_as, read_state
 
 

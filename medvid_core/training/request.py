@@ -11,9 +11,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from medvid_core import plugins
-from medvid_core.config.composition import Composed, chosen_model, compose, typed_for
+from medvid_core.config.composition import chosen_model, compose
 from medvid_core.config.layers import user_layers
 from medvid_core.config.parsing import is_complete
+from medvid_core.config.resolved import Composed, typed_for
 from medvid_core.config.settings import AUTO_PRESET
 from medvid_core.config.yaml_text import as_word
 from medvid_core.data.reuse import indexed_once
@@ -67,8 +68,8 @@ class Outset:
 
     def dry_session(self, composed: Composed, registry: plugins.Registry) -> Session:
         """Return the data and the network that a training would start with, for work outside any run."""
-        from medvid_core.training.session import Start
         from medvid_core.training.setup import build_session
+        from medvid_core.training.start import Start
 
         return build_session(
             Start(composed=composed, registry=registry, directory=Path(), weights=self.weights, source=self.source)

@@ -10,15 +10,16 @@ from pathlib import Path
 
 from medvid_core.data.cases import Array, Case, Index, Source
 from medvid_core.data.fingerprints import fingerprint
-from medvid_core.data.index import Data
 from medvid_core.data.memory import SYNTHETIC, Memory
+from medvid_core.data.parts import Data
 from medvid_core.data.pseudonyms import key_fingerprint
 from medvid_core.data.sampling import ClipItem
 from medvid_core.data.sharing import collector_paused
-from medvid_core.errors import DataError, few, quoted
+from medvid_core.errors import DataError, few
 from medvid_core.models.info import ModelInfo, outputs_from
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import RANDOM
+from medvid_core.training.checkpoint import begin_with
 
 _READ_ANEW = "If the files are unchanged, medvid now reads them differently: medvid-run data check says how."
 
@@ -184,12 +185,6 @@ def anew(directory: Path) -> str:
     """Return what to do with a run that cannot be resumed."""
     learnt = begin_with(directory)
     return f"Restore the data, or start a new run{f' ({learnt} takes over what was learnt)' if learnt else ''}."
-
-
-def begin_with(directory: Path) -> str:
-    """Return the words that let a new run begin with the best weights of another; empty if it has none yet."""
-    best = directory / StoredRun.BEST
-    return f"--weights {quoted(best)}" if best.is_file() else ""
 
 
 def _absent(name: str, group: str) -> Case:

@@ -14,10 +14,10 @@ import torch
 from accelerate.utils import DistributedDataParallelKwargs
 from torch import Tensor, distributed, nn
 
-from medvid_core.config.composition import Composed
+from medvid_core.config.resolved import Composed
 from medvid_core.data.cases import Case
-from medvid_core.data.index import Data
 from medvid_core.data.loader import Augmentation, ClipPlan
+from medvid_core.data.parts import Data
 from medvid_core.data.sampling import ClipItem, RankBatches, limited, steps_per_epoch
 from medvid_core.data.training_clips import TrainingClips
 from medvid_core.evaluation.scoring import Scorer, metric_names
@@ -33,7 +33,6 @@ from medvid_core.runtime.progress import Progress
 from medvid_core.runtime.stopping import StopRequest
 from medvid_core.specs import MetricSpec
 from medvid_core.training import checkpoint
-from medvid_core.training.resume import ResumeState
 from medvid_core.weights import ImportReport
 
 
@@ -149,27 +148,6 @@ class Session:
         built = [built.name for built in self.scorer.metrics]
         names = metric_names(self.composed.config.metrics, self.scorer.outputs)
         return self.registry.get(MetricSpec, dict(zip(built, names, strict=False)).get(metric, metric)).higher_is_better
-
-
-@dataclass(frozen=True, kw_only=True)
-class Start:
-    """What a run starts from.
-
-    Attributes:
-        composed: the configuration.
-        registry: the installed plugins.
-        directory: of the run.
-        past: what the resumed run remembers; None for a new run.
-        weights: a model file whose weights training starts from.
-        source: the kind of that file if it was published elsewhere.
-    """
-
-    composed: Composed
-    registry: Registry
-    directory: Path
-    past: ResumeState | None = None
-    weights: Path | None = None
-    source: str | None = None
 
 
 class Strategy:

@@ -12,15 +12,16 @@ from typing import Any
 import torch
 from torch import nn
 
-from medvid_core.config.composition import Composed
+from medvid_core.config.resolved import Composed
 from medvid_core.config.settings import RunConfig
 from medvid_core.data.cases import Case
 from medvid_core.data.drawn import count_masks
 from medvid_core.data.fan import check_fans
 from medvid_core.data.fingerprints import fingerprint, recordings
-from medvid_core.data.index import Data, index_data, open_data, require_same_data
+from medvid_core.data.index import index_data, open_data, require_same_data
 from medvid_core.data.loader import ClipPlan
 from medvid_core.data.memory import Memory
+from medvid_core.data.parts import Data
 from medvid_core.data.preparation import prepare_index
 from medvid_core.data.pseudonyms import key_fingerprint
 from medvid_core.data.sampling import ClipItem
@@ -46,7 +47,8 @@ from medvid_core.training.header import header_lines
 from medvid_core.training.inputs import epoch_items, plan_model, plan_reading
 from medvid_core.training.optim import build_optimizer, freeze
 from medvid_core.training.pretrained import base_of, initial_network
-from medvid_core.training.session import Session, Start, State, Strategy
+from medvid_core.training.session import Session, State, Strategy
+from medvid_core.training.start import Start
 from medvid_core.weights import ImportReport
 
 

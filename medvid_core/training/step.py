@@ -19,8 +19,8 @@ from medvid_core.data.cases import Batch
 from medvid_core.errors import DataError, MedvidError, PluginError
 from medvid_core.runtime.kernels import cuda_kernels
 from medvid_core.runtime.transfers import send
+from medvid_core.training.checkpoint import begin_with
 from medvid_core.training.optim import average_decay, update_average
-from medvid_core.training.resume import begin_with
 from medvid_core.training.session import Session
 
 

@@ -7,7 +7,7 @@ import functools
 from collections.abc import Iterator
 from pathlib import Path
 
-from medvid_core.config.composition import Composed
+from medvid_core.config.resolved import Composed
 from medvid_core.data.sharing import collector_restored
 from medvid_core.errors import CheckpointError, MedvidError, ReportError, StoppedError, quoted, trouble
 from medvid_core.plugins import Registry
@@ -20,8 +20,9 @@ from medvid_core.training.finish import finish
 from medvid_core.training.loop import train_loop
 from medvid_core.training.pretrained import start_of
 from medvid_core.training.resume import ResumeState
-from medvid_core.training.session import Session, Start
+from medvid_core.training.session import Session
 from medvid_core.training.setup import open_session
+from medvid_core.training.start import Start
 
 
 @collector_restored()

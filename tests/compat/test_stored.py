@@ -12,7 +12,7 @@ from safetensors.numpy import load_file
 
 from medvid_core import plugins
 from medvid_core.config.composition import compose
-from medvid_core.config.parsing import flatten
+from medvid_core.config.values import flatten
 from medvid_core.inference.loading import load
 from medvid_standard.analysis.finished import read_settings
 

@@ -11,8 +11,9 @@ from hypothesis import strategies as st
 from omegaconf import OmegaConf
 
 from medvid_core.config.composition import compose
-from medvid_core.config.parsing import flatten, parse_overrides, read_config_file
+from medvid_core.config.parsing import parse_overrides, read_config_file
 from medvid_core.config.settings import AugmentConfig
+from medvid_core.config.values import flatten
 from medvid_core.errors import ConfigError, PluginError
 from medvid_core.plugins import Provided, Registry, load_registry, registry
 from medvid_core.specs import DatasetSpec, LossSpec, MetricSpec, ModelSpec

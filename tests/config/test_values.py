@@ -4,8 +4,8 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
-from medvid_core.config.composition import implied
 from medvid_core.config.parsing import parse_overrides, read_config_file
+from medvid_core.config.resolved import implied
 from medvid_core.config.sections import build_section
 from medvid_core.errors import ConfigError
 from medvid_core.plugins import registry

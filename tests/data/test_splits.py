@@ -8,7 +8,8 @@ from hypothesis import strategies as st
 
 from medvid_core.config.settings import SplitConfig
 from medvid_core.data.cases import Case
-from medvid_core.data.contents import Content, classes_of
+from medvid_core.data.contents import Content
+from medvid_core.data.parts import classes_of
 from medvid_core.data.splits import recorded_splits, remarks, split_cases, straddles
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec

@@ -4,15 +4,16 @@ A `Source` names its reader: ``frames`` (one file per frame), a format whose fil
 or ``dicom``, or ``"module:attribute"`` of a function ``(source, frame_indices) -> uint8 [T,H,W] or [T,H,W,3]``. Masks
 are mapped from raw values to class indices. Streams of other kinds (`Source.kind`) come through `read_stream`.
 
-Formats come from plugins, through the hook ``medvid_readers``; the core itself brings ``video``, in
-`medvid_core.builtin`.
+Formats come from plugins, through the hook ``medvid_readers``. The built-in plugin, `medvid_core.builtin`, offers
+``video``.
 """
 
 from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, cast
 
 import numpy as np
 
@@ -59,7 +60,8 @@ def read_images(source: Source, frames: Sequence[int]) -> Array:
 def each_image(source: Source, frames: Sequence[int]) -> Iterator[tuple[list[int], Array]]:
     """Yield the frames of `read_images` one by one in any order: their places among ``frames``, and uint8 [H,W,3].
 
-    Videos and folders are decoded as they are consumed, so that only one frame of the source's size is in memory.
+    Folders, and formats with ``read_each``, are decoded as they are consumed, so that only one frame of the source's
+    size is in memory.
 
     Raises:
         DataError: see `read_images`.
@@ -67,11 +69,22 @@ def each_image(source: Source, frames: Sequence[int]) -> Iterator[tuple[list[int
     if source.reader == "frames":
         _check_range(source, frames)
         return frame_files.read_each(source.paths, frames)
-    if source.reader == "video":
-        from medvid_core.data.readers import video  # loads FFmpeg
-
-        return video.read_each(_only_path(source), frames)
+    read_each = _optional_function(source, "read_each")
+    if read_each and not (source.as_recorded and hasattr(format_named(source.reader), "read_as_recorded")):
+        return cast(Iterator[tuple[list[int], Array]], read_each(_only_path(source), frames))
     return (([place], image) for place, image in enumerate(read_images(source, frames)))
+
+
+def _optional_function(source: Source, name: str) -> Callable[..., Any] | None:
+    """Return an optional function of the source's `Format`, or None if there is none.
+
+    A function of that name that the format's module has imported from another package does not count.
+    """
+    if not _is_file(source):
+        return None
+    function = getattr(format_named(source.reader), name, None)
+    package = format_spec(source.reader).module.partition(".")[0]
+    return function if getattr(function, "__module__", "").partition(".")[0] == package else None
 
 
 def _at_once(source: Source) -> int:
@@ -80,10 +93,8 @@ def _at_once(source: Source) -> int:
     This matters for videos and images, of which a tiny file may hold huge frames.
     """
     pixels = 1
-    if source.reader == "video":
-        from medvid_core.data.readers import video  # loads FFmpeg
-
-        pixels = video.frame_pixels(_only_path(source))
+    if frame_pixels := _optional_function(source, "frame_pixels"):
+        pixels = frame_pixels(_only_path(source))
     elif source.reader == "frames":
         with contextlib.suppress(DataError):  # a damaged first frame need not be among those wanted
             pixels = math.prod(image_size(source))

@@ -29,6 +29,10 @@ class Format(Protocol):
     If ``read`` blacks out burned-in text, ``read_as_recorded`` takes the same arguments and does not.
     If it keeps files open or pixels in memory, ``release()`` lets go of them.
     If a frame is the same whichever others are read with it, ``by_frame = True`` lets training keep single frames.
+
+    Two more optional functions save memory. ``read_each(path, frames)`` yields each wanted frame once, in any order, as
+    a pair: the list of its positions in ``frames``, and its pixels as uint8 [H,W,3]. ``frame_pixels(path)`` returns
+    height times width without decoding, so that huge frames can be read a few at a time.
     """
 
     def probe(self, path: str) -> CineInfo:

@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from medvid_core.config.composition import preset_settings
+from medvid_core.config.resolved import preset_settings
 from medvid_core.contract import check_logits
 from medvid_core.data.cases import Batch
 from medvid_core.models.build import build_model, describe, load_model, save_model

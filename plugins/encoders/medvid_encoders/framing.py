@@ -11,8 +11,7 @@ import numpy as np
 
 from medvid_core.arrays import Array
 from medvid_core.config import ClipConfig
-from medvid_core.data import Box, Case, Source, portions, read_images, resize_frames
-from medvid_core.data.fan import fan_box
+from medvid_core.data import Box, Case, Source, find_crop, portions, read_images, resize_frames
 from medvid_core.errors import ConfigError, DataError
 from medvid_encoders.catalogue import Design
 from medvid_encoders.config import ProbeConfig
@@ -37,7 +36,7 @@ class Framing:
             images = read_images(source, numbers)
             if self.design.sector and is_dicom(source):
                 images = images * _sector_of(source, case.frames)[..., None]
-            fan = fan_box(case, clip.fan_crop) or Box(0, 0, *images.shape[1:3])
+            fan = find_crop(case, clip) or Box(0, 0, *images.shape[1:3])
             images, box = fit(_cut(images, fan), clip.size, self.design)
             parts.append(images)
         images = np.concatenate(parts)

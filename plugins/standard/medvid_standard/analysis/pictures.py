@@ -20,8 +20,8 @@ from PIL import Image
 from scipy import special
 
 from medvid_core.arrays import Array, Floats
-from medvid_core.data import Case, portions, read_images
-from medvid_core.data.fan import fan_box
+from medvid_core.config import ClipConfig
+from medvid_core.data import Case, find_crop, portions, read_images
 from medvid_core.errors import CheckpointError, DataError
 from medvid_core.models import ModelInfo
 from medvid_core.tasks import task_of
@@ -77,7 +77,7 @@ def statistics_of(video: Case, fan_crop: str = "none", black_out: bool = True) -
     source = video.streams["video"] if black_out else replace(video.streams["video"], as_recorded=True)
     parts = portions(source, sorted({video.frames * sixths // 6 for sixths in (1, 3, 5)}))
     frames = (frame for numbers in parts for frame in read_images(source, numbers))
-    if box := fan_box(video, fan_crop):
+    if box := find_crop(video, ClipConfig(fan_crop=fan_crop)):
         frames = (frame[box.top : box.top + box.height, box.left : box.left + box.width] for frame in frames)
     return statistics(frames)
 

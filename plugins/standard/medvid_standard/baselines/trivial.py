@@ -13,8 +13,7 @@ from torch import Tensor, nn
 
 from medvid_core.arrays import Floats
 from medvid_core.config import ClipConfig
-from medvid_core.data import Box, Case, fractions, frame_size, image_size, positions, read_case_masks
-from medvid_core.data.fan import fan_box
+from medvid_core.data import Box, Case, find_crop, fractions, frame_size, image_size, positions, read_case_masks
 from medvid_core.errors import DataError
 from medvid_core.inference import Answers
 from medvid_core.specs import OutputSpec
@@ -89,7 +88,7 @@ def known_points(cases: Sequence[Case], output: OutputSpec, clip: ClipConfig) ->
 
 def seen_box(case: Case, clip: ClipConfig, size: tuple[int, int]) -> Box:
     """Return the region that clips show of a recording with a given height and width."""
-    return fan_box(case, clip.fan_crop) or Box(0, 0, *size)
+    return find_crop(case, clip) or Box(0, 0, *size)
 
 
 def best_threshold(frequency: Tensor) -> float:

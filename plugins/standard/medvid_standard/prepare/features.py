@@ -13,8 +13,7 @@ from safetensors.torch import load, save
 from torch import Tensor, nn
 
 from medvid_core.arrays import Array
-from medvid_core.data import Case, ClipPlan, Sample, hash_of, spread_starts
-from medvid_core.data.fan import fan_box
+from medvid_core.data import Case, ClipPlan, Sample, find_crop, hash_of, spread_starts
 from medvid_core.errors import ConfigError
 from medvid_core.models import weights_hash
 from medvid_core.runtime import filling_a_cache
@@ -99,7 +98,7 @@ class CachedFeatures:
         source = case.streams["video"]
         by_frame = source.reader == "frames"  # maybe thousands of files: only those of an entry count
         files = [] if by_frame else files_key(self.cache, source.paths)
-        video = hash_of([self.settings, source, files, fan_box(case, self.clips.config.fan_crop)])
+        video = hash_of([self.settings, source, files, find_crop(case, self.clips.config)])
         entries = []
         for indices, real in parts:
             own = files_key(self.cache, [source.paths[frame] for frame in indices]) if by_frame else []

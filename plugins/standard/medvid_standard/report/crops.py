@@ -8,8 +8,9 @@ from typing import Any
 
 from PIL import Image, ImageDraw
 
-from medvid_core.data import Box, Case, image_size, read_images
-from medvid_core.data.fan import STREAM, fan_box, fan_mask
+from medvid_core.config import ClipConfig
+from medvid_core.data import Box, Case, find_crop, image_size, read_images
+from medvid_core.data.fan import STREAM, fan_mask
 from medvid_core.errors import DataError
 from medvid_core.io import write_rows
 from medvid_core.runtime import Progress
@@ -44,7 +45,7 @@ def write_crops(folder: Path, cases: Sequence[Case], how: str, progress: Progres
     shown: list[Image.Image] = []
     for case in progress.track(cases, "cropping"):
         try:
-            box = fan_box(case, how)
+            box = find_crop(case, ClipConfig(fan_crop=how))
             size = image_size(case.streams["video"])
             frames = read_images(case.streams["video"], [case.frames // 2]) if len(shown) < SHOWN else ()
         except DataError as error:  # a corrupt file loses its case, not the run

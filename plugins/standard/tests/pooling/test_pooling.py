@@ -13,8 +13,9 @@ from PIL import Image
 
 from medvid_core import Case, ConfigError, DataError, OutputSpec, load_model
 from medvid_core.config.settings import StudyConfig
-from medvid_core.inference.pooling import as_studies, choice_notes, choose_pooling, study_notes
+from medvid_core.inference.pooling import as_studies
 from medvid_core.inference.prediction import predict
+from medvid_core.inference.studies import choice_notes, choose_pooling, study_notes
 from medvid_core.io.tables import read_rows
 from medvid_standard.datasets import manifest
 from medvid_standard.pooling import bags, fitted

@@ -101,7 +101,7 @@ def test_a_run_shows_its_first_cases_once(medvid, vtus, tmp_path, monkeypatch):
     assert len(before) == 2
     record = json.loads((run / "run.json").read_text())
     (run / "run.json").write_text(json.dumps(record | {"status": "stopped"}))
-    monkeypatch.setattr("medvid_standard.report.crops.fan_box", None)  # calling it would fail
+    monkeypatch.setattr("medvid_standard.report.crops.find_crop", None)  # calling it would fail
     medvid("--resume", run)
     assert json.loads((run / "run.json").read_text())["status"] == "done"
     assert rows(run) == before

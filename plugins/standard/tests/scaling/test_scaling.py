@@ -17,8 +17,8 @@ from medvid_core.data.sampling import ClipKey
 from medvid_core.data.training_clips import TrainingClips
 from medvid_core.errors import ConfigError
 from medvid_core.training import loop
-from medvid_core.training.session import Start
 from medvid_core.training.setup import open_session
+from medvid_core.training.start import Start
 from medvid_standard.scaling import batch_size, hosts
 from medvid_standard.scaling.launch import launched
 

@@ -1,0 +1,82 @@
+"""The settings of a run after all their sources were merged, and the settings that a model brings."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from medvid_core.config.outputs import input_of, usable_outputs
+from medvid_core.config.settings import PRESETS, RunConfig
+from medvid_core.config.values import flatten, with_types
+from medvid_core.errors import ConfigError, did_you_mean
+from medvid_core.plan import Plan, plan_lines
+from medvid_core.specs import ClipSpec, DatasetSpec, LossSpec, ModelSpec, OutputSpec, Settings, Weights, resolve
+
+
+@dataclass
+class Composed:
+    """A validated configuration, where each value came from, and the specs it names."""
+
+    config: RunConfig
+    origins: dict[str, str]
+    model: ModelSpec
+    dataset: DatasetSpec
+    loss: LossSpec
+    weights: Weights | None = None
+    original: str = ""  # the data set's name; for a copy, that of its original
+    plan: Plan | None = None
+
+    @property
+    def input_spec(self) -> ClipSpec:
+        """The model's input, with the streams and the normalisation that the settings ask for. Errors: `input_of`."""
+        return input_of(self.model, self.config.model.config, self.config.clip.mean, self.config.clip.std)
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        """All values by dotted key, as plain data."""
+        return flatten(self.config.to_dict())
+
+    def outputs(self, offered: Sequence[OutputSpec]) -> tuple[OutputSpec, ...]:
+        """Return those outputs of the data that the run predicts; see `usable_outputs`."""
+        return usable_outputs(self.model, offered, self.config.outputs)
+
+    def explain(self) -> str:
+        """Return every value with its origin, one per line (``--print-config``)."""
+        words = {key: f"{key}={format_value(value)}" for key, value in self.settings.items()}
+        width = max(map(len, words.values()))
+        plan = [f"# {line}" for line in plan_lines(self.plan.to_dict() if self.plan else None)]
+        return "\n".join([*plan, *(f"{word:<{width}}  # {self.origins[key]}" for key, word in words.items())])
+
+
+def format_value(value: Any) -> str:
+    """Write a value as the command line reads it."""
+    if isinstance(value, list | tuple):
+        return f"[{','.join(map(format_value, value))}]"
+    if isinstance(value, Mapping):
+        return f"{{{', '.join(f'{json.dumps(key)}: {format_value(item)}' for key, item in value.items())}}}"
+    return "null" if value is None else str(value).lower() if isinstance(value, bool) else str(value)
+
+
+def preset_settings(spec: ModelSpec, name: str) -> Settings:
+    """Return the settings of a model's preset; empty for a usual preset that the model leaves out.
+
+    Raises:
+        ConfigError: there is no preset of that name.
+    """
+    known = dict.fromkeys((*spec.presets, *PRESETS))
+    if name not in known:
+        remedy = did_you_mean(name, known).strip() or f"Choose one of {', '.join(known)}."
+        raise ConfigError(f"{remedy} Model {spec.name!r} has no preset {name!r}.")
+    return spec.presets.get(name, {})
+
+
+def implied(model: ModelSpec, settings: Settings) -> Settings:
+    """Return the defaults that follow from a model's settings."""
+    return resolve(model.implies)(typed_for(model, settings)) if model.implies else {}
+
+
+def typed_for(model: ModelSpec, settings: Settings) -> dict[str, Any]:
+    """Return settings with those of the model in their types, so that ``model.frozen=no`` is false."""
+    return with_types(settings, {"model": resolve(model.config)})

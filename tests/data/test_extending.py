@@ -1,0 +1,111 @@
+"""A plugin can choose the crop of a video, and its file format can be read a frame at a time."""
+
+import sys
+
+import numpy as np
+import pytest
+
+from medvid_core import limits, plugins
+from medvid_core.config.settings import ClipConfig
+from medvid_core.data.box import Box
+from medvid_core.data.cases import Case, Source
+from medvid_core.data.loader import ClipPlan, find_crop
+from medvid_core.data.readers import each_image, portions
+from medvid_core.data.readers.formats import format_named, format_spec, formats
+from medvid_core.errors import PluginError
+from medvid_core.specs import ClipSpec
+from medvid_core.testing.installed import install
+
+PLUGIN = """
+from medvid_core.data import Box
+from medvid_core.specs import ReaderSpec
+from medvid_core.hookspecs import hookimpl
+
+MEDVID_PLUGIN_API = (2, 4)
+
+@hookimpl
+def medvid_readers():
+    return [ReaderSpec(name=name, suffixes=(f".{name}",), module=f"ramps.{name}") for name in ("whole", "lazy")]
+
+@hookimpl
+def medvid_crop(case, clip):
+    return Box(2, 4, 4, 4) if case.case_id == "known" else None
+"""
+WHOLE = """
+import numpy as np
+from medvid_core.data import read_each  # another function of that name
+
+def size(path):
+    return 8, 8
+
+def read(path, frames):
+    return np.broadcast_to(np.arange(8, dtype=np.uint8)[:, None], (len(frames), 8, 8, 3)).copy()
+"""
+LAZY = """
+import numpy as np
+from ramps.whole import read, size
+
+read_as_recorded = read
+
+def read_each(path, frames):
+    for place, frame in reversed(list(enumerate(frames))):
+        yield [place], np.full((8, 8, 3), frame, np.uint8)
+
+def frame_pixels(path):
+    return 64
+"""
+
+
+@pytest.fixture(autouse=True)
+def ramps(tmp_path, monkeypatch):
+    def forget():
+        for cached in (plugins.registry, formats, format_spec, format_named):
+            cached.cache_clear()
+        for name in [name for name in sys.modules if name.partition(".")[0] == "ramps"]:
+            del sys.modules[name]
+
+    sources = {"ramps/__init__.py": PLUGIN, "ramps/whole.py": WHOLE, "ramps/lazy.py": LAZY}
+    monkeypatch.syspath_prepend(install(tmp_path, "ramps", sources, {"ramps": "ramps"}))
+    forget()
+    yield
+    forget()
+
+
+def case_named(name):
+    return Case(case_id=name, group_id=name, frames=2, streams={"video": Source(reader="whole", paths=("a.whole",))})
+
+
+def test_the_loader_crops_to_the_box_of_a_plugin():
+    case = case_named("known")
+    plan = ClipPlan(ClipConfig(frames=2, size=(4, 4), fan_crop="auto"), ClipSpec())
+    decoded = plan.decode(case, *plan.window(case))
+    assert decoded.box == Box(2, 4, 4, 4)
+    assert decoded.video[0, 0].tolist() == [[4, 5, 6, 7]] * 4
+
+
+def test_the_sector_is_the_answer_if_no_plugin_has_one():
+    assert find_crop(case_named("other"), ClipConfig(fan_crop="auto")) == Box(0, 0, 8, 8)
+
+
+def test_nothing_is_cropped_unless_the_settings_ask():
+    assert find_crop(case_named("known"), ClipConfig()) is None
+
+
+def test_a_crop_that_nobody_can_find_is_refused(monkeypatch):
+    monkeypatch.setattr("medvid_core.data.loader.registry", lambda: plugins.load_registry([]))
+    with pytest.raises(PluginError, match=r"No plugin can crop videos, as clip.fan_crop=auto asks"):
+        find_crop(case_named("known"), ClipConfig(fan_crop="auto"))
+
+
+def test_any_format_may_yield_single_frames(monkeypatch):
+    source = Source(reader="lazy", paths=("a.lazy",))
+    assert [(places, image.max()) for places, image in each_image(source, [30, 50])] == [([1], 50), ([0], 30)]
+    monkeypatch.setattr(limits, "FRAME_PIXELS", 128)
+    assert list(portions(source, [0, 1, 2])) == [[0, 1], [2]]
+
+
+@pytest.mark.parametrize(("reader", "as_recorded"), [("whole", False), ("lazy", True)])
+def test_frames_are_read_together_if_the_format_has_no_such_function_for_them(reader, as_recorded):
+    found = list(each_image(Source(reader=reader, paths=("a",), as_recorded=as_recorded), [30, 50]))
+    assert [places for places, _ in found] == [[0], [1]]
+    assert np.array_equal(found[0][1][0, :, 0], np.arange(8))
