@@ -135,7 +135,7 @@ def change_key(monkeypatch, tmp_path_factory):
 @pytest.fixture(scope="session")
 def medvid() -> Callable[..., None]:
     """Run the command in this process; a failure is `SystemExit`."""
-    from medvid_core.cli.main import main
+    from medvid.cli.main import main
 
     return lambda *words: main([str(word) for word in words])
 
@@ -191,7 +191,7 @@ def vtus(tmp_path) -> Callable[..., Path]:
 @pytest.fixture(scope="session")
 def command() -> tuple[str, ...]:
     """The words that start the command in a process of its own."""
-    return (sys.executable, "-m", "medvid_core")
+    return (sys.executable, "-m", "medvid")
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -96,7 +96,7 @@ def medvid(log: Path, *words: object) -> float:
     """Run a command, and return its CPU seconds."""
     before = sum(os.times()[2:4])
     with log.open("a") as file:
-        command = [sys.executable, "-m", "medvid_core", *map(str, words)]
+        command = [sys.executable, "-m", "medvid", *map(str, words)]
         if subprocess.run(command, stdout=file, stderr=file, stdin=subprocess.DEVNULL).returncode:
             raise SystemExit(f"medvid-run {words[0]} failed: see {log}")
     return sum(os.times()[2:4]) - before

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from measuring import machine, table
 
-from medvid_core.runtime.devices import accelerator
+from medvid.system.devices import accelerator
 
 VARIANTS = {"no cache": "none", "empty cache": "float32", "filled cache": "float32"}
 WORDS = ("model.tuning=frozen", "dataset.question=ejection_fraction", "clip.stride=1", "train.batch_size=4")
@@ -36,7 +36,7 @@ def main(words: Sequence[str] | None = None) -> None:
     with tempfile.TemporaryDirectory() as folder:
         for name, kind in VARIANTS.items():
             out, started = Path(folder) / name, time.perf_counter()
-            command = [sys.executable, "-m", "medvid_core", "--model", "probe", "--out", out, "preset=full"]
+            command = [sys.executable, "-m", "medvid", "--model", "probe", "--out", out, "preset=full"]
             cache = [f"model.cache={kind}", f"cache={Path(folder) / 'cache'}"]
             subprocess.run([*command, *asked, *WORDS, *cache], check=True, stdout=subprocess.DEVNULL)
             seconds.append(time.perf_counter() - started)

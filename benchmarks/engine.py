@@ -45,12 +45,12 @@ COUNTED = {
 
 def planned_session(model: str, folder: Path) -> Session:
     """Open a run with the settings of the model's candidate."""
+    from medvid.settings import compose
+    from medvid.training.setup import open_session
+    from medvid.training.start import Start
     from medvid_core import plugins
-    from medvid_core.config import compose
     from medvid_core.plan import Choice, Plan
     from medvid_core.specs import ModelSpec
-    from medvid_core.training.setup import open_session
-    from medvid_core.training.start import Start
 
     (summary, clips, frames, size), registry = RECIPES[model], plugins.registry()
     spec = registry.get(ModelSpec, model)

@@ -27,7 +27,7 @@ import psutil
 import torch
 from measuring import MIB, machine, table, verdict
 
-import medvid_core
+from medvid import open_dataset
 from medvid_core.config.settings import AUGMENT_PRESETS, AugmentConfig, ClipConfig
 from medvid_core.data.loader import ClipPlan
 from medvid_core.data.sampling import ClipItem, ClipKey, RankBatches, steps_per_epoch
@@ -99,7 +99,7 @@ def peak_mib(process: psutil.Process) -> float:
 def first_step(checkout: Path, run: Path, *words: str) -> list[float]:
     """Start a command, and kill it after a step; return seconds, CPU seconds, and peak MiB of it and of its worker."""
     (run / "metrics.jsonl").unlink(missing_ok=True)
-    command, began = [sys.executable, "-m", "medvid_core", *words], time.perf_counter()
+    command, began = [sys.executable, "-m", "medvid", *words], time.perf_counter()
     with tempfile.TemporaryFile() as said:
         environment = checkouts.environment(checkout)
         process = psutil.Popen(command, stderr=said, stdout=subprocess.DEVNULL, env=environment, cwd=run.parent)
@@ -148,7 +148,7 @@ def starts(options: argparse.Namespace, inputs: Path, runs: Path) -> None:
 def listing_costs(folder: Path) -> list[str]:
     """Return the number of files of a manifest, the time that opening it takes for each, and for a million."""
     began = time.perf_counter()
-    files = len(medvid_core.open_dataset(folder).cases)
+    files = len(open_dataset(folder).cases)
     each_s = (time.perf_counter() - began) / files
     return [f"{files:,}", f"{each_s * 1000:.1f}", f"{each_s * AIM_ROWS / 60:.0f}"]
 
@@ -181,7 +181,7 @@ def clip_costs(folder: Path, side: int) -> list[str]:
     words = ["dataset.cases=1", "dataset.frames=32", f"dataset.size=[{side},{side}]"]
     pack("echo-phantom", words, str(folder), 1)
     plan = ClipPlan(ClipConfig(frames=16, size=(224, 224)), ClipSpec())
-    cases, light = medvid_core.open_dataset(folder).cases, AugmentConfig(**AUGMENT_PRESETS["light"])
+    cases, light = open_dataset(folder).cases, AugmentConfig(**AUGMENT_PRESETS["light"])
     clips = TrainingClips(cases, [ClipItem(0, None)], plan, light, 0)
     with mock.patch.object(reader, "read_ranges", wraps=reader.read_ranges) as asked:
         sample = clips[ClipKey(0, 0, 0)]

@@ -41,10 +41,10 @@ def write_video(file: Path, height: int, width: int, frames: int) -> None:
     """Write the echocardiography phantom, enlarged, as H.264."""
     import av
 
-    import medvid_core
+    from medvid import open_dataset
     from medvid_core.data.readers import read_images
 
-    case = medvid_core.open_dataset("echo-phantom", cases=4).cases[0]
+    case = open_dataset("echo-phantom", cases=4).cases[0]
     pictures = read_images(case.streams["video"], [number % case.frames for number in range(frames)])
     with av.open(str(file), "w") as container:
         stream = container.add_stream("libx264", rate=25, options={"preset": "superfast"})
@@ -59,8 +59,8 @@ def predicting(folder: Path, name: str) -> dict[str, Any]:
     import numpy as np
     import torch
 
+    from medvid.prediction import Predictor, predict
     from medvid_core.data import collate
-    from medvid_core.inference import Predictor, predict
 
     predictor = Predictor.load(folder / "run")
     with tempfile.TemporaryDirectory() as out:
@@ -104,7 +104,7 @@ def validating(folder: Path) -> None:
     """Print the milliseconds a frame of validations in a training of Vivim's full preset, and end the process."""
     import torch
 
-    from medvid_core.cli.main import main
+    from medvid.cli.main import main
     from medvid_core.training import loop
     from medvid_core.training.validate import score
 
@@ -158,7 +158,7 @@ def prepare(folder: Path, oldest: Path, quick: bool) -> None:
     """Make the inputs. The oldest checkout trains the model, so that all can load it."""
     words = ["--model", "vivim", "--out", str(folder / "run"), "preset=small", "dataset.cases=8", "evaluate.overlays=0"]
     words += [f"train.max_steps={10 if quick else 40}", "train.evaluate_every=1000"]
-    command = [sys.executable, "-m", "medvid_core", *words]
+    command = [sys.executable, "-m", "medvid", *words]
     subprocess.run(command, check=True, capture_output=True, cwd=folder, env=checkouts.environment(oldest, 2))
     write_video(folder / "warm.mp4", 240, 320, 32)
     for name, (height, width, frames) in VIDEOS.items():

@@ -19,10 +19,10 @@ import numpy as np
 from measuring import machine, table
 from pretraining import trained
 
-from medvid_core.cli.main import main as medvid
+from medvid.cli.main import main as medvid
+from medvid.system.devices import accelerator
 from medvid_core.io.json import read_json
 from medvid_core.io.tables import write_rows
-from medvid_core.runtime.devices import accelerator
 from medvid_standard.phantoms.echo import EchoCase, EchoPhantomConfig, draw_case, render_chambers, render_video
 
 RUN = (

@@ -16,7 +16,8 @@ import torch
 from measuring import machine, table
 from torch import nn
 
-from medvid_core import create_loss, create_metric, create_model, open_dataset
+from medvid import create_loss, create_metric, open_dataset
+from medvid_core import create_model
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.batches import collate
 from medvid_core.data.cases import Batch

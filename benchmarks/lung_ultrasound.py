@@ -22,8 +22,8 @@ from sklearn.linear_model import LogisticRegression
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import StandardScaler
 
-from medvid_core.cli.main import main as medvid_run
-from medvid_core.data.folds import Folds
+from medvid.cli.main import main as medvid_run
+from medvid.cohort.folds import Folds
 from medvid_core.io.tables import read_rows
 from medvid_standard.pretrained import DINOV2_S
 from medvid_standard.stats.intervals import Interval, bootstrap_places

@@ -15,11 +15,11 @@ import numpy as np
 from measuring import machine, table
 from pretraining import scores, trained
 
-from medvid_core.config.composition import compose
-from medvid_core.data.index import index_data
+from medvid.cohort.index import index_data
+from medvid.settings.composition import compose
+from medvid.system.devices import accelerator
 from medvid_core.io.tables import read_rows
 from medvid_core.plugins import registry
-from medvid_core.runtime.devices import accelerator
 from medvid_standard.stats.intervals import mean_interval
 
 POOLS = ("mean", "median", "views", "attention")

@@ -18,9 +18,9 @@ import nibabel
 import numpy as np
 from measuring import machine, table
 
-from medvid_core.cli.main import main as medvid
+from medvid.cli.main import main as medvid
+from medvid.system.devices import accelerator
 from medvid_core.runs.stored import StoredRun
-from medvid_core.runtime.devices import accelerator
 from medvid_standard.phantoms.echo import CLASSES, EchoPhantomConfig, draw_case, render_masks, render_video
 from medvid_standard.stats.intervals import mean_interval
 

@@ -20,7 +20,8 @@ import torch
 import yaml
 from measuring import machine, say, table
 
-from medvid_core import open_dataset, plugins
+from medvid import open_dataset
+from medvid_core import plugins
 from medvid_core.config.settings import ClipConfig
 from medvid_standard.analysis.contrast import with_interval
 from medvid_standard.baselines.trivial import mixed_model

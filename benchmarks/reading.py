@@ -122,7 +122,7 @@ def write_inputs(folder: Path, frames: int, shrink: int) -> None:
 
 def forget() -> None:
     """Close all files, and forget all that medvid's readers have learnt about them."""
-    from medvid_core.data.readers import containers, damage, video
+    from medvid.media import containers, damage, video
     from medvid_standard.formats import dicom
 
     video.release()
@@ -260,7 +260,7 @@ def loading(folder: Path, rounds: int) -> dict[str, float]:
 
 def windows(folder: Path) -> dict[str, float]:
     """Return frames per CPU second of a long, tiny video in each container, with the first look at the file."""
-    from medvid_core.data.readers import video
+    from medvid.media import video
 
     def read(path: str, starts: Sequence[int]) -> None:
         forget()

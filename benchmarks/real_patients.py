@@ -29,10 +29,10 @@ import torch
 from measuring import machine, say, table
 from PIL import Image
 
+from medvid.cohort.index import index_dataset
+from medvid.settings.composition import compose_data
 from medvid_core import plugins
-from medvid_core.config.composition import compose_data
 from medvid_core.data.cases import UNLABELLED, Array, Case, Index
-from medvid_core.data.index import index_dataset
 from medvid_core.data.loader import read_case_masks
 from medvid_core.data.readers import read_images
 from medvid_core.io.files import safe_names
@@ -116,7 +116,7 @@ def scored(index: Index, mask_file: Callable[[Case, int], Path]) -> Result:
 
 
 def run_medvid(model: str, seed: int, out: Path, folder: Path, held: Index, settings: Sequence[str]) -> Result:
-    command = (sys.executable, "-m", "medvid_core")
+    command = (sys.executable, "-m", "medvid")
     words = ("--model", model, "--data", out / "dev", "--yes", f"seed={seed}", *settings)
     if not (folder / "cost.json").is_file():
         shutil.rmtree(folder, ignore_errors=True)  # a resumed run's time would be too short

@@ -15,14 +15,14 @@ from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.flop_counter import flop_registry
 
+from medvid.settings.composition import compose
+from medvid.system.devices import choose_backends
+from medvid.testing.samples import ModelUnderTest, total
 from medvid_core import plugins
-from medvid_core.config.composition import compose
 from medvid_core.config.resolved import Composed
 from medvid_core.data.batches import to_device
 from medvid_core.models.build import create_model
-from medvid_core.runtime.devices import choose_backends
 from medvid_core.specs import ModelSpec, OutputSpec, resolve
-from medvid_core.testing.samples import ModelUnderTest, total
 from medvid_core.training.optim import build_optimizer, freeze
 
 MASKS = OutputSpec(name="mask", task="segmentation", classes=("background", "cavity", "wall"))

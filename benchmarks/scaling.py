@@ -18,15 +18,15 @@ from pathlib import Path
 import torch
 from measuring import MIB, interleaved, machine, seconds, table
 
+from medvid.settings.composition import compose
+from medvid.system.devices import accelerator
+from medvid.training.setup import open_session
+from medvid.training.start import Start
 from medvid_core import plugins
-from medvid_core.config.composition import compose
 from medvid_core.data.batches import to_device
 from medvid_core.data.cases import Batch
 from medvid_core.data.training_clips import TrainingClips, training_loader
-from medvid_core.runtime.devices import accelerator
 from medvid_core.training.session import Session
-from medvid_core.training.setup import open_session
-from medvid_core.training.start import Start
 from medvid_core.training.step import train_step
 from medvid_standard.scaling.allocator import reuse_freed_memory
 from medvid_standard.scaling.batch_size import peak_bytes

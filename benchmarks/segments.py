@@ -22,10 +22,10 @@ import numpy as np
 import torch
 from measuring import machine, say, table
 
+from medvid.evaluation.evaluator import score_model
+from medvid.prediction.writing import predict
+from medvid.system.devices import accelerator
 from medvid_core import plugins
-from medvid_core.evaluation.evaluator import score_model
-from medvid_core.inference.prediction import predict
-from medvid_core.runtime.devices import accelerator
 from medvid_standard.phantoms.echo import draw_case, render_case
 from medvid_standard.phantoms.segments import CLASSES, SegmentPhantomConfig
 from medvid_standard.scaling.allocator import reuse_freed_memory

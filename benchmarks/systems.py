@@ -30,8 +30,8 @@ from PIL import Image
 from recipes import CLASSES, MASKS, RECIPES, Recipe, Workload, operations
 from torch import nn
 
+from medvid.system.devices import accelerator, choose_backends
 from medvid_core.models.build import create_model
-from medvid_core.runtime.devices import accelerator, choose_backends
 from medvid_standard.scaling.allocator import reuse_freed_memory
 from medvid_standard.tools.stream.stream import predict_stream
 

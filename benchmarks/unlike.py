@@ -14,9 +14,9 @@ from pathlib import Path
 import numpy as np
 from measuring import table
 
-from medvid_core.config.composition import compose
+from medvid.cohort.index import index_data, loose_videos
+from medvid.settings.composition import compose
 from medvid_core.data.cases import Case
-from medvid_core.data.index import index_data, loose_videos
 from medvid_core.data.readers import read_images
 from medvid_core.plugins import registry
 from medvid_standard.analysis.pictures import MOST_VIDEOS, Statistics, differing, statistics, statistics_of, summary_of

@@ -22,8 +22,8 @@ from pathlib import Path
 import torch
 from measuring import machine, mean_and_spread, say, table
 
+from medvid.evaluation.evaluator import score_model
 from medvid_core import plugins
-from medvid_core.evaluation.evaluator import score_model
 from medvid_standard.tools.compare.compare import compare
 from medvid_standard.tools.train_many import train_missing
 

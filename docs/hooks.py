@@ -14,9 +14,9 @@ from typing import Any
 
 from griffe import Docstring, DocstringSectionAttributes
 
+from medvid.cli import main
+from medvid.cli.new_plugin import TEMPLATE
 from medvid_core import hookspecs, plugins
-from medvid_core.cli import main
-from medvid_core.cli.new_plugin import TEMPLATE
 from medvid_core.config.settings import SECTIONS
 from medvid_core.specs import ModelSpec, Spec, resolve
 
@@ -24,30 +24,30 @@ MARKER = re.compile(r"^<!-- medvid: (\S+)(.*?) -->$", re.MULTILINE)
 _ADDRESS = re.compile(r"https://\S+")
 
 PLUGIN_TYPES = {
-    "specs": "ModelSpec OutputSpec ClipSpec Card Weights Candidate DatasetSpec LossSpec MetricSpec PreprocessorSpec "
-    "TaskSpec CommandSpec ReaderSpec WriterSpec TrackerSpec PoolingSpec BaselineSpec",
-    "data.cases": "Batch Index Case Source",
-    "losses": "Loss ChecksTraining",
-    "metrics": "Metric ScoredFrames CaseMetric ScoredCase",
-    "tasks": "Task",
-    "weights": "load_strictly ImportReport",
-    "plan": "PlanRequest Plan Choice",
-    "models.info": "ModelInfo",
-    "data.readers": "read_images",
-    "data.readers.formats": "Format",
-    "data.readers.info": "CineInfo",
-    "runs.record": "Run",
-    "evaluation.scored": "Scored",
-    "inference.results": "Predicted Request Writer",
-    "inference.prompted": "Pointing Tracking",
-    "inference.windows": "Answers",
-    "evaluation.matching": "Matching",
-    "training.session": "Strategy",
-    "runtime.devices": "Placeable",
-    "runtime.transfers": "send on_host",
-    "cli.options": "add_device",
+    "medvid_core.specs": "ModelSpec OutputSpec ClipSpec Card Weights Candidate DatasetSpec LossSpec MetricSpec "
+    "PreprocessorSpec TaskSpec CommandSpec ReaderSpec WriterSpec TrackerSpec PoolingSpec BaselineSpec",
+    "medvid_core.data.cases": "Batch Index Case Source",
+    "medvid_core.losses": "Loss ChecksTraining",
+    "medvid_core.metrics": "Metric ScoredFrames CaseMetric ScoredCase",
+    "medvid_core.tasks": "Task",
+    "medvid_core.weights": "load_strictly ImportReport",
+    "medvid_core.plan": "PlanRequest Plan Choice",
+    "medvid_core.models.info": "ModelInfo",
+    "medvid_core.data.readers": "read_images",
+    "medvid_core.data.readers.formats": "Format",
+    "medvid_core.data.readers.info": "CineInfo",
+    "medvid_core.runs.record": "Run",
+    "medvid_core.evaluation.scored": "Scored",
+    "medvid_core.inference.results": "Predicted Request Writer",
+    "medvid_core.inference.prompted": "Pointing Tracking",
+    "medvid_core.inference.windows": "Answers",
+    "medvid_core.evaluation.matching": "Matching",
+    "medvid_core.training.session": "Strategy",
+    "medvid.system.devices": "Placeable",
+    "medvid_core.runtime.transfers": "send on_host",
+    "medvid.cli.options": "add_device",
 }
-"""What plugins exchange with the core, by module of ``medvid_core``."""
+"""What plugins exchange with medvid, by module."""
 
 
 def on_page_markdown(markdown: str, **_: Any) -> str:
@@ -147,8 +147,8 @@ def all_settings(kind: str) -> str:
 def plugin_api() -> str:
     """Return the directives with which mkdocstrings documents every hook, and the types that hooks exchange."""
     names = [f"{module}.{name}" for module, names in PLUGIN_TYPES.items() for name in names.split()]
-    names += [f"hookspecs.{name}" for name in vars(hookspecs) if name.startswith("medvid_")]
-    return "\n\n".join(f"::: medvid_core.{name}\n    options:\n      show_root_full_path: true" for name in names)
+    names += [f"medvid_core.hookspecs.{name}" for name in vars(hookspecs) if name.startswith("medvid_")]
+    return "\n\n".join(f"::: {name}\n    options:\n      show_root_full_path: true" for name in names)
 
 
 def card(kind: str, name: str) -> str:

@@ -1,42 +1,43 @@
-"""medvid: publish, train, compare and use medical video models.
+"""The framework of medvid: the contract with plugins, their registry, and the loops that train and score any model.
 
-Everything a user imports comes from here; it is loaded when first used, so that ``import medvid_core`` is quick.
+The program that uses it, with the commands and `medvid.Predictor`, is the package `medvid`. The core never imports it.
 
-For readers of the code, the path of a clip from its file to the report:
+To write a plugin, read these files:
 
-1. ``data/index.py`` asks a data set to list its files as cases (``data/cases.py``), and ``data/splits.py`` divides
-   these into training, validation and test.
-2. ``data/sampling.py`` cuts videos into clips: which frames, in which order.
-3. ``data/loader.py`` reads a clip through ``data/readers/`` and makes tensors of it.
-4. ``training/`` trains on batches of clips, and writes to the folder of the run through ``runs/``.
-5. ``inference/`` runs the model over whole videos, and blends its overlapping windows.
-6. ``evaluation/`` compares predictions with the annotation, one row per case, and hands them to plugins for the report.
+- ``specs.py`` describes what a plugin can offer, and ``hookspecs.py`` lists the hooks through which it does so.
+- ``data/cases.py`` describes the cases that a data set lists, and the batches that a model receives.
+- ``losses/base.py``, ``metrics/base.py`` and ``tasks/base.py`` define a loss, a metric and a task.
+
+To follow one training step, read these in order, with ``training/session.py`` at hand:
+
+1. ``training/loop.py`` repeats steps, validations and checkpoints.
+2. ``data/training_clips.py`` chooses the frames of each clip, and starts the loader.
+3. ``data/loader.py`` decodes, augments and normalises a clip, and attaches its targets.
+4. ``training/step.py`` computes the loss and updates the weights.
 
 And where to look for the rest:
 
-- ``hookspecs.py``, ``specs.py``: what a plugin may offer; ``plugins.py``: how it is found, and what happens if it fails
-- ``tasks/base.py``, ``losses/base.py``, ``metrics/base.py``: what a task, a loss and a metric are
-- ``contract.py``: checks of what plugins return
-- ``config/``: all settings, how they are merged, and where each came from; ``plan.py``: what ``preset=auto`` adds
-- ``models/``: building, saving, loading and fetching models; ``weights.py``: how the weights of others are read
-- ``runtime/``: devices, progress and signals; ``io/``: atomic files, JSON, CSV and safetensors
-- ``cli/``: the commands; ``_moved.py``: the import paths of earlier releases
-
-Data sets, file formats, losses, metrics, reports and all other commands come from plugins, above all from
-medvid-standard (``plugins/standard``).
+- ``inference/`` runs a model over the windows of a whole video, and ``evaluation/`` scores it, one row for each case.
+- ``plugins.py`` finds plugins and isolates their failures, and ``contract.py`` checks what they return.
+- ``config/`` defines the settings, and ``plan.py`` what ``preset=auto`` adds to them.
+- ``models/`` builds, saves and loads models, and ``weights.py`` reads the weights of others.
+- ``runs/`` reads and writes the folder of a run, and ``io/`` has atomic files, JSON, CSV and safetensors.
+- ``runtime/`` deals with processes, progress and signals.
+- ``_moved.py`` keeps the import paths of earlier releases working.
 """
 
 from __future__ import annotations
 
 import getpass
 import os
+import sys
 import warnings
 
 import lazy_loader
 
 from medvid_core import _moved
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 
 try:
     getpass.getuser()
@@ -47,6 +48,7 @@ os.environ.setdefault("PYTORCH_ENABLE_MPS_FALLBACK", "1")
 # Accelerate imports tqdm, which in a notebook asks for widgets that medvid never shows
 warnings.filterwarnings("ignore", "IProgress not found", module="tqdm")
 
-_moved.install()
-
 __getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)
+
+_moved.install()
+_moved.forward_exports(sys.modules[__name__])

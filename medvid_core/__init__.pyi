@@ -1,15 +1,5 @@
 """The public names: ``__init__.py`` imports each of them from here when it is first used."""
 
-from .api import clips as clips
-from .api import evaluate as evaluate
-from .api import train as train
-from .cli.options import add_device as add_device
-from .components import create_loss as create_loss
-from .components import create_metric as create_metric
-from .components import list_datasets as list_datasets
-from .components import list_losses as list_losses
-from .components import list_metrics as list_metrics
-from .components import open_dataset as open_dataset
 from .data.cases import Batch as Batch
 from .data.cases import Case as Case
 from .data.cases import Index as Index
@@ -21,10 +11,6 @@ from .errors import DataError as DataError
 from .errors import MedvidError as MedvidError
 from .errors import PluginError as PluginError
 from .hookspecs import hookimpl as hookimpl
-from .inference.outcome import Prediction as Prediction
-from .inference.prediction import predict as predict
-from .inference.predictor import Predictor as Predictor
-from .inference.predictor import Videos as Videos
 from .inference.windows import Answers as Answers
 from .losses.base import Loss as Loss
 from .losses.plain import PlainLoss as PlainLoss
@@ -52,6 +38,5 @@ from .specs import PreprocessorSpec as PreprocessorSpec
 from .specs import TaskSpec as TaskSpec
 from .specs import Weights as Weights
 from .tasks import Task as Task
-from .training.clips import Clips as Clips
 
 __version__: str

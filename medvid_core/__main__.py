@@ -1,6 +1,6 @@
-"""``python -m medvid_core``: the same as ``medvid-run``, so that ``torchrun -m medvid_core`` works."""
+"""``python -m medvid_core`` is the older spelling of ``python -m medvid``."""
 
-from medvid_core.cli.main import main
+from medvid.cli.main import main
 
 if __name__ == "__main__":
     main()

@@ -1,15 +1,16 @@
 """Keep the import paths of earlier releases working. medvid's own code uses none of them.
 
-A module that moved whole is the same object under both names. A module that was split forwards each name.
+A module that moved whole is the same object under both names. A module that was split forwards each name, and a
+package forwards the names that it exported. A new home is imported only when one of its old names is asked for.
 """
 
 from __future__ import annotations
 
 import contextlib
-import importlib
 import operator
 import sys
 from collections.abc import Sequence
+from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 from typing import Any
@@ -19,71 +20,152 @@ MOVED: dict[str, dict[str, str]] = {
         "datasets.mimic_tables": "collect.mimic_tables",
     },
     "medvid_core": {
-        "cli.predict": "cli.options",
-        "cli.weights": "cli.options",
-        "compose": "config.composition config.sections config.parsing config.datasets config.resolved config.values",
-        "config": "config.settings",
-        "config.composition": "config.resolved",
-        "config.parsing": "config.values",
-        "data.contents": (
-            "data.contents data.parts content_of=Content.of contents_of=Content.of_each masks_key=Content.key_of "
-            "remember=Content.remember"
+        "api": "medvid.api",
+        "builtin": "medvid.builtin",
+        "cli.evaluate": "medvid.cli.evaluate",
+        "cli.import_": "medvid.cli.import_",
+        "cli.main": "medvid.cli.main",
+        "cli.new_plugin": "medvid.cli.new_plugin",
+        "cli.options": "medvid.cli.options",
+        "cli.plugins": "medvid.cli.plugins",
+        "cli.predict": "medvid.cli.predict medvid.cli.options",
+        "cli.train": "medvid.cli.train",
+        "cli.usage": "medvid.cli.usage",
+        "cli.weights": "medvid.cli.weights medvid.cli.options",
+        "components": "medvid.components",
+        "compose": (
+            "medvid.settings.composition config.sections medvid.settings.parsing medvid.settings.datasets "
+            "config.resolved config.values"
         ),
-        "data.folds": "data.folds data._released read_folds=Folds.read",
-        "data.identity": "runs._released data.identity data.memory fingerprint=video_fingerprint",
-        "data.index": "data.parts",
+        "config": "config.settings",
+        "config.composition": "medvid.settings.composition config.resolved",
+        "config.datasets": "medvid.settings.datasets",
+        "config.layers": "medvid.settings.layers",
+        "config.parsing": "medvid.settings.parsing config.values",
+        "data.contents": (
+            "medvid.cohort.contents data.parts content_of=Content.of contents_of=Content.of_each "
+            "masks_key=Content.key_of remember=Content.remember"
+        ),
+        "data.drawn": "medvid.cohort.drawn",
+        "data.fan": "medvid.media.fan",
+        "data.fingerprints": "medvid.cohort.fingerprints",
+        "data.folds": "medvid.cohort.folds medvid._released read_folds=Folds.read",
+        "data.identity": "medvid.cohort.identity medvid._released medvid.cohort.memory fingerprint=video_fingerprint",
+        "data.index": "medvid.cohort.index data.parts",
         "data.loader": "data.training_clips data.batches",
-        "data.splits": "runs.stored data.parts STRADDLING=StoredRun.STRADDLING UNTESTED=StoredRun.UNTESTED",
-        "data.strata": "data._released",
-        "engine.advice": "training.advice data.identity inference.cautions LEARNT_BEFORE=StoredRun.LEARNT_BEFORE",
-        "engine.asked": "evaluation.plan Asked=EvaluationPlan ask=plan_evaluation",
+        "data.memory": "medvid.cohort.memory",
+        "data.notes": "medvid.cohort.notes",
+        "data.preparation": "medvid.cohort.preparation",
+        "data.pseudonyms": "medvid.cohort.pseudonyms",
+        "data.readers.containers": "medvid.media.containers",
+        "data.readers.cursors": "medvid.media.cursors",
+        "data.readers.damage": "medvid.media.damage",
+        "data.readers.mp4": "medvid.media.mp4",
+        "data.readers.threads": "medvid.media.threads",
+        "data.readers.timing": "medvid.media.timing",
+        "data.readers.video": "medvid.media.video",
+        "data.reuse": "medvid.cohort.reuse",
+        "data.splits": (
+            "medvid.cohort.splits runs.stored data.parts STRADDLING=StoredRun.STRADDLING UNTESTED=StoredRun.UNTESTED"
+        ),
+        "data.strata": "medvid.cohort.strata medvid._released",
+        "engine.advice": (
+            "medvid.training.advice medvid.cohort.identity medvid.prediction.cautions "
+            "LEARNT_BEFORE=StoredRun.LEARNT_BEFORE"
+        ),
+        "engine.asked": "medvid.evaluation.plan Asked=EvaluationPlan ask=plan_evaluation",
         "engine.calibration": "inference.calibration",
-        "engine.case_folders": "inference.case_folders errors",
+        "engine.case_folders": "medvid.prediction.case_folders errors",
         "engine.checkpoint": "io.checkpoint training.checkpoint",
-        "engine.choose_cases": "evaluation.selection",
-        "engine.devices": "runtime.devices",
+        "engine.choose_cases": "medvid.evaluation.selection",
+        "engine.devices": "medvid.system.devices runtime.processes",
         "engine.ensemble": "inference.ensemble",
-        "engine.evaluate": "evaluation.evaluator",
-        "engine.folder": "runs.folder",
+        "engine.evaluate": "medvid.evaluation.evaluator",
+        "engine.folder": "medvid.system.folder",
         "engine.inference": (
             "inference.windows inference.cutting inference.prompted specs OF_CLIPS=PoolingSpec.OF_CLIPS "
             "OF_WEIGHTS=PoolingSpec.OF_WEIGHTS"
         ),
-        "engine.kept_rows": "evaluation.cache KeptRows=RowCache",
-        "engine.load": "inference.loading runs._released",
+        "engine.kept_rows": "medvid.evaluation.cache KeptRows=RowCache",
+        "engine.load": "medvid.prediction.loading medvid._released",
         "engine.matching": "evaluation.matching",
-        "engine.open_data": "data.index",
-        "engine.open_videos": "inference.videos runs._released config.datasets",
+        "engine.open_data": "medvid.cohort.index data.parts",
+        "engine.open_videos": "medvid.prediction.videos medvid._released medvid.settings.datasets",
         "engine.pooling": "inference.pooling",
-        "engine.predict": "inference.prediction inference.predictor",
-        "engine.prepare_videos": "data.preparation models.clips",
+        "engine.predict": "medvid.prediction.writing medvid.prediction.predictor",
+        "engine.prepare_videos": "medvid.cohort.preparation medvid.prediction.clips",
         "engine.progress": "runtime.progress",
         "engine.record": (
-            "runs.record data.fingerprints runtime.environment runs.header io.json runs.stored runs._released "
-            "training.header runtime.estimate"
+            "runs.record medvid.cohort.fingerprints medvid.system.environment medvid.system.header io.json "
+            "runs.stored medvid._released medvid.training.header runtime.estimate"
         ),
         "engine.results": "inference.results evaluation.scored",
-        "engine.resume": "training.resume runs._released training.checkpoint Past=ResumeState",
-        "engine.scoring": "evaluation.scoring evaluation.alarms inference.answers evaluation.tables runs._released",
-        "engine.session": "training.session training.optim training.setup training.start",
+        "engine.resume": "medvid.training.resume medvid._released training.checkpoint Past=ResumeState",
+        "engine.scoring": "evaluation.scoring evaluation.alarms inference.answers evaluation.tables medvid._released",
+        "engine.session": "training.session training.optim medvid.training.setup medvid.training.start",
         "engine.sliding": "inference.sliding",
         "engine.strategy": "training.session",
-        "engine.train": "training.trainer training.validate runtime.stopping training.optim training.step",
+        "engine.train": "medvid.training.trainer training.validate runtime.stopping training.optim training.step",
+        "evaluation.cache": "medvid.evaluation.cache",
+        "evaluation.evaluator": "medvid.evaluation.evaluator",
+        "evaluation.plan": "medvid.evaluation.plan",
+        "evaluation.selection": "medvid.evaluation.selection",
         "files": "io.files",
         "hashes": "data.hashes",
-        "inference.pooling": "inference.studies",
+        "inference.arrays": "medvid.prediction.arrays",
+        "inference.case_folders": "medvid.prediction.case_folders",
+        "inference.cautions": "medvid.prediction.cautions",
+        "inference.loading": "medvid.prediction.loading",
+        "inference.outcome": "medvid.prediction.outcome",
+        "inference.pooling": "medvid.prediction.studies",
+        "inference.prediction": "medvid.prediction.writing",
+        "inference.predictor": "medvid.prediction.predictor",
+        "inference.videos": "medvid.prediction.videos",
+        "io.colours": "medvid.prediction.colours",
         "metrics.base": "metrics.base CURVE=Metric.CURVE",
         "model_info": "models.info config.outputs",
-        "models": "models.build runs._released",
-        "palette": "io.colours",
+        "models": "models.build medvid._released",
+        "models.clips": "medvid.prediction.clips",
+        "models.download": "medvid.hub.download",
+        "models.published": "medvid.hub.published",
+        "palette": "medvid.prediction.colours",
         "plain": "io.json",
-        "pseudonyms": "data.pseudonyms",
-        "published": "models.published",
-        "runtime.devices": "runtime.processes",
-        "runtime.environment": "runtime.estimate",
+        "pseudonyms": "medvid.cohort.pseudonyms",
+        "published": "medvid.hub.published",
+        "runs.folder": "medvid.system.folder",
+        "runs.header": "medvid.system.header",
+        "runtime.device_choice": "medvid.system.device_choice",
+        "runtime.device_scope": "medvid.system.device_scope",
+        "runtime.devices": "medvid.system.devices runtime.processes",
+        "runtime.environment": "medvid.system.environment runtime.estimate",
+        "runtime.isolation": "medvid.system.isolation",
+        "runtime.launcher": "medvid.settings.launcher",
+        "runtime.nvidia": "medvid.system.nvidia",
         "tables": "io.tables",
-        "training.resume": "training.checkpoint",
-        "training.session": "training.start",
+        "testing.conformance.dataset": "medvid.testing.conformance.dataset",
+        "testing.conformance.loss": "medvid.testing.conformance.loss",
+        "testing.conformance.metric": "medvid.testing.conformance.metric",
+        "testing.conformance.model": "medvid.testing.conformance.model",
+        "testing.conformance.plugin": "medvid.testing.conformance.plugin",
+        "testing.conformance.preprocessor": "medvid.testing.conformance.preprocessor",
+        "testing.installed": "medvid.testing.installed",
+        "testing.parity": "medvid.testing.parity",
+        "testing.predictions": "medvid.testing.predictions",
+        "testing.pytest_plugin": "medvid.testing.pytest_plugin",
+        "testing.samples": "medvid.testing.samples",
+        "testing.subject": "medvid.testing.subject",
+        "testing.worker": "medvid.testing.worker",
+        "training.advice": "medvid.training.advice",
+        "training.clips": "medvid.training.clips",
+        "training.finish": "medvid.training.finish",
+        "training.header": "medvid.training.header",
+        "training.inputs": "medvid.training.inputs",
+        "training.pretrained": "medvid.training.pretrained",
+        "training.request": "medvid.training.request",
+        "training.resume": "medvid.training.resume training.checkpoint",
+        "training.session": "medvid.training.start",
+        "training.setup": "medvid.training.setup",
+        "training.trainer": "medvid.training.trainer",
     },
     "medvid_encoders": {
         "features": "medvid_standard.prepare.features",
@@ -171,7 +253,43 @@ MOVED: dict[str, dict[str, str]] = {
     },
 }
 """Package → old module → the modules that hold its names now, and ``old=new`` for each name that has changed
-(``old=Class.method`` for a static method). A name that starts with ``medvid_`` is in another package."""
+(``old=Class.method`` for a static method). A home that starts with ``medvid`` is in another package."""
+
+EXPORTS: dict[str, dict[str, str]] = {
+    "medvid_core": {
+        "medvid": (
+            "Clips Prediction Predictor Videos add_device clips create_loss create_metric evaluate list_datasets "
+            "list_losses list_metrics open_dataset predict train"
+        )
+    },
+    "medvid_core.cli": {"medvid.cli": "add_options"},
+    "medvid_core.config": {
+        "medvid.settings": (
+            "DEFAULT_DATASET check_words chosen_model compose compose_data datasets_for located parse_overrides "
+            "read_config_file"
+        )
+    },
+    "medvid_core.data": {
+        "medvid.cohort": (
+            "Cohort Content Folds KEY_FILE MOST_SPELLINGS Memory PATIENT_COLUMNS PreparedCases Remark case_notes "
+            "changed damaged_masks empty_masks fingerprint fixes_parts groups_of identify index_data "
+            "index_dataset is_pseudonym key_fingerprint look_at loose_videos need_not_be_learnt open_data "
+            "other_key patient_notes plan_preparation prepare_index pseudonym read_each require_same_data "
+            "streams_at_hand try_splitting video_fingerprint"
+        ),
+        "medvid.media": "decoder_limits live_stream stream_of",
+    },
+    "medvid_core.evaluation": {"medvid.evaluation": "UNKNOWN score_validation"},
+    "medvid_core.inference": {"medvid.prediction": "Predictor predict unlike_in"},
+    "medvid_core.io": {"medvid.prediction": "foreground palette to_hex"},
+    "medvid_core.models": {"medvid.hub": "find", "medvid.prediction": "plan_clips"},
+    "medvid_core.runs": {"medvid.system": "from_main reserved"},
+    "medvid_core.runtime": {
+        "medvid.system": "accelerator choose_backends linux_kib now process_peak_mib unusable_card"
+    },
+    "medvid_core.training": {"medvid.training": "Outset TrainingRequest check_data"},
+}
+"""Package → a package that exports some of its former exports now → their names, or ``old=new``."""
 
 _OLD = {f"{package}.{old}": homes.split() for package, table in MOVED.items() for old, homes in table.items()}
 _OLD_PACKAGES = {name.rsplit(".", up)[0] for name in _OLD for up in range(1, name.count("."))}
@@ -180,7 +298,7 @@ _OLD_PACKAGES = {name.rsplit(".", up)[0] for name in _OLD for up in range(1, nam
 
 def _homes(old: str) -> list[str]:
     package = old.partition(".")[0]
-    return [home if home.startswith("medvid_") else f"{package}.{home}" for home in _OLD[old] if "=" not in home]
+    return [home if home.startswith("medvid") else f"{package}.{home}" for home in _OLD[old] if "=" not in home]
 
 
 def _forward_names(module: ModuleType) -> None:
@@ -192,15 +310,38 @@ def _forward_names(module: ModuleType) -> None:
         with contextlib.suppress(AttributeError):
             if own:
                 return own(name)
+        if name == "__all__":  # for `import *`
+            names = [*vars(module), *renamed, *(name for home in _homes(old) for name in vars(import_module(home)))]
+            return sorted({name for name in names if not name.startswith("_")})
         new = renamed.get(name, name)
         # `from package import module` asks here first, and must get the module whether or not it is imported yet
         is_module = "__path__" in vars(module) and PathFinder.find_spec(name, module.__path__)
         for home in () if is_module or name.startswith("__") else _homes(old):
-            if new.partition(".")[0] in vars(found := importlib.import_module(home)):
+            if new.partition(".")[0] in vars(found := import_module(home)):
                 return operator.attrgetter(new)(found)
         raise AttributeError(f"module {old!r} has no attribute {name!r}")
 
     vars(module)["__getattr__"] = find
+
+
+def forward_exports(package: ModuleType) -> None:
+    """Make a package offer, and list in ``__all__``, those of its exports that have moved or were renamed."""
+    exports = {
+        word.partition("=")[0]: (home, word.rpartition("=")[2])
+        for home, words in EXPORTS[package.__name__].items()
+        for word in words.split()
+    }
+    own, names = vars(package).get("__getattr__"), sorted([*vars(package).get("__all__", ()), *exports])
+
+    def find(name: str) -> Any:
+        if name in exports:
+            home, new = exports[name]
+            return getattr(import_module(home), new)
+        if own is None:
+            raise AttributeError(f"module {package.__name__!r} has no attribute {name!r}")
+        return own(name)
+
+    vars(package).update(__getattr__=find, __dir__=names.copy, __all__=names)
 
 
 class _Forwarding:
@@ -214,7 +355,10 @@ class _Forwarding:
 
     def exec_module(self, module: ModuleType) -> None:
         self._loader.exec_module(module)
-        _forward_names(module)
+        if module.__name__ in EXPORTS:
+            forward_exports(module)
+        if module.__name__ in _OLD:
+            _forward_names(module)
 
 
 class _Finder:
@@ -227,7 +371,7 @@ class _Finder:
         spec = next(filter(None, (finder.find_spec(name, path) for finder in others)), None)
         if spec is None or spec.origin is None:  # without an origin, it is a folder that an update left behind
             return ModuleSpec(name, self, is_package=name in _OLD_PACKAGES)  # type: ignore[arg-type]
-        if name in _OLD:
+        if name in _OLD or name in EXPORTS:
             spec.loader = _Forwarding(spec.loader)  # type: ignore[assignment]
         return spec
 
@@ -237,12 +381,11 @@ class _Finder:
     def exec_module(self, module: ModuleType) -> None:
         old = module.__name__
         if len(_OLD.get(old, ())) == 1 and old not in _OLD_PACKAGES:
-            sys.modules[old] = importlib.import_module(_homes(old)[0])
+            sys.modules[old] = import_module(_homes(old)[0])
+        elif old in EXPORTS:
+            forward_exports(module)
         elif old in _OLD:
             _forward_names(module)
-            names = [name for home in _homes(old) for name in vars(importlib.import_module(home))]
-            names += [word.partition("=")[0] for word in _OLD[old] if "=" in word]
-            vars(module)["__all__"] = sorted({name for name in names if not name.startswith("_")})
 
 
 _FINDER = _Finder()

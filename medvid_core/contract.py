@@ -170,7 +170,7 @@ class _MissingEntryError(KeyError):
     def __str__(self) -> str:
         return (
             f"The batch holds no {self.args[0]!r}, only {', '.join(self.args[1:])}. Add it as medvid_core.Batch "
-            "describes, or take batches from medvid_core.clips."
+            "describes, or take batches from medvid.clips."
         )
 
 

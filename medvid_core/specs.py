@@ -288,7 +288,7 @@ class ModelSpec:
             dict of output tensors keyed by ``OutputSpec.name``. If its anomaly score is an error that training
             minimises on normal videos, it must set ``scores_error = True``. It may have ``after_step(step: int)``,
             called after each optimiser step; any part of it may have a method ``place``, see
-            `medvid_core.runtime.devices.Placeable`. With a method ``cached_clips`` it gets cached features,
+            `medvid.system.devices.Placeable`. With a method ``cached_clips`` it gets cached features,
             see `medvid_core.data.loader.ClipPlan.of`.
         config: torch-free dataclass, every field with a default.
         presets: named partial settings. ``tiny`` (tests), ``small`` (the default without ``--data``) and ``full`` can
@@ -426,7 +426,7 @@ class PreprocessorSpec:
 
     Attributes:
         run: ``(sample: dict, config) -> dict`` with the provided streams added.
-        prepare: ``(full_name: str, config, streams) -> Preparation`` (`medvid_core.data.preparation`): works on
+        prepare: ``(full_name: str, config, streams) -> Preparation`` (`medvid.cohort.preparation`): works on
             whole videos, before anything else. ``streams`` names the streams that the model reads.
         trial: settings with which ``prepare`` needs nothing but the video, for the conformance suite.
     """

@@ -1,4 +1,4 @@
-"""Settings: what there is to set, how the layers are merged, and where each value came from."""
+"""The typed settings of a run."""
 
 import lazy_loader
 

@@ -1,14 +1,5 @@
 """What other packages may import. Each name is loaded when it is first used."""
 
-from .composition import DEFAULT_DATASET as DEFAULT_DATASET
-from .composition import chosen_model as chosen_model
-from .composition import compose as compose
-from .composition import compose_data as compose_data
-from .datasets import check_words as check_words
-from .datasets import datasets_for as datasets_for
-from .datasets import located as located
-from .parsing import parse_overrides as parse_overrides
-from .parsing import read_config_file as read_config_file
 from .resolved import Composed as Composed
 from .resolved import implied as implied
 from .sections import build_section as build_section

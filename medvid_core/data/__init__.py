@@ -1,4 +1,4 @@
-"""From files to samples: readers, data set adapters, clip sampling, splits, transforms and the loader."""
+"""From a case to a batch: readers, clip sampling, augmentation and the loader."""
 
 import lazy_loader
 

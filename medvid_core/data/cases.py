@@ -186,7 +186,7 @@ class Case:
             at ``visit_time``. All these times are in seconds from the same start as ``times_s``.
         source_frames: if frames were left out, the number of each frame in the original recording; empty: the same.
         study_uid: pseudonym of the DICOM study the video is from; one study has one patient. Empty where unknown.
-        recording: fingerprint of the video's content, see `medvid_core.data.identity`; only copies bring their own.
+        recording: fingerprint of the video's content, see `medvid.cohort.identity`; only copies bring their own.
         public_name: names a recording that several public data sets hold in different files: the same in all of them.
         clips: if the case stands for a study with one answer, its videos; its own streams are those of the first.
         notes: what its files leave unknown or contradict, and what was done about it. Commands print each distinct text
@@ -378,7 +378,7 @@ class Index:
         unlabelled: videos without annotation; core asks the data set for them if a loss learns from them.
         skipped: cases left out, with the reason: shown in the run header.
         notes: what else the user should know about the data, one line each: also shown in the run header. Here and in
-            a case, a note makes ``data check`` doubt the data unless it is a `medvid_core.data.notes.Remark`.
+            a case, a note makes ``data check`` doubt the data unless it is a `medvid.cohort.notes.Remark`.
         paths: id → path of the cases, skipped ones too, that are named by a pseudonym and that no table of the user's
             lists. They are written to ``paths.csv`` and nowhere else.
         synthetic: whether the videos are generated and show no real patient. Reports say so, and runs need no

@@ -34,7 +34,7 @@ _TEXTS: dict[type, Callable[[Any], str]] = {
     type(None): {None: "null"}.__getitem__,
 }
 _type_name = functools.cache(str)  # NumPy takes microseconds to name a type
-_OURS = ("medvid_core", "medvid_standard")
+_OURS = ("medvid", "medvid_core", "medvid_standard")
 """Packages between which files may move: they were once one."""
 
 

@@ -21,7 +21,7 @@ class Data:
         index: all cases as the data set has them.
         splits: the cases of each part, prepared where they have been.
         fallen: ids of cases that cannot be used but belong to a part of the resumed run or of the file of folds.
-        notes: what the parts lack, see `medvid_core.data.splits.remarks`.
+        notes: what the parts lack, see `medvid.cohort.splits.remarks`.
         absent: id of each training case of a resumed run that is missing now → its number of clips per epoch.
         fingerprint: of the index, if it has been computed already.
         drawn_only: whether scores leave model-labelled masks out; validation and test cases are then without them.

@@ -1,4 +1,4 @@
-"""Choose cases, score a model on them, and write and read the tables of results."""
+"""Score a model on cases, one row for each, and write and read the tables of results."""
 
 import lazy_loader
 

@@ -1,4 +1,4 @@
-"""From a trained model to answers for whole videos."""
+"""Run a model over the windows of a whole video, and blend its answers."""
 
 import lazy_loader
 

@@ -3,12 +3,9 @@
 from .answers import case_columns as case_columns
 from .answers import frame_columns as frame_columns
 from .calibration import Decision as Decision
-from .cautions import unlike_in as unlike_in
 from .cutting import WindowBatch as WindowBatch
 from .cutting import Windows as Windows
 from .pooling import as_studies as as_studies
-from .prediction import predict as predict
-from .predictor import Predictor as Predictor
 from .results import Predicted as Predicted
 from .results import Request as Request
 from .windows import Answers as Answers

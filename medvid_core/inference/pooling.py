@@ -15,6 +15,8 @@ from medvid_core.specs import PoolingSpec
 Pooling = Mapping[str, Any]
 """The fields of a `StudyConfig`, and what was ``fitted``; empty for one answer per video."""
 
+USUAL = "mean"
+
 
 def pooling_spec(name: str) -> PoolingSpec:
     """Return a pooling by name. PluginError: no plugin offers it."""

@@ -15,7 +15,7 @@ from medvid_core.errors import PluginError
 from medvid_core.packages import CORE, PACKAGES
 from medvid_core.specs import resolve
 
-_OURS = frozenset(name.replace("-", "_") for name in (CORE, *PACKAGES))
+_OURS = frozenset(name.replace("-", "_") for name in ("medvid", CORE, *PACKAGES))
 
 
 def thread_safe(code: object) -> bool:

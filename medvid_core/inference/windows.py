@@ -29,9 +29,8 @@ from medvid_core.inference.cutting import Windows as Windows
 from medvid_core.inference.cutting import blend_weights as blend_weights
 from medvid_core.inference.enlarging import classes_at_source
 from medvid_core.inference.ensemble import Ensemble
-from medvid_core.inference.pooling import pooling_spec
+from medvid_core.inference.pooling import USUAL, pooling_spec
 from medvid_core.inference.prompted import Prompts, tracked, tracks
-from medvid_core.inference.studies import USUAL
 from medvid_core.models.build import describe
 from medvid_core.models.info import ModelInfo
 from medvid_core.specs import OutputSpec, resolve

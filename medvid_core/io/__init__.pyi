@@ -1,8 +1,5 @@
 """What other packages may import. Each name is loaded when it is first used."""
 
-from .colours import foreground as foreground
-from .colours import palette as palette
-from .colours import to_hex as to_hex
 from .files import NoLocksError as NoLocksError
 from .files import locked as locked
 from .files import remove_abandoned as remove_abandoned

@@ -1,4 +1,4 @@
-"""Build, save, load and fetch models."""
+"""Build, save and load models."""
 
 import lazy_loader
 

@@ -3,8 +3,6 @@
 from .build import describe as describe
 from .build import sha256 as sha256
 from .build import weights_hash as weights_hash
-from .clips import plan_clips as plan_clips
 from .info import Calibration as Calibration
 from .info import ModelInfo as ModelInfo
 from .info import answers_for as answers_for
-from .published import find as find

@@ -34,7 +34,7 @@ class Inputs:
         if problem := self._problem(video, network):
             raise ConfigError(
                 f"{problem} The model {self.name} takes a float video [B,T,{self.first_layer},H,W], or a batch that "
-                "holds one under 'video', as medvid_core.clips makes them."
+                "holds one under 'video', as medvid.clips makes them."
             )
         if isinstance(batch, Tensor):
             batch = {"video": batch, "frame_real": batch.new_ones(batch.shape[:2], dtype=torch.bool)}

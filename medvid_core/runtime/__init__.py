@@ -1,4 +1,4 @@
-"""The machine and the process: devices, progress, signals and the environment."""
+"""What the loops need of their processes: waiting for one another, progress and signals."""
 
 import lazy_loader
 

@@ -1,7 +1,6 @@
-"""Training, in the order of a run's life.
+"""The training loop.
 
-`trainer.train` calls `setup` (with `pretrained`, `resume` and `advice`), then `loop` (with `step` and `validate`), then
-`finish`. All of them work on one `session.Session`.
+`loop` repeats `step` and `validate`, which all work on one `session.Session`. `medvid.training` sets that up.
 """
 
 import lazy_loader

@@ -20,8 +20,8 @@ import numpy as np
 import pydicom
 from pydicom import uid
 
-from medvid_core import open_dataset
-from medvid_core.data.fingerprints import fingerprint
+from medvid import open_dataset
+from medvid.cohort.fingerprints import fingerprint
 from medvid_standard.tools.pack.pack import pack
 
 SETTINGS = {"clips": {}, "visits": {"progression": "ef"}}

@@ -20,12 +20,12 @@ from unittest import mock
 import numpy as np
 from PIL import Image
 
+from medvid.cli.main import main
+from medvid.testing.installed import install
 from medvid_annotate.model import Tracker
 from medvid_core import plugins
-from medvid_core.cli.main import main
 from medvid_core.io import checkpoint
 from medvid_core.specs import PLUGIN_API
-from medvid_core.testing.installed import install
 from medvid_core.training import checkpoint as training_checkpoint
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -17,8 +17,8 @@ import sys
 from collections.abc import Mapping
 from unittest import mock
 
+from medvid.cli import main
 from medvid_core import hookspecs, plugins, specs
-from medvid_core.cli import main
 from medvid_core.config import settings as config
 
 POSITIONAL = ("POSITIONAL_ONLY", "POSITIONAL_OR_KEYWORD")
@@ -81,7 +81,7 @@ def python_names():
             except ImportError:  # it needs an optional library
                 continue
             defined = [key for key, item in vars(module).items() if getattr(item, "__module__", "") == name]
-            for key in {*defined, *_constants(module), *getattr(module, "__all__", ())}:
+            for key in {*defined, *_constants(module), *vars(module).get("__all__", ())}:
                 if not key.startswith("_"):
                     yield f"{name}:{key}"
                     if key in defined and inspect.isclass(cls := getattr(module, key)):

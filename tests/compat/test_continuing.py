@@ -9,8 +9,8 @@ import pytest
 import yaml
 from PIL import Image
 
+from medvid.settings.composition import compose
 from medvid_core import plugins
-from medvid_core.config.composition import compose
 from medvid_core.errors import ConfigError
 from medvid_standard.analysis.finished import grouped, read_finished
 from medvid_standard.tools.continuing import continued

@@ -15,8 +15,8 @@ import pytest
 import torch
 from PIL import Image
 
+from medvid.cli.main import main
 from medvid_core import load_model
-from medvid_core.cli.main import main
 from medvid_core.data.cases import Case, Source
 from medvid_core.io import checkpoint
 from medvid_core.training.session import Session
@@ -39,7 +39,7 @@ HALVE = Stage(name="halve", provides=("video",), requires=("video",), run=_halve
 
 def _cases() -> list[Case]:
     """A drawn video, and one of files."""
-    from medvid_core import open_dataset
+    from medvid import open_dataset
 
     (drawn,) = open_dataset("echo-phantom", cases=1, frames=4, size=(32, 32)).cases
     paths = tuple(str(KEPT / f"{number}.png") for number in range(2))

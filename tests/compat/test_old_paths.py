@@ -21,7 +21,7 @@ from medvid_core.data.hashes import hash_of
 from medvid_core.specs import resolve
 
 ROOT = Path(__file__).parents[2]
-FOLDERS = {"medvid_core": ROOT} | {path.name: path.parent for path in ROOT.glob("plugins/*/medvid_*")}
+FOLDERS = {path.name: path.parent for path in (*ROOT.glob("medvid*"), *ROOT.glob("plugins/*/medvid_*"))}
 
 
 def exists(module):
@@ -89,13 +89,13 @@ def test_all_released_modules_import_in_a_fresh_process(first, forked):
 
 
 def test_every_form_of_import():
-    import medvid_core.engine.devices
+    import medvid_core.engine.progress
     import medvid_standard.studies.permutation as permutation
     from medvid_core import files
-    from medvid_core.engine import devices
+    from medvid_core.engine import progress
     from medvid_standard.studies import statistics
 
-    assert medvid_core.engine.devices is devices is sys.modules["medvid_core.engine.devices"]
+    assert medvid_core.engine.progress is progress is sys.modules["medvid_core.runtime.progress"]
     assert files is sys.modules["medvid_core.io.files"]
     assert permutation is sys.modules["medvid_standard.stats.permutation"]
     assert statistics is sys.modules["medvid_standard.stats.intervals"]
@@ -109,7 +109,7 @@ def test_a_split_module_forwards_names_to_each_home():
     assert record.Run is names["Run"]
     assert record.Run.__module__.startswith("medvid_core.runs.")
     homes = {getattr(thing, "__module__", "") for thing in names.values()}
-    assert {"medvid_core.data.fingerprints", "medvid_core.runtime.environment"} <= homes
+    assert {"medvid.cohort.fingerprints", "medvid.system.environment"} <= homes
 
 
 def test_a_module_that_still_exists_forwards_the_names_that_it_lost():
@@ -120,6 +120,42 @@ def test_a_module_that_still_exists_forwards_the_names_that_it_lost():
     assert ClipConfig is settings.ClipConfig
     assert series.in_order is _retired.in_order
     assert series.__file__.endswith("series.py")
+    names = {}
+    exec("from medvid_core.training.session import *", names)
+    assert {names["Session"].__module__, names["Start"].__module__} == {
+        "medvid_core.training.session",
+        "medvid.training.start",
+    }
+
+
+@pytest.mark.parametrize("name", _moved.EXPORTS)
+def test_a_package_still_exports_what_has_moved(name):
+    package, starred = importlib.import_module(name), {}
+    exec(f"from {name} import *", starred)
+    for home, words in _moved.EXPORTS[name].items():
+        for word in words.split():
+            before, now = word.partition("=")[0], word.rpartition("=")[2]
+            assert before in dir(package)
+            assert starred[before] is getattr(importlib.import_module(home), now)
+
+
+@pytest.mark.parametrize("module", ["medvid", "medvid_core"])
+def test_both_packages_start_the_program(module):
+    words = [sys.executable, "-X", "importtime", "-m", module, "--help"]
+    done = subprocess.run(words, capture_output=True, text=True, check=True)
+    assert done.stdout.startswith("usage: medvid-run")
+    assert not {"torch", "numpy", "av"} & {line.rpartition("|")[2].strip() for line in done.stderr.splitlines()}
+
+
+def test_readers_of_the_program_count_as_our_own():
+    """Stored fingerprints name them without their package, and they may run in any thread."""
+    from medvid.media import video
+    from medvid_core.data.hashes import reader_name
+    from medvid_core.inference.thread_safety import thread_safe
+
+    assert reader_name("medvid.testing.samples:read_video") == "read_video"
+    assert reader_name("medvid_core.testing.samples:read_video") == "read_video"
+    assert thread_safe(video)
 
 
 def test_pickles_and_references_with_old_paths():
@@ -208,6 +244,9 @@ def is_old(parts):
         module = ".".join(parts[:end])
         if module in GONE:
             return True
+        exports = " ".join(_moved.EXPORTS.get(module, {}).values()).split()
+        if end < len(parts) and parts[end] in {word.partition("=")[0] for word in exports}:
+            return True
         if module in _moved._OLD and end < len(parts) and not exists(f"{module}.{parts[end]}"):
             found = importlib.import_module(module)
             return parts[end] not in {*vars(found), *dir(found)}
@@ -232,7 +271,7 @@ def test_the_generated_plugin_reference_uses_no_old_path():
 
 
 def test_our_source_tests_and_docs_use_no_old_path():
-    folders = ("medvid_core", "plugins", "tests", "docs", "benchmarks", "scripts", ".github")
+    folders = ("medvid", "medvid_core", "plugins", "tests", "docs", "benchmarks", "scripts", ".github")
     paths = [*ROOT.glob("*"), *(path for folder in folders for path in (ROOT / folder).rglob("*"))]
     found = {
         path.relative_to(ROOT).as_posix(): old_paths_in(path.read_text("utf-8"))

@@ -10,10 +10,10 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
+from medvid.prediction.loading import load
+from medvid.settings.composition import compose
 from medvid_core import plugins
-from medvid_core.config.composition import compose
 from medvid_core.config.values import flatten
-from medvid_core.inference.loading import load
 from medvid_standard.analysis.finished import read_settings
 
 OF_THE_MACHINE = ("seconds", "memory", "version")

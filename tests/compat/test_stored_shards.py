@@ -8,8 +8,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from medvid_core import DataError, open_dataset
-from medvid_core.data.fingerprints import fingerprint
+from medvid import open_dataset
+from medvid.cohort.fingerprints import fingerprint
+from medvid_core import DataError
 from medvid_core.data.readers import read_images
 from medvid_standard.shards import layout
 from medvid_standard.tools.pack.pack import pack

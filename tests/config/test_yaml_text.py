@@ -2,9 +2,9 @@
 
 import pytest
 
+from medvid.settings.composition import compose
+from medvid.settings.parsing import parse_overrides, read_config_file
 from medvid_core import limits
-from medvid_core.config.composition import compose
-from medvid_core.config.parsing import parse_overrides, read_config_file
 from medvid_core.config.sections import build_section
 from medvid_core.config.yaml_text import as_word, parse_yaml, to_yaml
 from medvid_core.errors import ConfigError

@@ -5,6 +5,7 @@ import sys
 import numpy as np
 import pytest
 
+from medvid.testing.installed import install
 from medvid_core import limits, plugins
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.box import Box
@@ -14,7 +15,6 @@ from medvid_core.data.readers import each_image, portions
 from medvid_core.data.readers.formats import format_named, format_spec, formats
 from medvid_core.errors import PluginError
 from medvid_core.specs import ClipSpec
-from medvid_core.testing.installed import install
 
 PLUGIN = """
 from medvid_core.data import Box
@@ -33,7 +33,7 @@ def medvid_crop(case, clip):
 """
 WHOLE = """
 import numpy as np
-from medvid_core.data import read_each  # another function of that name
+from medvid.cohort import read_each  # another function of that name
 
 def size(path):
     return 8, 8

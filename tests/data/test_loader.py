@@ -7,7 +7,7 @@ import pytest
 import torch
 from PIL import Image
 
-from medvid_core.cli.main import message_of
+from medvid.cli.main import message_of
 from medvid_core.config.settings import AugmentConfig, ClipConfig
 from medvid_core.data.batches import collate, to_device
 from medvid_core.data.cases import UNLABELLED, Case, Source

@@ -146,7 +146,7 @@ def test_a_point_with_another_name_is_refused(folder):
 
 def test_landmarks_of_the_phantom_lie_on_the_outline_of_the_ventricle():
     """The apex at its top; the hinges of the valve at the ends of its lower border."""
-    import medvid_core as medvid
+    import medvid
     from medvid_standard.phantoms.echo import render_case
 
     for case in medvid.open_dataset("echo-landmarks", cases=4).cases:

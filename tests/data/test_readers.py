@@ -16,8 +16,9 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from PIL import Image
 
+from medvid.media import containers, cursors, video
 from medvid_core.data.cases import UNLABELLED, Source
-from medvid_core.data.readers import containers, cursors, image_size, read_images, read_masks, video
+from medvid_core.data.readers import image_size, read_images, read_masks
 from medvid_core.data.readers.info import signature
 from medvid_core.errors import DataError
 

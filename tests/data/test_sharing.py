@@ -10,8 +10,8 @@ from multiprocessing.reduction import ForkingPickler
 
 import pytest
 
+from medvid.cohort.notes import Remark
 from medvid_core.data.cases import Case, Source, Stamps
-from medvid_core.data.notes import Remark
 from medvid_core.data.sharing import FEWEST, SharedList, collector_paused, collector_restored
 
 PLACES = (0, 31, 32, 777, FEWEST + 4, -1, slice(30, 35))

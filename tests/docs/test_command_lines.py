@@ -12,10 +12,10 @@ from unittest import mock
 
 import pytest
 
+from medvid.cli import main
+from medvid.settings.composition import compose
+from medvid.settings.parsing import parse_overrides
 from medvid_core import plugins
-from medvid_core.cli import main
-from medvid_core.config.composition import compose
-from medvid_core.config.parsing import parse_overrides
 from medvid_core.config.settings import SECTIONS
 from medvid_core.errors import MedvidError
 from medvid_core.plan import Plan
@@ -23,7 +23,7 @@ from medvid_core.specs import resolve
 from medvid_standard.tools.cv.grid import points_of
 
 KINDS = {"model": "model", "dataset": "dataset", "loss": "loss", "preprocess": "preprocessor"}
-_START = re.compile(r"(?:^|[\s/\\])(?:medvid-run|-m medvid_core)(?= |$)")
+_START = re.compile(r"(?:^|[\s/\\])(?:medvid-run|-m medvid)(?= |$)")
 _KEY = re.compile(rf"(?<![\w./-])({'|'.join([*SECTIONS, *KINDS])})\.([a-z_0-9]+)(?![\w.(])")
 _NO_SETTING = {"safetensors", "onnx", "mp4", "sbatch", "yaml", "txt", "py", "medvid"}  # file endings, and model.medvid
 
@@ -138,7 +138,7 @@ def test_settings_named_in_sentences_exist(text):
 
 def test_command_lines_are_found_in_blocks_tables_and_launchers(docs, tmp_path):
     (tmp_path / "page.md").write_text(
-        "```bash\ncd a && uv run medvid-run cv \\\n  'b=[c]'  # d\ntorchrun -m medvid_core e\n```\n| `medvid-run\nf` |"
+        "```bash\ncd a && uv run medvid-run cv \\\n  'b=[c]'  # d\ntorchrun -m medvid e\n```\n| `medvid-run\nf` |"
     )
     found = list(command_lines(docs.text(tmp_path / "page.md")))
     assert found == [(["cv", "b=[c]"], True), (["e"], True), (["f"], False)]

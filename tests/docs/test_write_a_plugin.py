@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from medvid_core.cli.new_plugin import write_plugin
+from medvid.cli.new_plugin import write_plugin
+from medvid.testing.installed import install
 from medvid_core.errors import ConfigError
-from medvid_core.testing.installed import install
 
 NAME = "aorta-flow"
 
@@ -63,7 +63,7 @@ def test_nothing_of_the_template_s_name_is_left(home):
 
 def test_everything_it_offers_is_listed_without_torch(installed, tmp_path):
     code = (
-        "import json, sys; from medvid_core.cli.main import main; main(['plugins', 'list', '--json']); "
+        "import json, sys; from medvid.cli.main import main; main(['plugins', 'list', '--json']); "
         "assert 'torch' not in sys.modules"
     )
     listing = json.loads(python(installed, "-c", code, cwd=tmp_path))

@@ -18,8 +18,9 @@ import standin
 import timm  # noqa: F401
 import torchvision.transforms.v2  # noqa: F401
 
-from medvid_core.cli.main import main
-from medvid_core.training import loop, step, trainer
+from medvid.cli.main import main
+from medvid.training import trainer
+from medvid_core.training import loop, step
 
 
 class Observer:

@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from medvid_core import create_model, predict
+from medvid import predict
+from medvid_core import create_model
 from medvid_core.inference.calibration import Decision
 from medvid_core.inference.ensemble import Ensemble
 from medvid_core.io.tables import read_rows

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import torch
 
+from medvid.prediction.arrays import as_case
 from medvid_core.config.settings import ClipConfig, EvaluateConfig
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.loader import ClipPlan
@@ -15,7 +16,6 @@ from medvid_core.data.streams import Step
 from medvid_core.errors import DataError
 from medvid_core.evaluation.scoring import Scorer, score_cases
 from medvid_core.inference import threads
-from medvid_core.inference.arrays import as_case
 from medvid_core.inference.thread_safety import has_safe_readers
 from medvid_core.inference.threads import in_this_order, map_behind, read_ahead, while_wanted
 from medvid_core.inference.windows import Windows

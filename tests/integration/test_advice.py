@@ -13,12 +13,12 @@ import torch
 from PIL import Image
 from safetensors.torch import save_file
 
+from medvid.settings.composition import compose
+from medvid.training.setup import check_data
 from medvid_core import OutputSpec, create_model, list_models, load_model, plugins
-from medvid_core.config.composition import compose
 from medvid_core.data.cases import Case
 from medvid_core.errors import CheckpointError, ConfigError, DataError
 from medvid_core.specs import resolve
-from medvid_core.training.setup import check_data
 from medvid_core.weights import read_state
 from medvid_standard.analysis.finished import read_finished, read_pixels
 
@@ -43,7 +43,7 @@ def test_every_extra_to_install_exists():
     projects = [tomllib.loads(path.read_text("utf-8"))["project"] for path in files]
     extras = {project["name"]: project.get("optional-dependencies", {}) for project in projects}
     found = set()
-    for path in (*ROOT.glob("medvid_core/**/*.py"), *ROOT.glob("plugins/*/medvid_*/**/*.py")):
+    for path in (*ROOT.glob("medvid*/**/*.py"), *ROOT.glob("plugins/*/medvid_*/**/*.py")):
         found |= set(re.findall(r"(medvid-[\w-]+)\[([\w-]+)\]", path.read_text("utf-8")))
     assert len(found) >= 4
     for name, extra in found:

@@ -10,12 +10,13 @@ import pytest
 import torch
 from torch import Tensor
 
-from medvid_core import create_metric, create_model, plugins
+from medvid import create_metric
+from medvid.testing.samples import ModelUnderTest, run, total
+from medvid.testing.subject import outputs_of
+from medvid_core import create_model, plugins
 from medvid_core.data.cases import Batch
 from medvid_core.metrics.base import ScoredFrames
 from medvid_core.specs import OutputSpec
-from medvid_core.testing.samples import ModelUnderTest, run, total
-from medvid_core.testing.subject import outputs_of
 
 BASELINES = {
     "unet": {},

@@ -5,8 +5,9 @@ from dataclasses import replace
 
 import torch
 
-from medvid_core import OutputSpec, create_model, open_dataset, save_model
-from medvid_core.config.composition import compose
+from medvid import open_dataset
+from medvid.settings.composition import compose
+from medvid_core import OutputSpec, create_model, save_model
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.batches import collate
 from medvid_core.data.loader import ClipPlan

@@ -203,7 +203,7 @@ def write_records(root: Path) -> None:
 
 def write_run(root: Path) -> None:
     """A finished run."""
-    from medvid_core.cli.main import main
+    from medvid.cli.main import main
 
     data = ("dataset.cases=6", "dataset.frames=3", "dataset.size=[32,32]")
     steps = ("train.max_steps=1", "train.batch_size=1", "evaluate.overlays=0")
@@ -238,8 +238,8 @@ def read_prepared(path: Path) -> None:
 
 def read_data(path: Path) -> None:
     """The data set that a file belongs to: a case may be left out with a word that names the file."""
-    from medvid_core import open_dataset
-    from medvid_core.data.index import damaged_masks, look_at
+    from medvid import open_dataset
+    from medvid.cohort.index import damaged_masks, look_at
     from medvid_core.data.readers import read_images, read_masks
 
     index = open_dataset(path)
@@ -259,10 +259,10 @@ def read_data(path: Path) -> None:
 
 
 def read_record(path: Path) -> None:
+    from medvid.cohort.folds import Folds
+    from medvid.settings.parsing import read_config_file
     from medvid_core import OutputSpec, load_model
-    from medvid_core.config.parsing import read_config_file
     from medvid_core.data.cases import Case, Source
-    from medvid_core.data.folds import Folds
     from medvid_core.weights import read_state
     from medvid_standard.prompts.read import read_prompts
 
@@ -279,7 +279,7 @@ def read_record(path: Path) -> None:
 
 def read_run(path: Path) -> None:
     """Report and evaluate; then resume, which scores a finished run again."""
-    from medvid_core.cli.main import parse
+    from medvid.cli.main import parse
 
     out = path.with_name("evaluated")
     shutil.rmtree(out, ignore_errors=True)
@@ -524,7 +524,7 @@ def test_headers_that_state_sizes_of_a_billion(tmp_path, reader, name):
 
 
 def test_a_billion_frames_are_counted_before_they_are_believed(tmp_path):
-    from medvid_core.data.readers import video
+    from medvid.media import video
 
     write_large(tmp_path / "a.avi")
     assert video.probe(str(tmp_path / "a.avi")).frames == FRAMES

@@ -7,14 +7,14 @@ import numpy as np
 import pytest
 
 import medvid_core
+from medvid.cohort.fingerprints import fingerprint
+from medvid.cohort.pseudonyms import key_fingerprint, pseudonym
+from medvid.cohort.splits import split_cases
+from medvid.testing.parity import load_module
 from medvid_core.config.settings import SplitConfig
-from medvid_core.data.fingerprints import fingerprint
-from medvid_core.data.pseudonyms import key_fingerprint, pseudonym
-from medvid_core.data.splits import split_cases
 from medvid_core.errors import DataError
 from medvid_core.io.tables import read_rows, write_rows
 from medvid_core.models.build import load_model, weights_hash
-from medvid_core.testing.parity import load_module
 from medvid_core.training import checkpoint
 from medvid_standard.datasets.unlabelled import listed
 from medvid_standard.formats import dicom
@@ -92,7 +92,7 @@ def test_prompts_name_a_file_by_as_much_of_its_path_as_tells_it_apart():
 
 OWN_KEYS = """
 import os, pathlib, pytest, medvid_core
-from medvid_core.evaluation.evaluator import evaluate
+from medvid.evaluation.evaluator import evaluate
 from medvid_core.errors import ConfigError
 os.environ["MEDVID_KEY_FILE"] = "key" + os.environ["RANK"]
 run = pathlib.Path("run")

@@ -10,11 +10,11 @@ import pytest
 from PIL import Image
 from safetensors.torch import load_file
 
-from medvid_core.testing.installed import install
+from medvid.testing.installed import install
 
 HERE = Path(__file__).with_name("teacher")
 COMMANDS = """
-from medvid_core.cli.main import main
+from medvid.cli.main import main
 main(["--model", "mean-teacher", "--data", "data", "dataset.covariates=[side,trust]", "evaluate.overlays=0",
       "train.batch_size=4", "--out", "run"])
 main(["predict", "run", "new", "--out", "predictions"])

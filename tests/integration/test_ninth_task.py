@@ -14,7 +14,7 @@ HERE = Path(__file__).with_name("ninth")
 COMMANDS = """
 import numpy as np
 from PIL import Image
-from medvid_core.cli.main import main
+from medvid.cli.main import main
 short = ["preset=tiny", "evaluate.overlays=1"]
 main(["--model", "meter", *short, "train.trackers=[diary]", "--out", "run"])
 main(["evaluate", "run", "--split", "all", "--out", "evaluation"])
@@ -116,7 +116,7 @@ def test_models_are_compared_in_it(done):
 
 
 def test_its_command_is_one_of_medvid_run(done):
-    program = ("-m", "medvid_core")
+    program = ("-m", "medvid")
     rows = table(done / "run" / "frames.csv")
     loudest = max(rows, key=lambda row: float(row["predicted/level"]))["case_id"]
     assert call(done, *program, "loudest", "run").stdout == f"{loudest}\n"
@@ -126,7 +126,7 @@ def test_its_command_is_one_of_medvid_run(done):
 
 
 def test_a_command_that_cannot_be_loaded_costs_itself_alone(done):
-    program = ("-m", "medvid_core")
+    program = ("-m", "medvid")
     ended = call(done, *program, "absent")
     assert ended.returncode == 2
     assert "error: Cannot import 'medvid_level.absent'" in ended.stderr

@@ -13,9 +13,9 @@ import timm
 import torch
 import torchvision
 
+from medvid.hub.published import find
 from medvid_core import ModelSpec, OutputSpec, create_model, plugins
 from medvid_core.models.build import build_model, describe, model_spec, planned
-from medvid_core.models.published import find
 from medvid_core.specs import resolve
 from medvid_core.weights import read_state
 from medvid_standard.pretrained import DINOV2_S, RESNET18, RESNET50

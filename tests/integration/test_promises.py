@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from medvid_core.data import contents
+from medvid.cohort import contents
 
 QUICK = ("--model", "unet", "preset=tiny", "train.max_steps=1", "evaluate.overlays=0")
 

@@ -18,12 +18,12 @@ from accelerate.state import AcceleratorState
 
 import medvid
 import medvid_core
-from medvid_core import api
-from medvid_core.config.parsing import parse_overrides
-from medvid_core.data import index
+from medvid import api
+from medvid.cohort import index
+from medvid.hub import published
+from medvid.settings.parsing import parse_overrides
+from medvid.system.isolation import muted
 from medvid_core.errors import in_python
-from medvid_core.models import published
-from medvid_core.runtime.isolation import muted
 from medvid_core.runtime.progress import Progress
 
 TINY = {
@@ -50,7 +50,7 @@ def callers_state():
 def test_the_short_name_offers_all_public_names():
     assert dir(medvid) == sorted(medvid_core.__all__)
     assert (medvid.train, medvid.__version__) == (medvid_core.train, medvid_core.__version__)
-    with pytest.raises(AttributeError, match="module 'medvid' has no attribute 'trian'"):
+    with pytest.raises(AttributeError, match="trian"):
         _ = medvid.trian
 
 

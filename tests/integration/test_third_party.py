@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 SOURCE = Path(__file__).parents[1] / "plugins" / "acme_video"
-COMMAND = "from medvid_core.cli.main import main; main()"
+COMMAND = "from medvid.cli.main import main; main()"
 
 pytestmark = pytest.mark.slow
 

@@ -15,7 +15,8 @@ import pytest
 import torch
 from PIL import Image
 
-from medvid_core import OutputSpec, Predictor, create_model, save_model
+from medvid import Predictor
+from medvid_core import OutputSpec, create_model, save_model
 
 SOURCE = Path(__file__).parents[1] / "plugins" / "acme_occlude"
 FRAMES = np.random.default_rng(0).integers(40, 255, (2, 6, 32, 40, 3), np.uint8)
@@ -51,7 +52,7 @@ def occlude(site, forked, tmp_path):
             Image.fromarray(frame).save(tmp_path / "clips" / name / f"{number}.png")
     path = os.pathsep.join([str(site), os.environ.get("PYTHONPATH", "")])
     how = {"cwd": tmp_path, "env": {"PYTHONPATH": path}}
-    return lambda *words, check=True: forked.run("-m", "medvid_core", "occlude", *words, check=check, **how)
+    return lambda *words, check=True: forked.run("-m", "medvid", "occlude", *words, check=check, **how)
 
 
 def assert_changes(folder, frames, column, answer):

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 
 import pytest
 
+from medvid.settings.composition import compose
 from medvid_core import plugins
-from medvid_core.config.composition import compose
 from medvid_core.config.settings import Chosen, ClipConfig, RunConfig
 from medvid_core.errors import ConfigError
 from medvid_core.hookspecs import hookimpl
@@ -114,8 +114,8 @@ def test_a_folder_of_that_name_is_no_package(monkeypatch, tmp_path):
 
 def test_help_listing_and_training_import_none_that_is_not_asked_for():
     code = (
-        "import sys, medvid_core.training.trainer\n"
-        "from medvid_core.cli.main import main\n"
+        "import sys, medvid.training.trainer\n"
+        "from medvid.cli.main import main\n"
         "main(['plugins', 'list'])\n"
         "try:\n    main(['--help'])\n"
         "except SystemExit:\n    pass\n"

@@ -9,22 +9,17 @@ from monai.networks.nets.unet import UNet
 from torch import nn
 
 import medvid_core
+from medvid import create_loss, create_metric, list_datasets, list_losses, list_metrics, open_dataset
 from medvid_core import (
     CheckpointError,
     ConfigError,
     OutputSpec,
     PluginError,
     config_from_upstream,
-    create_loss,
-    create_metric,
     create_model,
     import_weights,
-    list_datasets,
-    list_losses,
-    list_metrics,
     list_models,
     load_model,
-    open_dataset,
     plugins,
     save_model,
 )

@@ -9,7 +9,8 @@ import pytest
 import torch
 import torch.nn.functional as F
 
-from medvid_core import ConfigError, OutputSpec, PluginError, create_loss, create_metric, create_model
+from medvid import create_loss, create_metric
+from medvid_core import ConfigError, OutputSpec, PluginError, create_model
 from medvid_core.losses.plain import PlainLoss
 from medvid_core.models import build
 from medvid_core.plugins import registry

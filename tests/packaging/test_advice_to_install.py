@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from medvid.cli.main import main
 from medvid_core import packages, plugins
-from medvid_core.cli.main import main
 from medvid_core.errors import PluginError
 from medvid_core.packages import CORE, PACKAGES, STANDARD, install_command
 

@@ -6,7 +6,7 @@ import pytest
 import torch
 import torch._dynamo  # notes the functions of torch as it is imported, which must not be the mocks
 
-from medvid_core.runtime import devices, nvidia
+from medvid.system import devices, nvidia
 from medvid_scan import doctor
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="the mock of nvidia-smi is a shell script")

@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from medvid_core.cli.main import main
+from medvid.cli.main import main
 from medvid_core.packages import CORE, PACKAGES
 
 pytestmark = pytest.mark.slow

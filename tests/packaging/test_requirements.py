@@ -48,11 +48,11 @@ def declared(name, extras=True):
 @pytest.mark.parametrize("name", PROJECTS)
 def test_every_imported_library_is_declared(name):
     imported = set()
-    for path in (FOLDERS[name] / name.replace("-", "_")).rglob("*.py"):
+    for path in FOLDERS[name].glob("medvid*/**/*.py"):
         text = path.read_text("utf-8")
         imported |= {*re.findall(r"(?m)^\s*from (\w+)[\w.]* import ", text)}
         imported |= {*re.findall(r"(?m)^\s*import (\w+)[\w.]*(?: as \w+)?(?:  #.*)?$", text)}
-    libraries = {module for module in imported - sys.stdlib_module_names if not module.startswith("medvid_")}
+    libraries = {module for module in imported - sys.stdlib_module_names if not module.startswith("medvid")}
     assert libraries
     assert {canonicalize_name(DISTRIBUTIONS.get(module, module)) for module in libraries} - declared(name) == set()
 
@@ -65,7 +65,7 @@ def test_every_library_has_a_lower_bound(name):
 
 
 def test_a_new_plugin_needs_only_pytest_for_its_tests():
-    project = tomllib.loads((ROOT / "medvid_core/template/pyproject.toml").read_text("utf-8"))["project"]
+    project = tomllib.loads((ROOT / "medvid/template/pyproject.toml").read_text("utf-8"))["project"]
     assert project["optional-dependencies"]["test"] == ["pytest"]
     assert not {"moto", "flask"} & declared(CORE)
 

@@ -6,8 +6,8 @@ from importlib.metadata import Distribution
 
 import pytest
 
+from medvid.testing.installed import install
 from medvid_core.plugins import GROUP, load_registry
-from medvid_core.testing.installed import install
 
 HEAD = """
 from medvid_core.hookspecs import hookimpl

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from medvid.testing import subject
 from medvid_core import plugins
-from medvid_core.testing import subject
 
 
 class Recorder:

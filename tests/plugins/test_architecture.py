@@ -10,7 +10,9 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-CORE = ROOT / "medvid_core"
+CORE, PROGRAM = ROOT / "medvid_core", ROOT / "medvid"
+MOST_CORE_LINES = 9000
+"""Never raise this. Whoever needs more first moves something out of the core."""
 SHIPPED = {
     path.parent.name: path.parent for path in sorted((ROOT / "plugins").glob("*/*/plugin.py"))
 }  # import name → package folder
@@ -70,7 +72,17 @@ def under(module, package):
 
 def ours(path):
     """Return the packages of this workspace that a file imports."""
-    return {module.split(".")[0] for module, _ in imports(path) if module.startswith("medvid_")}
+    packages = {module.split(".")[0] for module, _ in imports(path) if module.startswith("medvid")}
+    return {CORE.name if package == PROGRAM.name else package for package in packages}  # these two share a wheel
+
+
+def count_code_lines(source):
+    """Return the number of lines that are neither blank, nor a comment, nor part of a docstring."""
+    statements = [node for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Expr)]
+    texts = [node for node in statements if isinstance(node.value, ast.Constant) and isinstance(node.value.value, str)]
+    in_docstrings = {number for node in texts for number in range(node.lineno, node.end_lineno + 1)}
+    lines = [line.strip() for number, line in enumerate(source.split("\n"), 1) if number not in in_docstrings]
+    return sum(bool(line) and not line.startswith("#") for line in lines)
 
 
 def test_plugins_are_found():
@@ -93,8 +105,36 @@ def test_the_contracts_cover_every_package():
     assert {*linter["root_packages"]} == {*order} == {*contracts["No circles"]["ancestors"]} == packages
 
 
-def test_the_core_names_no_other_package():
-    for path in files(CORE):
+def test_only_lines_of_code_are_counted():
+    assert count_code_lines('"""A\nmodule."""\n\n# why\nA = (\n    "text"  # what\n)\n"""About A."""\n') == 3
+
+
+def test_the_core_stays_small():
+    sources = [path.read_text("utf-8") for path in (*files(CORE), *CORE.rglob("*.pyi"))]
+    assert sum(map(count_code_lines, sources)) <= MOST_CORE_LINES
+
+
+def test_the_core_imports_neither_the_program_nor_its_libraries():
+    found = {
+        (where(path), module)
+        for path in files(CORE)
+        for module, _ in imports(path)
+        if module.partition(".")[0] in ("medvid", "av", "huggingface_hub")
+    }
+    assert found == {("medvid_core/__main__.py", "medvid.cli.main")}
+
+
+def test_the_whole_core_loads_without_the_program():
+    """This also sees imports through old paths. Accelerate loads huggingface_hub, so only `av` is ruled out here."""
+    paths = [path.relative_to(ROOT).with_suffix("") for path in files(CORE) if path.stem != "__main__"]
+    modules = [".".join(path.parts).removesuffix(".__init__") for path in paths]
+    code = f"import sys\nsys.modules.update(medvid=None, av=None)\nfor name in {modules}: __import__(name)"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+
+
+def test_core_and_program_name_no_other_package():
+    for path in (*files(CORE), *files(PROGRAM)):
         named = {name for name in SHIPPED if name in path.read_text("utf-8")}
         if where(path) == "medvid_core/data/hashes.py":  # hashes of what was once part of the core stay as they were
             named.discard("medvid_standard")
@@ -106,7 +146,7 @@ def test_plugins_import_public_names_only(plugin):
     wrong = []
     for path in files(PLUGINS[plugin]):
         for module, name in imports(path):
-            foreign = module.startswith("medvid_") and not under(module, plugin)
+            foreign = module.startswith("medvid") and not under(module, plugin)
             if foreign and (module not in PUBLIC or name.startswith("_")):
                 wrong.append(f"{where(path)} imports {module} {name}")
     assert wrong == []
@@ -119,7 +159,7 @@ def test_plugin_module_declares_and_does_nothing_else(plugin):
     modules = {node.module for node in body if isinstance(node, ast.ImportFrom)}
     modules |= {alias.name for node in body if isinstance(node, ast.Import) for alias in node.names}
     modules = {module for module in modules if not under(module, f"{plugin}.catalogue")}
-    assert {module for module in modules if module.startswith("medvid_")} <= set(LIGHT)
+    assert {module for module in modules if module.startswith("medvid")} <= set(LIGHT)
     assert modules - set(LIGHT) <= {"__future__", "collections.abc", "dataclasses", "typing"}
 
 
@@ -156,10 +196,10 @@ def test_public_modules_hide_nothing_a_plugin_needs():
         assert [m for m, _ in imports(path) if under(m, "medvid_core") and m not in PUBLIC] == [], where(path)
 
 
-def test_the_guide_to_the_core_names_files_that_exist():
-    """The first lines of ``medvid_core/__init__.py``, which lead newcomers through the rest."""
-    named = re.findall(
-        r"``([\w/]+(?:\.py|/))``", ast.get_docstring(ast.parse((CORE / "__init__.py").read_text("utf-8")))
-    )
-    assert len(named) > 15
-    assert [name for name in named if not (CORE / name).exists()] == []
+@pytest.mark.parametrize("package", [CORE, PROGRAM], ids=lambda path: path.name)
+def test_the_guide_to_a_package_names_files_that_exist(package):
+    """The first lines of ``__init__.py``, which lead newcomers through the rest."""
+    guide = ast.get_docstring(ast.parse((package / "__init__.py").read_text("utf-8")))
+    named = re.findall(r"``([\w/]+(?:\.py|/))``", guide)
+    assert len(named) > 10
+    assert [name for name in named if not (package / name).exists()] == []

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from medvid_core.testing import subject
-from medvid_core.testing.installed import install
+from medvid.testing import subject
+from medvid.testing.installed import install
 
 HERE = Path(__file__).parent
 SOURCES = {

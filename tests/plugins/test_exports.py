@@ -8,8 +8,9 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 FOLDERS = {path.parent.name: path.parent for path in sorted(ROOT.glob("plugins/*/medvid_*/__init__.py"))}
-FOLDERS["medvid_core"] = ROOT / "medvid_core"
-MOST_NAMES = {"medvid_standard": 149, "medvid_core": 300}
+PLUGINS = tuple(FOLDERS)
+FOLDERS |= {"medvid": ROOT / "medvid", "medvid_core": ROOT / "medvid_core"}
+MOST_NAMES = {"medvid_standard": 149, "medvid_core": 215, "medvid": 90}
 """How many names the other packages import. Before you raise a number, see whether a method would do."""
 
 
@@ -51,10 +52,7 @@ def names_in(text, package):
 @functools.cache
 def imported(package):
     """Return file, module and name of all that the other packages and the template of a plugin take from a package."""
-    folders = [
-        ROOT / "medvid_core" / "template",
-        *(FOLDERS[name] for name in FOLDERS.keys() - {package, "medvid_core"}),
-    ]
+    folders = [ROOT / "medvid" / "template", *(FOLDERS[name] for name in PLUGINS if name != package)]
     texts = {
         path.relative_to(ROOT).as_posix(): path.read_text("utf-8") for each in folders for path in each.rglob("*.py")
     }

@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 import torch
 
+from medvid.cohort.index import index_dataset
+from medvid.settings.composition import compose
+from medvid.testing.installed import install
+from medvid.training.trainer import train
 from medvid_core import Case, DatasetSpec, Index, OutputSpec, Source, plugins
-from medvid_core.config.composition import compose
 from medvid_core.contract import check_logits
-from medvid_core.data.index import index_dataset
 from medvid_core.errors import MedvidError
-from medvid_core.testing.installed import install
-from medvid_core.training.trainer import train
 
 PACKAGE = Path(__file__).parent / "acme_video" / "acme_video"
 
@@ -133,7 +133,7 @@ AS_IT_LOADS = {
         "MEDVID_PLUGIN_API = (2, 0)",
         "MEDVID_PLUGIN_API = (1, 0)",
         "Plugin acme-video failed at stage 'api': PluginError: it was written for plugin API (1, 0), this core speaks "
-        "(2, 3). Upgrade the plugin; its author finds what changed in medvid's changelog.",
+        "(2, 4). Upgrade the plugin; its author finds what changed in medvid's changelog.",
     ),
 }
 

@@ -122,7 +122,7 @@ def test_no_other_code_spells_the_files_of_a_run():
         r"\b((run|summary|cv|splits|identities)\.json|config\.yaml|metrics\.jsonl|(cases|pixels)\.csv)\b"
     )
     found = set()
-    for path in (*ROOT.glob("medvid_core/**/*.py"), *ROOT.glob("plugins/*/medvid_*/**/*.py")):
+    for path in (*ROOT.glob("medvid*/**/*.py"), *ROOT.glob("plugins/*/medvid_*/**/*.py")):
         if "template" not in path.relative_to(ROOT).parts and names.search(text := path.read_text("utf-8")):
             nodes = list(ast.walk(ast.parse(text)))
             docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}

@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 import psutil
 import pytest
 
-from medvid_core.cli.main import main
+from medvid.cli.main import main
 from medvid_core.io import checkpoint
 from medvid_core.runtime.stopping import StopRequest, watch_command
 from medvid_core.training import step
@@ -28,7 +28,7 @@ HANGING = """
 import os, signal, sys, time
 from pathlib import Path
 from medvid_core.runtime import stopping
-from medvid_core.cli.main import main
+from medvid.cli.main import main
 from medvid_core.training import loop, step, validate
 
 name, call, how, *words = sys.argv[1:]
@@ -136,7 +136,7 @@ def test_no_watchdog_stays_in_the_process_of_a_caller(monkeypatch):
 ONE_OF_TWO = """
 import os, signal, sys
 from medvid_core.runtime import stopping
-from medvid_core.cli.main import main
+from medvid.cli.main import main
 from medvid_core.training import loop
 
 stopping.GRACE_S, real, calls = 2.0, loop._take, []

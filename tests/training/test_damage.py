@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from medvid.training import trainer as train
 from medvid_core.errors import DataError
 from medvid_core.io import checkpoint
-from medvid_core.training import trainer as train
 from medvid_core.training import validate
 from medvid_core.training.session import Session
 

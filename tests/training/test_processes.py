@@ -23,7 +23,7 @@ WORDS = (
 )
 
 
-def torchrun(*words, cwd, program=("-m", "medvid_core")) -> subprocess.CompletedProcess:
+def torchrun(*words, cwd, program=("-m", "medvid")) -> subprocess.CompletedProcess:
     return subprocess.run(
         [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc_per_node", "2", *program]
         + [str(word) for word in words],
@@ -43,7 +43,7 @@ def log(run):
 @pytest.fixture
 def by_two(forked, tmp_path):
     """Run a command in two processes; quicker than `torchrun`."""
-    return lambda *words, check=True: forked.run_two("-m", "medvid_core", *words, cwd=tmp_path, check=check)
+    return lambda *words, check=True: forked.run_two("-m", "medvid", *words, cwd=tmp_path, check=check)
 
 
 @pytest.fixture(scope="module")
@@ -104,7 +104,7 @@ def test_processes_part_before_they_end(tmp_path):
         "import atexit, os, pathlib, torch.distributed as dist\n"
         "seen = pathlib.Path(os.environ['RANK'] + '.txt')\n"
         "atexit.register(lambda: seen.write_text('standing' if dist.is_initialized() else 'parted'))\n"
-        "from medvid_core.runtime.devices import accelerator\n"
+        "from medvid.system.devices import accelerator\n"
         "assert accelerator().num_processes == 2 == accelerator().num_processes\n"
     )
     done = torchrun(cwd=tmp_path, program=(str(script),))
@@ -117,7 +117,7 @@ def test_another_number_of_processes_than_expected_is_refused(tmp_path, by_two):
     assert done.returncode != 0
     assert (
         "2 process(es) are running, but --expect-processes says 3. On a CPU start them with: "
-        "torchrun --nproc_per_node 3 -m medvid_core …"
+        "torchrun --nproc_per_node 3 -m medvid …"
     ) in done.stderr
     assert not (tmp_path / "run").exists()
 
@@ -129,7 +129,7 @@ def test_processes_score_the_network_that_is_saved(tmp_path, by_two, forked):
     assert "find_unused_parameters" not in done.stderr
     logged = [line for line in log(tmp_path / "run") if line["kind"] == "evaluation"]
     best = json.loads((tmp_path / "run" / "run.json").read_text())["best"]
-    check = forked.run("-m", "medvid_core", "evaluate", "run", "--split", "val", "--out", "val", cwd=tmp_path)
+    check = forked.run("-m", "medvid", "evaluate", "run", "--split", "val", "--out", "val", cwd=tmp_path)
     assert f"{best['value']:.4f}" in check.stdout.splitlines()[0]
     summary = json.loads((tmp_path / "val" / "summary.json").read_text())["results"]
     chosen = next(line for line in logged if line["step"] == best["step"])
@@ -150,7 +150,7 @@ def test_two_killed_processes_are_replaced_by_two_others(tiny_run, tmp_path, by_
 WATCHED = """
 import sys, traceback
 from torch import distributed
-from medvid_core.cli.main import main
+from medvid.cli.main import main
 from medvid_standard.losses.segmentation import Weighted
 
 def watch(name):

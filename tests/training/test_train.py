@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from medvid_core.config.composition import compose
+from medvid.settings.composition import compose
 from medvid_core.config.settings import OptimizerConfig, ScheduleConfig
 from medvid_core.errors import ConfigError
 from medvid_core.io import checkpoint
@@ -22,7 +22,7 @@ WORDS = ("preset=tiny", "dataset.cases=5", "dataset.frames=5", "dataset.size=[40
 @pytest.fixture(autouse=True)
 def quick(monkeypatch):
     """The loop is the subject here: no report, no baselines."""
-    monkeypatch.setattr("medvid_core.training.trainer.finish", lambda session: None)
+    monkeypatch.setattr("medvid.training.trainer.finish", lambda session: None)
 
 
 @pytest.fixture
@@ -183,9 +183,10 @@ def test_a_factor_for_nothing_is_refused(pattern):
 
 def plain_loop(words):
     """What the engine promises to do, in plain PyTorch."""
-    from medvid_core import create_loss, create_model
+    from medvid import create_loss
+    from medvid.cohort.index import open_data
+    from medvid_core import create_model
     from medvid_core.data.batches import collate
-    from medvid_core.data.index import open_data
     from medvid_core.data.loader import ClipPlan
     from medvid_core.data.sampling import ClipKey, epoch_order, steps_per_epoch, training_items
     from medvid_core.data.training_clips import TrainingClips
@@ -419,7 +420,7 @@ def test_weights_survive_a_kill_before_the_first_checkpoint(medvid, trained, tmp
         raise OSError("killed")
 
     with monkeypatch.context() as patch:
-        patch.setattr("medvid_core.training.trainer.train_loop", killed)
+        patch.setattr("medvid.training.trainer.train_loop", killed)
         with pytest.raises((OSError, SystemExit)):
             medvid("--model", "unet", *WORDS, *words, "--out", tmp_path / "begun")
     medvid("train", "--resume", tmp_path / "begun")

@@ -4,7 +4,7 @@ A `Source` names its reader: ``frames`` (one file per frame), a format whose fil
 or ``dicom``, or ``"module:attribute"`` of a function ``(source, frame_indices) -> uint8 [T,H,W] or [T,H,W,3]``. Masks
 are mapped from raw values to class indices. Streams of other kinds (`Source.kind`) come through `read_stream`.
 
-Formats come from plugins, through the hook ``medvid_readers``. The built-in plugin, `medvid_core.builtin`, offers
+Formats come from plugins, through the hook ``medvid_readers``. The built-in plugin, `medvid.builtin`, offers
 ``video``.
 """
 

@@ -24,7 +24,7 @@ class CineInfo:
         fps: mean frames per second, None where unknown.
         spacing: mm per pixel (row, column), None where unknown.
         times_s: when each frame was taken in seconds, if they are not evenly spaced.
-        patient: pseudonym of the patient, if the file names one, see `medvid_core.data.pseudonyms`.
+        patient: pseudonym of the patient, if the file names one, see `medvid.cohort.pseudonyms`.
         study: pseudonym of the study it is from, in the same way.
         notes: what the file leaves unknown or contradicts, see `Case.notes`.
         pixel_aspect: width over height of a pixel of the upright frame, 1 unless the file says otherwise.

@@ -9,8 +9,8 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
+from medvid.cli import add_options
 from medvid_annotate.page import server
-from medvid_core.cli import add_options
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

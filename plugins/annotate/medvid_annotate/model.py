@@ -6,11 +6,12 @@ import threading
 from pathlib import Path
 from typing import Any
 
+from medvid.hub import find
+from medvid.system import accelerator
 from medvid_core import create_model, import_weights, load_model
 from medvid_core.errors import CheckpointError, ConfigError
-from medvid_core.models import find, sha256
+from medvid_core.models import sha256
 from medvid_core.plugins import registry
-from medvid_core.runtime import accelerator
 from medvid_core.specs import ModelSpec, OutputSpec
 from medvid_standard.annotated import AnnotatedFolder
 

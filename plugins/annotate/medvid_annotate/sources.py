@@ -9,10 +9,10 @@ from typing import Any
 
 import numpy as np
 
+from medvid.prediction import foreground
 from medvid_annotate.drawings import Drawing, Mark, Size
 from medvid_core.data import UNLABELLED, Case, Index, Point, image_size, read_masks
 from medvid_core.errors import DataError
-from medvid_core.io import foreground
 from medvid_core.tasks import masks_of
 from medvid_standard.annotated import AnnotatedFolder
 from medvid_standard.annotations import AnnotatedVideo, Box, Clicks, Shape

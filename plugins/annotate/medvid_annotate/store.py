@@ -13,11 +13,12 @@ from typing import Any
 import numpy as np
 from PIL import Image, PngImagePlugin
 
+from medvid.prediction import palette
 from medvid_annotate.drawings import Drawing, Mark, Size
 from medvid_core.arrays import Array
 from medvid_core.data import UNLABELLED
 from medvid_core.errors import DataError
-from medvid_core.io import palette, parse_json, read_json, whole, write_json
+from medvid_core.io import parse_json, read_json, whole, write_json
 from medvid_standard.annotated import AnnotatedFolder
 
 _STAMP = "medvid-annotate"

@@ -12,6 +12,7 @@ import pytest
 from PIL import Image
 
 import medvid_core
+from medvid.cli.main import main
 from medvid_annotate import tracking
 from medvid_annotate.drawings import Drawing, Mark
 from medvid_annotate.model import Tracker
@@ -20,7 +21,6 @@ from medvid_annotate.page.edits import Edit
 from medvid_annotate.project import Project
 from medvid_annotate.review import worst_frames
 from medvid_annotate.store import Store
-from medvid_core.cli.main import main
 from medvid_core.data import read_masks
 from medvid_core.errors import ConfigError, DataError
 
@@ -353,9 +353,9 @@ def test_the_review_list_has_one_frame_for_each_stretch():
 
 @pytest.mark.slow
 def test_real_weights_follow_a_square_and_the_result_trains(data, tmp_path):
+    from medvid.hub.published import find
     from medvid_annotate.model import WEIGHTS
     from medvid_core.models.build import model_spec
-    from medvid_core.models.published import find
 
     if not find([model_spec("sam2-video")], type(data)(WEIGHTS)).present:
         pytest.skip(f"{WEIGHTS} has not been downloaded")

@@ -11,13 +11,13 @@ import pytest
 import torch
 from PIL import Image
 
+from medvid import open_dataset
+from medvid.cli.main import main
 from medvid_annotate.model import Tracker
 from medvid_annotate.page.editor import Editor
 from medvid_annotate.page.edits import Edit
 from medvid_annotate.page.pixels import from_runs, stroke, to_runs
 from medvid_annotate.project import Project
-from medvid_core import open_dataset
-from medvid_core.cli.main import main
 from medvid_core.data import read_masks
 from medvid_core.errors import ConfigError, DataError
 

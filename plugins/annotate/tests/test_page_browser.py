@@ -15,15 +15,15 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from medvid_core.testing.parity import load_module
+from medvid.testing.parity import load_module
 
 pytestmark = pytest.mark.slow
 HELPERS = Path(__file__).with_name("test_page.py")
 QUIET = "--disable-gpu --disable-quic --disable-background-networking --disable-component-update --disable-sync"
 PROGRAM = """
 import pathlib, sys, pytest
-from medvid_core.cli.main import main
-from medvid_core.testing.parity import load_module
+from medvid.cli.main import main
+from medvid.testing.parity import load_module
 load_module(pathlib.Path(sys.argv[1])).stand_in(pytest.MonkeyPatch(), pathlib.Path(sys.argv[2]))
 main(sys.argv[3:])
 """

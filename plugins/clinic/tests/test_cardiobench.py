@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from medvid_core.cli.main import main
+from medvid.cli.main import main
 from medvid_standard.stats.decisions import YOUDEN
 
 

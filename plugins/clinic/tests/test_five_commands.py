@@ -8,7 +8,7 @@ import highdicom
 import pydicom
 import pytest
 
-from medvid_core.cli.main import main
+from medvid.cli.main import main
 from medvid_core.io.tables import read_rows
 
 GUIDE = Path(__file__).parents[3] / "docs/how-to/hospital.md"

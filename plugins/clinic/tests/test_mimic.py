@@ -9,10 +9,10 @@ import pytest
 from pydicom import Dataset
 from pydicom.uid import UltrasoundMultiFrameImageStorage
 
+from medvid import open_dataset
+from medvid.cli.main import main
 from medvid_clinic.collect.mimic_tables import number_of
 from medvid_clinic.datasets import mimic_iv_echo as mimic
-from medvid_core import open_dataset
-from medvid_core.cli.main import main
 from medvid_core.errors import DataError
 from medvid_standard.formats import dicom
 

@@ -23,10 +23,11 @@ from pydicom import dcmread
 from pydicom.misc import is_dicom
 from safetensors.numpy import load_file
 
-from medvid_core import load_model, open_dataset
-from medvid_core.cli.main import commands, main
+from medvid import open_dataset
+from medvid.cli.main import commands, main
+from medvid.cohort.pseudonyms import key_file
+from medvid_core import load_model
 from medvid_core.data.cases import Source
-from medvid_core.data.pseudonyms import key_file
 from medvid_core.data.readers import read_images
 from medvid_core.io.tables import read_rows, write_rows
 from medvid_deploy.serve.clips import Clip

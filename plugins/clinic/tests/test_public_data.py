@@ -9,16 +9,16 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from medvid.cli.main import main
+from medvid.cohort.index import index_data
+from medvid.prediction.videos import find_videos
+from medvid.settings.composition import compose
+from medvid.settings.datasets import datasets_for
 from medvid_clinic.datasets import operations
 from medvid_clinic.datasets.cholec80 import PHASE, PHASES
-from medvid_core.cli.main import main
-from medvid_core.config.composition import compose
-from medvid_core.config.datasets import datasets_for
-from medvid_core.data.index import index_data
 from medvid_core.data.readers import read_images
 from medvid_core.data.readers.info import CineInfo
 from medvid_core.errors import ConfigError, DataError
-from medvid_core.inference.videos import find_videos
 from medvid_core.io.tables import read_rows
 from medvid_core.models.build import planned
 from medvid_core.plugins import registry

@@ -19,14 +19,14 @@ import torch
 from PIL import Image
 from pydicom import uid
 
+from medvid.cli.main import main
+from medvid.prediction.writing import predict
 from medvid_clinic.results import overlay as overlays
 from medvid_clinic.results import segmentation
 from medvid_clinic.results.objects import item
 from medvid_clinic.results.writer import DicomWriter
-from medvid_core.cli.main import main
 from medvid_core.data.readers import read_masks
 from medvid_core.errors import ConfigError, DataError, PluginError, StoppedError
-from medvid_core.inference.prediction import predict
 from medvid_core.models.build import create_model, planned, save_model
 from medvid_core.models.info import Calibration, ModelInfo
 from medvid_core.specs import OutputSpec
@@ -558,7 +558,7 @@ def test_prepared_videos_and_values_of_frames(data, out, tmp_path, monkeypatch):
 
     stages = (Stage(name="crop", provides=("video",), requires=("video",), run=crop),)
     cropping = Staged(name="crop", settings={}, version="1", stages=stages)
-    monkeypatch.setattr("medvid_core.models.clips.plan_preparation", lambda *_: cropping)
+    monkeypatch.setattr("medvid.prediction.clips.plan_preparation", lambda *_: cropping)
     source = cine(data / "a.dcm")
     with pytest.raises(ConfigError, match="masks of prepared videos"):
         predict(Known(MASKS), data, out, format="dicom")
@@ -591,7 +591,7 @@ def test_the_command_on_a_still_and_a_cine_without_times(data, out, unet):
 def test_two_processes_write_one_report(data, out, unet, forked):
     for name in "abc":
         cine(data / f"{name}.dcm")
-    forked.run_two("-m", "medvid_core", "predict", unet, data, "--out", out, "--format", "dicom")
+    forked.run_two("-m", "medvid", "predict", unet, data, "--out", out, "--format", "dicom")
     assert (len(written(out)), len(groups(out))) == (7, 3)
 
 

@@ -12,11 +12,11 @@ import torch
 from safetensors.torch import save_file
 from torchvision.models.video import r2plus1d_18
 
+from medvid.cli.main import main
 from medvid_cnn_mamba.config import CNNConfig, CNNMambaConfig, CNNTCNConfig, R2Plus1DConfig
 from medvid_cnn_mamba.importer import import_dinov2, import_echonet, import_kinetics, import_other_task, import_timm
 from medvid_cnn_mamba.network import build_cnn, build_cnn_mamba, build_cnn_tcn, build_r2plus1d
 from medvid_core import create_model, load_model
-from medvid_core.cli.main import main
 from medvid_core.errors import CheckpointError
 from medvid_core.specs import OutputSpec
 from medvid_core.weights import read_state
@@ -241,8 +241,8 @@ def test_pictures_are_normalised_as_the_weights_are_used_to(tmp_path):
 
 def test_training_goes_on_with_the_normalisation_of_a_model_file(tmp_path):
     """Weights imported first and trained on from medvid's own file see the same pictures."""
+    from medvid.training.pretrained import start_from
     from medvid_core import save_model
-    from medvid_core.training.pretrained import start_from
 
     output = OutputSpec(name="ef", task="regression", classes=("ef",))
     imported = create_model("r2plus1d", outputs=(output,))

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from medvid_core.cli.main import main
+from medvid.cli.main import main
 from medvid_core.errors import MedvidError
 from medvid_core.io import checkpoint
 from medvid_core.tasks import task_named
@@ -344,7 +344,7 @@ def test_two_processes_train_and_score_as_one(question, tmp_path, forked):
     words += ("model.frozen_norm=true", "train.batch_size=4", "train.max_steps=3", "--out")
 
     def two(*rest) -> None:
-        forked.run_two("-m", "medvid_core", *rest, cwd=tmp_path)
+        forked.run_two("-m", "medvid", *rest, cwd=tmp_path)
 
     medvid(*words, tmp_path / "one")
     two(*words, tmp_path / "two")

@@ -12,8 +12,8 @@ import pytest
 import torch
 from PIL import Image
 
+from medvid.cli.main import main
 from medvid_core import ConfigError, DataError, OutputSpec, create_model, save_model
-from medvid_core.cli.main import main
 from medvid_standard.tools.stream.live import LiveFrame, live_frames
 from medvid_standard.tools.stream.stream import Latency, Streamer, stream
 

@@ -14,14 +14,14 @@ import onnx
 import pytest
 import torch
 
+from medvid.cli.main import main
+from medvid.media import video
+from medvid.prediction.cautions import unlike_in
+from medvid.testing.installed import install
 from medvid_core import plugins
-from medvid_core.cli.main import main
-from medvid_core.data.readers import video
-from medvid_core.inference.cautions import unlike_in
 from medvid_core.models.build import create_model, save_model
 from medvid_core.models.info import SYNTHETIC, Calibration
 from medvid_core.specs import OutputSpec
-from medvid_core.testing.installed import install
 from medvid_deploy.export import predict, write
 from medvid_deploy.export.about import metadata
 from medvid_deploy.export.graph import ExportError

@@ -13,7 +13,7 @@ import pytest
 import torch
 from PIL import Image
 
-from medvid_core.cli.main import main
+from medvid.cli.main import main
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data import transforms
 from medvid_core.data.geometry import resize_affine

@@ -20,7 +20,7 @@ from huggingface_hub import ModelCard
 from PIL import Image
 
 import medvid_core
-from medvid_core.cli.main import main
+from medvid.cli.main import main
 from medvid_core.errors import ConfigError
 from medvid_core.io import checkpoint
 from medvid_core.io.tables import read_rows, write_rows
@@ -129,7 +129,7 @@ def test_the_card_holds_the_recorded_numbers_and_invents_nothing(capsys):
         "not a medical device",
     ):
         assert words in text
-    assert "`medvid-cnn-mamba>=0.2.0`" in text
+    assert "`medvid-cnn-mamba>=0.3.0`" in text
     assert licence() == "unknown"
     assert "no intended use is stated" in capsys.readouterr().out
     run("push run stated --license MIT --data-license 'internal use' --intended-use 'Teaching only.'")

@@ -14,7 +14,7 @@ import pytest
 from huggingface_hub import constants
 
 import medvid_core
-from medvid_core.cli.main import main
+from medvid.cli.main import main
 
 FILES = ["README.md", "medvid.json", "model.safetensors"]
 TOKEN = "hf_of_this_test"

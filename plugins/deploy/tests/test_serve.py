@@ -27,12 +27,12 @@ from PIL import Image, ImageDraw
 from pydicom import uid
 
 import medvid_core
+from medvid.cli.main import main
+from medvid.prediction.colours import palette
+from medvid.testing.parity import load_module
 from medvid_core import Task
-from medvid_core.cli.main import main
 from medvid_core.errors import ConfigError, DataError
-from medvid_core.io.colours import palette
 from medvid_core.plugins import registry
-from medvid_core.testing.parity import load_module
 from medvid_deploy.serve import command, server, workspace
 from medvid_deploy.serve.clips import Clip, take
 from medvid_deploy.serve.guard import Guard

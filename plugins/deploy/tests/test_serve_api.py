@@ -21,11 +21,11 @@ from PIL import Image
 from pycocotools import mask as coco
 
 import medvid_core
+from medvid.testing.parity import load_module
 from medvid_core.errors import DataError
 from medvid_core.io.tables import read_rows
 from medvid_core.models.info import SYNTHETIC, Calibration
 from medvid_core.plugins import registry
-from medvid_core.testing.parity import load_module
 from medvid_deploy.serve import workspace
 from medvid_deploy.serve.api import masks, openapi, routes, schema
 from medvid_deploy.serve.guard import Guard

@@ -23,9 +23,9 @@ import torch
 from PIL import Image
 
 import medvid_core
-from medvid_core.cli.main import main
-from medvid_core.io.colours import palette
-from medvid_core.testing.parity import load_module
+from medvid.cli.main import main
+from medvid.prediction.colours import palette
+from medvid.testing.parity import load_module
 
 pytestmark = pytest.mark.slow
 made = load_module(Path(__file__).with_name("test_serve.py"))
@@ -40,7 +40,7 @@ def watch(event, what):
     if sends or event in ("socket.getaddrinfo", "socket.gethostbyname"):
         print("REACHES OUT", event, what, flush=True)
 sys.addaudithook(watch)
-from medvid_core.cli.main import main
+from medvid.cli.main import main
 main(sys.argv[1:])
 """
 """The command, which reports every connection that it opens and every name that it looks up."""

@@ -11,14 +11,15 @@ from collections import defaultdict
 from dataclasses import replace
 from pathlib import Path
 
+from medvid.cli import add_options
+from medvid.settings import compose
+from medvid.training import TrainingRequest
 from medvid_core import plugins
-from medvid_core.cli import add_options
-from medvid_core.config import compose
 from medvid_core.data import ClipKey
 from medvid_core.errors import ConfigError, DataError, report_failed
 from medvid_core.runtime import gathered, waiting_group
 from medvid_core.tasks import task_of
-from medvid_core.training import Session, TrainingRequest
+from medvid_core.training import Session
 from medvid_standard.prepare import CachedFeatures
 from medvid_standard.scaling import require_shared
 

@@ -10,9 +10,10 @@ from pathlib import Path
 import numpy as np
 from PIL import Image
 
+from medvid.cohort import identify
 from medvid_core.arrays import Array
 from medvid_core.config import check_setting
-from medvid_core.data import Case, Index, Source, identify, read_images
+from medvid_core.data import Case, Index, Source, read_images
 from medvid_core.errors import DataError, did_you_mean, few
 from medvid_core.tasks import task_of
 from medvid_standard.datasets import ManifestConfig, manifest

@@ -11,13 +11,13 @@ import torch
 import torch.nn.functional as F
 from PIL import Image
 
-from medvid_core.config.composition import compose
+from medvid.settings.composition import compose
+from medvid.testing.parity import compare, fixture_file, part, print_table, read_tensors, read_values, stream
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.loader import ClipPlan, load_sample
 from medvid_core.data.sampling import window
 from medvid_core.models.info import input_spec
 from medvid_core.plugins import registry
-from medvid_core.testing.parity import compare, fixture_file, part, print_table, read_tensors, read_values, stream
 from medvid_core.weights import read_state
 from medvid_encoders import answers
 from medvid_encoders.attentive import AttentivePooler, Slots

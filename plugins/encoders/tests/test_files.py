@@ -7,9 +7,9 @@ import pytest
 import timm
 import torch
 
+from medvid.hub.published import _has_keys
+from medvid.testing.parity import fixture_file
 from medvid_core.models.build import model_spec
-from medvid_core.models.published import _has_keys
-from medvid_core.testing.parity import fixture_file
 from medvid_core.weights import read_state
 from medvid_encoders.backbones import build_encoder
 from medvid_encoders.catalogue import ENCODERS

@@ -14,9 +14,9 @@ import numpy as np
 import pytest
 import torch
 
+from medvid.cli.main import main
+from medvid.testing.parity import load_module
 from medvid_core import load_model
-from medvid_core.cli.main import main
-from medvid_core.testing.parity import load_module
 from medvid_core.training import loop
 from medvid_core.weights import read_state
 from medvid_encoders.backbones import build_encoder
@@ -231,7 +231,7 @@ def test_folds_and_processes_share_the_cache_and_explanations_bypass_it(echonet,
     run("pretrain", "--data", echonet, "--out", "first", *TINY)
     words = ("--model", "probe", "--weights", "first/encoder.safetensors", *TINY, "dataset.patients=8")
     words += ("dataset.question=ejection_fraction", "dataset.size=[32,32]", "train.max_steps=20")
-    forked.run_two("-m", "medvid_core", *words, "--expect-processes", "2", "--out", "two")
+    forked.run_two("-m", "medvid", *words, "--expect-processes", "2", "--out", "two")
     assert entries() == 8 * 8
     run(*words, "--out", "one")
     assert record("one")["results"]["mae"] == pytest.approx(record("two")["results"]["mae"], abs=0.05)

@@ -16,8 +16,8 @@ import torch.nn.functional as F
 from timm.models.vision_transformer_sam import get_rel_pos
 from torch import Tensor, nn
 
+from medvid.testing.parity import Fixtures, Row, compare, part, print_table, read_tensors, read_values, relative
 from medvid_core.specs import OutputSpec
-from medvid_core.testing.parity import Fixtures, Row, compare, part, print_table, read_tensors, read_values, relative
 from medvid_medivista_sam.config import MediViSTAConfig, Variant
 from medvid_medivista_sam.importer import FIRST_VERSION, SECOND_VERSION, _fitted, import_meta, import_v1, rename_key
 from medvid_medivista_sam.network import MediViSTA, build

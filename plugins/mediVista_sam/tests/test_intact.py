@@ -11,14 +11,14 @@ import torch.nn.functional as F
 from safetensors.torch import load_file, save_file
 from torch import nn
 
+from medvid.cli.main import main
+from medvid.hub.published import find
+from medvid.settings.composition import compose
+from medvid.testing.conformance import model as conformance
+from medvid.testing.samples import ModelUnderTest
 from medvid_core import OutputSpec, create_model, import_weights, load_model, plugins
-from medvid_core.cli.main import main
-from medvid_core.config.composition import compose
 from medvid_core.models.build import model_spec
-from medvid_core.models.published import find
 from medvid_core.plan import Plan
-from medvid_core.testing.conformance import model as conformance
-from medvid_core.testing.samples import ModelUnderTest
 from medvid_medivista_sam import plugin
 from medvid_medivista_sam.importer import import_hf, import_meta
 from medvid_medivista_sam.network.encoder import SAM_MEAN, SAM_STD, SamEncoder

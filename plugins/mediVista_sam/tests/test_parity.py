@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from medvid_core.testing.parity import load_module, rows_of
+from medvid.testing.parity import load_module, rows_of
 from medvid_core.weights import read_state
 
 golden = load_module(Path(__file__).with_name("golden.py"))

@@ -12,8 +12,8 @@ import pytest
 import torch
 from PIL import Image
 
+from medvid.cli.main import main
 from medvid_core import CheckpointError, OutputSpec, create_model, load_model, save_model
-from medvid_core.cli.main import main
 from medvid_core.io import checkpoint
 
 _SPEC = importlib.util.spec_from_file_location("medivista_layouts", Path(__file__).with_name("layouts.py"))

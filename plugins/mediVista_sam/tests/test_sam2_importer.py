@@ -10,11 +10,11 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
+from medvid.cli.main import main
+from medvid.hub.published import find
+from medvid.settings.composition import compose
 from medvid_core import CheckpointError, ConfigError, OutputSpec, create_model, load_model
-from medvid_core.cli.main import main
-from medvid_core.config.composition import compose
 from medvid_core.models.build import model_spec
-from medvid_core.models.published import find
 from medvid_core.plugins import registry
 from medvid_medivista_sam.sam2_config import SAM2Config
 from medvid_medivista_sam.sam2_importer import import_hf, import_meta

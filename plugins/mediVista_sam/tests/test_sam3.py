@@ -6,8 +6,8 @@ import shutil
 import pytest
 import torch
 
+from medvid.cli.main import main
 from medvid_core import CheckpointError, ConfigError, OutputSpec, create_model, load_model
-from medvid_core.cli.main import main
 from medvid_core.models.build import model_spec
 from medvid_medivista_sam.wrapping import ABSENT
 

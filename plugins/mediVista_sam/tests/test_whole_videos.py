@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 import torch
 
+from medvid.cli.main import main
 from medvid_core import DataError, OutputSpec, create_model, load_model
-from medvid_core.cli.main import main
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data import Case, ClipPlan, Source, collate
 from medvid_core.inference.windows import Windows, segment_case

@@ -18,9 +18,10 @@ from typing import Any
 
 import torch
 
+from medvid.system import accelerator
 from medvid_core import ConfigError, ModelSpec, list_models
 from medvid_core.plugins import registry
-from medvid_core.runtime import accelerator, end_with_parent
+from medvid_core.runtime import end_with_parent
 from medvid_scan import doctor, doctor_steps, timing
 from medvid_scan.timing import Row
 

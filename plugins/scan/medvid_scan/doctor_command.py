@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of ``doctor``."""
-    from medvid_core import add_device
+    from medvid import add_device
 
     parser.add_argument("--json", action="store_true", help="as JSON")
     parser.add_argument("--benchmark", action="store_true", help="also measure the scan and a step of each system")
@@ -78,7 +78,7 @@ def describe(checks: list[Check]) -> dict[str, Any]:
     """Return all findings as plain data."""
     import torch
 
-    from medvid_core.runtime import unusable_card
+    from medvid.system import unusable_card
     from medvid_scan import doctor
     from medvid_scan.backends import BACKENDS, absence, choose_backend
 

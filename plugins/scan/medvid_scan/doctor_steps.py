@@ -11,11 +11,13 @@ from dataclasses import replace
 import torch
 from torch import Tensor, nn
 
-from medvid_core import Batch, Loss, clips, create_loss
-from medvid_core.config import as_word, compose
+from medvid import clips, create_loss
+from medvid.settings import compose
+from medvid.system import choose_backends, process_peak_mib
+from medvid_core import Batch, Loss
+from medvid_core.config import as_word
 from medvid_core.data import collate, to_device
 from medvid_core.plugins import registry
-from medvid_core.runtime import choose_backends, process_peak_mib
 from medvid_core.training import build_optimizer, freeze
 from medvid_scan.timing import Row, median_ms, out_of_memory, peak_mib, reset_peak
 

@@ -13,7 +13,7 @@ triton = pytest.importorskip("triton")
 from triton.backends.nvidia import driver  # noqa: E402
 from triton.runtime import build  # noqa: E402
 
-from medvid_core.runtime.devices import choose_backends  # noqa: E402
+from medvid.system.devices import choose_backends  # noqa: E402
 from medvid_scan import ScanError, backends, choose_backend, probe_triton  # noqa: E402
 
 pytestmark = pytest.mark.skipif(torch.cuda.is_available() or backends.interpreted(), reason="Triton has a driver")

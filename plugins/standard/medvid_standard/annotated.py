@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from medvid_core.config import compose_data, datasets_for
+from medvid.settings import compose_data, datasets_for
 from medvid_core.data import UNLABELLED, Case, Index, Source
 from medvid_core.errors import ConfigError, DataError, quoted
 from medvid_core.io import read_json, safe_names, upgraded, write_json
@@ -190,7 +190,7 @@ class AnnotatedFolder:
 
         A video that has another id now, because it was renamed or the pseudonym key differs, is known by its content.
         """
-        from medvid_core.data import video_fingerprint
+        from medvid.cohort import video_fingerprint
 
         ids = {case.case_id for case in cases}
         by_id = {video["case_id"]: name for name, video in self.videos.items()}

@@ -17,8 +17,8 @@ import torch
 from scipy.ndimage import zoom
 from torch import Tensor, nn
 
+from medvid.testing.parity import Fixtures, Row, compare, load_module, part, print_table, read_tensors, read_values
 from medvid_core.specs import OutputSpec
-from medvid_core.testing.parity import Fixtures, Row, compare, load_module, part, print_table, read_tensors, read_values
 from medvid_two_stream.config import (
     AttentionBranchConfig,
     CNNLSTMConfig,

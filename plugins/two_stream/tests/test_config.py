@@ -7,9 +7,9 @@ import sys
 
 import pytest
 
+from medvid.cli.main import main
+from medvid.settings.composition import compose
 from medvid_core import plugins
-from medvid_core.cli.main import main
-from medvid_core.config.composition import compose
 from medvid_core.errors import ConfigError
 from medvid_two_stream.config import (
     CNNLSTMConfig,

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from medvid_core.cli.main import main
+from medvid.cli.main import main
 
 _SPEC = importlib.util.spec_from_file_location("two_stream_walkers", Path(__file__).with_name("walkers.py"))
 assert _SPEC is not None

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 import torch
 
+from medvid.testing.parity import load_module, rows_of
 from medvid_core.errors import ConfigError
-from medvid_core.testing.parity import load_module, rows_of
 from medvid_two_stream.config import TwoStreamConfig
 from medvid_two_stream.network import build_two_stream
 

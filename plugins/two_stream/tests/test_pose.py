@@ -7,9 +7,10 @@ import numpy as np
 import pytest
 import torch
 
-from medvid_core import open_dataset
+from medvid import open_dataset
+from medvid.media import video
 from medvid_core.data.cases import Case, Source
-from medvid_core.data.readers import read_stream, video
+from medvid_core.data.readers import read_stream
 from medvid_core.errors import ConfigError
 from medvid_standard.phantoms.gait import SHOWN
 from medvid_standard.prepare.cache import Cache

@@ -11,11 +11,12 @@ import pytest
 import torch
 import torchvision.models
 
-from medvid_core import open_dataset
+from medvid import open_dataset
+from medvid.media import video
+from medvid.testing.parity import load_module, read_tensors, read_values
 from medvid_core.data.cases import Case, Source
-from medvid_core.data.readers import read_images, read_stream, video
+from medvid_core.data.readers import read_images, read_stream
 from medvid_core.errors import CheckpointError, ConfigError, DataError
-from medvid_core.testing.parity import load_module, read_tensors, read_values
 from medvid_standard.phantoms.gait import truth
 from medvid_standard.prepare.cache import Cache
 from medvid_standard.prepare.stages import all_ready, prepare_case, wanted

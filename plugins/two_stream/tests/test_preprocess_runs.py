@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from medvid.cli.main import main
 from medvid_core import load_model
-from medvid_core.cli.main import main
 from medvid_core.errors import ConfigError
 from medvid_standard.prepare.cache import Cache
 from medvid_standard.tools.stream.stream import predict_stream
@@ -120,6 +120,6 @@ def test_a_model_that_needs_flow_says_how_to_get_it(tmp_path, capsys):
 def test_processes_share_the_work(tmp_path, forked):
     """Two processes compute every case once between them."""
     words = ["preprocess", "--model", "two-stream", "--data", "gait-phantom", *GAIT, *DATA]
-    done = forked.run_two("-m", "medvid_core", *words, "--cache", tmp_path)
+    done = forked.run_two("-m", "medvid", *words, "--cache", tmp_path)
     assert "4 cases, 0 from the cache, 4 computed" in done.stderr
     assert len(list(Cache(tmp_path).root.glob("entries/*/*"))) == 8, "person and flow of each"

@@ -9,8 +9,8 @@ import json
 import pytest
 import torch
 
+from medvid.cli.main import main
 from medvid_core import config_from_upstream, create_model, load_model
-from medvid_core.cli.main import main
 from medvid_core.config.outputs import input_of
 from medvid_core.models.build import model_spec
 from medvid_core.specs import OutputSpec, resolve

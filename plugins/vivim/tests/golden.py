@@ -16,24 +16,14 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from medvid_core import create_loss, create_metric
+from medvid import create_loss, create_metric
+from medvid.testing.parity import Fixtures, Row, compare, part, print_table, read_tensors, read_values, relative, stream
 from medvid_core.config.settings import ClipConfig, OptimizerConfig, ScheduleConfig
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.sampling import training_items, window
 from medvid_core.losses import Loss
 from medvid_core.metrics.base import ScoredFrames
 from medvid_core.specs import OutputSpec
-from medvid_core.testing.parity import (
-    Fixtures,
-    Row,
-    compare,
-    part,
-    print_table,
-    read_tensors,
-    read_values,
-    relative,
-    stream,
-)
 from medvid_core.training.optim import learning_rate
 from medvid_scan import SpatioTemporalMixer, selective_scan
 from medvid_scan.mamba import spatio_temporal_orders

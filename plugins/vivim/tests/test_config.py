@@ -8,7 +8,7 @@ import warnings
 
 import pytest
 
-from medvid_core.config.composition import compose
+from medvid.settings.composition import compose
 from medvid_core.errors import ConfigError
 from medvid_core.plugins import registry
 from medvid_vivim.config import VARIANTS, VivimConfig, from_upstream

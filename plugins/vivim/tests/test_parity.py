@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from medvid_core.testing.parity import load_module, rows_of
+from medvid.testing.parity import load_module, rows_of
 
 golden = load_module(Path(__file__).with_name("golden.py"))
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from medvid.prediction import palette, to_hex
 from medvid_annotate.drawings import Drawing
 from medvid_annotate.page.edits import Canvas, Edit, outlines
 from medvid_annotate.page.following import Following, sentence
@@ -19,7 +20,6 @@ from medvid_annotate.project import Project, Video
 from medvid_annotate.review import LEAST_DOUBT, Doubt
 from medvid_annotate.store import Store
 from medvid_core.errors import DataError, counted, few, quoted
-from medvid_core.io import palette, to_hex
 
 MOST_STEPS = 50
 """Edits of one tab that can be undone."""

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from medvid.media.fan import sector_of
 from medvid_core.arrays import Array
-from medvid_core.data.fan import sector_of
 from medvid_standard.formats import M_MODE, RENDERING, SPECTRAL, mode, mode_bits, numbers
 from medvid_standard.formats import code_of as code_of
 from medvid_standard.formats import view_of as view_of

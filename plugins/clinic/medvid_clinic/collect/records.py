@@ -11,10 +11,11 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from medvid.cohort import pseudonym
 from medvid_clinic.collect import kinds
 from medvid_clinic.collect.reports import Measured, measurements
 from medvid_core.arrays import Array
-from medvid_core.data import Region, pseudonym, read_images
+from medvid_core.data import Region, read_images
 from medvid_core.errors import DataError
 from medvid_standard.datasets import Media
 from medvid_standard.formats import dicom, dicom_frames, modality, numbers

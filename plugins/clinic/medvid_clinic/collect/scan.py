@@ -15,9 +15,9 @@ from contextlib import ExitStack, suppress
 from pathlib import Path, PurePosixPath
 from typing import TextIO
 
+from medvid.cohort import pseudonym
 from medvid_clinic.collect.records import VERSION, Record, read_record
 from medvid_clinic.collect.reports import Measured
-from medvid_core.data import pseudonym
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.io import NoLocksError, locked, parse_json
 from medvid_core.runtime import Progress, end_with_parent

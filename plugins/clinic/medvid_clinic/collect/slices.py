@@ -7,9 +7,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from medvid.cohort import pseudonym
 from medvid_clinic.collect.kinds import NOT_ULTRASOUND
 from medvid_clinic.collect.records import Record, damaged, look
-from medvid_core.data import pseudonym
 from medvid_core.errors import DataError
 from medvid_core.runtime import Progress
 from medvid_standard.datasets import Media, clips_of, join_folders, list_clips

@@ -7,10 +7,10 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import PurePosixPath
 
+from medvid.cohort import MOST_SPELLINGS, pseudonym
 from medvid_clinic.collect.records import Record
 from medvid_clinic.collect.scan import on_disc
 from medvid_clinic.collect.slices import Slice
-from medvid_core.data import MOST_SPELLINGS, pseudonym
 from medvid_core.errors import counted
 
 

@@ -8,12 +8,12 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from medvid.cohort import pseudonym
 from medvid_clinic.collect.labels import Cells, Labels, join
 from medvid_clinic.collect.records import Record
 from medvid_clinic.collect.reports import Measured, columns_of
 from medvid_clinic.collect.studies import File
 from medvid_clinic.measurements import quantity_named
-from medvid_core.data import pseudonym
 from medvid_standard.formats import clip_reader
 
 _USED = {False: "B-mode at rest", True: "an MR cine"}

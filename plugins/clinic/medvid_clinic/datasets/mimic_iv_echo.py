@@ -13,9 +13,10 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path, PurePosixPath
 
+from medvid.cohort import Remark
 from medvid_clinic.collect.mimic_tables import FIELDS, MEASUREMENTS, RECORDS, STUDIES, find_table, number_of, rows_of
 from medvid_core.config import check_setting
-from medvid_core.data import Case, Index, Remark, Source, Target
+from medvid_core.data import Case, Index, Source, Target
 from medvid_core.errors import ConfigError, DataError, did_you_mean, few
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets import make_index, read_table, require_folder, whole

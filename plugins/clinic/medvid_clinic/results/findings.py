@@ -8,11 +8,11 @@ from dataclasses import dataclass, field
 import numpy as np
 from PIL import Image
 
+from medvid.prediction import foreground
 from medvid_clinic.results.cines import Cine
 from medvid_clinic.results.segmentation import read_mask
 from medvid_core.arrays import Floats
 from medvid_core.inference import Decision, Predicted
-from medvid_core.io import foreground
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of, without_masks
 from medvid_standard.measuring import gate

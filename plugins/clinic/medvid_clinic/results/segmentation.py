@@ -21,11 +21,11 @@ from pydicom.sr.codedict import codes
 from pydicom.tag import Tag
 from pydicom.valuerep import format_number_as_ds
 
+from medvid.prediction import foreground, palette
 from medvid_clinic.results.cines import Cine
 from medvid_clinic.results.objects import Maker, begin, code_of, derived, item, label, source_image
 from medvid_core.arrays import Array
 from medvid_core.errors import DataError
-from medvid_core.io import foreground, palette
 from medvid_standard.formats import in_one_plane
 from medvid_standard.vocabulary import term
 

@@ -10,13 +10,14 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from medvid.prediction import Predictor
+from medvid.testing import samples
 from medvid_core.arrays import Array
 from medvid_core.data import Case, ClipPlan, Source, collate, read_images, read_stream
-from medvid_core.inference import Predictor, Windows
+from medvid_core.inference import Windows
 from medvid_core.models import ModelInfo
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of
-from medvid_core.testing import samples
 
 
 class _Uncached(ClipPlan):

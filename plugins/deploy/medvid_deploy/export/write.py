@@ -14,10 +14,11 @@ import onnxruntime
 import torch
 from torch import Tensor, nn
 
+from medvid.prediction import plan_clips
 from medvid_core import plugins
 from medvid_core.errors import ConfigError, DataError, MedvidError
 from medvid_core.io import remove_abandoned, scratch
-from medvid_core.models import ModelInfo, describe, plan_clips
+from medvid_core.models import ModelInfo, describe
 from medvid_core.specs import PreprocessorSpec
 from medvid_deploy.export import TOLERANCE, predict
 from medvid_deploy.export.about import metadata, shareable

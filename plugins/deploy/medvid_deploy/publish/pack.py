@@ -11,8 +11,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from medvid.prediction import Predictor
 from medvid_core.errors import ConfigError, quoted
-from medvid_core.inference import Predictor
 from medvid_core.io import checkpoint
 from medvid_core.models import ModelInfo, sha256, weights_hash
 from medvid_core.plugins import registry

@@ -13,7 +13,9 @@ from typing import Any
 import av
 import av.error
 
-from medvid_core.data import Case, clip_suffixes, decoder_limits, format_named, image_size, loose_videos, stream_of
+from medvid.cohort import loose_videos
+from medvid.media import decoder_limits, stream_of
+from medvid_core.data import Case, clip_suffixes, format_named, image_size
 from medvid_core.errors import DataError
 from medvid_deploy.serve.limits import Limits
 from medvid_standard.formats import clip_reader, dicom, nifti

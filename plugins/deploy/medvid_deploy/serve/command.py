@@ -13,7 +13,7 @@ import os
 import secrets
 import socket
 
-from medvid_core.cli import add_options
+from medvid.cli import add_options
 from medvid_core.errors import ConfigError
 from medvid_core.packages import install_command
 from medvid_deploy.serve.limits import Limits

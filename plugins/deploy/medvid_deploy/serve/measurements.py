@@ -11,10 +11,10 @@ from typing import Any
 import numpy as np
 from PIL import Image
 
+from medvid.prediction import foreground, palette, to_hex
 from medvid_core.arrays import Array, Floats
 from medvid_core.data import Case
 from medvid_core.inference import Predicted, frame_columns
-from medvid_core.io import foreground, palette, to_hex
 from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of, without_masks

@@ -8,8 +8,8 @@ from importlib.resources import files
 from pathlib import Path
 from typing import Any
 
+from medvid.prediction import foreground
 from medvid_core.errors import DataError, MedvidError
-from medvid_core.io import foreground
 from medvid_core.models import ModelInfo
 from medvid_core.specs import OutputSpec
 from medvid_deploy.serve import view

@@ -10,8 +10,8 @@ import socket
 from pathlib import Path
 from typing import Any
 
-from medvid_core.data import KEY_FILE
-from medvid_core.inference import Predictor
+from medvid.cohort import KEY_FILE
+from medvid.prediction import Predictor
 from medvid_core.runs import StoredRun
 from medvid_deploy.publish.bundle import MANIFEST, read_manifest
 from medvid_deploy.serve import page

@@ -18,10 +18,11 @@ from typing import Any
 from torch import nn
 from torch.nn.modules.module import register_module_forward_pre_hook
 
+from medvid.prediction import predict
 from medvid_core.data import formats
 from medvid_core.errors import DataError, MedvidError, StoppedError
 from medvid_core.hookspecs import hookimpl
-from medvid_core.inference import Predicted, predict
+from medvid_core.inference import Predicted
 from medvid_core.io import write_json
 from medvid_core.models import describe
 from medvid_core.plugins import registry

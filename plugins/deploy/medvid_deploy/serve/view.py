@@ -7,10 +7,10 @@ from typing import Any
 
 import numpy as np
 
+from medvid.prediction import foreground, palette, to_hex
 from medvid_core.data import Case, image_size, read_images
 from medvid_core.errors import counted
 from medvid_core.inference import Predicted
-from medvid_core.io import foreground, palette, to_hex
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, without_masks
 from medvid_deploy.serve import measurements

@@ -10,9 +10,9 @@ from __future__ import annotations
 import argparse
 from dataclasses import replace
 
-from medvid_core.cli import add_options
+from medvid.cli import add_options
+from medvid.training import TrainingRequest
 from medvid_core.config import as_word
-from medvid_core.training import TrainingRequest
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

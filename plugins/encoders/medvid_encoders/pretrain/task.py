@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
+from medvid.settings import compose_data, datasets_for
 from medvid_core.arrays import Floats
-from medvid_core.config import compose_data, datasets_for
 from medvid_core.data import Batch, Case, Index
 from medvid_core.metrics import CaseMetric, ScoredCase
 from medvid_core.plugins import registry

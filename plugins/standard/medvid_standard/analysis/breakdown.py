@@ -7,7 +7,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
-from medvid_core.evaluation import UNKNOWN, CaseRow, unseen_classes
+from medvid.evaluation import UNKNOWN
+from medvid_core.evaluation import CaseRow, unseen_classes
 from medvid_core.metrics import CaseMetric
 from medvid_core.specs import OutputSpec
 from medvid_standard.analysis.contrast import Metrics, RunsCase, Value, gaps_of, values_of

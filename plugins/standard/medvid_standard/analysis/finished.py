@@ -12,8 +12,9 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from medvid_core.config import default_settings, read_config_file
-from medvid_core.data import other_key
+from medvid.cohort import other_key
+from medvid.settings import read_config_file
+from medvid_core.config import default_settings
 from medvid_core.errors import CheckpointError, DataError
 from medvid_core.io import checkpoint
 from medvid_core.metrics import ScoredCase

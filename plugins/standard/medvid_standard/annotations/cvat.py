@@ -21,7 +21,8 @@ from pathlib import Path
 from typing import NamedTuple
 from xml.etree.ElementTree import Element
 
-from medvid_core.data import Case, Remark
+from medvid.cohort import Remark
+from medvid_core.data import Case
 from medvid_core.errors import DataError
 from medvid_standard.annotations.cvat_xml import NO_OBJECT, geometry_of, origin_of, top_elements
 from medvid_standard.annotations.drawings import Drawing

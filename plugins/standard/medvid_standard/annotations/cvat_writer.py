@@ -12,10 +12,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from xml.etree.ElementTree import Element, SubElement, indent, tostring
 
+from medvid.prediction import foreground, palette, to_hex
 from medvid_core.arrays import Array
 from medvid_core.data import Case, image_size
 from medvid_core.inference import Predicted, Request
-from medvid_core.io import foreground, palette, to_hex, write_text
+from medvid_core.io import write_text
 from medvid_standard.annotations.cvat_xml import MODEL_GROUP, NO_OBJECT, mask_attributes
 from medvid_standard.annotations.shapes import Mask
 from medvid_standard.annotations.writing import image_name, mask_classes, masks_in, write_frames

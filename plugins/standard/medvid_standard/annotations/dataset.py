@@ -15,8 +15,9 @@ from pathlib import Path
 
 import numpy as np
 
+from medvid.cohort import Remark
 from medvid_core.arrays import Array
-from medvid_core.data import UNLABELLED, Case, Index, Remark, Source
+from medvid_core.data import UNLABELLED, Case, Index, Source
 from medvid_core.errors import ConfigError, DataError, did_you_mean, few
 from medvid_core.specs import OutputSpec
 from medvid_standard.annotations.drawings import BACKGROUND, Drawing

@@ -17,7 +17,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from urllib.parse import unquote
 
-from medvid_core.data import Case, Remark, stem
+from medvid.cohort import Remark
+from medvid_core.data import Case, stem
 from medvid_core.errors import DataError, few
 from medvid_standard.annotations.drawings import Drawing
 from medvid_standard.annotations.files import AnnotationFile

@@ -10,10 +10,10 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from urllib.parse import quote
 
+from medvid.prediction import foreground, palette
 from medvid_core.arrays import Array
 from medvid_core.data import Case, image_size, portions, read_images
 from medvid_core.inference import Predicted, Request
-from medvid_core.io import foreground, palette
 from medvid_standard.annotations.seg_nrrd import VIDEO_TAG, file_stem
 from medvid_standard.annotations.writing import mask_classes, masks_in
 from medvid_standard.formats import nrrd, nrrd_storage

@@ -6,7 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from medvid_core.data import Case, Index, image_size, pseudonym
+from medvid.cohort import pseudonym
+from medvid_core.data import Case, Index, image_size
 from medvid_core.data.readers.frames import SUFFIXES as IMAGES
 from medvid_core.errors import DataError
 from medvid_standard.annotations.drawings import BACKGROUND, Drawing

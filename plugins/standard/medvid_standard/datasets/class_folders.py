@@ -8,7 +8,7 @@
 
 A video as a whole has one class and is never split: frames of one video on both sides of a split would be leakage,
 however many frames there are. Without a folder for the group, each clip is a group, and a DICOM file belongs to the
-patient it names (as a pseudonym, see `medvid_core.data.pseudonyms`). If patients are listed in a
+patient it names (as a pseudonym, see `medvid.cohort.pseudonyms`). If patients are listed in a
 table, use the ``manifest`` layout.
 """
 
@@ -19,7 +19,8 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from medvid_core.data import Case, Index, Remark
+from medvid.cohort import Remark
+from medvid_core.data import Case, Index
 from medvid_core.data.readers.frames import SUFFIXES as IMAGES
 from medvid_core.errors import DataError, counted, did_you_mean, few
 from medvid_core.specs import OutputSpec

@@ -7,7 +7,8 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
-from medvid_core.data import Case, Index, Remark
+from medvid.cohort import Remark
+from medvid_core.data import Case, Index
 from medvid_core.data.readers.frames import SUFFIXES
 from medvid_core.errors import DataError, counted, few
 from medvid_core.specs import OutputSpec
@@ -51,7 +52,7 @@ def list_files(folder: Path, suffixes: Sequence[str]) -> list[Path]:
 
 
 def is_fan_mask(path: Path) -> bool:
-    """Whether a file is named like a fan mask, ``fan.png`` or ``clip_fan.png`` (see `medvid_core.data.fan`)."""
+    """Whether a file is named like a fan mask, ``fan.png`` or ``clip_fan.png`` (see `medvid.media.fan`)."""
     return (path.stem == "fan" or path.stem.endswith("_fan")) and path.suffix.lower() in SUFFIXES
 
 

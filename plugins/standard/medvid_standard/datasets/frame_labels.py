@@ -17,7 +17,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from medvid_core.data import Case, CineInfo, Remark
+from medvid.cohort import Remark
+from medvid_core.data import Case, CineInfo
 from medvid_core.errors import DataError
 from medvid_standard.datasets.spans import Span, Timecode, spans_in_cell, spans_in_table
 from medvid_standard.tables import is_table

@@ -31,7 +31,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TypeVar
 
-from medvid_core.data import Case, CineInfo, Index, Source, Target, is_pseudonym, stem
+from medvid.cohort import is_pseudonym
+from medvid_core.data import Case, CineInfo, Index, Source, Target, stem
 from medvid_core.errors import ConfigError, DataError, did_you_mean, few, together
 from medvid_standard.datasets.folders import make_index
 from medvid_standard.datasets.frame_labels import doubts

@@ -11,7 +11,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from medvid_core.data import Remark, stem
+from medvid.cohort import Remark
+from medvid_core.data import stem
 from medvid_core.errors import DataError, did_you_mean, few
 from medvid_standard.datasets.patients import is_trial_arm
 from medvid_standard.datasets.tables import spelt

@@ -12,7 +12,8 @@ from dataclasses import replace
 
 import numpy as np
 
-from medvid_core.data import UNLABELLED, Case, Remark, Source
+from medvid.cohort import Remark
+from medvid_core.data import UNLABELLED, Case, Source
 from medvid_core.errors import DataError, few
 from medvid_standard.datasets.mask_places import Image, OtherSliceError
 from medvid_standard.datasets.masks import MaskConfig, MaskPlan, plan

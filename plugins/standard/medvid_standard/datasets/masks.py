@@ -7,9 +7,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
 
+from medvid.media import video
 from medvid_core.arrays import Array
 from medvid_core.data import UNLABELLED, Case, Source, read_masks
-from medvid_core.data.readers import video
 from medvid_core.data.readers.frames import class_colours, is_lossy, palette_of
 from medvid_core.data.readers.masks import LEAST_WHITE, white_of
 from medvid_core.errors import ConfigError, DataError

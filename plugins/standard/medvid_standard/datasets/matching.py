@@ -12,7 +12,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from medvid_core.data import UNLABELLED, Case, Remark, Source, format_named, format_spec, image_size, read_masks, stem
+from medvid.cohort import Remark
+from medvid_core.data import UNLABELLED, Case, Source, format_named, format_spec, image_size, read_masks, stem
 from medvid_core.data.readers import frames as frame_files
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec

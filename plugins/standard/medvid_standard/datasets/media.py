@@ -8,7 +8,8 @@ import re
 from dataclasses import replace
 from pathlib import Path
 
-from medvid_core.data import Remark, Signature, clip_suffixes, signature, stem
+from medvid.cohort import Remark
+from medvid_core.data import Signature, clip_suffixes, signature, stem
 from medvid_core.data.readers import frames as frame_files
 from medvid_core.errors import DataError, few
 from medvid_standard.datasets.clips import Media as Media

@@ -1,6 +1,6 @@
 """Masks that ``predict`` wrote, wherever they lie now: their classes, and which of them people have corrected.
 
-See `medvid_core.inference.prediction.write_masks` for what is recorded. A file is model-labelled if it still has its
+See `medvid.prediction.writing.write_masks` for what is recorded. A file is model-labelled if it still has its
 mark or, in the folder that it was written to, the same pixels. Any other file among them counts as drawn.
 """
 
@@ -16,12 +16,13 @@ from typing import NamedTuple
 
 import numpy as np
 
+from medvid.prediction import palette
 from medvid_core.arrays import Array
 from medvid_core.data import UNLABELLED, Case, Source, image_size, read_masks
 from medvid_core.data.readers.frames import class_colours, read_raw_mask
 from medvid_core.data.readers.masks import fit, to_classes
 from medvid_core.errors import DataError
-from medvid_core.io import palette, parse_json, read_json
+from medvid_core.io import parse_json, read_json
 from medvid_standard.datasets.masks import MaskConfig, MaskPlan, plan
 
 READER = f"{__name__}:read_corrected"

@@ -2,7 +2,7 @@
 
 ``<case>/<number>_frame.png`` with ``<number>_<class>.png``, one file per class (``0001_background.png``,
 ``0001_solid.png``, ``0001_non-solid.png``), or with ``<number>_mask.png``, one file of class numbers. A fan mask
-``<case>/fan.png`` marks the sector (`medvid_core.data.fan`). Frames without any mask are unlabelled.
+``<case>/fan.png`` marks the sector (`medvid.media.fan`). Frames without any mask are unlabelled.
 
 A table ``cases.csv`` may be next to the cases, with the columns ``case_id``, and ``group_id`` (the patient) or
 ``stratum`` (balanced over folds, such as the histological type). Without it, every case is a separate patient, and

@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
-from medvid_core.data import PATIENT_COLUMNS, Case
+from medvid.cohort import PATIENT_COLUMNS
+from medvid_core.data import Case
 from medvid_core.errors import few, quoted
 from medvid_standard.tables import Table, column_key
 from medvid_standard.tables.spellings import id_key, is_placeholder

@@ -8,7 +8,8 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from medvid_core.data import Case, Point, Remark, image_size
+from medvid.cohort import Remark
+from medvid_core.data import Case, Point, image_size
 from medvid_core.errors import DataError, did_you_mean
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets.coordinates import is_fraction, is_inside, may_be_percent, why_outside

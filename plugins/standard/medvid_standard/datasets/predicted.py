@@ -14,8 +14,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
-from medvid_core.config import compose_data, datasets_for
-from medvid_core.data import Case, Index, Remark, video_fingerprint
+from medvid.cohort import Remark, video_fingerprint
+from medvid.settings import compose_data, datasets_for
+from medvid_core.data import Case, Index
 from medvid_core.data.readers.frames import SUFFIXES
 from medvid_core.errors import ConfigError, DataError, counted, few
 from medvid_core.io import read_json, read_rows

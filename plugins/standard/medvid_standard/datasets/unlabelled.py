@@ -6,8 +6,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from medvid_core.config import datasets_for
-from medvid_core.data import Case, Index, pseudonym
+from medvid.cohort import pseudonym
+from medvid.settings import datasets_for
+from medvid_core.data import Case, Index
 from medvid_core.data.readers import frames
 from medvid_core.errors import DataError
 from medvid_core.plugins import registry
@@ -81,7 +82,7 @@ def find_cases(path: Path, nested: bool = False) -> tuple[list[Case], dict[str, 
     """Find what is at a path: a video, DICOM or NIfTI file, a folder of frames, or a folder of any of these.
 
     Every DICOM file is a case, unless the headers arrange frames otherwise: see `clips_of`. The group of a case is the
-    patient if the file names one (a pseudonym, see `medvid_core.data.pseudonyms`), else the name of its file or folder.
+    patient if the file names one (a pseudonym, see `medvid.cohort.pseudonyms`), else the name of its file or folder.
     Masks are not videos: files named ``a_mask`` or ``a_gt`` next to ``a``, and images next to those called
     ``…_frame`` in the same folder. On a disc from a hospital, or if only subfolders hold DICOM, the DICOM files
     of all subfolders are listed, and nothing else: a disc also holds the pictures of its viewer.

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import numpy as np
 
+from medvid.media.fan import fan_box
 from medvid_core.arrays import Bools, Integers
 from medvid_core.data import Case, ClipPlan, Decoded, Source, format_named, format_spec, hash_of
-from medvid_core.data.fan import fan_box
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.runtime import filling_a_cache
 from medvid_core.specs import resolve
@@ -137,7 +137,8 @@ def _reads_by_frame(reader: str) -> bool:
     """Whether a frame is the same among any others. A plugin's reader must say so: it may scale them together."""
     if reader == "frames":
         return True
-    if (reader if ":" in reader else format_spec(reader).module).startswith(("medvid_core.", "medvid_standard.")):
+    module = reader if ":" in reader else format_spec(reader).module
+    if module.startswith(("medvid.", "medvid_core.", "medvid_standard.")):
         return True
     return bool(getattr(resolve(reader) if ":" in reader else format_named(reader), "by_frame", False))
 

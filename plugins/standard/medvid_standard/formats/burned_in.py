@@ -15,9 +15,9 @@ from PIL import Image, ImageDraw
 from scipy import ndimage
 from scipy.spatial import ConvexHull
 
+from medvid.media.fan import parts_of, solid_part
 from medvid_core.arrays import Array, Bools
 from medvid_core.data import Box
-from medvid_core.data.fan import parts_of, solid_part
 from medvid_core.errors import DataError
 from medvid_standard.formats.morphology import dilation, erosion, gradient, maximum
 

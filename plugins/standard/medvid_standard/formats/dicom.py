@@ -17,9 +17,10 @@ from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
 
 import numpy as np
 
+from medvid.cohort import key_fingerprint
+from medvid.media.fan import looked_at
 from medvid_core.arrays import Array
-from medvid_core.data import CineInfo, Signature, check_range, key_fingerprint, signature, spread
-from medvid_core.data.fan import looked_at
+from medvid_core.data import CineInfo, Signature, check_range, signature, spread
 from medvid_core.errors import ConfigError, DataError
 from medvid_standard.formats import dicom_frames, ultrasound
 from medvid_standard.formats import dicom_header as header

@@ -6,7 +6,7 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from medvid_core.data import pseudonym
+from medvid.cohort import pseudonym
 from medvid_standard.formats import dicom_header as header
 from medvid_standard.formats.dicom_header import numbers
 

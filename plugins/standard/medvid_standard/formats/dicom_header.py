@@ -12,7 +12,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from medvid_core.data import Box, pseudonym
+from medvid.cohort import pseudonym
+from medvid_core.data import Box
 from medvid_standard.formats.dicom_elements import SECTORS as SECTORS
 from medvid_standard.formats.dicom_elements import STORAGE, text
 from medvid_standard.formats.dicom_elements import STRIPS as STRIPS

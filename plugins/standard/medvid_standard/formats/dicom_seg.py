@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from medvid.cohort import key_fingerprint, pseudonym
 from medvid_core.arrays import Array
-from medvid_core.data import Signature, key_fingerprint, pseudonym, signature
+from medvid_core.data import Signature, signature
 from medvid_core.errors import DataError
 from medvid_standard.formats import dicom, dicom_frames
 from medvid_standard.formats.dicom_header import numbers

@@ -26,18 +26,9 @@ from typing import Any
 
 import numpy as np
 
+from medvid.cohort import Remark
 from medvid_core.arrays import Array
-from medvid_core.data import (
-    MOST_DEFLATED,
-    CineInfo,
-    Remark,
-    Signature,
-    Source,
-    check_limits,
-    check_range,
-    signature,
-    spread,
-)
+from medvid_core.data import MOST_DEFLATED, CineInfo, Signature, Source, check_limits, check_range, signature, spread
 from medvid_core.errors import DataError
 from medvid_standard.formats.planes import NEAR, Turn, distance, turn_between
 
@@ -65,7 +56,7 @@ class Slice(tuple[int, ...]):
     """The ``options`` of a source: the number of its slice, from 0."""
 
     __slots__ = ()
-    file_format = "nifti"  # see `medvid_core.data.identity.video_fingerprint`
+    file_format = "nifti"  # see `medvid.cohort.identity.video_fingerprint`
 
 
 @dataclass(frozen=True)

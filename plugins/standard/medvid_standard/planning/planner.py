@@ -7,11 +7,11 @@ import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
+from medvid.system import accelerator
 from medvid_core.config import implied
 from medvid_core.errors import CheckpointError, ConfigError, counted
 from medvid_core.plan import Choice, Plan, PlanRequest
 from medvid_core.plugins import registry
-from medvid_core.runtime import accelerator
 from medvid_core.specs import Candidate, LossSpec, ModelSpec, PoolingSpec, Settings, resolve
 from medvid_core.tasks import task_of
 from medvid_standard.planning import rules

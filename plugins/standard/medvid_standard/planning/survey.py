@@ -12,8 +12,9 @@ import numpy as np
 import torch
 from accelerate import Accelerator
 
+from medvid.cohort import fixes_parts, groups_of, index_data, look_at
 from medvid_core.config import Composed
-from medvid_core.data import Case, fixes_parts, frame_size, groups_of, index_data, look_at
+from medvid_core.data import Case, frame_size
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of

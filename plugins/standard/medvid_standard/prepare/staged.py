@@ -16,7 +16,8 @@ from typing import Any
 import torch
 from accelerate import Accelerator
 
-from medvid_core.data import Case, PreparedCases
+from medvid.cohort import PreparedCases
+from medvid_core.data import Case
 from medvid_core.errors import DataError, MedvidError
 from medvid_core.runtime import Progress, gathered, waiting_group
 from medvid_standard.prepare.cache import BusyError, Cache, default_root
@@ -54,7 +55,7 @@ class Staged:
         return {"name": self.name, **self.settings}
 
     def prepare(self, cases: Sequence[Case], cache: str, front: Accelerator, progress: Progress) -> PreparedCases:
-        """Process cases in stages, every process its share: see `medvid_core.data.preparation.Preparation`.
+        """Process cases in stages, every process its share: see `medvid.cohort.preparation.Preparation`.
 
         Raises:
             Exception: whatever else a stage raises, with a note of the case.

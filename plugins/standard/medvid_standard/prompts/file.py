@@ -8,8 +8,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from medvid.cohort import is_pseudonym
 from medvid_core.config import SMART_QUOTES
-from medvid_core.data import Case, is_pseudonym, stem
+from medvid_core.data import Case, stem
 from medvid_core.errors import DataError, did_you_mean
 from medvid_core.io import parse_json
 from medvid_standard import limits

@@ -13,9 +13,9 @@ import numpy as np
 import numpy.typing as npt
 from PIL import Image, ImageDraw, ImageFont
 
+from medvid.prediction import palette
 from medvid_core.arrays import Bools, Integers
 from medvid_core.data import UNLABELLED
-from medvid_core.io import palette
 
 Bytes = npt.NDArray[np.uint8]
 

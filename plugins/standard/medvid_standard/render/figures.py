@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from medvid.prediction import palette, to_hex
 from medvid_core.arrays import Bools, Floats, Integers
-from medvid_core.io import palette, to_hex
 from medvid_standard.render.plots import ACCENT, INK, Axes, draw_points, in_legend, plot
 from medvid_standard.render.text import number, shortened
 from medvid_standard.stats.agreement import bias_and_half_width, slope

@@ -20,9 +20,10 @@ from typing import TYPE_CHECKING, Self
 import av
 import numpy as np
 
+from medvid.prediction import palette
 from medvid_core.data import Source, image_size, portions
 from medvid_core.errors import DataError
-from medvid_core.io import palette, scratch
+from medvid_core.io import scratch
 from medvid_standard.render.draw import Bytes, draw, fitted_size, resize_image, resize_mask
 
 if TYPE_CHECKING:

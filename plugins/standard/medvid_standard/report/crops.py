@@ -8,9 +8,9 @@ from typing import Any
 
 from PIL import Image, ImageDraw
 
+from medvid.media.fan import STREAM, fan_mask
 from medvid_core.config import ClipConfig
 from medvid_core.data import Box, Case, find_crop, image_size, read_images
-from medvid_core.data.fan import STREAM, fan_mask
 from medvid_core.errors import DataError
 from medvid_core.io import write_rows
 from medvid_core.runtime import Progress

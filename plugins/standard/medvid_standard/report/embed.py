@@ -9,8 +9,8 @@ from typing import Any
 
 from PIL import Image
 
+from medvid.prediction import foreground, palette, to_hex
 from medvid_core.errors import counted
-from medvid_core.io import foreground, palette, to_hex
 from medvid_standard.render.draw import as_webp, data_uri
 from medvid_standard.render.text import as_float, esc, metric_name, number, section, tag
 from medvid_standard.report.rundata import RunData

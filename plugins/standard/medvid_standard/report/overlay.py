@@ -11,12 +11,13 @@ import numpy as np
 from av.error import FFmpegError
 from PIL import Image
 
+from medvid.prediction import palette
 from medvid_core.arrays import Array
 from medvid_core.data import Case, read_case_masks, read_images
 from medvid_core.errors import MedvidError
 from medvid_core.evaluation import Scored
 from medvid_core.inference import FrameBlock, Predicted
-from medvid_core.io import palette, safe_names, write_json
+from medvid_core.io import safe_names, write_json
 from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of

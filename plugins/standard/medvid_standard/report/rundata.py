@@ -11,8 +11,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from medvid.prediction import palette, to_hex
 from medvid_core.errors import DataError
-from medvid_core.io import palette, parse_json, to_hex
+from medvid_core.io import parse_json
 from medvid_core.runs import StoredRun
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of, without_masks

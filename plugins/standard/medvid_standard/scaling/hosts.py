@@ -19,10 +19,9 @@ import psutil
 import torch
 from accelerate import Accelerator
 
+from medvid.system import accelerator, from_main
 from medvid_core.errors import ConfigError, MedvidError, counted, few, printable, quoted
 from medvid_core.plugins import registry
-from medvid_core.runs import from_main
-from medvid_core.runtime import accelerator
 from medvid_standard.scaling.watch import Watch
 
 VISIBLE_S = 10.0

@@ -17,8 +17,8 @@ from contextlib import suppress
 
 from accelerate import Accelerator
 
+from medvid.system import from_main
 from medvid_core.errors import MedvidError, printable
-from medvid_core.runs import from_main
 
 PROBE_S, PROBES = 5, 5
 """Seconds between probes, and how many may go unanswered: a host is lost after 30 s of silence."""

@@ -25,8 +25,8 @@ import numpy as np
 import numpy.typing as npt
 from scipy import special, stats
 
+from medvid.cohort import is_pseudonym
 from medvid_core.arrays import Floats
-from medvid_core.data import is_pseudonym
 from medvid_core.errors import DataError
 
 T = TypeVar("T")

@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from medvid_core.data import Remark
+from medvid.cohort import Remark
 from medvid_core.errors import DataError
 from medvid_standard import limits
 

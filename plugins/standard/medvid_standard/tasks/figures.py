@@ -7,9 +7,9 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from medvid.prediction import palette, to_hex
 from medvid_core.arrays import Floats, Integers
 from medvid_core.errors import counted
-from medvid_core.io import palette, to_hex
 from medvid_core.metrics import ScoredCase, confusion
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of

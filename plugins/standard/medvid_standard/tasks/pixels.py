@@ -21,7 +21,7 @@ _AT_PHASES = ("dice-ed", "dice-es", "hausdorff-ed", "hausdorff-es", "assd-ed", "
 class Segmentation(Task):
     """A class for every pixel. With one class, it is opposed to the background; with more, the first is the background.
 
-    The contents of masks are read by `medvid_core.data.contents`, and scored by `medvid_core.evaluation.scoring`.
+    The contents of masks are read by `medvid.cohort.contents`, and scored by `medvid_core.evaluation.scoring`.
     """
 
     name = "segmentation"

@@ -132,7 +132,7 @@ class Points(Task):
         """Draw predicted points as discs in the colours of their names, true ones as crosses."""
         from PIL import ImageDraw
 
-        from medvid_core.io import palette
+        from medvid.prediction import palette
         from medvid_standard.render.draw import font
 
         pen, true = ImageDraw.Draw(picture), case.true_frames.get(output.name)

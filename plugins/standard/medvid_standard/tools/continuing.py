@@ -9,9 +9,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from medvid_core.config import Composed, as_word, compose, read_config_file
-from medvid_core.data import Case, Index, Memory, key_fingerprint, other_key
-from medvid_core.data import fingerprint as fingerprint_of
+from medvid.cohort import Memory, key_fingerprint, other_key
+from medvid.cohort import fingerprint as fingerprint_of
+from medvid.settings import compose, read_config_file
+from medvid_core.config import Composed, as_word
+from medvid_core.data import Case, Index
 from medvid_core.errors import ConfigError, DataError, few
 from medvid_core.plugins import Registry
 from medvid_core.runs import StoredRun

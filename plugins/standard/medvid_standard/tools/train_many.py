@@ -7,13 +7,14 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from medvid_core.config import Composed, as_word, compose, parse_overrides
-from medvid_core.data import fingerprint, open_data
+from medvid.cohort import fingerprint, open_data
+from medvid.settings import compose, parse_overrides
+from medvid.training import Outset, check_data
+from medvid_core.config import Composed, as_word
 from medvid_core.errors import ConfigError, DataError, StoppedError
 from medvid_core.plugins import Registry
 from medvid_core.runs import StoredRun
 from medvid_core.specs import OutputSpec
-from medvid_core.training import Outset, check_data
 from medvid_standard.analysis.finished import TRACKERS, names_of, read_settings
 from medvid_standard.tools.continuing import (
     PLACES,

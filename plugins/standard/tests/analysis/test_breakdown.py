@@ -9,9 +9,10 @@ import re
 import numpy as np
 import pytest
 
-from medvid_core import Case, ConfigError, OutputSpec, create_metric
+from medvid import create_metric
+from medvid.evaluation.selection import MOST_PARTS, UNKNOWN, values_by
+from medvid_core import Case, ConfigError, OutputSpec
 from medvid_core.evaluation.scoring import CaseRow
-from medvid_core.evaluation.selection import MOST_PARTS, UNKNOWN, values_by
 from medvid_core.metrics.base import ScoredCase
 from medvid_standard.analysis.breakdown import ALL, break_down
 from medvid_standard.report.breakdown import breakdown_section, in_lines, write_breakdowns
@@ -49,7 +50,7 @@ def test_a_model_of_one_vendor_on_those_of_all(medvid, aster_run, tmp_path, caps
     words = ("metrics=dice", "--split", "all", "--by", "vendor", "--by", "split", "--out", out)
     medvid("evaluate", aster_run, *MIXED, *words)
     said = capsys.readouterr().out
-    from medvid_core import open_dataset
+    from medvid import open_dataset
 
     drawn = open_dataset("echo-phantom", cases=12, frames=6, size=(48, 48), vendor="mixed")
     vendors = {case.case_id: case.metadata["vendor"] for case in drawn.cases}

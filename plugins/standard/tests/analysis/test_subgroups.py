@@ -5,10 +5,11 @@ import pytest
 from scipy import stats
 from sklearn.metrics import roc_auc_score
 
-from medvid_core import OutputSpec, create_metric
+from medvid import create_metric
+from medvid.evaluation.selection import values_by
+from medvid_core import OutputSpec
 from medvid_core.data.cases import Case
 from medvid_core.evaluation.scoring import CaseRow
-from medvid_core.evaluation.selection import values_by
 from medvid_core.metrics.base import ScoredCase
 from medvid_standard.analysis.breakdown import ALL, break_down
 from medvid_standard.report.breakdown import breakdown_section, in_rows, looked_at

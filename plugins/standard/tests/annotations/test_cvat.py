@@ -14,12 +14,13 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from medvid.cohort import fingerprint
+from medvid.prediction.videos import find_videos
+from medvid.settings import datasets_for
+from medvid.settings.datasets import detect_dataset
 from medvid_core import OutputSpec, create_model, save_model
-from medvid_core.config import datasets_for
-from medvid_core.config.datasets import detect_dataset
-from medvid_core.data import UNLABELLED, fingerprint, read_masks
+from medvid_core.data import UNLABELLED, read_masks
 from medvid_core.errors import ConfigError, DataError
-from medvid_core.inference.videos import find_videos
 from medvid_core.plugins import registry
 from medvid_standard.annotations import Box, Clicks, annotated_videos
 from medvid_standard.annotations.cvat_writer import write_masks

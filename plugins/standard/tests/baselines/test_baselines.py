@@ -7,7 +7,7 @@ import pytest
 import torch
 from PIL import Image
 
-from medvid_core import open_dataset
+from medvid import open_dataset
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case
 from medvid_core.specs import OutputSpec

@@ -17,13 +17,14 @@ from pydicom import dcmread, uid
 from pydicom.dataset import FileDataset, FileMetaDataset
 from pydicom.encaps import encapsulate, generate_frames
 
-import medvid_core as medvid
+import medvid
 import medvid_standard
-from medvid_core.config.parsing import parse_overrides
+from medvid.media import video
+from medvid.media.fan import check_fans, fan_box
+from medvid.settings.parsing import parse_overrides
 from medvid_core.config.settings import SECTIONS
 from medvid_core.data.cases import Index, Source
-from medvid_core.data.fan import check_fans, fan_box
-from medvid_core.data.readers import read_images, read_masks, video
+from medvid_core.data.readers import read_images, read_masks
 from medvid_core.errors import MedvidError
 from medvid_core.plugins import registry
 from medvid_core.specs import DatasetSpec, resolve

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from medvid_core.config.composition import compose
+from medvid.settings.composition import compose
 from medvid_core.data.readers import read_masks
 from medvid_core.errors import DataError
 from medvid_core.plugins import registry

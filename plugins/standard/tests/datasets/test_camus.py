@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from nibabel.orientations import inv_ornt_aff
 
-from medvid_core.config.datasets import detect_dataset
+from medvid.settings.datasets import detect_dataset
 from medvid_core.data.readers import read_images, read_masks
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.plugins import registry

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from medvid_core.data.pseudonyms import pseudonym
+from medvid.cohort.pseudonyms import pseudonym
 from medvid_core.data.readers import read_images
 from medvid_core.errors import DataError
 from medvid_standard.datasets import class_folders

@@ -12,6 +12,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from medvid.testing.parity import read_tensors, read_values
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data import transforms
 from medvid_core.data.cases import Array, Case
@@ -21,7 +22,6 @@ from medvid_core.data.sampling import covering_starts, random_start, window
 from medvid_core.errors import DataError
 from medvid_core.plugins import registry
 from medvid_core.specs import ClipSpec, DatasetSpec
-from medvid_core.testing.parity import read_tensors, read_values
 from medvid_standard.datasets import echonet
 from medvid_standard.datasets.echonet import EchoNetConfig, draw_tracing
 

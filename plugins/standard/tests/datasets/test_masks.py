@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 from PIL import Image, ImageFilter
 
-import medvid_core as medvid
+import medvid
 from medvid_core.data.cases import UNLABELLED, Source
 from medvid_core.data.readers import image_size, read_images, read_masks
 from medvid_core.errors import DataError

@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from medvid_core.config.composition import compose
+from medvid.media.fan import fan_box
+from medvid.settings.composition import compose
 from medvid_core.data.cases import UNLABELLED
-from medvid_core.data.fan import fan_box
 from medvid_core.data.readers import read_masks
 from medvid_core.errors import DataError
 from medvid_core.plugins import registry

@@ -7,9 +7,10 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from medvid.cohort import index_dataset
+from medvid.settings import compose_data
 from medvid_core import OutputSpec, create_model, save_model
-from medvid_core.config import compose_data
-from medvid_core.data import index_dataset, read_case_masks
+from medvid_core.data import read_case_masks
 from medvid_core.errors import DataError
 from medvid_core.inference.windows import FrameBlock
 from medvid_core.plugins import registry

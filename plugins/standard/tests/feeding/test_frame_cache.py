@@ -20,13 +20,13 @@ import torch
 from PIL import Image
 
 import medvid_core
+from medvid.testing.parity import load_module
 from medvid_core.config.settings import AUGMENT_PRESETS, AugmentConfig, ClipConfig, TrainConfig
 from medvid_core.data import Box, Case, ClipPlan, Source, read_images
 from medvid_core.data.loader import Augmentation, load_sample
 from medvid_core.errors import DataError
 from medvid_core.io import scratch
 from medvid_core.specs import ClipSpec
-from medvid_core.testing.parity import load_module
 from medvid_standard.feeding import budget, chunks, folder
 from medvid_standard.feeding.budget import Budget
 from medvid_standard.feeding.cache import DiskCache
@@ -392,7 +392,7 @@ def test_the_clips_of_ones_own_loop_are_kept_while_they_live(tmp_path, decoded):
 
 @pytest.mark.slow
 def test_two_processes_end_as_without_the_cache(forked, tmp_path):
-    words = ("-m", "medvid_core", "--model", "cnn", "--data", str(classes(tmp_path)), "preset=tiny", "clip.frames=4")
+    words = ("-m", "medvid", "--model", "cnn", "--data", str(classes(tmp_path)), "preset=tiny", "clip.frames=4")
     words += ("train.epochs=3", "train.batch_size=2", "evaluate.overlays=0", f"cache={tmp_path / 'cache'}")
     logs = []
     for size in (1, 0):

@@ -9,15 +9,15 @@ from PIL import Image, ImageDraw
 from pydicom import uid
 
 import medvid_core
+from medvid.prediction.clips import plan_clips
+from medvid.testing.parity import load_module
 from medvid_core.data.loader import load_sample
 from medvid_core.data.readers import read_images
 from medvid_core.data.sampling import window
 from medvid_core.errors import DataError
 from medvid_core.models.build import planned
-from medvid_core.models.clips import plan_clips
 from medvid_core.models.info import ModelInfo
 from medvid_core.plugins import registry
-from medvid_core.testing.parity import load_module
 from medvid_standard.datasets.media import locate
 from medvid_standard.formats import dicom
 from medvid_standard.formats.burned_in import find_marks

@@ -14,9 +14,9 @@ import pytest
 from pydicom import uid
 from pydicom.dataset import Dataset, FileMetaDataset
 
-from medvid_core.data import fingerprints
-from medvid_core.data.identity import identify, video_fingerprint
-from medvid_core.data.pseudonyms import pseudonym
+from medvid.cohort import fingerprints
+from medvid.cohort.identity import identify, video_fingerprint
+from medvid.cohort.pseudonyms import pseudonym
 from medvid_core.data.readers import read_images, read_masks
 from medvid_core.errors import DataError
 from medvid_standard.datasets import class_folders, manifest

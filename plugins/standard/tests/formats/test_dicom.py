@@ -21,8 +21,8 @@ from pydicom.dataset import Dataset, FileDataset, FileMetaDataset
 from pydicom.encaps import encapsulate
 from pydicom.pixels import convert_color_space
 
+from medvid.cohort.pseudonyms import pseudonym
 from medvid_core.data.cases import Source
-from medvid_core.data.pseudonyms import pseudonym
 from medvid_core.data.readers import image_size, read_images, read_masks
 from medvid_core.errors import DataError
 from medvid_standard.datasets import manifest

@@ -11,8 +11,8 @@ from PIL import Image
 from scipy import special
 from sklearn.linear_model import Ridge
 
+from medvid.cli.main import main
 from medvid_core import OutputSpec, load_model
-from medvid_core.cli.main import main
 from medvid_core.inference.ensemble import Ensemble
 from medvid_core.training import loop
 from medvid_standard.layers.linear_probe import LinearProbe
@@ -174,5 +174,5 @@ def test_training_calibrates_the_model_file_and_folds_may_differ(fading, tmp_pat
 def test_two_processes_fit_the_probe_of_one(fading, tmp_path, forked):
     more = (*PROBED, "split.val=0.3", "train.max_steps=0", "train.calibrate=true")
     main(words(fading, tmp_path / "one", *more))
-    forked.run_two("-m", "medvid_core", *words(fading, tmp_path / "two", *more))
+    forked.run_two("-m", "medvid", *words(fading, tmp_path / "two", *more))
     np.testing.assert_allclose(results(tmp_path / "two")[0], results(tmp_path / "one")[0], atol=1e-4)

@@ -9,8 +9,8 @@ import timm
 import torch
 from safetensors.torch import save_file
 
+from medvid.hub.published import _has_keys, find
 from medvid_core import Card, CheckpointError, ModelSpec
-from medvid_core.models.published import _has_keys, find
 from medvid_standard.pretrained import RESNET18, RESNET50, TIMM
 
 LISTED = replace(RESNET18, settings={"model.encoder": "resnet18"})

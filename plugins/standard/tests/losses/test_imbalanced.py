@@ -6,7 +6,8 @@ import pytest
 import torch
 import torch.nn.functional as F
 
-from medvid_core import OutputSpec, create_loss
+from medvid import create_loss
+from medvid_core import OutputSpec
 from medvid_core.errors import ConfigError
 
 NAMES = ("focal", "tversky", "focal-tversky", "recall", "boundary-ce")

@@ -7,7 +7,8 @@ import torch
 import torch.nn.functional as F
 from monai.losses import DiceLoss
 
-from medvid_core import OutputSpec, create_loss
+from medvid import create_loss
+from medvid_core import OutputSpec
 from medvid_core.errors import ConfigError
 
 NAMES = ("cross-entropy", "dice", "dice-ce")

@@ -6,7 +6,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from medvid_core import Case, ConfigError, DataError, OutputSpec, create_loss
+from medvid import create_loss
+from medvid_core import Case, ConfigError, DataError, OutputSpec
 from medvid_core.losses import ChecksTraining
 from medvid_standard.losses.tasks import top_k_mean
 

@@ -160,7 +160,7 @@ def test_an_ensemble_in_one_process_and_in_two(medvid, chambers, tmp_path, forke
     medvid("cv", "--model", "unet", "--folds", 2, *small, "metrics=[dice,ejection-fraction]", "--out", tmp_path / "cv")
     words = ("evaluate", tmp_path / "cv", *chambers, "evaluate.map=[lv+myo+cavity:heart]", "--out")
     medvid(*words, tmp_path / "one")
-    forked.run_two("-m", "medvid_core", *words, tmp_path / "two")
+    forked.run_two("-m", "medvid", *words, tmp_path / "two")
     one, other = summary(tmp_path / "one"), summary(tmp_path / "two")
     assert (len(one["model"]["mean_of"]), one["metrics"], one["mapping"]) == (2, ["dice"], other["mapping"])
     assert 0 < one["results"]["dice"] == pytest.approx(other["results"]["dice"], abs=1e-3)

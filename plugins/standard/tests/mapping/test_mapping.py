@@ -10,7 +10,7 @@ import pytest
 import torch
 from PIL import Image
 
-from medvid_core.config.composition import compose
+from medvid.settings.composition import compose
 from medvid_core.data.cases import Case, Index, Source
 from medvid_core.data.loader import read_case_masks
 from medvid_core.errors import ConfigError, DataError

@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 from sklearn import metrics as sk
 
-from medvid_core import OutputSpec, create_metric
+from medvid import create_metric
+from medvid_core import OutputSpec
 from medvid_core.metrics import ScoredCase
 from medvid_standard.losses.tasks import top_k_mean
 from medvid_standard.metrics.anomaly import choose_alarms, video_scores, video_truth

@@ -9,7 +9,8 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 from sklearn import metrics as sk
 
-from medvid_core import OutputSpec, create_metric
+from medvid import create_metric
+from medvid_core import OutputSpec
 from medvid_core.metrics import ScoredCase
 from medvid_core.plugins import registry
 from medvid_core.tasks import task_named

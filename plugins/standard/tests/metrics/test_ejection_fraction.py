@@ -7,7 +7,8 @@ import numpy as np
 import pytest
 import torch
 
-from medvid_core import Case, ConfigError, OutputSpec, Source, create_metric
+from medvid import create_metric
+from medvid_core import Case, ConfigError, OutputSpec, Source
 from medvid_core.metrics.base import ScoredFrames
 from medvid_standard._retired import biplane_view
 from medvid_standard.analysis.withheld import withheld_warnings

@@ -9,7 +9,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from sklearn import metrics as sk
 
-from medvid_core import ConfigError, OutputSpec, create_metric
+from medvid import create_metric
+from medvid_core import ConfigError, OutputSpec
 from medvid_core.metrics import ScoredCase
 from medvid_standard.metrics.frames import edit_score, matched_segments
 

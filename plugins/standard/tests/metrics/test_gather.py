@@ -5,10 +5,10 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from medvid.testing.predictions import chance, described, unknown
 from medvid_core.metrics.base import CaseMetric
 from medvid_core.plugins import registry
 from medvid_core.specs import OutputSpec, resolve
-from medvid_core.testing.predictions import chance, described, unknown
 from medvid_standard.metrics.gather import Drawn, stacked, together
 
 CLASSES = {

@@ -5,7 +5,7 @@ import math
 import numpy as np
 import pytest
 
-from medvid_core import create_metric
+from medvid import create_metric
 from medvid_core.metrics.base import ScoredCase
 from medvid_core.specs import OutputSpec
 

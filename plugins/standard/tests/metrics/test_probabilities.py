@@ -11,7 +11,8 @@ from sklearn.calibration import calibration_curve
 from sklearn.linear_model import LogisticRegression
 from sklearn.metrics import brier_score_loss, precision_score, roc_curve
 
-from medvid_core import OutputSpec, create_metric
+from medvid import create_metric
+from medvid_core import OutputSpec
 from medvid_core.metrics.base import ScoredCase
 from medvid_standard.analysis.calibration import operating_points
 from medvid_standard.metrics.calibration import adaptive_ece, bins_of, ece, ece_by_chance, intercept, slope

@@ -10,7 +10,8 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 from sklearn import metrics as sk
 
-from medvid_core import ConfigError, OutputSpec, create_metric
+from medvid import create_metric
+from medvid_core import ConfigError, OutputSpec
 from medvid_core.metrics import ScoredCase
 from medvid_standard.metrics import segmentation
 

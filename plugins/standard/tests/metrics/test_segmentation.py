@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 from monai.metrics import compute_dice, compute_iou, get_confusion_matrix
 from monai.metrics.confusion_matrix import compute_confusion_matrix_metric
 
-from medvid_core import OutputSpec, create_metric
+from medvid import create_metric
+from medvid_core import OutputSpec
 from medvid_core.metrics.base import ScoredFrames, mean, to_classes
 
 BINARY = OutputSpec(name="mask", task="segmentation", classes=("lesion",))

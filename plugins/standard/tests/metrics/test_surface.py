@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 from monai.metrics import compute_average_surface_distance, compute_hausdorff_distance
 
-from medvid_core import Case, OutputSpec, create_metric
+from medvid import create_metric
+from medvid_core import Case, OutputSpec
 from medvid_core.metrics.base import ScoredFrames
 from medvid_standard.metrics.surface import surface_distances
 

@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 import torch
 
-from medvid_core import OutputSpec, create_metric
+from medvid import create_metric
+from medvid_core import OutputSpec
 from medvid_core.metrics.base import ScoredFrames
 from medvid_standard.metrics.temporal import LARGEST
 

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from medvid_core import open_dataset
+from medvid import open_dataset
 from medvid_core.data.readers import read_images, read_masks
 from medvid_standard.phantoms.segments import CLASSES, SEGMENTS, SegmentPhantomConfig, draw_ventricle
 

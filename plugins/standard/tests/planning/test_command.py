@@ -8,10 +8,10 @@ import timm
 import torch
 from safetensors.torch import save_file
 
+from medvid.hub import published
+from medvid.settings.composition import compose
 from medvid_core import ConfigError, OutputSpec, create_model, load_model, plugins
-from medvid_core.config.composition import compose
 from medvid_core.errors import CheckpointError
-from medvid_core.models import published
 from medvid_core.plan import Plan
 from medvid_standard.planning.survey import survey
 

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from medvid.settings.composition import compose
+from medvid.settings.layers import user_settings
 from medvid_core import OutputSpec, plugins
-from medvid_core.config.composition import compose
-from medvid_core.config.layers import user_settings
 from medvid_core.errors import CheckpointError
 from medvid_core.plan import Plan, PlanRequest
 from medvid_core.specs import ModelSpec

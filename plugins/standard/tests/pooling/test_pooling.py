@@ -11,11 +11,11 @@ import pytest
 import torch
 from PIL import Image
 
+from medvid.prediction.studies import choice_notes, choose_pooling, study_notes
+from medvid.prediction.writing import predict
 from medvid_core import Case, ConfigError, DataError, OutputSpec, load_model
 from medvid_core.config.settings import StudyConfig
 from medvid_core.inference.pooling import as_studies
-from medvid_core.inference.prediction import predict
-from medvid_core.inference.studies import choice_notes, choose_pooling, study_notes
 from medvid_core.io.tables import read_rows
 from medvid_standard.datasets import manifest
 from medvid_standard.pooling import bags, fitted
@@ -211,7 +211,7 @@ def test_folds_comparisons_and_processes(pool, words, medvid, refused, forked):
     assert each[1] != each[2]
     assert each[0] == pytest.approx(np.mean(each[1:]))
     medvid(*words, "--out", "one")
-    forked.run_two("-m", "medvid_core", *words, "--out", "two")
+    forked.run_two("-m", "medvid", *words, "--out", "two")
     assert answers("two/cases.csv") == pytest.approx(answers("one/cases.csv"), abs=1e-3)
     medvid(*words, "study.pool=median", "--out", "median")
     medvid("compare", "median", "one", "--no-cost", "--resamples", "100", "--out", "compared")

@@ -10,12 +10,12 @@ import psutil
 import pytest
 import torch
 
+from medvid.cohort.index import open_data
+from medvid.system.devices import accelerator
+from medvid.system.header import prepare_lines
 from medvid_core.config.settings import EvaluateConfig, SplitConfig, TrainConfig
 from medvid_core.data.cases import Case, Index, Source
-from medvid_core.data.index import open_data
 from medvid_core.errors import CacheError, DataError
-from medvid_core.runs.header import prepare_lines
-from medvid_core.runtime.devices import accelerator
 from medvid_core.runtime.progress import Progress
 from medvid_core.specs import OutputSpec
 from medvid_standard.prepare import helpers

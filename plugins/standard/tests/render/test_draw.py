@@ -1,6 +1,6 @@
 import numpy as np
 
-from medvid_core.io.colours import palette
+from medvid.prediction.colours import palette
 from medvid_standard.render import with_prediction
 
 

@@ -5,11 +5,11 @@ import pytest
 import torch
 from PIL import Image
 
+from medvid.prediction.colours import palette
 from medvid_core.config.settings import ClipConfig, EvaluateConfig
 from medvid_core.data.loader import ClipPlan
 from medvid_core.evaluation.scored import Scored
 from medvid_core.evaluation.scoring import CaseRow, Scorer, build_metrics
-from medvid_core.io.colours import palette
 from medvid_core.plugins import registry
 from medvid_core.runtime.progress import Progress
 from medvid_core.specs import ClipSpec

@@ -2,7 +2,7 @@
 
 import pytest
 
-from medvid_core.runtime.environment import command
+from medvid.system.environment import command
 from medvid_standard.report.html import read_report
 
 SYNTHETIC, DEVICE = "The data are synthetic", "not a medical device"

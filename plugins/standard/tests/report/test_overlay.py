@@ -11,17 +11,17 @@ import pytest
 import torch
 from PIL import Image
 
-from medvid_core import create_metric
+from medvid import create_metric
+from medvid.evaluation.evaluator import Scorer
+from medvid.prediction.colours import foreground, palette, to_hex
+from medvid.prediction.writing import write_masks
 from medvid_core.config.settings import ClipConfig, EvaluateConfig
 from medvid_core.data.cases import Source
 from medvid_core.data.loader import ClipPlan
 from medvid_core.errors import DataError
-from medvid_core.evaluation.evaluator import Scorer
 from medvid_core.evaluation.scored import Scored
 from medvid_core.evaluation.scoring import CaseRow
-from medvid_core.inference.prediction import write_masks
 from medvid_core.inference.results import Predicted
-from medvid_core.io.colours import foreground, palette, to_hex
 from medvid_core.io.files import safe_names
 from medvid_core.runtime.progress import Progress
 from medvid_core.specs import ClipSpec, OutputSpec

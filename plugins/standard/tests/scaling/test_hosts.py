@@ -35,7 +35,7 @@ NAMING = "hostname {host} && mount --bind {host}.hosts /etc/hosts"
 
 DRIVER = """
 import os, sys, time
-from medvid_core.cli.main import main
+from medvid.cli.main import main
 from medvid_core.training import loop
 from medvid_standard.scaling import watch
 

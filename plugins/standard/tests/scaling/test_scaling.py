@@ -10,15 +10,15 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from medvid.settings.composition import compose
+from medvid.training.setup import open_session
+from medvid.training.start import Start
 from medvid_core import plugins
-from medvid_core.config.composition import compose
 from medvid_core.data.batches import collate
 from medvid_core.data.sampling import ClipKey
 from medvid_core.data.training_clips import TrainingClips
 from medvid_core.errors import ConfigError
 from medvid_core.training import loop
-from medvid_core.training.setup import open_session
-from medvid_core.training.start import Start
 from medvid_standard.scaling import batch_size, hosts
 from medvid_standard.scaling.launch import launched
 

@@ -22,7 +22,7 @@ MODELS = {
 DRIVER = """
 import itertools, json, os, sys
 from torch.distributed.tensor import DTensor
-from medvid_core.cli.main import main
+from medvid.cli.main import main
 from medvid_core.training import loop
 
 def held(tensors):

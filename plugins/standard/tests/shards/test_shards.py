@@ -18,16 +18,16 @@ import webdataset
 from fsspec.implementations.local import LocalFileSystem
 from PIL import Image
 
-from medvid_core import open_dataset
-from medvid_core.config.composition import compose
+from medvid import open_dataset
+from medvid.cohort.index import open_data
+from medvid.cohort.notes import Remark
+from medvid.media.fan import check_fans, fan_box
+from medvid.settings.composition import compose
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data import sampling
 from medvid_core.data.cases import Case, Index, Source
-from medvid_core.data.fan import check_fans, fan_box
 from medvid_core.data.hashes import hash_of, plain
-from medvid_core.data.index import open_data
 from medvid_core.data.loader import read_case_masks
-from medvid_core.data.notes import Remark
 from medvid_core.data.readers import image_size, read_images, read_numbers, read_stream
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.plugins import registry
@@ -191,7 +191,7 @@ def requests(monkeypatch):
 
 
 def test_start_reads_no_shard_and_a_clip_only_its_frames(packed, requests, monkeypatch):
-    monkeypatch.setattr("medvid_core.data.contents._SEEN", {})
+    monkeypatch.setattr("medvid.cohort.contents._SEEN", {})
     data = open_data(compose(registry(), "unet", str(packed)))
     assert {name for name, _, _ in requests} == {layout.HEAD, layout.INDEX}
     original = open_data(compose(registry(), "unet", "echo-phantom", words(ECHO)))

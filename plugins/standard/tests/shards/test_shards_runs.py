@@ -102,7 +102,7 @@ def kill(process, when):
 def test_a_kill_and_an_outage_change_nothing(original, served, forked, medvid, refused, tmp_path):
     run = tmp_path / "remote"
     words = [*WORDS, "--data", served.url, "--out", run, "train.workers=1", "train.save_every_s=0"]
-    kill(forked.Child("-m", "medvid_core", *words), (run / "checkpoints" / "last.safetensors").exists)
+    kill(forked.Child("-m", "medvid", *words), (run / "checkpoints" / "last.safetensors").exists)
     assert record(run)["status"] == "running"
     served.left = 9
     said = refused("train", "--resume", run, "train.workers=1")
@@ -129,7 +129,7 @@ def test_an_outage_saves_the_run_and_an_altered_case_is_left_out(original, serve
 def test_two_processes_and_a_killed_one_pack_the_same_bytes(forked, medvid, tmp_path):
     words = ["data", "pack", "echo-phantom", "dataset.cases=12", "dataset.size=[64,64]", "--cases-per-shard", "1"]
     medvid(*words, "--out", tmp_path / "one")
-    command = ("-m", "medvid_core", *words, "--out", tmp_path / "two")
+    command = ("-m", "medvid", *words, "--out", tmp_path / "two")
     kill(forked.Child(*command), (tmp_path / "two" / layout.shard_name(2)).exists)
     assert not (tmp_path / "two" / layout.HEAD).exists()
     done = forked.run_two(*command)

@@ -13,7 +13,8 @@ from hypothesis import strategies as st
 from scipy import stats
 from sklearn import metrics as sk
 
-from medvid_core import DataError, OutputSpec, create_metric
+from medvid import create_metric
+from medvid_core import DataError, OutputSpec
 from medvid_core.metrics import ScoredCase
 from medvid_standard.stats.intervals import (
     FEWEST_GROUPS,

@@ -13,9 +13,9 @@ import openpyxl
 import pytest
 from PIL import Image
 
+from medvid.evaluation.selection import _Known, values_by
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
-from medvid_core.evaluation.selection import _Known, values_by
 from medvid_standard import limits
 from medvid_standard.analysis.shortcuts.columns import MOST_COLUMNS, columns_of
 from medvid_standard.datasets import manifest

@@ -1,6 +1,7 @@
 """Hide one part of a video at a time, a tile of the picture or a span of frames, and see how the answers change."""
 
-from medvid_core import ConfigError, add_device
+from medvid import add_device
+from medvid_core import ConfigError
 
 
 def add_arguments(parser):
@@ -18,7 +19,7 @@ def run(arguments):
     if min(tiles, spans) < 1:
         raise ConfigError(f"--tiles and --spans must be at least 1, not {tiles} and {spans}.")
     from acme_occlude.occlusion import write_occlusion  # here, so that --help does not wait for torch
-    from medvid_core import Predictor
+    from medvid import Predictor
 
     videos = Predictor.load(arguments.model, progress=True).open(arguments.path, settings=arguments.settings)
 

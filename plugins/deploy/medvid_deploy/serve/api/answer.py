@@ -11,10 +11,10 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from medvid_core import Prediction
+from medvid import Prediction
+from medvid.prediction import foreground
 from medvid_core.data import clip_suffixes, image_size
 from medvid_core.inference import Predicted
-from medvid_core.io import foreground
 from medvid_core.models import ModelInfo
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of

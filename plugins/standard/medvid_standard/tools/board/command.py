@@ -9,8 +9,8 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
+from medvid.cli import add_options
 from medvid_core import plugins
-from medvid_core.cli import add_options
 from medvid_core.errors import ConfigError
 from medvid_standard.render.markdown import for_terminal
 
@@ -32,8 +32,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> None:
     """Run ``board``."""
-    from medvid_core.runs import reserved
-    from medvid_core.runtime import Progress, accelerator
+    from medvid.system import accelerator, reserved
+    from medvid_core.runtime import Progress
     from medvid_standard.tools.board.board import write_board
 
     folders = dict(word.partition("=")[::2] for word in arguments.folder)

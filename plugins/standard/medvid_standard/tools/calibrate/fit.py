@@ -12,14 +12,14 @@ import numpy as np
 import torch
 from scipy import optimize, special
 
+from medvid.evaluation import score_validation
+from medvid.prediction import Predictor
+from medvid.system import from_main
 from medvid_core.arrays import Floats
 from medvid_core.errors import ConfigError, DataError, counted, did_you_mean, printable, quoted
-from medvid_core.evaluation import score_validation
-from medvid_core.inference import Predictor
 from medvid_core.io import checkpoint, remove_abandoned
 from medvid_core.metrics import ScoredCase
 from medvid_core.models import Calibration, ModelInfo, answers_for, describe
-from medvid_core.runs import from_main
 from medvid_core.runtime import Progress
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of

@@ -21,7 +21,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> None:
     """Carry out ``data check``."""
-    from medvid_core.config import check_words
+    from medvid.settings import check_words
     from medvid_core.errors import DataError, printable
     from medvid_core.io import remove_abandoned, safe_names, write_paths
     from medvid_core.runtime import Progress

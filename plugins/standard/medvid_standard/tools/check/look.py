@@ -6,23 +6,19 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from medvid_core.config import compose_data
-from medvid_core.data import (
-    Case,
+from medvid.cohort import (
     Content,
-    Index,
     Remark,
     case_notes,
     empty_masks,
-    image_size,
     index_dataset,
     loose_videos,
     patient_notes,
-    read_case_masks,
     read_each,
-    read_images,
     try_splitting,
 )
+from medvid.settings import compose_data
+from medvid_core.data import Case, Index, image_size, read_case_masks, read_images
 from medvid_core.errors import ConfigError, DataError, counted, few
 from medvid_core.plugins import registry
 from medvid_core.runtime import Progress

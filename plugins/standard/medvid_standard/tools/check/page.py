@@ -10,10 +10,12 @@ from typing import Any
 import numpy as np
 from PIL import Image
 
-from medvid_core.data import UNLABELLED, Case, read_case_masks, read_each, read_images
+from medvid.cohort import read_each
+from medvid.prediction import palette
+from medvid.system import now
+from medvid_core.data import UNLABELLED, Case, read_case_masks, read_images
 from medvid_core.errors import DataError, counted
-from medvid_core.io import palette, write_rows, write_text
-from medvid_core.runtime import now
+from medvid_core.io import write_rows, write_text
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of
 from medvid_standard.render.draw import as_webp, data_uri, draw, fitted_size, resize_image, resize_mask

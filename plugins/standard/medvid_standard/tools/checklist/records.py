@@ -8,10 +8,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from medvid_core.data import Memory
+from medvid.cohort import Memory
+from medvid.prediction import Predictor
 from medvid_core.errors import DataError
 from medvid_core.evaluation import build_metrics
-from medvid_core.inference import Predictor
 from medvid_core.models import weights_hash
 from medvid_core.plugins import registry
 from medvid_core.runs import StoredRun

@@ -12,11 +12,11 @@ import os
 from dataclasses import replace
 from pathlib import Path
 
+from medvid.cli import add_options
+from medvid.settings import chosen_model
+from medvid.training import Outset, TrainingRequest
 from medvid_core import plugins
-from medvid_core.cli import add_options
-from medvid_core.config import chosen_model
 from medvid_core.errors import ConfigError
-from medvid_core.training import Outset, TrainingRequest
 from medvid_standard.render.markdown import for_terminal
 
 
@@ -46,8 +46,8 @@ def run(arguments: argparse.Namespace) -> None:
     models = [name for name in (arguments.models or "").split(",") if name]
     _check(arguments, models, runs, settings)
     load_average = os.getloadavg()[0] if hasattr(os, "getloadavg") else None  # now, before our own work adds load
-    from medvid_core.runs import reserved
-    from medvid_core.runtime import Progress, accelerator
+    from medvid.system import accelerator, reserved
+    from medvid_core.runtime import Progress
     from medvid_standard.tools.compare.compare import compare
     from medvid_standard.tools.compare.cost import CostSettings
     from medvid_standard.tools.train_many import train_missing

@@ -24,23 +24,15 @@ import numpy as np
 import torch
 from torch import nn
 
-from medvid_core.config import compose
-from medvid_core.data import (
-    Batch,
-    ClipPlan,
-    Sample,
-    collate,
-    index_data,
-    plan_preparation,
-    plan_steps,
-    streams_at_hand,
-    to_device,
-)
-from medvid_core.inference import Predictor
+from medvid.cohort import index_data, plan_preparation, streams_at_hand
+from medvid.prediction import Predictor
+from medvid.settings import compose
+from medvid.system import accelerator, linux_kib, process_peak_mib
+from medvid_core.data import Batch, ClipPlan, Sample, collate, plan_steps, to_device
 from medvid_core.io import parse_json
 from medvid_core.plugins import registry
 from medvid_core.runs import StoredRun
-from medvid_core.runtime import Progress, accelerator, linux_kib, process_peak_mib
+from medvid_core.runtime import Progress
 from medvid_standard.prompts.follow import annotated
 from medvid_standard.tools.compare.energy import Energy, measure, probe
 from medvid_standard.tools.compare.operations import Operations, estimated_energy_j, operations

@@ -6,8 +6,8 @@ import math
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
+from medvid.prediction import palette, to_hex
 from medvid_core.errors import counted
-from medvid_core.io import palette, to_hex
 from medvid_core.runs import StoredRun
 from medvid_standard.render.plots import FAINT, INK, plot
 from medvid_standard.render.tables import table_section

@@ -12,12 +12,12 @@ import argparse
 from dataclasses import replace
 from pathlib import Path
 
+from medvid.cli import add_options
+from medvid.settings import chosen_model, compose_data
+from medvid.training import Outset, TrainingRequest
 from medvid_core import plugins
-from medvid_core.cli import add_options
-from medvid_core.config import chosen_model, compose_data
 from medvid_core.errors import ConfigError, printable
 from medvid_core.runs import StoredRun
-from medvid_core.training import Outset, TrainingRequest
 from medvid_standard.render.markdown import for_terminal
 
 
@@ -58,7 +58,8 @@ def run(arguments: argparse.Namespace) -> None:
         asked = arguments.model, arguments.data, arguments.settings
         print(printable(explain(*asked, registry, arguments.config, outset.listed, outset.plan)))
         return
-    from medvid_core.runtime import Progress, accelerator
+    from medvid.system import accelerator
+    from medvid_core.runtime import Progress
     from medvid_standard.tools.cv.write import write_cv
 
     options = CvOptions(

@@ -14,15 +14,17 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from medvid.settings import compose, read_config_file
+from medvid.system import accelerator, reserved
+from medvid.training import Outset, check_data
 from medvid_core import plugins
-from medvid_core.config import Composed, as_word, compose, read_config_file
+from medvid_core.config import Composed, as_word
 from medvid_core.errors import ConfigError, DataError, MedvidError
 from medvid_core.plan import Plan
 from medvid_core.plugins import Registry
-from medvid_core.runs import StoredRun, reserved
-from medvid_core.runtime import Progress, accelerator
+from medvid_core.runs import StoredRun
+from medvid_core.runtime import Progress
 from medvid_core.specs import PoolingSpec, Weights
-from medvid_core.training import Outset, check_data
 from medvid_standard.analysis.finished import FinishedRun, read_finished
 from medvid_standard.render.text import as_float
 from medvid_standard.stats.intervals import RESAMPLES

@@ -9,12 +9,9 @@ from pathlib import Path
 from accelerate import Accelerator
 from torch import distributed
 
-from medvid_core.config import Composed
-from medvid_core.data import (
-    Case,
+from medvid.cohort import (
     Content,
     Folds,
-    Index,
     damaged_masks,
     fingerprint,
     fixes_parts,
@@ -24,11 +21,14 @@ from medvid_core.data import (
     prepare_index,
     require_same_data,
 )
+from medvid.system import accelerator
+from medvid_core.config import Composed
+from medvid_core.data import Case, Index
 from medvid_core.errors import ConfigError, DataError, MedvidError
 from medvid_core.io import read_json, write_json
 from medvid_core.plugins import Registry
 from medvid_core.runs import StoredRun
-from medvid_core.runtime import Progress, accelerator, waiting_group
+from medvid_core.runtime import Progress, waiting_group
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, without_masks
 from medvid_standard.tools.continuing import check_same_data

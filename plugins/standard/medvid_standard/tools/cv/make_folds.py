@@ -13,9 +13,10 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from medvid.cohort import Cohort, Content, Folds
 from medvid_core.arrays import Bools, Floats, Integers
 from medvid_core.config import SplitConfig
-from medvid_core.data import Case, Cohort, Content, Folds
+from medvid_core.data import Case
 from medvid_core.errors import ConfigError, DataError, few
 from medvid_core.specs import OutputSpec
 

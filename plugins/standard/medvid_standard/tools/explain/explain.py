@@ -14,10 +14,11 @@ import numpy as np
 from safetensors.torch import save_file
 from torch import Tensor, nn
 
-from medvid_core.config import check_words
+from medvid.prediction import Predictor
+from medvid.settings import check_words
 from medvid_core.data import Case, collate, to_device
 from medvid_core.errors import ConfigError, did_you_mean, quoted
-from medvid_core.inference import Blend, Predictor, Windows
+from medvid_core.inference import Blend, Windows
 from medvid_core.io import write_json
 from medvid_core.runtime import Progress
 from medvid_standard.tools.explain.attribution import (

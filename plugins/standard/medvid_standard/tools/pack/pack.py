@@ -17,24 +17,15 @@ from typing import IO, Any
 
 from accelerate import Accelerator
 
-from medvid_core.config import compose_data, located
-from medvid_core.data import (
-    Case,
-    Index,
-    case_notes,
-    changed,
-    format_notes,
-    hash_of,
-    identify,
-    index_dataset,
-    loose_videos,
-    video_fingerprint,
-)
-from medvid_core.data.fan import fan_mask
+from medvid.cohort import case_notes, changed, identify, index_dataset, loose_videos, video_fingerprint
+from medvid.media.fan import fan_mask
+from medvid.settings import compose_data, located
+from medvid.system import accelerator
+from medvid_core.data import Case, Index, format_notes, hash_of
 from medvid_core.errors import ConfigError, DataError, StoppedError, counted, few
 from medvid_core.io import parse_json
 from medvid_core.plugins import registry
-from medvid_core.runtime import Progress, accelerator, gathered, waiting_group
+from medvid_core.runtime import Progress, gathered, waiting_group
 from medvid_core.specs import DatasetSpec, resolve
 from medvid_standard.datasets.unlabelled import is_loose
 from medvid_standard.formats.dicom_notes import name_notes

@@ -5,19 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from medvid_core.config import DEFAULT_DATASET, compose
-from medvid_core.data import (
-    Index,
-    PreparedCases,
-    index_data,
-    loose_videos,
-    plan_preparation,
-    prepare_index,
-    require_same_data,
-)
+from medvid.cohort import PreparedCases, index_data, loose_videos, plan_preparation, prepare_index, require_same_data
+from medvid.settings import DEFAULT_DATASET, compose
+from medvid.system import accelerator
+from medvid_core.data import Index
 from medvid_core.errors import ConfigError
 from medvid_core.plugins import registry
-from medvid_core.runtime import Progress, accelerator
+from medvid_core.runtime import Progress
 from medvid_core.specs import PreprocessorSpec
 from medvid_standard.datasets.unlabelled import is_loose
 

@@ -17,9 +17,9 @@ import av.error
 import numpy as np
 from av.video.reformatter import VideoReformatter
 
+from medvid.media import decoder_limits, live_stream, video
 from medvid_core.arrays import Array
-from medvid_core.data import decoder_limits, live_stream, read_images
-from medvid_core.data.readers import video
+from medvid_core.data import read_images
 from medvid_core.data.readers.frames import SUFFIXES, read_image
 from medvid_core.errors import DataError
 from medvid_standard.datasets.folders import is_fan_mask, natural_key

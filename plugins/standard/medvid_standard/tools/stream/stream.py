@@ -22,9 +22,10 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from medvid.prediction import Predictor
 from medvid_core.data import Batch, normalise, resize_affine, resize_frames
 from medvid_core.errors import ConfigError, DataError
-from medvid_core.inference import Decision, Predictor
+from medvid_core.inference import Decision
 from medvid_core.io import write_json
 from medvid_core.models import describe
 from medvid_core.specs import OutputSpec

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
+from medvid.prediction import unlike_in
 from medvid_core.arrays import Array
-from medvid_core.inference import unlike_in
 from medvid_core.models import ModelInfo
 from medvid_standard.analysis.pictures import differing, reduced, statistics
 

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from medvid.cli.main import main
 from medvid_core import plugins
-from medvid_core.cli.main import main
 from medvid_standard.tools.board import board
 from medvid_standard.tools.board.board import QUESTIONS, contestants, write_board
 

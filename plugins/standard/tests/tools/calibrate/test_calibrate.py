@@ -213,7 +213,7 @@ def test_only_the_runs_validation_cases_and_nothing_overwritten(model, medvid, r
 
 @pytest.mark.slow
 def test_two_processes_write_the_same_file(model, forked):
-    forked.run_two("-m", "medvid_core", "calibrate", "run", "--name", "two")
+    forked.run_two("-m", "medvid", "calibrate", "run", "--name", "two")
     one, two = (describe(load_model(file)).calibration[0] for file in (model, "run/two.safetensors"))
     assert (two.cases, two.slope) == (one.cases, pytest.approx(one.slope, rel=1e-4))
 

@@ -10,9 +10,9 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from medvid_core.config.parsing import read_config_file
-from medvid_core.data.folds import Folds
-from medvid_core.inference.loading import load
+from medvid.cohort.folds import Folds
+from medvid.prediction.loading import load
+from medvid.settings.parsing import read_config_file
 from medvid_core.runs.stored import StoredRun
 from medvid_standard.tools.cv.pooled import as_float
 
@@ -45,7 +45,7 @@ def validated(medvid, forked, tmp_path_factory):
     """Three folds, killed in the second and given again."""
     out = tmp_path_factory.mktemp("cv") / "out"
     words = ["cv", *TINY, *SHORT, "--folds", "3", "--out", str(out)]
-    process = forked.Child("-m", "medvid_core", *words)
+    process = forked.Child("-m", "medvid", *words)
     deadline = time.monotonic() + 900
     while time.monotonic() < deadline and process.poll() is None and not (out / "fold1" / "metrics.jsonl").exists():
         time.sleep(0.005)
@@ -237,8 +237,8 @@ def test_other_weights_are_refused(refused, validated):
 
 def test_masks_are_looked_at_once(medvid, validated, tmp_path, monkeypatch):
     out = shutil.copytree(validated, tmp_path / "copy")
-    monkeypatch.setattr("medvid_core.data.contents._SEEN", {})
-    monkeypatch.setattr("medvid_core.data.contents._look", None)  # calling it would fail
+    monkeypatch.setattr("medvid.cohort.contents._SEEN", {})
+    monkeypatch.setattr("medvid.cohort.contents._look", None)  # calling it would fail
     medvid("cv", *TINY, *SHORT, "--out", out)
     assert (out / "contents.json").read_text() == (validated / "contents.json").read_text()
 
@@ -350,7 +350,7 @@ def test_two_processes_validate_as_one(validated, tmp_path, forked):
     """The same folds, and the same results but for rounding."""
     out = tmp_path / "out"
     words = ["cv", *TINY, *SHORT, "--folds", "3", "--out", str(out)]
-    done = forked.run_two("-m", "medvid_core", *words)
+    done = forked.run_two("-m", "medvid", *words)
     assert done.stdout.count("# unet on echo-phantom") == 1  # by one process
     assert record(out / "folds.json") == record(validated / "folds.json")
     one, two = record(validated / "cv.json"), record(out / "cv.json")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from medvid_core.config.composition import compose
+from medvid.settings.composition import compose
 from medvid_core.errors import ConfigError
 from medvid_core.plugins import registry
 from medvid_standard.tools.cv.grid import Point, check_alike, points_of, split_values

@@ -5,10 +5,10 @@ import math
 import numpy as np
 import pytest
 
-from medvid_core import create_metric
+from medvid import create_metric
+from medvid.testing.parity import read_values
 from medvid_core.metrics.base import ScoredCase
 from medvid_core.specs import OutputSpec
-from medvid_core.testing.parity import read_values
 from medvid_standard.metrics.classification import class_results, confusion, ranked_results
 from medvid_standard.tools.cv.patients import averaged, of_patients
 

@@ -8,9 +8,9 @@ import pytest
 import torch
 import yaml
 
+from medvid.cohort.contents import Content
+from medvid.cohort.folds import Folds
 from medvid_core import plugins
-from medvid_core.data.contents import Content
-from medvid_core.data.folds import Folds
 from medvid_core.evaluation.scoring import CaseRow, build_metrics
 from medvid_core.evaluation.tables import write_tables
 from medvid_core.inference.answers import case_columns

@@ -11,6 +11,7 @@ from PIL import Image
 from safetensors import safe_open
 from torch import nn
 
+from medvid.testing.samples import make_case
 from medvid_core import OutputSpec, create_model, load_model, save_model
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.loader import ClipPlan
@@ -20,7 +21,6 @@ from medvid_core.inference.windows import Windows
 from medvid_core.io.json import write_json
 from medvid_core.runtime.progress import Progress
 from medvid_core.specs import ClipSpec
-from medvid_core.testing.samples import make_case
 from medvid_standard.tools.explain.attribution import Asked, Attribution, Question
 from medvid_standard.tools.explain.explain import doubts, explain, explain_case, write_explanation
 

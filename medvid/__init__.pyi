@@ -1,0 +1,57 @@
+"""The public names: ``__init__.py`` imports each of them from here when it is first used."""
+
+from ._framework import Answers as Answers
+from ._framework import Batch as Batch
+from ._framework import Card as Card
+from ._framework import Case as Case
+from ._framework import CaseMetric as CaseMetric
+from ._framework import CheckpointError as CheckpointError
+from ._framework import ClipSpec as ClipSpec
+from ._framework import ConfigError as ConfigError
+from ._framework import DataError as DataError
+from ._framework import DatasetSpec as DatasetSpec
+from ._framework import Index as Index
+from ._framework import Loss as Loss
+from ._framework import LossSpec as LossSpec
+from ._framework import MedvidError as MedvidError
+from ._framework import Metric as Metric
+from ._framework import MetricSpec as MetricSpec
+from ._framework import ModelSpec as ModelSpec
+from ._framework import OutputSpec as OutputSpec
+from ._framework import PlainLoss as PlainLoss
+from ._framework import PluginError as PluginError
+from ._framework import PreprocessorSpec as PreprocessorSpec
+from ._framework import ScoredCase as ScoredCase
+from ._framework import ScoredFrames as ScoredFrames
+from ._framework import Source as Source
+from ._framework import StoredRun as StoredRun
+from ._framework import Task as Task
+from ._framework import TaskSpec as TaskSpec
+from ._framework import Weights as Weights
+from ._framework import config_from_upstream as config_from_upstream
+from ._framework import create_model as create_model
+from ._framework import hookimpl as hookimpl
+from ._framework import import_weights as import_weights
+from ._framework import list_models as list_models
+from ._framework import load_model as load_model
+from ._framework import on_host as on_host
+from ._framework import read_images as read_images
+from ._framework import save_model as save_model
+from ._framework import send as send
+from .api import clips as clips
+from .api import evaluate as evaluate
+from .api import train as train
+from .cli.options import add_device as add_device
+from .components import create_loss as create_loss
+from .components import create_metric as create_metric
+from .components import list_datasets as list_datasets
+from .components import list_losses as list_losses
+from .components import list_metrics as list_metrics
+from .components import open_dataset as open_dataset
+from .prediction.outcome import Prediction as Prediction
+from .prediction.predictor import Predictor as Predictor
+from .prediction.predictor import Videos as Videos
+from .prediction.writing import predict as predict
+from .training.clips import Clips as Clips
+
+__version__: str

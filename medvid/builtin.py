@@ -1,0 +1,38 @@
+"""What the core itself offers, through the same hooks as every plugin."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from medvid_core.hookspecs import hookimpl
+from medvid_core.specs import Card, ReaderSpec
+
+if TYPE_CHECKING:
+    from medvid_core.config.settings import ClipConfig
+    from medvid_core.data.box import Box
+    from medvid_core.data.cases import Case
+
+MEDVID_PLUGIN_API = (2, 4)
+
+
+@hookimpl
+def medvid_readers() -> list[ReaderSpec]:
+    """Video files."""
+    files = (".mp4", ".m4v", ".mov", ".3gp", ".avi", ".mkv", ".webm", ".wmv", ".flv", ".ogv", ".gif", ".apng")
+    streams = (".mpeg", ".mpg", ".vob", ".ts", ".mts", ".m2ts")  # of cameras, discs and television
+    return [
+        ReaderSpec(
+            name="video",
+            suffixes=(*files, *streams),
+            module="medvid.media.video",
+            card=Card(summary="Whatever FFmpeg decodes.", code_license="Apache-2.0"),
+        )
+    ]
+
+
+@hookimpl(trylast=True)
+def medvid_crop(case: Case, clip: ClipConfig) -> Box | None:
+    """Return the rectangle around the ultrasound sector."""
+    from medvid.media.fan import fan_box
+
+    return fan_box(case, clip.fan_crop)

@@ -1,0 +1,43 @@
+"""Score a trained model case by case on a data set; the data of its own run by default."""
+
+from __future__ import annotations
+
+import argparse
+from pathlib import Path
+
+from medvid.cli.options import add_options
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the options of ``evaluate``."""
+    add_options(parser, "run")
+    parser.add_argument("--data", metavar="NAME|PATH", help="a data set by name, or a folder or file of your own")
+    parser.add_argument(
+        "--split",
+        choices=["train", "val", "test", "all"],
+        help="which cases (default: test for the data of the run, or data that say which cases are for testing; "
+        "else all)",
+    )
+    parser.add_argument(
+        "--by",
+        metavar="COLUMN",
+        action="append",
+        default=[],
+        help="also show the result by the values of a column: metadata such as vendor, or view, split, group, stratum; "
+        "may be given several times",
+    )
+    parser.add_argument("--out", metavar="DIR", type=Path, help="where to write (default: beside the model)")
+    add_options(parser, "device")
+    parser.add_argument(
+        "settings",
+        metavar="key=value",
+        nargs="*",
+        help="evaluate.…, metrics, clip.overlap, clip.blend, dataset.…, split.…, study.…; e.g. evaluate.at=model",
+    )
+
+
+def run(arguments: argparse.Namespace) -> None:
+    """Carry out ``evaluate``."""
+    from medvid.evaluation.evaluator import score_model
+
+    score_model(arguments.run_or_file, arguments.data, arguments.split, arguments.out, arguments.settings, arguments.by)

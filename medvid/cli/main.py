@@ -1,0 +1,189 @@
+"""Parse the command line and hand over to a sub-command."""
+
+from __future__ import annotations
+
+import argparse
+import io
+import os
+import sys
+from collections.abc import Sequence
+from contextlib import ExitStack
+from typing import Any
+
+import medvid_core
+from medvid.cli.usage import Parser, listing
+from medvid.settings.launcher import refuse_sharding
+from medvid.system.device_scope import on_device
+from medvid_core import plugins
+from medvid_core.errors import MedvidError, StoppedError, did_you_mean, printable, trouble
+from medvid_core.packages import how_to_get
+from medvid_core.runtime.stopping import watch_command
+from medvid_core.specs import CommandSpec, load_module
+
+__all__ = ["main"]
+
+_OWN = {
+    "train": "train, evaluate and report a model (the default command)",
+    "evaluate": "score a trained model on a data set",
+    "predict": "predict on videos with a trained model",
+    "import": "convert weights published elsewhere",
+    "plugins": "list what is installed, and what failed to load",
+}
+"""The core's commands, each a module beside this one. All others come from plugins (hook ``medvid_commands``)."""
+
+EPILOG = """examples:
+  medvid-run --model vivim                               the built-in phantom, small preset
+  medvid-run --model vivim --data FOLDER                 your own clips, planned from the data
+  medvid-run --model vivim --data FOLDER preset=small train.epochs=20
+  medvid-run predict RUN video.mp4 --out masks/
+  medvid-run COMMAND --help                              the options of a command
+"""
+
+
+def commands() -> dict[str, tuple[str, str]]:
+    """Return the module and the summary of every command, by its unique name."""
+    own = {name: (f"medvid.cli.{_module(name)}", summary) for name, summary in _OWN.items()}
+    registry = plugins.registry()
+    for entry in registry.provided["command"]:
+        spec = entry.spec
+        assert isinstance(spec, CommandSpec)
+        name = entry.full_name if spec.name in _OWN else registry.name_of("command", spec)
+        own[name] = spec.module, spec.card.summary
+    return own
+
+
+class Once(argparse.Action):
+    """Store a value, and refuse a second one: of two folders, one would be left out without a word."""
+
+    def __call__(
+        self,
+        parser: argparse.ArgumentParser,
+        namespace: argparse.Namespace,
+        values: Any,
+        option_string: str | None = None,
+    ) -> None:
+        """Store the value of an option or a positional argument."""
+        if option_string and getattr(namespace, self.dest, self.default) != self.default:
+            several = " To train on several folders, list their clips in one table." if self.dest == "data" else ""
+            parser.error(f"Give {option_string} only once.{several}")
+        setattr(namespace, self.dest, values)
+
+
+def build_parser(*chosen: str) -> argparse.ArgumentParser:
+    """Return the parser of the whole command; only the ``chosen`` commands know their arguments.
+
+    Raises:
+        PluginError: the module of a chosen command cannot be imported.
+    """
+    return _parsers(chosen)[""]
+
+
+def _parsers(chosen: Sequence[str]) -> dict[str, Parser]:
+    """Return the parser of each command, and that of the whole under the empty name."""
+    known = commands()
+    summaries = listing({name: summary for name, (_, summary) in known.items()})
+    parser = Parser(
+        prog="medvid-run",
+        usage="%(prog)s [-h] [--version] COMMAND ...",
+        description=f"Train, evaluate and use medical video models.\n\n{summaries}",
+        epilog=EPILOG,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("--version", action="version", version=f"medvid-core {medvid_core.__version__}")
+    parsers = parser.add_subparsers(
+        dest="command", metavar="COMMAND", required=True, prog="medvid-run", help=argparse.SUPPRESS
+    )
+    for name, (module, _) in known.items():
+        sub = parsers.add_parser(name, formatter_class=argparse.RawDescriptionHelpFormatter)
+        if name in chosen:
+            sub.add_argument("--strict-plugins", action="store_true", help="stop if any plugin failed to load")
+            sub.register("action", None, Once)
+            command = load_module(module)
+            command.add_arguments(sub)
+            sub.set_defaults(run=command.run)
+            sub.description = command.__doc__
+            sub.epilog = "\n".join(f"See also: medvid-run {each}" for each in known if each.startswith(f"{name} "))
+    return {"": parser, **parsers.choices}
+
+
+def _module(command: str) -> str:
+    return "import_" if command == "import" else command  # a keyword cannot name a module
+
+
+def parse(words: Sequence[str]) -> argparse.Namespace:
+    """Parse the command line; ``key=value`` words may appear anywhere among the options.
+
+    argparse itself accepts them in one place only, and refuses ``evaluate RUN --split all evaluate.at=model``.
+    """
+    if (both := " ".join(words[:2])) in commands():
+        words = [both, *words[2:]]
+    parsers = _parsers(words[:1])
+    arguments, rest = parsers[""].parse_known_args(words)
+    stray = [word for word in rest if word.startswith("-") or not hasattr(arguments, "settings")]
+    if stray:
+        parsers[arguments.command].refuse_stray(stray[0], words)
+    if rest:
+        arguments.settings = [*arguments.settings, *rest]
+    parsers[arguments.command].check_settings(arguments, words)
+    return arguments
+
+
+def _missing_command(words: Sequence[str]) -> str:
+    """Return how to get the command, of one word or two, if it is in a package that is not installed."""
+    names = [name for name in (" ".join(words[:2]), *words[:1]) if name not in commands()]
+    return next(filter(None, (how_to_get("command", name) for name in names)), "")
+
+
+def message_of(error: MedvidError) -> str:
+    """Return the error's own text, even if a loading worker wrapped it in its traceback."""
+    text = str(error)
+    marker = f"{type(error).__name__}: "
+    return text.rpartition(marker)[2].strip() if "Original Traceback" in text else text
+
+
+def main(argv: Sequence[str] | None = None) -> None:
+    """Run the command; exits with 0, or with 2 after an error the user can fix."""
+    if argv is None:  # the process is the command's own
+        with watch_command():
+            return main(sys.argv[1:])
+    words = list(argv)
+    if words[:1] == ["help"] and "help" not in commands():
+        words = [*words[1:], "--help"]
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper):
+            stream.reconfigure(errors="replace")  # a Windows console knows neither ≤ nor →
+    if advice := _missing_command(words):
+        build_parser().exit(2, f"medvid-run: error: {advice}\n")
+    if words and not {words[0], " ".join(words[:2])} & {*(known := commands()), "-h", "--help", "--version"}:
+        if words[0].isalpha():  # neither an option nor a setting
+            meant = did_you_mean(words[0], known)
+            build_parser().error(f"no command {words[0]!r}; there are {', '.join(known)}.{meant}")
+        words.insert(0, "train")
+    if words[:1] == ["predict"] and "--stream" in words:  # its name before it was a command
+        words = ["stream", *(word for word in words[1:] if word != "--stream")]
+    try:
+        arguments = parse(words or ["--help"])
+        if arguments.strict_plugins:
+            plugins.require_healthy(plugins.registry())
+        refuse_sharding()
+        with ExitStack() as stack:
+            if hasattr(arguments, "medvid_device"):
+                stack.enter_context(on_device(arguments.medvid_device))
+            for context in plugins.registry().manager.hook.medvid_around_command(arguments=arguments):
+                stack.enter_context(context)
+            arguments.run(arguments)
+        sys.stdout.flush()
+    except MedvidError as error:
+        what = "" if isinstance(error, StoppedError) else "error: "
+        print(printable(f"medvid-run: {what}{message_of(error)}"), file=sys.stderr)
+        sys.exit(2)
+    except BrokenPipeError:  # what reads our output, such as head, has read enough
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # else Python reports it again at exit
+        sys.exit(141)  # as a shell counts a process ended by SIGPIPE
+    except OSError as error:
+        if not trouble(error):
+            raise
+        print(printable(f"medvid-run: error: {trouble(error)}, and repeat the command."), file=sys.stderr)
+        sys.exit(2)
+    except KeyboardInterrupt:
+        sys.exit(130)

@@ -1,0 +1,116 @@
+"""List everything the installed plugins offer, and every plugin that failed to load with the reason.
+
+``new NAME`` writes a plugin of your own: a package that works as it is, to go on from.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+from pathlib import Path
+from typing import Any
+
+from medvid.cli.new_plugin import write_plugin
+from medvid_core import plugins
+from medvid_core.errors import ConfigError, quoted
+from medvid_core.packages import install_command
+from medvid_core.plugins import Registry
+from medvid_core.specs import ModelSpec
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the options of ``plugins``."""
+    parser.add_argument(
+        "action",
+        choices=["list", "weights", "new"],
+        nargs="?",
+        default="list",
+        help="list (the default), weights (what --weights takes by name), or new",
+    )
+    parser.add_argument("name", metavar="NAME", nargs="?", help="of the new plugin, e.g. aorta")
+    parser.add_argument("--json", action="store_true", help="as JSON")
+
+
+def _plural(kind: str) -> str:
+    return f"{kind}es" if kind.endswith("s") else f"{kind}s"
+
+
+def describe(registry: Registry) -> dict[str, Any]:
+    """Return everything as plain data."""
+    return {
+        "plugins": registry.distributions,
+        **{
+            _plural(kind): [
+                {
+                    "name": entry.spec.name,
+                    "full_name": entry.full_name,
+                    "version": entry.version,
+                    "tasks": list(getattr(entry.spec, "tasks", ())),
+                    "summary": entry.spec.card.summary,
+                }
+                for entry in entries
+            ]
+            for kind, entries in registry.provided.items()
+        },
+        "problems": [
+            {"distribution": problem.distribution, "stage": problem.stage, "cause": problem.cause}
+            for problem in registry.problems
+        ],
+    }
+
+
+def _weights(registry: Registry) -> dict[str, dict[str, Any]]:
+    """Return the published weights that cards list, by name, each with the models that take it."""
+    found: dict[str, dict[str, Any]] = {}
+    for model in registry.specs(ModelSpec):
+        for each in model.card.weights:
+            about = {
+                "trained on": each.trained_on,
+                "terms": each.terms,
+                "from": each.address or each.page,
+                "download": each.download,
+                "models": [],
+            }
+            found.setdefault(each.name, about)["models"].append(model.name)
+    return found
+
+
+def run(arguments: argparse.Namespace) -> None:
+    """Carry out ``plugins``."""
+    if arguments.action == "new":
+        _write(arguments.name)
+        return
+    if arguments.name:
+        raise ConfigError(f"plugins list takes no name. To write a plugin: medvid-run plugins new {arguments.name}")
+    registry = plugins.registry()
+    listing: dict[str, Any] = _weights(registry) if arguments.action == "weights" else describe(registry)
+    if arguments.json:
+        print(json.dumps(listing, indent=2))
+        return
+    if arguments.action == "weights":
+        for name, about in listing.items():
+            print(f"{name}, for {', '.join(about.pop('models'))}")
+            print(*(f"  {key:<10}  {value}" for key, value in about.items() if value), sep="\n")
+        return
+    for kind in registry.provided:
+        print(_plural(kind))
+        rows = [(e["name"], e["full_name"].partition("/")[0], e["summary"]) for e in listing[_plural(kind)]]
+        wide, wider = (max((len(row[column]) for row in rows), default=0) for column in (0, 1))
+        for name, distribution, summary in rows or [("none", "", "")]:
+            print(f"  {name:<{wide}}  {distribution:<{wider}}  {summary}".rstrip())
+    for problem in registry.problems:
+        print(problem, file=sys.stderr)
+
+
+def _write(name: str | None) -> None:
+    """Write a plugin, and say how to go on."""
+    if not name:
+        raise ConfigError("Name the new plugin: medvid-run plugins new NAME")
+    home = write_plugin(name, Path())
+    model = home.name.removeprefix("medvid-")
+    print(f"{home}/ holds a model, a data set, a loss and a metric that work as they are. Go on with:")
+    print(" ", install_command("-e", f"./{home}[test]"))
+    print(f"  medvid-run --model {model}")
+    print(f"  pytest --medvid-plugin {home.name}")
+    print(f"The network is in {quoted(home / home.name.replace('-', '_') / 'network.py')}.")

@@ -1,0 +1,40 @@
+"""Predict on videos with a trained model: masks, classes, numbers or scores, with a video to look at for each case.
+
+Frames that come one by one, from a camera or into a folder, are for medvid-run stream.
+"""
+
+from __future__ import annotations
+
+import argparse
+from pathlib import Path
+
+from medvid.cli.options import add_options
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the options of ``predict``."""
+    add_options(parser, "run", "path")
+    parser.add_argument("--out", metavar="DIR", type=Path, default=Path("predictions"), help="default: predictions")
+    add_options(parser, "device")
+    parser.add_argument("--format", metavar="NAME", default="", help="also write this format: see medvid-run plugins")
+    parser.add_argument("--no-video", action="store_true", help="write no overlay videos")
+    parser.add_argument("--overlap", metavar="N", type=int, default=0, help="frames that neighbouring windows share")
+    parser.add_argument("--prompts", metavar="FILE", type=Path, help="points, boxes and masks (JSON), see the docs")
+    parser.add_argument("--cache", metavar="DIR", help="where prepared videos are kept, for models that need such")
+
+
+def run(arguments: argparse.Namespace) -> None:
+    """Carry out ``predict``."""
+    from medvid.prediction.writing import predict
+
+    predict(
+        arguments.run_or_file,
+        arguments.path,
+        arguments.out,
+        video=not arguments.no_video,
+        format=arguments.format,
+        overlap=arguments.overlap,
+        prompts=arguments.prompts,
+        cache=arguments.cache or "",
+        settings=arguments.settings,
+    )

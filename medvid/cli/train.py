@@ -1,0 +1,23 @@
+"""Train a model, evaluate it on held-out cases and write a report.
+
+With --data, network, pretrained weights, clips and schedule are chosen from the data (preset=auto), for about 15
+minutes on a CPU (train.minutes). Without it, the built-in phantom is used, with preset=small.
+Any setting can be given as key=value, e.g. train.epochs=20; --print-config shows all of them.
+"""
+
+from __future__ import annotations
+
+import argparse
+
+from medvid.cli.options import add_options
+from medvid.training.request import TrainingRequest
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the options of ``train``."""
+    add_options(parser, "training")
+
+
+def run(arguments: argparse.Namespace) -> None:
+    """Carry out ``train``."""
+    TrainingRequest.of(arguments).run()

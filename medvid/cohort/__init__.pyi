@@ -1,0 +1,37 @@
+"""What other packages may import. Each name is loaded when it is first used."""
+
+from .contents import Content as Content
+from .contents import changed as changed
+from .contents import empty_masks as empty_masks
+from .contents import need_not_be_learnt as need_not_be_learnt
+from .contents import read_each as read_each
+from .fingerprints import fingerprint as fingerprint
+from .folds import Folds as Folds
+from .identity import MOST_SPELLINGS as MOST_SPELLINGS
+from .identity import PATIENT_COLUMNS as PATIENT_COLUMNS
+from .identity import identify as identify
+from .identity import patient_notes as patient_notes
+from .identity import video_fingerprint as video_fingerprint
+from .index import damaged_masks as damaged_masks
+from .index import index_data as index_data
+from .index import index_dataset as index_dataset
+from .index import look_at as look_at
+from .index import loose_videos as loose_videos
+from .index import open_data as open_data
+from .index import require_same_data as require_same_data
+from .index import try_splitting as try_splitting
+from .memory import Memory as Memory
+from .notes import Remark as Remark
+from .notes import case_notes as case_notes
+from .preparation import PreparedCases as PreparedCases
+from .preparation import plan_preparation as plan_preparation
+from .preparation import prepare_index as prepare_index
+from .preparation import streams_at_hand as streams_at_hand
+from .pseudonyms import KEY_FILE as KEY_FILE
+from .pseudonyms import is_pseudonym as is_pseudonym
+from .pseudonyms import key_fingerprint as key_fingerprint
+from .pseudonyms import other_key as other_key
+from .pseudonyms import pseudonym as pseudonym
+from .splits import fixes_parts as fixes_parts
+from .strata import Cohort as Cohort
+from .strata import groups_of as groups_of

@@ -1,0 +1,103 @@
+"""Fingerprints of a whole data set, by which a run recognises its data."""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import os
+import struct
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from json.encoder import encode_basestring_ascii as quote
+from typing import Any, TypeVar
+
+import numpy as np
+
+from medvid.cohort.identity import is_keyed
+from medvid_core.data.cases import Case, Index, Source
+from medvid_core.data.hashes import hash_of_texts, text_of, texts_of
+
+T = TypeVar("T")
+
+_AT_ONCE = 100
+_FLOAT64 = struct.Struct("d").pack
+_NO_NUMBERS = text_of(np.empty(0))
+
+
+def fingerprint(index: Index) -> str:
+    """Return a hash of the cases: ids, groups, frames and everything known about them.
+
+    Paths and the recordings themselves (see `recordings`) do not count: if a recording is damaged between two runs, the
+    data remain the same. Of files beside the videos, the sizes count.
+    """
+    first = {case.group_id: case.case_id for case in reversed(index.cases) if is_keyed(case)}  # whatever the key
+    blocks = (index.cases[start : start + _AT_ONCE] for start in range(0, len(index.cases), _AT_ONCE))
+    return hash_of_texts(text for block in blocks for text in _known(block, first))
+
+
+def _known(cases: Sequence[Case], patients: Mapping[str, str]) -> Iterator[str]:
+    """Yield the `text_of` what is known about each case; numbers as arrays, because as text they would take seconds."""
+    streams = [
+        {name: source for name, source in case.streams.items() if name != "video" or not source.paths} for case in cases
+    ]
+    columns = (
+        texts_of([(c.case_id, patients.get(c.group_id, c.group_id), c.frames, c.labelled) for c in cases]),
+        _members([case.frame_targets for case in cases], _arrays),
+        _members([case.history for case in cases], _arrays),
+        _members(streams, _sizes),
+        _members(streams, texts_of),
+        _members([case.targets for case in cases], _arrays),
+    )
+    for case, names, frame_targets, history, sizes, sources, targets in zip(cases, *columns, strict=True):
+        points, times_s = f'"points": {text_of(case.points)}, ' if case.points else "", case.stated_timing[1]
+        by_model = f'"model_labelled": {text_of(case.model_labelled)}, ' if case.model_labelled else ""
+        yield (
+            f'{{"case": {names}, "frame_targets": {{{frame_targets}}}, "history": {{{history}}}, {by_model}{points}'
+            f'"sizes": {{{sizes}}}, "streams": {{{sources}}}, "targets": {{{targets}}}, '
+            f'"times_s": {_array(times_s) if len(times_s) else _NO_NUMBERS}}}'
+        )
+
+
+def _members(mappings: Sequence[Mapping[str, T]], written: Callable[[list[T]], Iterable[str]]) -> list[str]:
+    """Return the JSON of each mapping without its braces. The values of one key are ``written`` together."""
+    texts = [""] * len(mappings)
+    for name in sorted(set[str]().union(*mappings)):
+        key, values = quote(name), iter(written([each[name] for each in mappings if name in each]))
+        texts = [
+            f"{text}{text and ', '}{key}: {next(values)}" if name in each else text
+            for text, each in zip(texts, mappings, strict=True)
+        ]
+    return texts
+
+
+def _sizes(sources: Iterable[Source]) -> list[str]:
+    return [str(list(map(_size, source.paths))) if source.paths else "[]" for source in sources]
+
+
+def _arrays(values: Iterable[Any]) -> Iterable[str]:
+    return map(_array, values)
+
+
+def _array(value: Any) -> str:
+    """Return the `text_of` a value as an array of float64."""
+    if type(value) is float:
+        return f'["float64", [], "{hashlib.sha256(_FLOAT64(value)).hexdigest()}"]'
+    if type(value) is int:
+        return _integer(value)
+    return text_of(np.asarray(value, np.float64))
+
+
+@functools.lru_cache(maxsize=4096)  # classes recur
+def _integer(value: int) -> str:
+    return _array(float(value))
+
+
+def _size(path: str) -> int:
+    try:
+        return os.path.getsize(path)
+    except (OSError, ValueError):
+        return 0
+
+
+def recordings(index: Index) -> str:
+    """Return a hash of the content of all cases' videos."""
+    return hashlib.sha256("".join(sorted(case.recording for case in index.cases)).encode()).hexdigest()

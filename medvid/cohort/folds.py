@@ -1,0 +1,197 @@
+"""Folds of a cross-validation, in a file that people can read and edit."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from medvid.cohort.strata import groups_of, kinship
+from medvid_core.config.settings import SplitConfig
+from medvid_core.data.cases import Case
+from medvid_core.errors import ConfigError, DataError, did_you_mean
+from medvid_core.io.json import parse_json
+
+
+@dataclass(frozen=True)
+class Folds:
+    """Which cases each fold tests and validates on; it trains on all others that are not held out.
+
+    Attributes:
+        test: ids of the test cases of each fold; every case that is not set apart below is in one of them.
+        val: ids of the cases each fold chooses its checkpoint by.
+        held_out: ids of cases that no fold sees, the test part that the data set fixes.
+        left_out: ids of cases that could not be used when the folds were made.
+        made_with: the settings they were made with; empty if they were written by hand.
+        imbalance: see `imbalance_of`; NaN where unknown.
+        training_only: ids of cases that every fold trains on and none tests, as they have no drawn mask.
+    """
+
+    test: tuple[tuple[str, ...], ...]
+    val: tuple[tuple[str, ...], ...]
+    held_out: tuple[str, ...] = ()
+    left_out: tuple[str, ...] = ()
+    made_with: Mapping[str, Any] = field(default_factory=dict)
+    imbalance: float = float("nan")
+    training_only: tuple[str, ...] = ()
+
+    @property
+    def unused(self) -> frozenset[str]:
+        """The ids in ``left_out`` that are still in no fold: another model could use them, but does not."""
+        return frozenset(self.left_out).difference(*self.test, self.held_out, self.training_only)
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return plain data, as the file holds it."""
+        folds = [{"test": list(test), "val": list(val)} for test, val in zip(self.test, self.val, strict=True)]
+        known = {} if np.isnan(self.imbalance) else {"imbalance": round(self.imbalance, 4)}
+        apart = {"held_out": list(self.held_out), "left_out": list(self.left_out)}
+        apart |= {"training_only": list(self.training_only)} if self.training_only else {}
+        return {"made_with": dict(self.made_with), **known, **apart, "folds": folds}
+
+    def ids(self, fold: int | None) -> dict[str, set[str]]:
+        """Return the case ids of each part of a fold; for None, all that any fold trains on, and the held-out ones."""
+        val, test = (set(), self.held_out) if fold is None else (set(self.val[fold]), self.test[fold])
+        out = {*val, *test, *self.held_out}
+        return {"train": set(self.training_only).union(*self.test) - out, "val": val, "test": set(test)}
+
+    def parts(self, cases: Sequence[Case], fold: int | None) -> dict[str, list[Case]]:
+        """Return the cases of `ids`, in the order of ``cases``."""
+        ids = self.ids(fold)
+        return {part: [case for case in cases if case.case_id in names] for part, names in ids.items()}
+
+    @staticmethod
+    def read(path: Path) -> Folds:
+        """Read a file of folds.
+
+        Raises:
+            DataError: it is absent, no JSON, or does not hold lists of case ids for every fold.
+        """
+        try:
+            data = parse_json(path.read_bytes())
+        except FileNotFoundError as error:
+            raise DataError(f"There is no file of folds {path}.") from error
+        except (OSError, ValueError) as error:
+            raise DataError(
+                f"{path} cannot be read as JSON: {error}. Correct it, or have new folds made (medvid-run cv)."
+            ) from error
+        folds = data.get("folds") if isinstance(data, dict) else None
+        if not isinstance(folds, list) or len(folds) < 2:
+            raise DataError(
+                f"{path} holds no folds: it needs a list 'folds' of two or more, as medvid-run cv writes it."
+            )
+        for number, fold in enumerate(folds):
+            for part in ("test", "val"):
+                if not isinstance(fold, dict) or not _is_ids(fold.get(part)):
+                    raise DataError(
+                        f"{path}: fold {number} needs a list {part!r} of case ids (of val it may be empty)."
+                    )
+        held_out, left_out, made = data.get("held_out", []), data.get("left_out", []), data.get("made_with", {})
+        if not _is_ids(held_out) or not _is_ids(left_out) or not isinstance(made, dict):
+            raise DataError(f"{path}: 'held_out' and 'left_out' must be lists of case ids and 'made_with' an object.")
+        if not _is_ids(training_only := data.get("training_only", [])):
+            raise DataError(f"{path}: 'training_only' must be a list of case ids.")
+        return Folds(
+            test=tuple(tuple(fold["test"]) for fold in folds),
+            val=tuple(tuple(fold["val"]) for fold in folds),
+            held_out=tuple(held_out),
+            left_out=tuple(left_out),
+            made_with=made,
+            imbalance=float(data.get("imbalance", "nan")),
+            training_only=tuple(training_only),
+        )
+
+    def check(self, cases: Sequence[Case], config: SplitConfig, where: str) -> None:
+        """Refuse folds that do not divide these cases, whole patients at a time; those of `unused` are ignored.
+
+        Args:
+            cases: all cases of the data.
+            config: whether patients stay together.
+            where: the file, for the error.
+
+        Raises:
+            DataError: a case that the data do not hold, or that is in no fold or in two; a patient in two folds, or on
+                both sides of one.
+        """
+        unused = self.unused
+        cases = [case for case in cases if case.case_id not in unused]
+        by_id = {case.case_id: case for case in cases}
+        known = dict(zip(by_id, groups_of(cases, config), strict=True))
+        owner: dict[str, str] = {}
+        places = [(f"the test part of fold {number}", names) for number, names in enumerate(self.test)]
+        places += [("held_out", self.held_out), ("training_only", self.training_only)]
+        for place, names in places:
+            for name in names:
+                _check_known(name, known, place, where)
+                if name in owner:
+                    raise DataError(
+                        f"{where}: case {name!r} is in {owner[name]} and in {place}. Leave it in one of them."
+                    )
+                owner[name] = place
+        if missing := [name for name in known if name not in owner]:
+            raise DataError(
+                f"{where}: case {missing[0]!r} of the data is in no fold ({len(missing)} such). Put it into the test "
+                "part of one fold, or into held_out; or have new folds made (medvid-run cv with another --out)."
+            )
+        homes: dict[str, str] = {}
+        for name, place in owner.items():
+            first = homes.setdefault(known[name], name)
+            if owner[first] != place:
+                if shared := kinship(by_id[first], by_id[name]):
+                    raise DataError(
+                        f"{where}: case {first!r} in {owner[first]} and case {name!r} in {place} are {shared}: the "
+                        "result would be too optimistic. Put both into one fold."
+                    )
+                raise DataError(
+                    f"{where}: patient {known[name]!r} is in {owner[first]} (case {first!r}) and in {place} (case "
+                    f"{name!r}): the result would be too optimistic. Put all cases of a patient into one fold."
+                )
+        for number, (test, val) in enumerate(zip(self.test, self.val, strict=True)):
+            if not test:
+                raise DataError(f"{where}: fold {number} has no test case. Move some to it, or take the fold out.")
+            _check_validation(number, set(test), set(val), set(self.held_out), known, where)
+
+
+def _is_ids(value: object) -> bool:
+    return isinstance(value, list) and all(isinstance(name, str) for name in value)
+
+
+def _check_validation(
+    number: int, test: set[str], val: set[str], held_out: set[str], known: Mapping[str, str], where: str
+) -> None:
+    """Refuse a validation part whose cases are unknown, tested, held out, or of patients who are trained on."""
+    for name in sorted(val):
+        _check_known(name, known, f"the validation part of fold {number}", where)
+        if name in test or name in held_out:
+            raise DataError(f"{where}: case {name!r} is in the validation part of fold {number} and is tested there.")
+    apart = val | test | held_out
+    train = {group: name for name, group in known.items() if name not in apart}
+    for name in sorted(val):
+        if known[name] in train:
+            raise DataError(
+                f"{where}: in fold {number} patient {known[name]!r} is validated on (case {name!r}) and trained on "
+                f"(case {train[known[name]]!r}). Put all cases of a patient on one side."
+            )
+    if not train:
+        raise DataError(f"{where}: fold {number} has no case left to train on.")
+
+
+def _check_known(name: str, known: Mapping[str, str], place: str, where: str) -> None:
+    if name not in known:
+        raise DataError(f"{where}: {place} names case {name!r}, which the data do not hold.{did_you_mean(name, known)}")
+
+
+def split_by_file(cases: Sequence[Case], config: SplitConfig) -> dict[str, list[Case]]:
+    """Return the parts that ``split.file`` and ``split.fold`` name.
+
+    Raises:
+        DataError: the file does not divide these cases. ConfigError: it has no such fold.
+    """
+    assert config.file is not None
+    folds = Folds.read(Path(config.file))
+    folds.check(cases, config, config.file)
+    if config.fold is not None and config.fold >= len(folds.test):
+        raise ConfigError(f"split.fold={config.fold}: {config.file} holds the folds 0 to {len(folds.test) - 1}.")
+    return folds.parts(cases, config.fold)

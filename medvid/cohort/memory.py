@@ -1,0 +1,235 @@
+"""What a run remembers of its cases, so that it recognises their recordings and patients under any name."""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import json
+import secrets
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from json.encoder import encode_basestring_ascii as quote
+from typing import Any
+
+from medvid.cohort.identity import is_blank, some_frames
+from medvid.cohort.pseudonyms import KEY_FILE, key_fingerprint, pseudonyms
+from medvid_core.data.cases import Case
+from medvid_core.errors import DataError
+from medvid_core.io.json import restored
+from medvid_core.runs.stored import StoredRun
+
+SYNTHETIC = "synthetic"
+"""Stands in for the fingerprint of a key in the `Memory` of generated cases."""
+
+_AT_ONCE = 2000
+
+
+@dataclass(frozen=True)
+class Remembered:
+    """What a run remembers of one of its cases: hashes, of which those of ids can only be made with the key.
+
+    Attributes:
+        recording: of the fingerprint of the video; empty if there is none.
+        patient: of the group.
+        study: of the DICOM study; empty if there is none.
+        clips: how many clips an epoch has of it.
+        public_name: see `Case`; it is no secret, so it is not hashed.
+    """
+
+    recording: str
+    patient: str
+    study: str = ""
+    clips: int = 0
+    public_name: str = ""
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return plain data."""
+        return {
+            "recording": self.recording,
+            "patient": self.patient,
+            "study": self.study,
+            "clips": self.clips,
+            "public_name": self.public_name,
+        }
+
+
+_USUAL = tuple((name, type(value)) for name, value in Remembered("", "").to_dict().items())
+
+
+@dataclass(frozen=True)
+class Memory:
+    """What a run remembers of its cases, so that it recognises them under any name, and distinguishes them from others.
+
+    It stays in the run's folder (``identities.json``): neither model files nor tables hold any of it.
+
+    Attributes:
+        salt: random and unique to this run: hashes of two runs cannot be matched. Recordings need no other
+            secret, as nobody can guess one: they are recognised with every key.
+        cases: by case id.
+        key: fingerprint of the key under which ids were hashed; empty if there was none, so that no id was. None for
+            runs from before keys, which used the salt alone. `SYNTHETIC` if there are no patients to protect.
+    """
+
+    salt: str
+    cases: Mapping[str, Remembered]
+    key: str | None = None
+
+    @classmethod
+    def of(cls, cases: Iterable[Case], clips: Mapping[str, int], synthetic: bool = False) -> Memory:
+        """Remember the cases of a run, and how many clips an epoch has of each, by case id."""
+        memory = cls._new(synthetic)
+        found = {name: Remembered(*fields) for name, *fields in memory._rows(list(cases), clips)}
+        return dataclasses.replace(memory, cases=found)
+
+    @classmethod
+    def json_of(cls, cases: Sequence[Case], clips: Mapping[str, int], synthetic: bool = False) -> Iterator[str]:
+        """Yield the JSON of the memory `of` some cases, in pieces: there may be millions."""
+        memory, separator = cls._new(synthetic), ""
+        yield f'{{"salt": "{memory.salt}", "cases": {{'
+        for name, recording, patient, study, count, public in memory._rows(cases, clips):
+            yield (
+                f'{separator}{quote(str(name))}: {{"recording": "{recording}", "patient": "{patient}", '
+                f'"study": "{study}", "clips": {count}, "public_name": {quote(public or "")}}}'
+            )
+            separator = ", "
+        yield f'}}, "key": {json.dumps(memory.key)}}}'
+
+    @classmethod
+    def _new(cls, synthetic: bool) -> Memory:
+        return cls(secrets.token_hex(32), {}, SYNTHETIC if synthetic else key_fingerprint())
+
+    def _rows(self, cases: Sequence[Case], clips: Mapping[str, int]) -> Iterator[tuple[Any, ...]]:
+        """Yield the id of each case, followed by the fields of `Remembered`."""
+        numbers: dict[str, int] = {}  # without a key, only which cases share a patient is kept
+        for start in range(0, len(cases), _AT_ONCE):
+            some = cases[start : start + _AT_ONCE]
+            recordings = _salted(self.salt, [case.recording for case in some])
+            patients = self._hidden("patient", [case.group_id for case in some])
+            studies = self._hidden("study", [case.study_uid for case in some])
+            for case, recording, hidden, study in zip(some, recordings, patients, studies, strict=True):
+                patient = hidden or f"#{numbers.setdefault(case.group_id, len(numbers))}"
+                yield case.case_id, recording, patient, study, clips.get(case.case_id, 0), case.public_name
+
+    def _hidden(self, domain: str, names: Sequence[str]) -> list[str]:
+        """Return ids as they are remembered."""
+        if self.key == "":
+            return [""] * len(names)
+        distinct = list(dict.fromkeys(names))
+        hashes = _salted(self.salt, distinct if self.key in (None, SYNTHETIC) else pseudonyms(domain, distinct))
+        return list(map(dict(zip(distinct, hashes, strict=True)).__getitem__, names))
+
+    def _with_recordings(self, cases: Iterable[Case]) -> Iterator[tuple[Case, str]]:
+        """Yield each case with its recording as it is remembered."""
+        cases = list(cases)
+        return zip(cases, _salted(self.salt, [case.recording for case in cases]), strict=True)
+
+    @property
+    def _locked(self) -> bool:
+        return self.key == "" or (self.key not in (None, SYNTHETIC) and self.key != key_fingerprint())
+
+    def key_notes(self, cases: Sequence[Case]) -> list[str]:
+        """Return a note if the run's patients cannot be recognised among these cases."""
+        if not self._locked and not (self.key is None and any(case.study_uid for case in cases)):
+            return []
+        what = "only recordings are compared, so other recordings of its patients may go unnoticed"
+        if not self.key:
+            return [f"the run began without a pseudonym key: {what}"]
+        return [
+            f"the run began with another pseudonym key ({self.key}, yours is {key_fingerprint() or 'missing'}): "
+            f"{what}. Set {KEY_FILE} to that key to compare patients too"
+        ]
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return plain data."""
+        return {**vars(self), "cases": {name: each.to_dict() for name, each in self.cases.items()}}
+
+    @classmethod
+    def from_dict(cls, data: Mapping[str, Any]) -> Memory:
+        """Restore a memory from the output of `to_dict`.
+
+        Raises:
+            DataError: ``data`` is something else.
+        """
+        try:
+            bytes.fromhex(data["salt"])
+            cases = {name: _remembered(each) for name, each in data["cases"].items()}
+            return cls(data["salt"], cases, data.get("key"))
+        except (KeyError, TypeError, ValueError, AttributeError) as error:
+            raise DataError(f"The run's {StoredRun.IDENTITIES} is damaged ({error!r}): restore it.") from error
+
+    def changed(self, cases: Iterable[Case]) -> list[str]:
+        """Return the ids of the run's own cases whose recording has changed since it began, except damaged ones."""
+        return [
+            case.case_id
+            for case, recording in self._with_recordings(cases)
+            if recording
+            and case.case_id in self.cases
+            and self.cases[case.case_id].recording not in ("", recording)
+            and some_frames(case) is not None
+        ]
+
+    def same_recordings(self, cases: Iterable[Case]) -> dict[str, str]:
+        """Map each case that holds a recording of the run to the run's own case with that recording."""
+        known = {each.recording: name for name, each in self.cases.items() if each.recording}
+        found = {}
+        for case, recording in self._with_recordings(cases):
+            if recording in known:
+                own = case.case_id in self.cases and self.cases[case.case_id].recording == recording
+                if own or not is_blank(case):
+                    found[case.case_id] = case.case_id if own else known[recording]
+        return found
+
+    def former_ids(self, cases: Sequence[Case]) -> dict[str, str]:
+        """Map the id of each unknown case to that of a missing case of the run with the same recording, one to one."""
+        present, missing = {case.case_id for case in cases}, dict[str, list[str]]()
+        for name, each in self.cases.items():
+            if each.recording and name not in present:
+                missing.setdefault(each.recording, []).append(name)
+        return {
+            case.case_id: names.pop(0)
+            for case, recording in self._with_recordings(cases)
+            if case.case_id not in self.cases and (names := missing.get(recording))
+        }
+
+    def same_patients(self, cases: Sequence[Case], learnt: Iterable[str], named: bool) -> set[str]:
+        """Return the ids of the cases whose patients the run has learnt from; none with another key.
+
+        Args:
+            cases: any.
+            learnt: ids of the run's own cases that it has learnt from.
+            named: whether a case's name identifies its patient, as in the run's own data. In other data, ``patient01``
+                is somebody else: there, only the ids of patients and studies count.
+        """
+        if self._locked:
+            return set()
+        known = [self.cases[name] for name in learnt if name in self.cases]
+        patients, studies = {each.patient for each in known}, {each.study for each in known if each.study}
+        names = set() if named else {case.case_id for case in cases}
+        their_studies = self._hidden("study", [case.study_uid for case in cases])
+        their_patients = self._hidden("patient", [case.group_id for case in cases])
+        return {
+            case.case_id
+            for case, study, patient in zip(cases, their_studies, their_patients, strict=True)
+            if study in studies
+            or (
+                (named or case.streams["video"].paths or case.streams["video"].url)  # drawn patients do not exist
+                and case.group_id not in names
+                and patient in patients
+            )
+        }
+
+
+def _remembered(data: Any) -> Remembered:
+    """Return `restored` for one of perhaps millions of cases."""
+    usual = type(data) is dict and tuple(zip(data, map(type, data.values()), strict=True)) == _USUAL
+    return Remembered(*data.values()) if usual else restored(Remembered, data)
+
+
+def _salted(salt: str, texts: Iterable[str]) -> list[str]:
+    """Return the keyed hash of each text; empty for an empty text."""
+    keyed, found = hashlib.blake2b(key=bytes.fromhex(salt), digest_size=16), []
+    for text in texts:
+        if text:
+            (digest := keyed.copy()).update(text.encode())
+        found.append(digest.hexdigest() if text else "")
+    return found

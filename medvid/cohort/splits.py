@@ -1,0 +1,317 @@
+"""Divide cases into train, val and test, whole groups (patients) at a time: `divide`, by the rule of `split_cases`."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+
+from medvid.cohort.contents import MOST_MASKS, Content, need_not_be_learnt
+from medvid.cohort.drawn import scores_drawn_only
+from medvid.cohort.folds import Folds, split_by_file
+from medvid.cohort.strata import Cohort, groups_of, kinship
+from medvid_core.config.resolved import Composed
+from medvid_core.config.settings import NO_PREPROCESSOR, SplitConfig
+from medvid_core.data.cases import Case, Index
+from medvid_core.data.parts import Splits, all_classes, classes_of
+from medvid_core.errors import DataError, few
+from medvid_core.specs import OutputSpec
+from medvid_core.tasks import task_of
+
+PARTS = ("train", "val", "test")
+
+
+def split_cases(
+    cases: Sequence[Case],
+    config: SplitConfig,
+    training: bool = True,
+    outputs: Sequence[OutputSpec] = (),
+    contents: Mapping[str, Content] | None = None,
+    model_labelled: bool = False,
+) -> Splits:
+    """Return the cases of each part: a pure function of the cases, whatever their order, and of the configuration.
+
+    If the data set fixes the parts, these are used; if it fixes no validation part, one is drawn from the training
+    groups. Otherwise, first the test part and then the validation part are drawn by `Cohort`: if possible, every
+    class is in the training part, then in the test part, then in the validation part. With ``config.file`` the parts
+    are those of a fold (`medvid.cohort.folds`), whatever the data set says.
+
+    Args:
+        cases: the cases to divide.
+        config: how to divide them.
+        training: whether there must be a training case; a folder with only test cases can still be scored.
+        outputs: all outputs of the data, so that models that predict different things share their parts.
+        contents: by case id, what the cases hold; None: taken from their targets.
+        model_labelled: whether such masks are scored. If not, a group that has nothing else stays in training.
+
+    Raises:
+        DataError: a group in two parts, an unknown part, some cases with a part and some without, no training case, or
+            no group that can be held out for the test.
+    """
+    if config.file:
+        return split_by_file(cases, config)
+    order = sorted(range(len(cases)), key=[case.case_id for case in cases].__getitem__)
+    ordered = [cases[number] for number in order]
+    known = [contents[case.case_id] if contents else Content(classes_of(case, outputs)) for case in ordered]
+    fixed = fixes_parts(cases)
+    parts = np.array([PARTS.index(case.split or "train") for case in ordered] if fixed else [0] * len(ordered), np.int8)
+    fractions = {"test": config.test, "val": config.val / (1 - config.test)}
+    if fixed:
+        fractions = {} if PARTS.index("val") in parts else {"val": config.val}
+    cohort = Cohort.of(ordered, outputs, known, config) if any(fractions.values()) else None
+    staying = Cohort.training_only(ordered, config) if scores_drawn_only(cases, model_labelled) else None
+    for number, (part, fraction) in enumerate(fractions.items()):
+        if cohort is not None:
+            drawn = cohort.draw_part(parts == 0, fraction, [config.seed, number], max(1, config.attempts), staying)
+            parts[drawn] = PARTS.index(part)
+    if training and config.test and not fixed and len(cases) > 1 and PARTS.index("test") not in parts:
+        raise _no_test(ordered, known, config)
+    parts[order] = parts.copy()
+    splits = {part: list(itertools.compress(cases, (parts == number).tolist())) for number, part in enumerate(PARTS)}
+    _check_splits(splits, config, training)
+    return splits
+
+
+def divide(
+    composed: Composed,
+    index: Index,
+    prepared: Mapping[str, Case] | None,
+    recorded: Mapping[str, Sequence[str]],
+    outputs: Sequence[OutputSpec],
+    contents: Mapping[str, Content],
+) -> tuple[Splits, tuple[str, ...]]:
+    """Return the parts of a run, and the ids of cases that a file of folds names but that cannot be used.
+
+    Args:
+        composed: the configuration, of which ``split`` says how to divide.
+        index: the data set; cases in its ``skipped`` cannot be used.
+        prepared: the cases that could be prepared, by id; None: they are not prepared, or not yet.
+        recorded: part → case ids of a resumed run, which keeps its parts; empty for a new run.
+        outputs: what is predicted.
+        contents: by case id, what the cases hold.
+
+    Raises:
+        DataError: as in `split_cases`; or without the unusable cases, a part is empty or a class has no training case.
+    """
+    config, cases, by_model = composed.config.split, index.cases, composed.config.evaluate.model_labelled
+    if recorded:  # a resumed run keeps its parts
+        left = cases if prepared is None else [prepared[c.case_id] for c in cases if c.case_id in prepared]
+        return recorded_splits(left, recorded), ()
+    if prepared is None and not config.file and not (index.skipped and any(c.case_id in index.skipped for c in cases)):
+        return split_cases(cases, config, True, index.outputs, contents, by_model), ()
+    later = prepared is None and composed.config.preprocess.name != NO_PREPROCESSOR
+    at_hand = {case.case_id: case for case in cases} if prepared is None else prepared
+    usable = {name: case for name, case in at_hand.items() if name not in index.skipped}
+    gone = [case for case in cases if case.case_id not in usable]
+    named: set[str] = set()  # in parts that already exist
+    if config.file:
+        folds = Folds.read(Path(config.file))
+        named = {name for names in (*folds.test, *folds.val, folds.held_out, folds.training_only) for name in names}
+        # the file does not name cases that could not be used when it was made
+        known = named if later else {*named, *usable}
+        asked = split_cases([case for case in cases if case.case_id in known], config)
+    else:
+        asked = split_cases(cases, config, True, index.outputs, contents, by_model)
+    parts = asked
+    if gone and not named:
+        left = [case for case in cases if case.case_id in usable]
+        parts = split_cases(left, config, False, index.outputs, contents, by_model)
+    splits = {part: [usable[c.case_id] for c in members if c.case_id in usable] for part, members in parts.items()}
+    for part in PARTS:
+        kinds = {case.split for case in asked[part]}  # a part that the data set fixes cannot consist of other cases
+        if asked[part] and not any(case.split in kinds for case in splits[part]):
+            raise DataError(
+                f"No {part} case is left, as {len(gone)} of {len(cases)} case(s) cannot be used: "
+                f"{few_reasons(index.skipped, [case.case_id for case in gone])} Repair or replace some, or divide the "
+                "cases differently."
+            )
+    trained = {case.case_id for case in asked["train"]}
+    lost = [
+        case
+        for case in gone
+        if case.case_id in trained or (case.case_id not in named and case.split in (None, "train"))
+    ]
+    check_classes_left(lost, splits["train"], outputs, index.skipped)
+    fell = named & {case.case_id for members in asked.values() for case in members} - set(usable)
+    return splits, tuple(sorted(fell))
+
+
+def _no_test(cases: Sequence[Case], contents: Sequence[Content], config: SplitConfig) -> DataError:
+    """Say why no group can be held out."""
+    if len(groups := set(groups_of(cases, config))) == 1:
+        shared = kinship(cases[0], cases[-1])
+        return DataError(
+            f"All {len(cases)} cases are {shared or 'of one patient'} (group {cases[0].group_id!r}), so that none can "
+            "be held out for the test. Add other patients, hold none out (split.test=0), or divide the clips of this "
+            "one (split.group=none), knowing that the result says nothing about other patients."
+        )
+    names = sorted(set[str]().union(*(content.classes for content in contents)))
+    return DataError(
+        f"No patient can be held out for the test: each of the {len(groups)} has a class that no other patient has, "
+        f"and training would lack it ({few(names)}). Add patients, or hold none out (split.test=0)."
+    )
+
+
+def fixes_parts(cases: Sequence[Case]) -> bool:
+    """Whether the data set assigns every case to a part.
+
+    Raises:
+        DataError: it assigns only some of them, or names an unknown part.
+    """
+    named = {case.split for case in cases}
+    if None in named and len(named) > 1:
+        example = next(case.case_id for case in cases if case.split is None)
+        raise DataError(f"Some cases name a split and some do not (e.g. {example!r}). Give every case one, or none.")
+    if unknown := named - {None, *PARTS}:
+        case = next(case for case in cases if case.split in unknown)
+        raise DataError(f"Case {case.case_id!r} has split {case.split!r}; it must be one of train, val, test.")
+    return bool(named - {None})
+
+
+def recorded_splits(cases: Sequence[Case], recorded: Mapping[str, Sequence[str]]) -> Splits:
+    """Return the cases of each part as a run recorded them (``splits.json``), by case id.
+
+    Cases added after the run are in no part: dividing again could turn a training case of the run into a test case.
+    """
+    by_id = {case.case_id: case for case in cases}
+    return {part: [by_id[name] for name in recorded.get(part, ()) if name in by_id] for part in PARTS}
+
+
+def straddles(splits: Splits) -> bool:
+    """Whether a patient is in two parts, as ``split.group=none`` allows."""
+    groups = [{case.group_id for case in cases} for cases in splits.values()]
+    return len(set().union(*groups)) < sum(map(len, groups))
+
+
+def _check_splits(splits: Splits, config: SplitConfig, training: bool) -> None:
+    """Refuse a division in which a patient is in two parts, or (``training``) that leaves nothing to train on."""
+    owner: dict[str, str] = {}
+    for part, cases in splits.items():
+        for case, group in zip(cases, groups_of(cases, config), strict=True):
+            if owner.setdefault(group, part) != part:
+                raise _straddling(case, part, splits[owner[group]], owner[group])
+    if training and not splits["train"]:
+        raise DataError("There is no training case: every case is in val or test.")
+
+
+def _straddling(case: Case, part: str, others: Sequence[Case], other_part: str) -> DataError:
+    """Say why a case cannot be in a different part than others."""
+    if twin := next((other for other in others if kinship(other, case)), None):
+        return DataError(
+            f"The cases {twin.case_id!r} ({other_part}) and {case.case_id!r} ({part}) are {kinship(twin, case)}: the "
+            "result would be too optimistic. Give both the same split, or leave one out."
+        )
+    return DataError(
+        f"Group {case.group_id!r} (case {case.case_id!r}) is in both {other_part} and {part}: the result would be "
+        "too optimistic. Give all cases of a patient the same split."
+    )
+
+
+@dataclass(frozen=True)
+class _Lack:
+    """What to say if a part lacks a class.
+
+    Attributes:
+        part: its name in words.
+        meaning: the consequence.
+        patients: how many must have the class for this part to hold it: it goes to training first, then to test, then
+            to validation.
+        remedy: what helps if the parts are drawn.
+    """
+
+    part: str
+    meaning: str
+    patients: int
+    remedy: str
+
+
+_LACKS = {
+    "train": _Lack(
+        "training",
+        "the model cannot know it",
+        1,
+        "Add patients who have it, or hold nobody out (split.test=0 split.val=0)",
+    ),
+    "test": _Lack("test", "the result says nothing about it", 2, "Hold out more patients (split.test)"),
+    "val": _Lack("validation", "the best weights are chosen without it", 3, "Hold out more patients (split.val)"),
+}
+
+
+def remarks(splits: Splits, outputs: Sequence[OutputSpec], contents: Mapping[str, Content], drawn: bool) -> list[str]:
+    """Return a sentence on each part that lacks classes: which, what that means, and what helps.
+
+    Args:
+        splits: the parts.
+        outputs: what is predicted.
+        contents: by case id, what the cases hold.
+        drawn: whether the parts were drawn here, not given by the data or a file.
+    """
+    wanted = set(all_classes(outputs))
+    if all(not cases or _holds_all(cases, contents, wanted) for cases in splits.values()):
+        return []
+    held = {part: _patients(cases, contents) for part, cases in splits.items()}
+    some = any(content.annotated > MOST_MASKS for content in contents.values())
+    seen = f" in the {MOST_MASKS} masks of each video that were looked at" if some else ""
+    names, exempt, found = all_classes(outputs), need_not_be_learnt(outputs), []
+    for part, lack in _LACKS.items():
+        lacked = [name for name in names if name not in held[part] and not (part == "train" and name in exempt)]
+        if not splits[part] or not lacked:
+            continue
+        names = [name for name in names if name not in lacked]  # report each once
+        patients = min(len(set[str]().union(*(each.get(name, ()) for each in held.values()))) for name in lacked)
+        if patients < lack.patients:
+            remedy = "Add patients who have it"
+        else:
+            remedy = lack.remedy if drawn else f"Put some who have it into the {lack.part} part"
+        found.append(f"no {lack.part} case holds {few(lacked)}{seen}: {lack.meaning}. {remedy}")
+    return found
+
+
+def _holds_all(cases: Sequence[Case], contents: Mapping[str, Content], classes: set[str]) -> bool:
+    """Whether each of the classes occurs; the first few cases usually decide it."""
+    return any(not (classes := classes - contents[case.case_id].classes) for case in cases)
+
+
+def _patients(cases: Sequence[Case], contents: Mapping[str, Content]) -> dict[str, set[str]]:
+    """Return, by class, the patients whose cases hold it."""
+    found: dict[str, set[str]] = {}
+    for case in cases:
+        for name in contents[case.case_id].classes:
+            found.setdefault(name, set()).add(case.group_id)
+    return found
+
+
+def check_classes_left(
+    lost: Sequence[Case], training: Sequence[Case], outputs: Sequence[OutputSpec], reasons: Mapping[str, str]
+) -> None:
+    """Refuse to train if only unusable cases hold a class. Masks are not looked at.
+
+    Args:
+        lost: cases that cannot be used and would have been trained on.
+        training: cases that are trained on.
+        outputs: what is predicted.
+        reasons: id of a case → why it cannot be used.
+
+    Raises:
+        DataError: naming class, cases and reasons.
+    """
+    for output in outputs if lost else ():
+        learnt = {name for case in training for name in task_of(output).classes_in(case, output)}
+        for name in output.classes:
+            ids = [case.case_id for case in lost if name in task_of(output).classes_in(case, output)]
+            if ids and name not in learnt:
+                raise DataError(
+                    f"No training case is left that holds {output.name}: {name}, as {len(ids)} cannot be used: "
+                    f"{few_reasons(reasons, ids)} Repair or replace some, or leave the class out."
+                )
+
+
+def few_reasons(reasons: Mapping[str, str], ids: Sequence[str]) -> str:
+    """Return, in words, why the first few of these cases are left out; only the first reason if they are long."""
+    each = [f"{name}: {reasons[name].rstrip('.')}" for name in ids[:3]]
+    shown = each if len("".join(each)) < 300 else each[:1]
+    more = f"; and {len(ids) - len(shown)} more" if len(ids) > len(shown) else ""
+    return "; ".join(shown) + more + "."

@@ -1,0 +1,74 @@
+"""Data sets, losses and metrics by name, for use from Python."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from medvid.cohort.index import index_dataset
+from medvid.settings.datasets import detect_dataset, located
+from medvid_core import plugins
+from medvid_core.config.sections import build_section
+from medvid_core.contract import output_specs
+from medvid_core.data.cases import Index
+from medvid_core.losses.base import build_loss
+from medvid_core.losses.plain import PlainLoss
+from medvid_core.metrics.base import CaseMetric, Metric, build_metric
+from medvid_core.specs import DatasetSpec, LossSpec, MetricSpec, OutputSpec, check_tasks
+
+
+def list_datasets() -> list[str]:
+    """Return the names of all data sets that can be read."""
+    registry = plugins.registry()
+    return sorted(registry.name_of("dataset", spec) for spec in registry.specs(DatasetSpec))
+
+
+def list_losses() -> list[str]:
+    """Return the names of all losses."""
+    registry = plugins.registry()
+    return sorted(registry.name_of("loss", spec) for spec in registry.specs(LossSpec))
+
+
+def list_metrics() -> list[str]:
+    """Return the names of all metrics."""
+    registry = plugins.registry()
+    return sorted(registry.name_of("metric", spec) for spec in registry.specs(MetricSpec))
+
+
+def open_dataset(name_or_path: str | Path, **config: Any) -> Index:
+    """Index a data set by name (generated data) or by path (its layout is recognised).
+
+    Raises:
+        ConfigError: no data set can read the path, or a setting is unknown. DataError: nothing usable is in it; or as
+            `medvid.cohort.index.index_dataset`.
+    """
+    registry = plugins.registry()
+    path = located(name_or_path)
+    root = path if isinstance(path, str) or path.exists() else None
+    spec = detect_dataset(registry, path) if root else registry.get(DatasetSpec, str(name_or_path))
+    return index_dataset(spec, root, build_section(spec.config, "dataset", config))
+
+
+def create_loss(name: str, outputs: Sequence[OutputSpec], **config: Any) -> PlainLoss:
+    """Build a loss by name, for one's own loop: ``loss.mean(model(batch), batch).backward()``.
+
+    Raises:
+        PluginError: no plugin offers it. ConfigError: a bad setting, or a task that it does not do.
+    """
+    spec = plugins.registry().get(LossSpec, name)
+    outputs = output_specs(outputs)
+    check_tasks(spec, outputs)
+    return PlainLoss.of(build_loss(spec, build_section(spec.config, "loss", config), outputs), spec.name, outputs)
+
+
+def create_metric(name: str, outputs: Sequence[OutputSpec]) -> Metric | CaseMetric:
+    """Build a metric by name, for one's own loop: ``metric(model(batch), batch)``.
+
+    Raises:
+        PluginError: no plugin offers it. ConfigError: a task that it does not do.
+    """
+    spec = plugins.registry().get(MetricSpec, name)
+    outputs = output_specs(outputs)
+    check_tasks(spec, outputs)
+    return build_metric(spec, outputs)

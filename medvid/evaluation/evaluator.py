@@ -1,0 +1,326 @@
+"""Score a trained model on a data set, independently of its training."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import itertools
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+from accelerate import Accelerator
+
+from medvid.cohort.fingerprints import fingerprint
+from medvid.cohort.index import require_same_data
+from medvid.cohort.preparation import PreparedCases
+from medvid.cohort.pseudonyms import key_fingerprint
+from medvid.evaluation.cache import FOLDER as UNFINISHED
+from medvid.evaluation.cache import RowCache, forget
+from medvid.evaluation.plan import EvaluationPlan, check_settings, plan_evaluation
+from medvid.prediction.cautions import unlike_lines, unlike_training
+from medvid.prediction.clips import plan_clips
+from medvid.prediction.loading import Loaded, described
+from medvid.prediction.predictor import Predictor
+from medvid.system.environment import environment, now
+from medvid.system.folder import LOCK, from_main, reserved
+from medvid.system.header import prepare_lines, scan_lines, weights_lines
+from medvid.system.nvidia import card_lines
+from medvid_core.config.resolved import Composed
+from medvid_core.data.cases import Case
+from medvid_core.errors import ConfigError, DataError, StoppedError, counted, few, printable
+from medvid_core.evaluation.alarms import own_alarms, set_alarms
+from medvid_core.evaluation.scored import Scored
+from medvid_core.evaluation.scoring import (
+    CaseRow,
+    Scorer,
+    build_metrics,
+    pointing_of,
+    problems,
+    score_cases,
+    summarise,
+    unseen_classes,
+)
+from medvid_core.evaluation.tables import write_tables
+from medvid_core.inference.answers import unread_clips
+from medvid_core.inference.pooling import count_studies
+from medvid_core.metrics.base import CaseMetric, Metric, ScoredCase
+from medvid_core.models.build import MODEL_FILE, weights_hash
+from medvid_core.plugins import Observers, registry
+from medvid_core.runs.stored import StoredRun
+from medvid_core.runtime.processes import gathered, waiting_group
+from medvid_core.runtime.progress import Progress
+from medvid_core.specs import MetricSpec, OutputSpec
+
+
+def score_model(
+    run_or_file: Path,
+    data: str | None,
+    split: str | None,
+    out: Path | None,
+    settings: Sequence[str],
+    by: Sequence[str] = (),
+    numbered: bool = False,
+) -> Scored:
+    """Score a model and write ``cases.csv`` and ``summary.json``; plugins add a page that shows the result.
+
+    Args:
+        run_or_file: a run directory, a model file, or the folder of a cross-validation, to score the mean over its
+            models.
+        data: a data set by name or path; None for the one of the run.
+        split: ``train``, ``val``, ``test`` or ``all``; None for ``test`` if the run or the data say which cases these
+            are, else ``all``.
+        out: where to write; None for a folder beside the model.
+        settings: ``key=value`` words that override those of the run, of the kinds in `plan.SETTABLE`.
+        by: columns by which the result is also broken down, written as ``by_<column>.csv``.
+        numbered: whether to take ``NAME-1``, ``NAME-2``, … if the folder beside the model holds an evaluation.
+
+    Raises:
+        ConfigError: a model file without its run needs ``data``; or model and data have no common class; or a
+            setting that cannot be changed after training; or a column of ``by`` that no case has. DataError: the
+            folder to write to is not empty, or in use; or there is no case to score.
+    """
+    check_settings(settings)
+    predictor = Predictor.load(run_or_file)
+    accelerator, loaded = predictor.accelerator, predictor.stored
+    plan = plan_evaluation(loaded, data, split, settings, by)
+    require_same_data(accelerator, plan.index.cases)
+    copy = plan.info.calibration and loaded.file.name != MODEL_FILE
+    name = _default_name(plan.composed, plan.part) + (f"-{loaded.file.stem}" if copy else "")
+    if numbered and out is None:
+        out = from_main(accelerator, lambda: _first_free(loaded.home / name))
+    with reserved(accelerator, out or loaded.home / name, check=_require_free) as folder:
+        try:
+            scored = _score(plan, predictor, folder)
+            if accelerator.is_main_process:
+                _write(scored)
+        except KeyboardInterrupt as error:
+            raise StoppedError("Stopped. What was scored is kept: the same command goes on from there.") from error
+    return scored
+
+
+def evaluate(
+    run_or_file: Path,
+    data: str | None,
+    split: str | None,
+    out: Path | None,
+    settings: Sequence[str],
+    by: Sequence[str] = (),
+) -> tuple[list[CaseRow], dict[str, float]]:
+    """Return the rows and the summary of `score_model`, for programs written for an earlier release."""
+    scored = score_model(run_or_file, data, split, out, settings, by)
+    return list(scored.rows), scored.record["results"]
+
+
+def score_validation(loaded: Loaded, data: str | None, settings: Sequence[str]) -> tuple[list[ScoredCase], str]:
+    """Return the predictions for a run's own validation cases, and the name of their data; nothing is written.
+
+    The arguments and errors are those of `score_model`. DataError: also if the cases are not those of the run.
+    """
+    check_settings(settings)
+    if not StoredRun(loaded.home).splits.get("val"):
+        raise DataError(f"{loaded.home} records no validation cases. Name a run that was trained with split.val > 0.")
+    accelerator = Predictor.load(loaded).accelerator
+    plan = plan_evaluation(loaded, data, "val", settings, ())
+    require_same_data(accelerator, plan.index.cases)
+    if any(plan.parts.get(case.case_id) != "val" for case in plan.cases):
+        raise DataError(f"These are not the validation cases of {loaded.home}. Use the data that it was trained with.")
+    if plan.composed.config.evaluate.map or plan.outputs != plan.info.outputs:
+        raise ConfigError("Validation needs the model's own classes. Use its data as they were, without evaluate.map.")
+    progress = Progress(accelerator.is_main_process)
+    scorer, videos, prepared = _prepare(plan, accelerator, progress)
+    with progress:
+        rows = score_cases(
+            loaded.model, plan.studies(videos), scorer, accelerator, lambda c: progress.track(c, "validation")
+        )
+    lost = (f"left out {name}: {reason}" for name, reason in prepared.skipped.items())
+    for line in (*(note for note in plan.notes if note == StoredRun.MODEL_LABELLED), *problems(rows), *lost):
+        progress.say(f"note     {line}")
+    source = f"{plan.composed.config.dataset.name} (fingerprint {fingerprint(plan.index)[:8]})"
+    return [row.scored for row in rows if row.scored], source
+
+
+def _score(plan: EvaluationPlan, predictor: Predictor, folder: Path) -> Scored:
+    """Score the cases, saying what is done."""
+    accelerator, loaded, scan = predictor.accelerator, predictor.stored, predictor.scan
+    progress = Progress(accelerator.is_main_process)
+    scorer, videos, prepared = _prepare(plan, accelerator, progress)
+    cases = plan.studies(videos)
+    alarms = StoredRun(loaded.home).training_record.get("alarm_thresholds") or {}
+    notes = [*plan.notes, *(f"left out {name}: {reason}" for name, reason in prepared.skipped.items())]
+    if remark := own_alarms(scorer.metrics, scorer.others, alarms, plan.part):
+        notes.append(remark)
+    requested = _record(plan, loaded, scorer)
+    determining = {"by": registry().distributions, **requested}
+    cache = RowCache(folder, determining, plan.studies(plan.cases), accelerator)
+    before = f"; {len(cache)} of them were scored before this command was stopped" if cache else ""
+    progress.say(
+        f"scoring  {len(cases)} of {counted(len(plan.studies(plan.index.cases)), 'case')}, split {plan.part}{before}"
+    )
+    progress.say(weights_lines(loaded.initial_weights)[0])
+    header = (*card_lines(accelerator.device), *scan_lines(scan), *prepare_lines(prepared.record))
+    for line in (*header, *(f"note     {note}" for note in notes)):
+        progress.say(line)
+    planned = requested["mapping"].get("said", [])
+    _print_mapping(planned, accelerator)
+    with progress:
+        track = functools.partial(progress.track, what="evaluating")
+        rows = score_cases(loaded.model, cases, scorer, accelerator, track, cache)
+    set_alarms(rows, alarms)
+    unlike = _unlike(plan, cases, accelerator, progress)
+    for note in (*_notes_on(cases, rows, plan.outputs), *unlike_lines(unlike)):
+        notes.append(note)
+        progress.say(f"note     {note}")
+    record = {
+        **requested,
+        "weights": loaded.initial_weights,
+        "mapping": plan.matching.record(rows) if plan.matching else {},
+        "scan": scan,
+        "preprocess": prepared.record,
+        "results": summarise(rows, scorer.metrics),
+        "alarm_thresholds": alarms,
+        "notes": notes,
+        "unlike_training": sorted(unlike),
+        "finished": now(),
+        **environment(registry(), accelerator.device, accelerator.num_processes),
+    }
+    _print_mapping([line for line in record["mapping"].get("said", []) if line not in planned], accelerator)
+    return Scored(
+        folder=folder,
+        trained=False,
+        record=record,
+        model=loaded.model,
+        cases=cases,
+        rows=rows,
+        scorer=scorer,
+        metrics=_directions(scorer.metrics, record["metrics"]),
+        progress=progress,
+        columns={column: [values[case.case_id] for case in cases] for column, values in plan.columns.items()},
+    )
+
+
+def _unlike(
+    plan: EvaluationPlan, cases: Sequence[Case], accelerator: Accelerator, progress: Progress
+) -> dict[str, str]:
+    """Return the caution for each case that is unlike the model's training pictures; each process takes a share."""
+    if not plan.info.pictures or (plan.info.synthetic and plan.index.synthetic):  # nothing real is at stake
+        return {}
+    group, share = (
+        waiting_group(accelerator.num_processes),
+        cases[accelerator.process_index :: accelerator.num_processes],
+    )
+    with progress:
+        found = {case.case_id: unlike_training(plan.info, case) for case in progress.track(share, "comparing")}
+    return gathered({name: caution for name, caution in found.items() if caution}, accelerator.num_processes, group)
+
+
+def _notes_on(cases: Sequence[Case], rows: Sequence[CaseRow], outputs: Sequence[OutputSpec]) -> Iterator[str]:
+    """Yield what is known only after scoring: unreadable videos of studies, and classes that no case holds."""
+    for case, row in zip(cases, rows, strict=True):
+        yield from unread_clips(case, row.scored)
+    if unseen := unseen_classes(rows, outputs):
+        yield f"no scored case holds {few(unseen)}: the result says nothing about it"
+
+
+def _prepare(
+    plan: EvaluationPlan, accelerator: Accelerator, progress: Progress
+) -> tuple[Scorer, Sequence[Case], PreparedCases]:
+    """Return the scorer, the cases that can be scored, and what was prepared."""
+    config, info = plan.composed.config, plan.info
+    pointing = pointing_of(plan.composed.model, config.evaluate)
+    how = info.clip_config(config.clip, blend=config.clip.blend)  # may differ from training
+    clips, preparation = plan_clips(info, how, registry(), plan.cases, config.cache)
+    metrics = build_metrics(registry(), plan.metrics, plan.outputs)
+    scorer = Scorer(
+        plan.outputs, metrics, clips, config.evaluate, accelerator.device, pointing, progress.frames, plan.matching
+    )
+    if preparation is None:
+        return scorer, plan.cases, PreparedCases({}, {}, {})
+    prepared = preparation.prepare(plan.cases, config.cache, accelerator, progress)
+    return scorer, prepared.of(plan.cases), prepared
+
+
+def _record(plan: EvaluationPlan, loaded: Loaded, scorer: Scorer) -> dict[str, Any]:
+    """Return what was requested, as recorded in ``summary.json``."""
+    config, clip = plan.composed.config, scorer.clips.config
+    return {
+        "model": described(plan.info, loaded),
+        "weights_hash": weights_hash(loaded.model),
+        "dataset": {
+            "name": config.dataset.name,
+            "root": config.data_root,
+            "synthetic": plan.index.synthetic,
+            "settings": dataclasses.asdict(config.dataset.config),
+            "fingerprint": fingerprint(plan.index),
+            "outputs": [dataclasses.asdict(output) for output in plan.outputs],
+            "split": plan.part,
+            "cases": len(plan.studies(plan.cases)),
+            "of_the_run": plan.own,
+            "learnt_by_the_run": plan.learnt,
+        },
+        "evaluate": dataclasses.asdict(config.evaluate),
+        "studies": count_studies(plan.cases, plan.info.pooling),
+        "mapping": plan.matching.record() if plan.matching else {},
+        "key_fingerprint": "" if plan.index.synthetic else key_fingerprint(),
+        "overlap": clip.overlap,
+        "blend": clip.blend,
+        "metrics": list(plan.metrics),
+    }
+
+
+def _print_mapping(lines: Sequence[str], accelerator: Accelerator) -> None:
+    """Print lines where the scores go, so that the two stay together."""
+    for line in lines if accelerator.is_main_process else ():
+        print(printable(f"mapped   {line}"), flush=True)
+
+
+def _write(scored: Scored) -> None:
+    """Write tables and record, print the result, and let plugins show it."""
+    write_tables(scored.folder, scored.rows, scored.scorer.outputs)
+    scored.write_summary()
+    summary = scored.record["results"]
+    width = max(28, *map(len, summary))
+    for name, value in summary.items():
+        print(printable(f"{name:<{width}} {value:.4f}"))
+    if StoredRun.MODEL_LABELLED in scored.record["notes"]:
+        print(f"caution  {StoredRun.MODEL_LABELLED}")  # where the scores go
+    Observers(registry()).notify("medvid_scored", scored=scored)
+    forget(scored.folder)  # last: until then, the same command goes on
+    scored.progress.say(f"wrote    {scored.folder}")
+
+
+def _directions(metrics: Sequence[Metric | CaseMetric], names: Sequence[str]) -> dict[str, bool]:
+    """Return for each metric whether higher is better; ``names`` are those under which they were requested."""
+    specs = [registry().get(MetricSpec, name) for name in names]
+    return {metric.name: spec.higher_is_better for metric, spec in zip(metrics, specs, strict=True)}
+
+
+def _default_name(composed: Composed, part: str) -> str:
+    """Return a folder name that distinguishes data sets, and folders of one layout."""
+    config = composed.config
+    words = []
+    if config.data_root:
+        root = Path(config.data_root)
+        words = [root.parent.name, root.stem] if root.is_file() else [root.name]
+    own = config.dataset.name.replace("/", "-")
+    return "-".join(["evaluation", own, *(word for word in words if word != own), part])
+
+
+def _first_free(usual: Path) -> Path:
+    """Return the first of ``usual``, ``usual-1``, … that holds no evaluation, or a stopped one."""
+    folders = (usual.with_name(f"{usual.name}-{number}") if number else usual for number in itertools.count())
+    return next(each for each in folders if (each / UNFINISHED).exists() or not StoredRun(each).kind)
+
+
+def _require_free(folder: Path) -> None:
+    """Refuse an output folder that is not empty.
+
+    Raises:
+        DataError: naming it.
+    """
+    if (folder / UNFINISHED).exists():  # perhaps with its tables, but without its page
+        return
+    if (folder / StoredRun.SUMMARY).exists() or (folder / StoredRun.CASES).exists():
+        raise DataError(f"Choose another --out: {folder} already holds an evaluation.")
+    if any(entry.name != LOCK for entry in folder.iterdir()):
+        raise DataError(f"Choose another --out: {folder} is not empty.")

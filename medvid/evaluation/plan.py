@@ -1,0 +1,154 @@
+"""What an evaluation is asked to score: its settings, cases, classes and pooling."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from medvid.cohort.index import index_data
+from medvid.evaluation.selection import select_cases, values_by
+from medvid.prediction.cautions import on_rates, on_weights
+from medvid.prediction.loading import Loaded
+from medvid.prediction.studies import other_views, study_notes, use_pooling
+from medvid.prediction.videos import compose_for
+from medvid.settings.parsing import parse_overrides
+from medvid_core.config.resolved import Composed
+from medvid_core.data.cases import Case, Index
+from medvid_core.data.readers.formats import format_notes
+from medvid_core.errors import ConfigError, DataError
+from medvid_core.evaluation.matching import Matching
+from medvid_core.evaluation.scoring import metric_names
+from medvid_core.inference.calibration import calibration_notes
+from medvid_core.inference.pooling import as_studies
+from medvid_core.models.build import describe
+from medvid_core.models.info import SYNTHETIC, ModelInfo
+from medvid_core.plugins import registry
+from medvid_core.runs.stored import StoredRun
+from medvid_core.specs import OutputSpec
+
+SETTABLE = ("clip.overlap", "clip.blend", "evaluate.", "metrics", "dataset.", "split.", "study.", "cache")
+"""Settings, or their prefixes, that an evaluation accepts; all others belong to the trained model."""
+
+
+@dataclass(frozen=True)
+class EvaluationPlan:
+    """The cases, outputs and metrics of one evaluation.
+
+    Attributes:
+        info: the model.
+        composed: the settings of its run, overridden by those given now.
+        index: the data set.
+        part: of the data: ``train``, ``val``, ``test`` or ``all``.
+        matching: how the model's classes are compared with the data's; None if they are the same.
+        outputs: what is scored.
+        metrics: their names.
+        cases: to be scored, each with what these outputs need.
+        columns: by name and case id, the values in the columns by which the result is broken down.
+        parts: by case id, the part of the run that a recording is in.
+        own: whether the data are the run's.
+        learnt: ids of the cases that the model has learnt from.
+        notes: what a reader of the result should know.
+    """
+
+    info: ModelInfo
+    composed: Composed
+    index: Index
+    part: str
+    matching: Matching | None
+    outputs: tuple[OutputSpec, ...]
+    metrics: Sequence[str]
+    cases: Sequence[Case]
+    columns: Mapping[str, Mapping[str, str]]
+    parts: Mapping[str, str]
+    own: bool
+    learnt: Sequence[str]
+    notes: Sequence[str]
+
+    def studies(self, videos: Sequence[Case]) -> list[Case]:
+        """Return videos as they are scored: one case per study if answers are pooled."""
+        return as_studies(videos, self.info.pooling, self.index.cases)
+
+
+def check_settings(settings: Sequence[str]) -> None:
+    """Refuse settings that the trained model has fixed: they would be silently ignored."""
+    for key in parse_overrides(settings):
+        if not any(key.startswith(known) if known.endswith(".") else key == known for known in SETTABLE):
+            kinds = ", ".join(f"{known}*" if known.endswith(".") else known for known in SETTABLE)
+            raise ConfigError(f"{key} was fixed when the model was trained. evaluate takes {kinds}, not {key}.")
+
+
+def plan_evaluation(
+    loaded: Loaded, data: str | None, split: str | None, settings: Sequence[str], by: Sequence[str]
+) -> EvaluationPlan:
+    """Open the data and choose the cases; refuse early whatever can be refused."""
+    info, composed = describe(loaded.model), _compose(loaded, data, settings)
+    index = index_data(composed)
+    chosen = select_cases(composed, loaded, index, split, settings)
+    at_home = data is None and bool(chosen.parts)
+    if matching := _match(info.outputs, dataclasses.replace(index, cases=tuple(chosen.cases)), composed, at_home):
+        chosen = dataclasses.replace(chosen, cases=list(matching.cases))
+    outputs = matching.outputs if matching else info.outputs
+    otherwise = "none" if composed.config.study.pool == "none" else "auto"
+    pooling = use_pooling(loaded.model, matching.cases if matching else index.cases, settings, otherwise)
+    studies = as_studies(chosen.cases, pooling, index.cases)
+    if not studies:
+        raise DataError(f"No {chosen.part} video has one of study.views={list(pooling['views'])}. Name more views.")
+    return EvaluationPlan(
+        info=describe(loaded.model),
+        composed=composed,
+        index=index,
+        part=chosen.part,
+        matching=matching,
+        outputs=outputs,
+        metrics=matching.metrics if matching else metric_names(composed.config.metrics, outputs, index.cases),
+        cases=[case.only(outputs) for case in chosen.cases],
+        columns={
+            column: dict(zip((s.case_id for s in studies), values_by(column, studies, chosen.parts), strict=True))
+            for column in by
+        },
+        parts=chosen.parts,
+        own=chosen.own,
+        learnt=list(chosen.learnt),
+        notes=[
+            *([SYNTHETIC] if info.synthetic and not index.synthetic else []),
+            *index.notes,
+            *chosen.notes,
+            *format_notes(chosen.cases, info.black_out),
+            *study_notes(chosen.cases, pooling),
+            *other_views(info.pooling, studies),
+            *calibration_notes(describe(loaded.model)),
+            *on_rates(info, chosen.cases),
+            *on_weights(info, composed.original),
+        ],
+    )
+
+
+def _compose(loaded: Loaded, data: str | None, settings: Sequence[str]) -> Composed:
+    """Return the settings of the run, overridden by those given now."""
+    info, config_file = describe(loaded.model), StoredRun.of_model(loaded.file).config_file
+    if config_file is None and data is None:
+        raise ConfigError(f"{loaded.file} has no run beside it, so its data are unknown. Name them with --data.")
+    # overlaps are checked against the model's clips, not those of a preset
+    own = (f"clip.frames={info.frames}", f"clip.blend={info.blend}")
+    # what the run says holds for its own data
+    sample = ("evaluate.consecutive=false", "evaluate.model_labelled=false") if data else ()
+    return compose_for(info, data, (*own, *sample, *settings), config_file)
+
+
+def _match(outputs: Sequence[OutputSpec], index: Index, composed: Composed, own: bool) -> Matching | None:
+    """Ask the plugins how to compare a model with data; None: as they are. ``own``: whether it was trained with them.
+
+    Raises:
+        ConfigError: they cannot be compared.
+    """
+    offered = {(output.name, output.task, output.classes) for output in index.outputs}
+    same = not composed.config.evaluate.map and all((o.name, o.task, o.classes) in offered for o in outputs)
+    if same and own:
+        return None
+    found: Matching | None = registry().manager.hook.medvid_match(outputs=outputs, index=index, composed=composed)
+    if found is None and not same:
+        raise ConfigError(
+            "The data's classes are not the model's, and no plugin maps them: see medvid-run plugins list."
+        )
+    return found

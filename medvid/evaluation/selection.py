@@ -1,0 +1,286 @@
+"""Choose the cases that an evaluation scores, and say which of them the model has learnt from."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from medvid.cohort.drawn import SCORE_THEM, mask_notes, scores_drawn_only
+from medvid.cohort.index import look_at
+from medvid.cohort.memory import Memory
+from medvid.cohort.splits import PARTS, fixes_parts, split_cases
+from medvid.prediction.loading import Loaded, parts_of
+from medvid.settings.parsing import parse_overrides, read_config_file
+from medvid_core.config.resolved import Composed
+from medvid_core.data.cases import Case, Index
+from medvid_core.errors import ConfigError, DataError, did_you_mean, few
+from medvid_core.models.build import describe
+from medvid_core.runs.stored import StoredRun
+from medvid_core.tasks import masks_of
+
+MOST_PARTS = 40
+"""A column with more distinct values cannot divide the cases."""
+
+UNKNOWN = "(unknown)"
+"""Shown for a case without a value."""
+
+
+@dataclass(frozen=True)
+class Selection:
+    """The cases to score.
+
+    Attributes:
+        part: ``train``, ``val``, ``test`` or ``all``.
+        cases: the cases.
+        parts: case id → part of the run that its recording is in, for the run's own recordings.
+        learnt: ids of the cases that the run trained or validated on, or whose patients it saw in other cases.
+        notes: what a reader of the result should know.
+        own: whether these are the data that the model was trained with, wherever they lie.
+    """
+
+    part: str
+    cases: list[Case]
+    parts: Mapping[str, str] = field(default_factory=dict)
+    learnt: Sequence[str] = ()
+    notes: Sequence[str] = ()
+    own: bool = False
+
+
+@dataclass(frozen=True)
+class _Known:
+    """What the runs of a model know about some cases.
+
+    Attributes:
+        recorded: part → ids of the run's own cases.
+        names: case id → the run's own case that holds the same recording.
+        memories: of the runs; empty for a model file without a run.
+        own: whether these are the data the model was trained with, wherever they lie.
+        at_home: whether they are still in the same place, so that a case's name identifies its patient.
+        notes: why this is uncertain.
+    """
+
+    recorded: Mapping[str, Sequence[str]]
+    names: Mapping[str, str]
+    memories: Sequence[Memory]
+    own: bool
+    at_home: bool
+    notes: Sequence[str]
+
+    @property
+    def parts(self) -> dict[str, str]:
+        """Return, by case id, the part that the recording is in."""
+        part_of = {name: part for part, names in self.recorded.items() for name in names}
+        return {case_id: part_of[name] for case_id, name in self.names.items() if name in part_of}
+
+    @property
+    def trained(self) -> list[str]:
+        """Return the ids of the run's own cases that it trained or validated on."""
+        return [name for part in ("train", "val") for name in self.recorded.get(part, ())]
+
+    def republished(self, cases: Sequence[Case]) -> list[str]:
+        """Return the cases that the model has learnt from in the files of another data set."""
+        learnt = {each.cases[name].public_name for each in self.memories for name in self.trained if name in each.cases}
+        return [c.case_id for c in cases if c.public_name and c.public_name in learnt and c.case_id not in self.names]
+
+    def learnt(self, cases: Sequence[Case], every: Sequence[Case]) -> tuple[list[str], list[str]]:
+        """Return the cases whose recordings the model has learnt from, and the others of the same patients.
+
+        ``every`` case of the data set is asked for its patient, which the run may not have known.
+        """
+        parts, trained = self.parts, self.trained
+        same = {name for memory in self.memories for name in memory.same_patients(cases, trained, self.at_home)}
+        patients = {case.group_id for case in every if parts.get(case.case_id) in ("train", "val")}
+        same |= {case.case_id for case in cases if case.group_id in patients}
+        seen = [case.case_id for case in cases if parts.get(case.case_id) in ("train", "val")]
+        same.difference_update(seen)
+        return seen, [case.case_id for case in cases if case.case_id in same]
+
+
+def select_cases(
+    composed: Composed, loaded: Loaded, index: Index, split: str | None, settings: Sequence[str]
+) -> Selection:
+    """Choose the cases to score: of the run's own data the test part; of other data all, or their test cases.
+
+    Args:
+        composed: the configuration of the evaluation.
+        loaded: the model; the folder of its run says what it was trained with.
+        index: the data.
+        split: ``train``, ``val``, ``test`` or ``all``; None to choose.
+        settings: what the user set.
+
+    Raises:
+        ConfigError: a setting for a division that is not made here. DataError: no such case, or a damaged record.
+    """
+    cases = index.cases
+    known = _known(composed, loaded, cases)
+    notes = [f"the mean of {len(loaded.runs)} models: {', '.join(map(str, loaded.runs))}"] if loaded.runs else []
+    notes += known.notes
+    if known.own:
+        if any(key.startswith("split.") for key in parse_overrides(settings)):
+            raise ConfigError("split.* cannot be set here: the cases are divided as when the model was trained.")
+        part, found = _of_the_run(known, cases, split, notes)
+    else:
+        part, found = _of_others(composed, index, split, settings)
+    if shared := known.republished(found):
+        left_out = set(shared)
+        found = [case for case in found if case.case_id not in left_out]
+        notes.append(f"{len(shared)} case(s) left out, which the model learnt from in another data set: {few(shared)}")
+    if not found and part == "test" and "train" in known.parts.values():
+        elsewhere = f" Results on unseen cases are in {loaded.home / 'cv.md'}." if loaded.runs else ""
+        raise DataError(
+            f"{loaded.home} was trained or validated on every one of these recordings that it recognises: the result "
+            f"would be too optimistic.{elsewhere} Score other data (--data), or these anyway (--split all)."
+        )
+    if not found:
+        raise DataError("\n".join([f"The data set has no {part} cases. Choose another --split.", *notes]))
+    if masks_of(describe(loaded.model).outputs) is not None:
+        found = _to_score(found, scores_drawn_only(cases, composed.config.evaluate.model_labelled), notes)
+    seen, related = known.learnt(found, cases)
+    if seen:
+        notes.append(f"the model was trained or validated on {len(seen)} of these recordings: {few(seen)}")
+    if related:
+        notes.append(
+            f"the model was trained or validated on other recordings of the patients of {len(related)} case(s), by "
+            f"their ids: {few(related)}. The result is too optimistic, unless another hospital gave the same ids"
+        )
+    return Selection(part, found, known.parts, [*seen, *related], notes, known.own)
+
+
+def _to_score(cases: list[Case], drawn_only: bool, notes: list[str]) -> list[Case]:
+    """Return the cases with the masks that are scored, and add notes on those that are model-labelled."""
+    notes += mask_notes(cases, drawn_only, how="")
+    if not drawn_only:
+        notes += [StoredRun.MODEL_LABELLED] * any(case.model_labelled for case in cases)
+        return cases
+    if undrawn := [case.case_id for case in cases if case.only_model_labelled]:
+        notes.append(f"{len(undrawn)} case(s) without a drawn mask are left out: {few(undrawn)}")
+    if len(undrawn) == len(cases):
+        raise DataError(
+            f"None of these {len(cases)} case(s) has a drawn mask. Choose another --split, or {SCORE_THEM}."
+        )
+    return [case.drawn() for case in cases if not case.only_model_labelled]
+
+
+def _known(composed: Composed, loaded: Loaded, cases: Sequence[Case]) -> _Known:
+    """Ask the runs of a model what they know of cases."""
+    run = StoredRun.of_model(loaded.file)
+    runs = [StoredRun(each) for each in loaded.runs] or [run]
+    recorded = parts_of(loaded) if loaded.runs else run.splits
+    memories = [Memory.from_dict(data) for each in runs if (data := each.identities)]
+    names: dict[str, str] = {}
+    for memory in memories:
+        names |= memory.same_recordings([case for case in cases if case.case_id not in names])
+    own, notes = {name for names in recorded.values() for name in names}, []
+    at_home = _is_same_place(composed, runs[0])
+    if at_home:
+        names |= {case.case_id: case.case_id for case in cases if case.case_id in own and case.case_id not in names}
+        if changed := sorted({name for memory in memories for name in memory.changed(cases)}):
+            notes.append(f"{len(changed)} recording(s) have changed since, and are known by name: {few(changed)}")
+    elif not memories:
+        notes.append("there is no record of the recordings the model was trained on: these may be among them")
+    notes += dict.fromkeys(note for memory in memories for note in memory.key_notes(cases))
+    known = bool(names) if at_home else 2 * len(names) > len(cases)
+    return _Known(recorded, names, memories, known, at_home, notes)
+
+
+def _is_same_place(composed: Composed, run: StoredRun) -> bool:
+    """Whether a run names the same data set at the same place."""
+    if run.config_file is None:
+        return False
+    written, config = read_config_file(run.config_file), composed.config
+    seed = getattr(config.dataset.config, "seed", None)  # a different seed draws different cases under the same names
+    there, here = (os.path.realpath(root) if root else "" for root in (written.get("dataset.root"), config.data_root))
+    return (written.get("dataset.name"), written.get("dataset.seed", seed), there) == (config.dataset.name, seed, here)
+
+
+def _of_the_run(known: _Known, cases: Sequence[Case], split: str | None, notes: list[str]) -> tuple[str, list[Case]]:
+    """Return the part to score, and its cases, of the data that a run was trained with."""
+    parts = known.parts
+    part = split or "test"
+    found = list(cases) if part == "all" else [case for case in cases if parts.get(case.case_id) == part]
+    there = set(known.names.values())
+    gone = [name for key in (PARTS if part == "all" else (part,)) for name in known.recorded[key] if name not in there]
+    if gone:
+        which = "" if part == "all" else f"{part} "
+        notes.append(f"{len(gone)} {which}case(s) of the run are no longer there: {few(gone)}")
+    new = [case.case_id for case in cases if case.case_id not in parts]
+    if new and part != "all":
+        notes.append(f"{len(new)} case(s) are in no part of the run and left out (not by --split all): {few(new)}")
+    return part, found
+
+
+def _of_others(composed: Composed, index: Index, split: str | None, settings: Sequence[str]) -> tuple[str, list[Case]]:
+    """Return the part to score, and its cases, of data that a model was not trained with.
+
+    The part is the one that models trained on these data hold out.
+    """
+    config, cases = composed.config.split, index.cases
+    part = split or ("test" if any(case.split == "test" for case in cases) else "all")
+    asked = any(key in parse_overrides(settings) for key in ("split.file", "split.fold"))
+    division = config if asked else dataclasses.replace(config, file=None, fold=None)  # of the data trained on
+    if part == "all":
+        return part, list(cases)
+    contents = {} if fixes_parts(cases) else look_at(cases, index.outputs)
+    return part, split_cases(cases, division, False, index.outputs, contents, composed.config.evaluate.model_labelled)[
+        part
+    ]
+
+
+def values_by(column: str, cases: Sequence[Case], splits: Mapping[str, str]) -> list[str]:
+    """Return every case's value in a column: metadata, view, split, group or stratum; `UNKNOWN` if it has none.
+
+    Args:
+        column: the name.
+        cases: the cases.
+        splits: case id → part of the data, for those whose part is not the data set's own.
+
+    Raises:
+        ConfigError: no case has it, or the cases have too many different values; the text says what is possible.
+    """
+    known = [_attributes(case, splits) for case in cases]
+    names = sorted({name for attributes in known for name in attributes})
+    alike = [name for name in names if _letters(name) == _letters(column)]
+    column = alike[0] if len(alike) == 1 else column
+    if column not in names:
+        raise ConfigError(
+            f"--by {column}: no case has it.{did_you_mean(column, names)} "
+            f"The cases can be divided by: {', '.join(names)}."
+        )
+    found = [attributes.get(column, UNKNOWN) for attributes in known]
+    usual = {value.casefold(): value for value, _ in reversed(Counter(found).most_common())}
+    found = found if column == "group" else [usual[value.casefold()] for value in found]  # F and f are one sex
+    if _letters(column) == "age" and len(set(found)) > 10:  # fewer may be bands already
+        found = list(map(_decade, found))
+    if (count := len(set(found))) > MOST_PARTS:
+        raise ConfigError(
+            f"--by {column}: the {len(cases)} cases have {count} different values; a division has {MOST_PARTS} at "
+            "most. Add a column with a few bands to the manifest, and name that."
+        )
+    return found
+
+
+def _letters(name: str) -> str:
+    return "".join(filter(str.isalnum, name.casefold()))
+
+
+def _decade(age: str) -> str:
+    """Return ``60-69`` for 63 years, and ``90+`` for 90 or more; anything but a number stays as it is."""
+    if not age.replace(".", "", 1).isdecimal():
+        return age
+    start = int(float(age)) // 10 * 10
+    return f"{start}-{start + 9}" if start < 90 else "90+"
+
+
+def _attributes(case: Case, splits: Mapping[str, str]) -> dict[str, str]:
+    """Return the attributes of a case that have a value."""
+    own = {
+        "view": case.view,
+        "split": splits.get(case.videos[0].case_id, case.split or ""),
+        "group": case.group_id,
+        "stratum": case.stratum,
+    }
+    said = {name: value for name, value in own.items() if value}
+    return {name: value for name, value in {**case.metadata, **said}.items() if value}

@@ -1,0 +1,209 @@
+"""What ``--weights`` stands for: published weights by name, downloaded on request, or a file, known by its keys."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, fields, replace
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor
+
+from medvid.hub.download import HubFile, by_hand, download
+from medvid_core.errors import CheckpointError, ConfigError, did_you_mean
+from medvid_core.io import checkpoint
+from medvid_core.io.files import locked
+from medvid_core.models.build import MODEL_FILE, sha256
+from medvid_core.models.info import ModelInfo
+from medvid_core.remedies import for_path
+from medvid_core.specs import ModelSpec, Weights, resolve
+from medvid_core.weights import downloads, read_state
+
+LARGE_MB = 100
+"""Larger downloads need the user's consent, as do those of unknown size or with restricted terms."""
+
+
+@dataclass(frozen=True)
+class Found:
+    """Weights to start from.
+
+    Attributes:
+        path: where the file is, or will be after `fetch`.
+        source: the importer that reads it; None for a model file of medvid, or if that is unknown.
+        listed: its origin, terms and settings, as far as they are known; None if nothing is.
+        named: whether the user gave the name in the card rather than a file.
+    """
+
+    path: Path
+    source: str | None
+    listed: Weights | None = None
+    named: bool = False
+
+    @property
+    def present(self) -> bool:
+        """Whether the file is on this machine, so that `fetch` needs neither network nor consent."""
+        hub = HubFile.of(self.listed) if self.listed and self.named else None
+        return self.path.is_file() or (hub is not None and hub.cached() is not None)
+
+    def fetch(self, agreed: bool = False) -> Path:
+        """Return the file. Named weights are downloaded if they are missing, and checked.
+
+        Args:
+            agreed: whether the user has agreed to the download and the terms (``--yes``).
+
+        Raises:
+            CheckpointError: the download was declined or failed, or the checksum is wrong.
+        """
+        if self.listed is None or not self.named:
+            return self.path
+        if not self.path.is_file():
+            if not self.present:
+                _ask(self.listed, self.path, agreed)
+            try:
+                self.path.parent.mkdir(parents=True, exist_ok=True)
+                with locked(self.path.with_name(f".{self.path.name}.lock"), wait=True):
+                    if not self.path.is_file():  # or another process has just downloaded it
+                        download(self.listed, self.path)
+            except OSError as error:
+                raise CheckpointError(
+                    f"{self.listed.name} cannot be stored in {self.path.parent}: {error.strerror or error}. Set "
+                    "TORCH_HOME to a folder that you can write to."
+                ) from error
+        if self.listed.sha256 and sha256(self.path) != self.listed.sha256:
+            raise CheckpointError(
+                f"{self.path} is not the published file of {self.listed.name}: its checksum is wrong. Delete it and "
+                "try again."
+            )
+        checked = "checksum verified" if self.listed.sha256 else "no checksum is known to verify it"
+        print(f"{self.listed.name} is in {self.path} ({checked})", file=sys.stderr)
+        return self.path
+
+
+def find(models: Sequence[ModelSpec], given: Path, source: str | None = None) -> Found:
+    """Find out what ``--weights`` and ``--source`` stand for; nothing is downloaded.
+
+    Args:
+        models: those whose cards are searched; the first that lists a name counts.
+        given: a file, a folder with a ``model.safetensors`` that is not medvid's, or a name in one of the cards.
+        source: an importer, or the name in a card of the weights that the file holds; None: judge by its keys.
+
+    Raises:
+        CheckpointError: there is no such file or name, or the file cannot be read.
+        ConfigError: several published files have these keys.
+    """
+    listed = _first((weights for model in models for weights in model.card.weights), "name")
+    if (inside := given / MODEL_FILE).is_file() and given.as_posix() not in listed and not checkpoint.peek(inside):
+        given = inside  # a folder as the Hugging Face Hub has them; that of a run holds several models
+    if not given.is_file():
+        weights = _named(models, listed, given)
+        return Found(downloads() / weights.file, weights.source, weights, named=True)
+    if source in listed:
+        return Found(given, listed[source].source, listed[source])
+    if header := checkpoint.peek(given):
+        return _own(models, given, source, header) if models and "model" in header else Found(given, source)
+    if not listed and not any(model.recognises for model in models):
+        return Found(given, source)
+    state = read_state(given)
+    alike = [weights for weights in listed.values() if source in (None, weights.source) and _has_keys(state, weights)]
+    alike = list(_first(alike, "file").values())  # several models may list one file
+    digest = sha256(given) if any(weights.sha256 for weights in alike) else None
+    same = [weights for weights in alike if weights.sha256 == digest]
+    if not same and (other := _recognised(models, given)) and source in (None, other.source):
+        return Found(given, other.source, other)
+    name = re.sub(r"-[0-9a-f]{8}$", "", given.stem) + given.suffix  # some published names end in a hash
+    alike = [weights for weights in same or alike if weights.file == name] or same or alike
+    if len(alike) > 1:
+        raise ConfigError(
+            f"{given} may hold {' or '.join(weights.name for weights in alike)}: their files have the same keys, but "
+            f"their terms or settings differ. Say which, for example: --source {alike[0].name}"
+        )
+    if not alike:
+        return Found(given, source, Weights(name=given.name, source=source or "", file=""))
+    match = alike[0]
+    if not (same if match.sha256 else match.file == name):  # keys do not tell who trained it
+        terms = f"unknown. Those of {match.name} (--source {match.name}) are: {match.terms}"
+        match = replace(match, name=f"{given.name}, with the keys of {match.name}", terms=terms, trained_on="")
+    return Found(given, match.source, match)
+
+
+def _first(entries: Iterable[Weights], attribute: str) -> dict[str, Weights]:
+    """Return the first entry for each value of an attribute."""
+    found: dict[str, Weights] = {}
+    for weights in entries:
+        found.setdefault(getattr(weights, attribute), weights)
+    return found
+
+
+def _named(models: Sequence[ModelSpec], listed: Mapping[str, Weights], given: Path) -> Weights:
+    """Return the weights that a name or a repository stands for; a card's entry goes first, as it is pinned.
+
+    Raises:
+        CheckpointError: there are none.
+    """
+    pinned = _first((weights for weights in listed.values() if weights.repository), "repository")
+    if weights := listed.get(given.as_posix()) or pinned.get(given.as_posix()):
+        return weights
+    if (given / MODEL_FILE).is_file():
+        raise CheckpointError(f"{given} is a folder. Give the file in it: {given / MODEL_FILE}")
+    if weights := _recognised(models, given):
+        return pinned.get(weights.repository, weights)
+    by_name = ", or see the names in: medvid-run plugins weights" if listed else ""
+    remedy = for_path(given, did_you_mean(str(given), listed).strip() or f"Check the path{by_name}.")
+    raise CheckpointError(f"{remedy} The weights file {given} does not exist.")
+
+
+def _recognised(models: Sequence[ModelSpec], given: Path) -> Weights | None:
+    """Return what the first model that knows a name or file, without listing it, says about it."""
+    answers = (resolve(reference)(given) for reference in dict.fromkeys(m.recognises for m in models) if reference)
+    return next(filter(None, answers), None)
+
+
+def _own(models: Sequence[ModelSpec], file: Path, source: str | None, header: Mapping[str, Any]) -> Found:
+    """Describe a file that medvid wrote: it brings its settings, and the terms of the weights that it started from."""
+    info = ModelInfo.from_dict(header["model"])
+    theirs = info.spec
+    weights = info.as_weights(theirs, file.name)
+    ours = theirs if theirs in models else models[0]
+    if "encoder" in ours.importers and "encoder" in theirs.importers:
+        source = source or ("encoder" if ours is not theirs or header.get("kind") != "model" else None)
+    elif ours is not theirs:
+        return Found(file, source, replace(weights, settings={}))
+    known = {f"model.{item.name}" for item in fields(resolve(ours.config))}
+    known.discard("model.scan_backend")  # it suited the machine that the file was trained on
+    clips = ours.card.weights and ours.inherits_clips
+    settings = {key: v for key, v in weights.settings.items() if key in known or (clips and key.startswith("clip."))}
+    return Found(file, source, replace(weights, settings=settings))
+
+
+def _has_keys(state: Mapping[str, Tensor], weights: Weights) -> bool:
+    """Whether a file has the keys that tell these weights from others."""
+
+    def holds(pattern: str, wanted: tuple[int, ...] | None) -> bool:
+        shapes = [tensor.shape for key, tensor in state.items() if re.fullmatch(pattern, key)]
+        return not shapes if wanted is None else any(shape[: len(wanted)] == wanted for shape in shapes)
+
+    return bool(weights.keys) and all(holds(*pair) for pair in weights.keys.items())
+
+
+def _ask(weights: Weights, path: Path, agreed: bool) -> None:
+    """Show the terms, and ask before a download that is large or restricted.
+
+    Raises:
+        CheckpointError: there is nothing to download, or the user has not agreed.
+    """
+    if not weights.address:
+        raise CheckpointError(f"medvid cannot download {weights.name} ({weights.terms}). {by_hand(weights, path)}")
+    size = f"{weights.megabytes:,} MB" if weights.megabytes else "size unknown"
+    print(terms := f"{weights.name}: {weights.address} ({size})\nterms: {weights.terms}", file=sys.stderr)
+    if agreed or (0 < weights.megabytes <= LARGE_MB and not weights.restricted):
+        return
+    if sys.stdin and sys.stdin.isatty() and "RANK" not in os.environ:
+        print("Accept the terms and download? [y/N] ", end="", file=sys.stderr, flush=True)
+        if sys.stdin.readline().strip().lower() in ("y", "yes"):
+            return
+    refusal = CheckpointError(f"{weights.name} was not downloaded. To accept its terms and download it, add --yes.")
+    refusal.add_note(terms)  # a call from Python has not printed them
+    raise refusal

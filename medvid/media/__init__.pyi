@@ -1,0 +1,5 @@
+"""What other packages may import. Each name is loaded when it is first used."""
+
+from .containers import decoder_limits as decoder_limits
+from .containers import live_stream as live_stream
+from .containers import stream_of as stream_of

@@ -1,0 +1,9 @@
+"""What other packages may import. Each name is loaded when it is first used."""
+
+from .cautions import unlike_in as unlike_in
+from .clips import plan_clips as plan_clips
+from .colours import foreground as foreground
+from .colours import palette as palette
+from .colours import to_hex as to_hex
+from .predictor import Predictor as Predictor
+from .writing import predict as predict

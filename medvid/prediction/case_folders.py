@@ -1,0 +1,164 @@
+"""A folder of results for each video. A command that was stopped goes on with the videos that have none."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from accelerate import Accelerator
+from torch import nn
+
+from medvid.cohort.identity import video_fingerprint
+from medvid.cohort.index import require_same_data
+from medvid.prediction.videos import Opened
+from medvid.system.folder import alone, from_main, make_folder
+from medvid_core.data.cases import Case
+from medvid_core.data.hashes import hash_of
+from medvid_core.errors import DataError, StoppedError, counted
+from medvid_core.inference.threads import in_this_order
+from medvid_core.io.files import remove_abandoned, scratch
+from medvid_core.io.json import read_json, write_json
+from medvid_core.io.tables import write_paths
+from medvid_core.models.build import describe, weights_hash
+from medvid_core.plugins import registry
+from medvid_core.runtime.processes import gathered, waiting_group
+from medvid_core.runtime.progress import Progress
+
+MADE = "made.json"
+"""In each folder of results: from what, by which model and with which settings they were made."""
+
+_DIFFERENCES = {
+    "model": " by another model",
+    "by": " by other versions of medvid or its plugins",
+    "video": " of another video",
+    "truth": " made before its annotation was changed",
+    "settings": " made with other settings",
+}
+"""What is recorded beside results, and in words how others differ from it."""
+
+
+@dataclass(frozen=True)
+class CaseFolders:
+    """Where a command writes its results.
+
+    Attributes:
+        out: holds a folder for each video.
+        what: one such folder holds, such as ``prediction``.
+        made: by which model and with which settings: see `made_by`.
+        opened: the videos, before any preparation.
+    """
+
+    out: Path
+    what: str
+    made: Mapping[str, Any]
+    opened: Opened
+
+    def left(self, front: Accelerator) -> Opened:
+        """Return the videos without those whose results this very command wrote before it was stopped.
+
+        What killed commands have left behind is removed.
+
+        Raises:
+            DataError: there are other results under the same name: nothing is overwritten, and this is said at once
+                rather than hours later.
+        """
+        require_same_data(front, [video for case, _ in self.opened.cases for video in case.videos])
+        there = from_main(front, self._there)
+        return replace(self.opened, cases=[(case, name) for case, name in self.opened.cases if name not in there])
+
+    def _there(self) -> set[str]:
+        """Return the names of the folders that need not be written again."""
+        if self.out.exists() and not self.out.is_dir():
+            raise DataError(f"Choose another --out: {self.out} is a file; it must be a folder.")
+        remove_abandoned(self.out)
+        there = {name: self._difference(case, name) for case, name in self.opened.cases if (self.out / name).exists()}
+        others = [name for name, difference in there.items() if difference is not None]
+        if others:
+            article = "an" if self.what[0] in "aeiou" else "a"
+            more = f" The same is true of {len(others) - 1} more." if len(others) > 1 else ""
+            raise DataError(
+                f"Choose another --out: {self.out / others[0]} already holds {article} {self.what}"
+                f"{there[others[0]]}.{more}"
+            )
+        return set(there)
+
+    def _difference(self, case: Case, name: str) -> str | None:
+        """Return in words how existing results differ from those that would be written; None if they do not."""
+        record = read_json(self.out / name / MADE)
+        if not record:
+            return ""
+        mine = self._record(case)
+        return next((words for key, words in _DIFFERENCES.items() if record.get(key) != mine[key]), None)
+
+    def _record(self, case: Case) -> dict[str, Any]:
+        truth = hash_of([case.targets, case.frame_targets, case.history])  # tables hold it beside what is predicted
+        return {**self.made, "video": video_fingerprint(case), "truth": truth}
+
+    def write(
+        self, opened: Opened, front: Accelerator, progress: Progress, write: Callable[[Case, Path], None]
+    ) -> tuple[list[Path], dict[str, str]]:
+        """Write a folder for each video, each process its share; a folder gets its name once it is complete.
+
+        Args:
+            opened: the videos, prepared.
+            front: the processes.
+            progress: shows a bar.
+            write: fills the folder of a case.
+
+        Returns:
+            The folders this process wrote, and the reason for each video that no process can read.
+
+        Raises:
+            DataError: another command is writing such a folder, or it cannot be written to. StoppedError: the user
+                stops the command.
+        """
+        failed, folders = dict(opened.failed), list[Path]()
+        recorded = {name: case for case, name in self.opened.cases}
+        make_folder(self.out)
+        if opened.paths and front.is_main_process:
+            progress.say(write_paths(self.out, opened.paths))
+        group = waiting_group(front.num_processes)
+        share = opened.cases[front.process_index :: front.num_processes]
+        try:
+            with progress, in_this_order([case for case, _ in share]):
+                for case, name in progress.track(share, f"{self.what}s"):
+                    with alone(self.out / f".{name}.lock"), self._whole(name) as folder:
+                        try:
+                            write(case, folder)
+                        except DataError as error:
+                            failed[case.case_id] = str(error)
+                            continue
+                        write_json(folder / MADE, self._record(recorded[name]))
+                        os.replace(folder, self.out / name)
+                    folders.append(self.out / name)
+        except KeyboardInterrupt as error:
+            done = f"{len(folders)} of {counted(len(share), 'case')}"
+            raise StoppedError(f"Stopped after {done}. The same command goes on from there.") from error
+        progress.say(f"wrote    {counted(len(folders), 'case')} to {self.out}")
+        return folders, gathered(failed, front.num_processes, group)
+
+    @contextmanager
+    def _whole(self, name: str) -> Iterator[Path]:
+        """Yield an empty folder for one case; what is left of it at the end is removed."""
+        if (self.out / name).exists():
+            raise DataError(f"Choose another --out: {self.out / name} was written by another command meanwhile.")
+        with scratch(self.out) as outer:
+            (outer / "new").mkdir()
+            yield outer / "new"
+
+
+def made_by(model: nn.Module, **settings: Any) -> dict[str, Any]:
+    """Return what determines the results for any video, as recorded beside them; ``settings`` are plain JSON values."""
+    info = describe(model)
+    about = {"name": info.name, "version": info.version, "description": hash_of(info.to_dict())}
+    if info.calibration:
+        about["calibration"] = hash_of(info.to_dict()["calibration"])
+    return {
+        "model": {**about, "weights": weights_hash(model)},
+        "by": registry().distributions,
+        "settings": settings,
+    }

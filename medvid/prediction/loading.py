@@ -1,0 +1,79 @@
+"""Load what to evaluate or to predict with: a run, a model file, or all models of a cross-validation."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from torch import nn
+
+from medvid.cohort.folds import Folds
+from medvid_core.data.hashes import hash_of
+from medvid_core.inference.ensemble import Ensemble
+from medvid_core.io import checkpoint
+from medvid_core.models.build import MODEL_FILE, describe, load_model, model_file
+from medvid_core.models.info import ModelInfo
+from medvid_core.runs.stored import StoredRun, initial_weights
+
+
+@dataclass(frozen=True)
+class Loaded:
+    """A model to predict with.
+
+    Attributes:
+        model: a model, or an `Ensemble`.
+        file: its model file; for an ensemble, the first.
+        home: the folder of the run, of the file, or of the cross-validation.
+        runs: run directories of an ensemble; empty for a single model.
+    """
+
+    model: nn.Module
+    file: Path
+    home: Path
+    runs: tuple[Path, ...] = ()
+
+    @property
+    def initial_weights(self) -> dict[str, str]:
+        """The weights that the model started from, by name; see `medvid_core.runs.stored.initial_weights`."""
+        imported = checkpoint.peek(self.file).get("imported")
+        record = {"begun_from": imported} if imported else StoredRun.of_model(self.file).training_record
+        return initial_weights(describe(self.model).weights, record)
+
+
+def load(path: Path | str) -> Loaded:
+    """Load a run directory, a model file, or the folder of a cross-validation.
+
+    Raises:
+        CheckpointError: there is no model, or one that cannot be used. DataError: a record is damaged.
+    """
+    runs = tuple(run.path for run in StoredRun(path).runs)
+    if not runs:
+        file = model_file(path)
+        return Loaded(load_model(path), file, StoredRun.of_model(file).path)
+    model = Ensemble([load_model(run) for run in runs])
+    return Loaded(model.eval(), runs[0] / MODEL_FILE, Path(path), runs)
+
+
+def unused_calibrations(named: object) -> list[str]:
+    """Return a note if ``named`` is a run's folder, which stands for its own model, and holds calibrated ones too."""
+    files = sorted(Path(named).glob("*.safetensors")) if isinstance(named, str | Path | StoredRun) else []
+    models = {str(file): checkpoint.peek(file).get("model") for file in files if file.name != MODEL_FILE}
+    fitted = [name for name, model in models.items() if isinstance(model, dict) and model.get("calibration")]
+    return [f"to apply the probabilities and thresholds of calibrate, name {' or '.join(fitted)}"] if fitted else []
+
+
+def parts_of(loaded: Loaded) -> dict[str, list[str]]:
+    """Return ids of the cases that any model of a cross-validation learnt from as ``train``, the rest as ``test``."""
+    parts = [StoredRun(run).splits for run in loaded.runs]
+    learnt = {name for splits in parts for part in ("train", "val") for name in splits.get(part, ())}
+    held_out = Folds.read(StoredRun(loaded.home).folds_file).held_out
+    tested = [*held_out, *(name for splits in parts for name in splits.get("test", ()))]
+    test = [name for name in dict.fromkeys(tested) if name not in learnt]
+    return {"train": sorted(learnt), "val": [], "test": test}
+
+
+def described(info: ModelInfo, loaded: Loaded) -> dict[str, object]:
+    """Return the description of a model for a record; for an ensemble, with the runs it is made of."""
+    if "fitted" in info.pooling:  # up to megabytes
+        info = replace(info, pooling={**info.pooling, "fitted": hash_of(info.pooling["fitted"])})
+    return info.to_dict() | ({"mean_of": [str(run) for run in loaded.runs]} if loaded.runs else {})

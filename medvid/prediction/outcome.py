@@ -1,0 +1,201 @@
+"""What a model says about one video, as objects in memory and as rows of tables."""
+
+from __future__ import annotations
+
+import base64
+import io
+import itertools
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from html import escape
+from typing import Any
+
+import numpy as np
+from PIL import Image
+
+from medvid.prediction.colours import palette
+from medvid_core.data.cases import Array, Case
+from medvid_core.data.geometry import to_source
+from medvid_core.data.readers import read_images
+from medvid_core.inference.answers import case_columns, frame_columns
+from medvid_core.inference.calibration import Decision
+from medvid_core.inference.threads import map_behind, while_wanted
+from medvid_core.inference.windows import FrameBlock
+from medvid_core.metrics.base import Floats, Integers, ScoredCase
+from medvid_core.metrics.pixels import count_values
+from medvid_core.specs import OutputSpec
+from medvid_core.tasks import masks_of, task_of, without_masks
+
+_SHOWN, _SIDE = 4, 192
+"""Number of frames that a notebook shows, and their longer side in pixels."""
+
+
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
+class Prediction:
+    """What a model says about one video of T frames. Mappings are by the name of an output.
+
+    If a preprocessor cuts the video, frames and pixels are those of the prepared video: see `frame_index`.
+
+    Attributes:
+        case: the video, as the model saw it.
+        outputs: what the model predicts.
+        masks: uint8 [T,H,W], the class of each pixel, at the frames' own size; None if the model predicts none.
+        mask_probabilities: float32 [T,K,H,W], if they were asked for.
+        pixels: the number of pixels of each frame and class, [T,K]; None without masks.
+        scored: all other predictions, as arrays; None if there are none.
+        decisions: at the thresholds that ``calibrate`` chose.
+        cautions: why the answers may be wrong. Show them with every answer.
+        notes: what else a reader should know.
+        stills: a few small frames with their masks, as JPEG, by frame.
+    """
+
+    case: Case
+    outputs: Sequence[OutputSpec]
+    masks: Array | None = None
+    mask_probabilities: Array | None = None
+    pixels: Integers | None = None
+    scored: ScoredCase | None = None
+    decisions: tuple[Decision, ...] = ()
+    cautions: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
+    stills: Mapping[int, bytes] | None = None
+
+    @property
+    def classes(self) -> dict[str, tuple[str, ...]]:
+        """The names of classes, numbers or points, in the order of the arrays; for masks, of the pixel values."""
+        masks = masks_of(self.outputs)
+        return {each.name: each.mask_classes if each is masks else task_of(each).labels(each) for each in self.outputs}
+
+    @property
+    def probabilities(self) -> dict[str, dict[str, float]]:
+        """The probability of each class, label or ``>grade`` of the whole video; calibrated if the model is."""
+        return self._of_video(numeric=False)
+
+    @property
+    def numbers(self) -> dict[str, float]:
+        """The numbers for the whole video; an output with several has ``<output>/<number>`` for each."""
+        return {
+            name if len(values) == 1 else f"{name}/{label}": value
+            for name, values in self._of_video(numeric=True).items()
+            for label, value in values.items()
+        }
+
+    @property
+    def labels(self) -> dict[str, str]:
+        """The predicted class or grade of the whole video."""
+        row = self.row
+        return {name: row[f"predicted/{name}"] for name in self.probabilities if f"predicted/{name}" in row}
+
+    @property
+    def per_frame(self) -> dict[str, Floats]:
+        """The values of every frame: probabilities [T,K], numbers or scores."""
+        return {o.name: values for o, values in self._arrays("frame") if not task_of(o).located}
+
+    @property
+    def points(self) -> dict[str, Floats]:
+        """The points of every frame, [T,K,2]: x and y in pixels."""
+        return {o.name: values for o, values in self._arrays("frame") if task_of(o).located}
+
+    @property
+    def frame_index(self) -> Sequence[int]:
+        """The number of each frame in the video that was given; a preprocessor may leave some out."""
+        return self.case.source_frames or range(self.case.frames)
+
+    @property
+    def row(self) -> dict[str, Any]:
+        """The video's row of ``prediction.csv``."""
+        row: dict[str, Any] = {"case_id": self.case.case_id, "frames": self.case.frames}
+        for name, area in self._areas().items():
+            shown = area[area > 0]
+            row |= {f"frames/{name}": len(shown), f"pixels/{name}": round(float(shown.mean()), 1) if len(shown) else 0}
+        row |= case_columns(self.scored, without_masks(self.outputs)) if self.scored else {}
+        row |= {name: value for decision in self.decisions for name, value in decision.columns.items()}
+        return row | ({"cautions": " ".join(self.cautions)} if self.cautions else {})
+
+    @property
+    def frame_rows(self) -> list[dict[str, Any]]:
+        """The rows of ``frames.csv``; empty if frames have no values."""
+        return frame_columns(self.scored, self.outputs) if self.scored else []
+
+    def _areas(self) -> dict[str, Integers]:
+        """Return the pixels of every frame [T] for each class but the background."""
+        masks = masks_of(self.outputs)
+        if masks is None or self.pixels is None:
+            return {}
+        return dict(zip(masks.mask_classes[1:], self.pixels.T[1:], strict=True))
+
+    def _arrays(self, of: str) -> list[tuple[OutputSpec, Floats]]:
+        found = self.scored.predicted if self.scored else {}
+        return [(output, found[output.name]) for output in self.outputs if task_of(output).belongs_to == of]
+
+    def _of_video(self, numeric: bool) -> dict[str, dict[str, float]]:
+        return {
+            output.name: dict(zip(task_of(output).labels(output) or (output.name,), values.tolist(), strict=True))
+            for output, values in self._arrays("clip")
+            if task_of(output).numeric == numeric
+        }
+
+    def _summary(self) -> dict[str, str]:
+        """Return a few words for each output."""
+        words = {} if self.masks is None else {"masks": str(list(self.masks.shape))}
+        for name, values in self.probabilities.items():
+            likeliest = sorted(values.items(), key=lambda item: -item[1])[:3]
+            listed = ", ".join(f"{label} {p:.2f}" for label, p in likeliest)
+            words[name] = f"{self.labels[name]} ({listed})" if name in self.labels else listed
+        words |= {name: f"{value:.4g}" for name, value in self.numbers.items()}
+        return words | {output.name: str(list(values.shape)) for output, values in self._arrays("frame")}
+
+    def __repr__(self) -> str:
+        counts = {"decisions": len(self.decisions), "cautions": len(self.cautions)}
+        words = {**self._summary(), **{name: count for name, count in counts.items() if count}}
+        return f"Prediction({', '.join(f'{name}={text}' for name, text in words.items())})"
+
+    def _repr_html_(self) -> str:
+        rows = [(escape(name), escape(text)) for name, text in self._summary().items()]
+        areas = self._areas()
+        for colour, (name, area) in zip(palette(len(areas) + 1)[1:], areas.items(), strict=False):
+            swatch = f'<span style="color:#{colour.tobytes().hex()}">■</span> {escape(name)}'
+            rows.append((swatch, f"in {np.count_nonzero(area)} of {len(area)} frames"))
+        for kind, lines in (("decision", self.decisions), ("caution", self.cautions), ("note", self.notes)):
+            rows += [(kind, escape(str(line))) for line in lines]
+        left = 'style="text-align:left"'
+        table = "".join(f"<tr><th {left}>{name}</th><td {left}>{text}</td></tr>" for name, text in rows)
+        figures = "".join(
+            f'<figure style="display:inline-block;margin:0 4px 4px 0"><img alt="frame {frame} with its mask" src="data:'
+            f'image/jpeg;base64,{base64.b64encode(still).decode()}"><figcaption>frame {frame}</figcaption></figure>'
+            for frame, still in (self.stills or {}).items()
+        )
+        return f"<div>{figures}<table>{table}</table></div>"
+
+
+def gather_masks(
+    blocks: Iterator[FrameBlock], frames: int, classes: int, probabilities: bool
+) -> tuple[Array, Integers, Array | None]:
+    """Return ``masks``, ``pixels`` and, if they are wanted, ``mask_probabilities`` of a `Prediction`."""
+    first = next(blocks)
+    masks = np.empty((frames, *first.source_size), np.uint8)
+    soft = np.empty((frames, first.probabilities.shape[1], *first.source_size), np.float32) if probabilities else None
+
+    def fill(block: FrameBlock) -> None:
+        for place, (frame, mask) in enumerate(while_wanted(block.masks())):
+            masks[frame] = mask
+            if soft is not None:
+                soft[frame] = to_source(block.probabilities[place, None], block.affine, block.source_size)[0].numpy()
+
+    map_behind(fill, itertools.chain([first], blocks))
+    return masks, np.array([count_values(mask, max(2, classes)) for mask in masks]), soft
+
+
+def draw_stills(case: Case, masks: Array, classes: int) -> dict[int, bytes]:
+    """Return a few frames, small and tinted with their masks [T,H,W], as JPEG."""
+    frames = np.unique(np.linspace(0, case.frames - 1, _SHOWN).round().astype(int)).tolist()
+    height, width = masks.shape[1], masks.shape[2] * case.shown_aspect
+    size = (max(1, round(_SIDE * width / max(height, width))), max(1, round(_SIDE * height / max(height, width))))
+    stills = {}
+    for frame in frames:
+        image = np.array(Image.fromarray(read_images(case.streams["video"], [frame])[0]).resize(size))
+        mask = np.array(Image.fromarray(masks[frame]).resize(size, Image.Resampling.NEAREST))
+        image[mask > 0] = 0.55 * image[mask > 0] + 0.45 * palette(classes)[mask[mask > 0]]
+        Image.fromarray(image).save(buffer := io.BytesIO(), "JPEG", quality=85)
+        stills[frame] = buffer.getvalue()
+    return stills

@@ -1,0 +1,405 @@
+"""The way from a trained model to answers: `Predictor` sets the model up, and opens `Videos` for it."""
+
+from __future__ import annotations
+
+import copy
+import os
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, Self, cast
+
+import torch
+from accelerate import Accelerator
+from torch import Tensor, nn
+
+from medvid.cohort.identity import video_fingerprint
+from medvid.prediction.arrays import Frames, GivenPrompts, as_case, read_given, with_scales
+from medvid.prediction.case_folders import CaseFolders, made_by
+from medvid.prediction.cautions import on_rates, unlike_training
+from medvid.prediction.loading import Loaded, load, unused_calibrations
+from medvid.prediction.outcome import Prediction, draw_stills, gather_masks
+from medvid.prediction.studies import other_views, study_notes, use_pooling
+from medvid.prediction.videos import Opened, open_videos, prepared
+from medvid.settings.datasets import check_words
+from medvid.system.devices import accelerator, choose_backends, one_process
+from medvid.system.header import scan_lines
+from medvid_core.data.batches import collate, to_device
+from medvid_core.data.cases import Batch, Case
+from medvid_core.errors import ConfigError, DataError, report_failed
+from medvid_core.inference.answers import unread_clips, with_truth
+from medvid_core.inference.calibration import Decision, calibrated, calibration_notes, uncalibrated
+from medvid_core.inference.ensemble import Ensemble
+from medvid_core.inference.pooling import as_studies
+from medvid_core.inference.prompted import Pointing, Prompts
+from medvid_core.inference.windows import FrameBlock, Windows, predict_case, segment_case, stream_step
+from medvid_core.io.files import safe_names, scratch
+from medvid_core.metrics.base import Integers
+from medvid_core.models.build import describe
+from medvid_core.models.info import SYNTHETIC, ModelInfo, answers_for
+from medvid_core.runs.stored import StoredRun
+from medvid_core.runtime.progress import Progress
+from medvid_core.specs import OutputSpec, load_module
+from medvid_core.tasks import masks_of, without_masks
+
+WINDOWS = 4
+"""Windows of a video computed together."""
+
+
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
+class Predictor:
+    """A trained model that is ready to answer. Get one from `load`, and call it with the frames of a video.
+
+    Attributes:
+        model: on its device and in evaluation mode; for a cross-validation, a list of the models of its folds.
+        accelerator: the processes that share the videos, and the device of this one.
+        progress: shows lines and bars.
+        scan: ``backend`` and ``reason`` of the model's scans; None if it has none.
+        loaded: the model's files; None if it was given as a module.
+        path: by which they were named.
+    """
+
+    model: nn.Module
+    accelerator: Accelerator
+    progress: Progress
+    scan: dict[str, str] | None = None
+    loaded: Loaded | None = None
+    path: Path | None = None
+
+    def __new__(cls, *unnamed: object, **_: object) -> Self:
+        """Refuse ``Predictor(run)``."""
+        if unnamed:
+            raise ConfigError("Make a predictor with Predictor.load(run).")
+        return super().__new__(cls)
+
+    @classmethod
+    def load(
+        cls,
+        source: nn.Module | Loaded | os.PathLike[str] | str,
+        progress: Progress | bool = False,
+        *,
+        device: torch.device | str | None = None,
+        trained: bool = False,
+    ) -> Predictor:
+        """Load a model, move it to its device, and choose how it is computed there.
+
+        Args:
+            source: a run or its folder; a model file; the folder of a cross-validation, whose models are averaged; or a
+                module made by medvid, which is itself moved and set to evaluation.
+            progress: shows lines and bars; true: on standard error.
+            device: where this process computes, on its own; None: as for the commands, see ``MEDVID_DEVICE``.
+            trained: whether a module may change its scan backend if that is missing here, as a stored model does.
+
+        Raises:
+            CheckpointError: the model cannot be loaded. ConfigError: the device or the backend cannot be used.
+        """
+        if isinstance(progress, str | torch.device):
+            raise ConfigError(f"Name the argument: Predictor.load(run, device={str(progress)!r}).")
+        processes = accelerator() if device is None or device == "auto" else one_process(device)
+        path = Path(source) if isinstance(source, os.PathLike | str) else None
+        given = source if path is None else load(path)
+        loaded = given if isinstance(given, Loaded) else None
+        model = loaded.model if loaded else cast(nn.Module, given)
+        describe(model)  # refuses anything else before it is moved
+        model.to(processes.device).eval()
+        return cls(
+            model=model,
+            accelerator=processes,
+            progress=Progress(progress and processes.is_main_process) if isinstance(progress, bool) else progress,
+            scan=choose_backends(model, processes.device, trained=trained or loaded is not None),
+            loaded=loaded,
+            path=path,
+        )
+
+    def __call__(
+        self,
+        frames: Frames | os.PathLike[str] | str,
+        *,
+        fps: float | None = None,
+        spacing: float | Sequence[float] | None = None,
+        prompts: GivenPrompts | None = None,
+        overlap: int = 0,
+        mask_probabilities: bool = False,
+        cache: Path | str = "",
+    ) -> Prediction:
+        """Return for one video what ``medvid-run predict`` writes for it.
+
+        Args:
+            frames: an array or tensor [T,H,W], [T,H,W,3] or [T,3,H,W], one picture, or a list of pictures; grey or RGB,
+                uint8 or floats from 0 to 1, of any size. Or the path of a video or of a folder of frames.
+            fps: frames per second, in place of what a file says.
+            spacing: mm per pixel, likewise: one number, or (row, column).
+            prompts: for models that take them: a file of prompts, or its list, in which a ``mask`` may be an array.
+            overlap: frames that neighbouring windows share; they are blended.
+            mask_probabilities: whether to keep the probabilities of every pixel too, which take much memory.
+            cache: folder in which prepared videos and features are kept; empty: nothing is kept.
+
+        Raises:
+            DataError: the frames or prompts cannot be used, or the path holds several videos.
+            ConfigError: an argument does not fit the model.
+        """
+        if isinstance(frames, str) and not frames:  # it would stand for the current folder
+            raise DataError("The path is empty. Give frames, or the path of a video.")
+        alone = self if self.accelerator.num_processes == 1 else replace(self, accelerator=one_process(self.device))
+        with ExitStack() as stack:
+            for module in filter(lambda each: each.training, self.model.modules()):  # its owner went on training it
+                stack.callback(setattr, module, "training", True)
+            self.model.eval()
+            folder = stack.enter_context(scratch())
+            given = frames if isinstance(frames, os.PathLike | str) else [stack.enter_context(as_case(frames))]
+            opened = alone.open(given, overlap=overlap, cache=cache or folder / "cache").opened
+            scaled = [(with_scales(case, fps, spacing), name) for case, name in opened.cases]
+            videos = Videos(alone, replace(opened, cases=scaled)).by_study()
+            if (count := len(videos.found) + len(videos.opened.failed)) > 1:
+                raise DataError(f"{frames} holds {count} videos. Name one, or use medvid.predict for all of them.")
+            pointed = {} if prompts is None else read_given(prompts, folder / "prompts.json", videos.read_prompts)
+            (case,) = videos
+            own = pointed.get(case.case_id)
+            found = videos.predictor.predict(case, videos.windows, own, mask_probabilities=mask_probabilities)
+        notes = (*videos.notes, *case.notes, *getattr(own, "notes", ()), *unread_clips(case, found.scored))
+        return replace(found, notes=notes)
+
+    def __repr__(self) -> str:
+        outputs = ", ".join(f"{output.name} ({output.task})" for output in self.info.outputs)
+        mean = f", mean of {len(self.members)} models" if self.is_ensemble else ""
+        return f"Predictor({self.info.name}{mean}, on {self.device}: {outputs})"
+
+    @property
+    def info(self) -> ModelInfo:
+        """What the model predicts, and how its clips are made."""
+        return describe(self.model)
+
+    @property
+    def device(self) -> torch.device:
+        """Where the model computes."""
+        return cast(torch.device, self.accelerator.device)
+
+    @property
+    def is_ensemble(self) -> bool:
+        """Whether the answers are means over the models of a cross-validation."""
+        return isinstance(self.model, Ensemble)
+
+    @property
+    def members(self) -> tuple[nn.Module, ...]:
+        """The models whose answers are averaged, or the one model."""
+        return tuple(self.model) if isinstance(self.model, Ensemble) else (self.model,)
+
+    @property
+    def stored(self) -> Loaded:
+        """The model's ``file``, the folder ``home`` of its run, and the ``runs`` of a cross-validation."""
+        if self.loaded is None:
+            raise ConfigError("This model has no files. Save it with save_model, and name the file.")
+        return self.loaded
+
+    def uncalibrated(self) -> Predictor:
+        """Return a predictor with the same weights that applies no calibration of its own."""
+        return self._with(uncalibrated(self.model))
+
+    def _with(self, model: nn.Module) -> Predictor:
+        return replace(self, model=model, loaded=replace(self.loaded, model=model) if self.loaded else None)
+
+    def notes(self, answers: str = "", *, decides: bool = True) -> list[str]:
+        """Return what a user should know about the calibration.
+
+        Args:
+            answers: what gets an answer, such as ``single videos``; empty: what the model's pooling says.
+            decides: whether thresholds are applied to the answers.
+        """
+        of_mean = self.model.notes() if isinstance(self.model, Ensemble) else []
+        return calibration_notes(self.info, answers) + ([*of_mean, *self.unused_calibrations()] if decides else [])
+
+    def unused_calibrations(self) -> list[str]:
+        """Return a note if a run was named, which stands for its own model, but holds calibrated ones too."""
+        return unused_calibrations(self.path)
+
+    def cautions(self, answers: str = "", *, decides: bool = True) -> tuple[str, ...]:
+        """Return why any answer of the model may be wrong; the arguments are those of `notes`."""
+        return tuple(line for line in self.info.cautions(answers) if decides or line == SYNTHETIC)
+
+    def unlike(self, case: Case) -> str:
+        """Return the caution for a video that is unlike the model's training pictures; empty for any other."""
+        return unlike_training(self.info, case)
+
+    def announce(self, answers: str = "", *, decides: bool = True) -> None:
+        """Show how the model is computed, its `notes` and its `cautions`."""
+        for line in scan_lines(self.scan):
+            self.progress.say(line)
+        self.say("note", self.notes(answers, decides=decides))
+        self.say("caution", self.cautions(answers, decides=decides))
+
+    def say(self, kind: str, lines: Sequence[str]) -> None:
+        """Show lines, each after a word such as ``note``."""
+        for line in lines:
+            self.progress.say(f"{kind:<8} {line}")
+
+    def open(
+        self,
+        source: os.PathLike[str] | str | Sequence[Case],
+        *,
+        settings: Sequence[str] = (),
+        overlap: int = 0,
+        batch_size: int = WINDOWS,
+        cache: Path | str = "",
+    ) -> Videos:
+        """Find videos, as the model reads them. They are prepared when they are first needed.
+
+        Args:
+            source: a video, a folder of frames, a folder of either, or data that a data set reads; or cases.
+            settings: ``dataset=NAME`` and ``dataset.KEY=VALUE``, if the layout alone does not say how it is read.
+            overlap: frames that neighbouring windows share.
+            batch_size: windows computed together.
+            cache: folder of prepared videos and features; empty: in the user's cache folder.
+
+        Raises:
+            DataError: nothing is there. ConfigError: a setting or the overlap does not fit, or a stream is missing.
+        """
+        check_words(settings)
+        config_file = StoredRun.of_model(self.loaded.file).config_file if self.loaded else None
+        opened = open_videos(self.info, source, overlap, batch_size, self.device, settings, config_file)
+        clips = replace(opened.windows.clips, cache=str(cache))
+        return Videos(self, replace(opened, windows=replace(opened.windows, clips=clips)))
+
+    def answers(self, case: Case, windows: Windows, outputs: Sequence[OutputSpec] = ()) -> dict[str, Tensor]:
+        """Return some outputs for a prepared case, by default all but masks, shaped as in `ScoredCase.predicted`."""
+        outputs = outputs or without_masks(self.info.outputs)
+        return predict_case(self.model, outputs, case, windows) if outputs else {}
+
+    def masks(self, case: Case, windows: Windows, prompts: Prompts | None = None) -> Iterator[FrameBlock]:
+        """Yield the masks of a prepared case in blocks of frames, in fixed memory; none if the model predicts none."""
+        if (output := masks_of(self.info.outputs)) is not None:
+            yield from segment_case(self.model, output, case, windows, prompts)
+
+    def step(self, batch: Batch, state: Any) -> tuple[dict[str, Tensor], Any]:
+        """Return raw outputs and next state of a streaming model for the next frames of a video."""
+        with torch.inference_mode():
+            return stream_step(self.model, to_device(batch, self.device), state)
+
+    def calibrated(self, predicted: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Apply the calibration to predictions that come from the model itself; `answers` has applied it already."""
+        return {**predicted, **calibrated(self.info, predicted)}
+
+    def predict(
+        self, case: Case, windows: Windows, prompts: Prompts | None = None, *, mask_probabilities: bool = False
+    ) -> Prediction:
+        """Return everything that the model says about a prepared case."""
+        if (output := masks_of(self.info.outputs)) is None:
+            return self.conclude(case, windows)
+        classes = len(output.classes)
+        masks, pixels, soft = gather_masks(self.masks(case, windows, prompts), case.frames, classes, mask_probabilities)
+        found = self.conclude(case, windows, pixels)
+        return replace(found, masks=masks, mask_probabilities=soft, stills=draw_stills(case, masks, classes))
+
+    def conclude(
+        self, case: Case, windows: Windows, pixels: Integers | None = None, unlike: Callable[[], str] | None = None
+    ) -> Prediction:
+        """Return the prediction for a prepared case without its masks, which have ``pixels`` [T,K] of each class.
+
+        ``unlike`` gives the result of the method of that name, if it is computed meanwhile.
+        """
+        others = without_masks(self.info.outputs)
+        scored = with_truth(case, others, self.answers(case, windows)) if others else None
+        return Prediction(
+            case=case,
+            outputs=self.info.outputs,
+            pixels=pixels,
+            scored=scored,
+            decisions=Decision.all_for(self.info, scored.predicted) if scored else (),
+            cautions=(*self.cautions(), *filter(None, [unlike() if unlike else self.unlike(case)])),
+        )
+
+
+@dataclass(frozen=True, eq=False)
+class Videos:
+    """Videos that `Predictor.open` has found. Iterating prepares them, and yields each as a `Case`.
+
+    Attributes:
+        predictor: answers for them.
+        opened: the videos as they were found, before any preparation.
+        study_notes: what `by_study` has to say.
+    """
+
+    predictor: Predictor
+    opened: Opened
+    study_notes: tuple[str, ...] = ()
+
+    @property
+    def found(self) -> list[Case]:
+        """The videos before any preparation: for their names and files, not for the model."""
+        return [case for case, _ in self.opened.cases]
+
+    @property
+    def windows(self) -> Windows:
+        """How the videos are cut and read."""
+        return self.opened.windows
+
+    @property
+    def notes(self) -> list[str]:
+        """What a user should know about the answers for these videos."""
+        return [*self.study_notes, *self.predictor.notes(), *on_rates(self.predictor.info, self.found)]
+
+    def __iter__(self) -> Iterator[Case]:
+        """Yield the prepared videos. DataError: at the end, if some cannot be read."""
+        ready = self.prepare(self.opened)
+        yield from (case for case, _ in ready.cases)
+        report_failed(ready.failed)
+
+    def batches(self, case: Case) -> Iterator[Batch]:
+        """Yield the windows of a prepared video in order, as batches on the model's device."""
+        for _, samples in self.windows.batches(case):
+            yield to_device(collate(samples), self.windows.device)
+
+    def by_study(self, settings: Sequence[str] = ()) -> Videos:
+        """Return one case per study if the model or words ``study.KEY=VALUE`` ask for that, with its own predictor."""
+        videos, trained_so = self.found, self.predictor.info.pooling
+        predictor = self.predictor._with(copy.copy(self.predictor.model))  # the caller's model keeps its own pooling
+        pooling = use_pooling(predictor.model, videos, settings)
+        notes = (*study_notes(videos, pooling), *other_views(trained_so, as_studies(videos, pooling)))
+        if not pooling:
+            if trained_so and not any(case.study_id for case in videos):
+                notes += ("one answer per video: for one per study, give a table with the column study_id",)
+            return Videos(predictor, self.opened, notes)
+        studies = as_studies([replace(case, recording=video_fingerprint(case)) for case in videos], pooling)
+        named = list(zip(studies, safe_names([study.case_id for study in studies]), strict=True))
+        return Videos(predictor, replace(self.opened, cases=named), notes)
+
+    def read_prompts(self, file: Path | str) -> Mapping[str, Prompts]:
+        """Read a file of prompts, by case id. ConfigError: the model takes none. DataError: it cannot be used."""
+        info = self.predictor.info
+        output, module = masks_of(info.outputs), info.spec.prompts
+        if output is None or not module:
+            raise ConfigError(f"{info.name} takes no prompts: leave --prompts out, or choose a model that does.")
+        return cast(Pointing, load_module(module)).read(Path(file), self.found, output)
+
+    def write_folders(
+        self, out: Path | str, what: str, write: Callable[[Case, Path], None], /, **settings: Any
+    ) -> list[Path]:
+        """Write a folder for each video, each process its share; a repeated command goes on where it was stopped.
+
+        Args:
+            out: holds the folders.
+            what: one folder holds, such as ``explanation``.
+            write: fills the empty folder of a prepared video; a `DataError` leaves out that video alone.
+            settings: all that changes the results besides model and video, as plain JSON values.
+
+        Returns:
+            The folders that this process wrote.
+
+        Raises:
+            DataError: ``out`` holds other results for these videos; or, at the end, some cannot be read.
+        """
+        predictor, folders = self.predictor, self.folders(out, what, settings)
+        left = folders.left(predictor.accelerator)
+        predictor.announce("" if any(case.clips for case in self.found) else answers_for({}), decides=False)
+        written, unread = folders.write(self.prepare(left), predictor.accelerator, predictor.progress, write)
+        report_failed(unread)
+        return written
+
+    def folders(self, out: Path | str, what: str, settings: Mapping[str, Any]) -> CaseFolders:
+        """Return the folders of `write_folders`, for a command that takes its steps one by one."""
+        return CaseFolders(Path(out), what, made_by(self.predictor.model, **settings), self.opened)
+
+    def prepare(self, some: Opened) -> Opened:
+        """Run the model's preprocessor, if it has one, on some of the videos."""
+        cache, predictor = self.windows.clips.cache, self.predictor
+        return prepared(some, cache, predictor.accelerator, predictor.progress) if some.cases else some

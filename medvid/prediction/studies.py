@@ -1,0 +1,133 @@
+"""Choose whether and how the answers for the videos of a study are pooled, and tell the user."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+from torch import nn
+
+from medvid.settings.parsing import parse_overrides
+from medvid_core.config.sections import build_section
+from medvid_core.config.settings import StudyConfig
+from medvid_core.data.cases import Case
+from medvid_core.errors import ConfigError, did_you_mean, few
+from medvid_core.inference.ensemble import Ensemble
+from medvid_core.inference.pooling import USUAL, Pooling, group_by_study, pooling_spec
+from medvid_core.models.build import describe
+from medvid_core.plugins import registry
+from medvid_core.runs.stored import StoredRun
+from medvid_core.specs import OutputSpec
+from medvid_core.tasks import task_of
+
+
+def choose_pooling(config: StudyConfig, cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> dict[str, Any]:
+    """Return the `Pooling` that settings and data call for.
+
+    Raises:
+        ConfigError: pooling was asked for, but outputs, ground truth or views do not allow it.
+    """
+    if config.pool == "none" and config.views:
+        raise ConfigError("study.views needs one answer per study. Set study.views=[], or study.pool=mean.")
+    asked = config.pool != "auto" or bool(config.views)
+    if not asked and not any(case.study_id for case in cases):
+        return {}
+    studies = group_by_study(cases)
+    if config.pool == "none" or (not asked and len(studies) == len(cases)):
+        return {}
+    if why := _obstacle(list(studies.values()), outputs):
+        if asked:
+            raise ConfigError(f"There cannot be one answer per study: {why}. For one per video, set study.pool=none.")
+        return {}
+    if config.views and not any(config.takes(case.view) for case in cases):
+        known = few(sorted({case.view for case in cases if case.view})) or "none"
+        raise ConfigError(
+            f"No video has one of study.views={list(config.views)}. The data's views: {known}. To use all videos, set "
+            "study.views=[]."
+        )
+    name = USUAL if config.pool == "auto" else config.pool
+    return {**dataclasses.asdict(config), "pool": registry().name_of("pooling", pooling_spec(name))}
+
+
+def _obstacle(studies: Sequence[Sequence[Case]], outputs: Sequence[OutputSpec]) -> str:
+    if not any(videos[0].study_id for videos in studies):
+        return "the data name no studies (column study_id)"
+    for output in outputs:
+        if task_of(output).belongs_to != "clip":
+            return f"{output.name} has a value for every {task_of(output).belongs_to}"
+        for videos in studies:
+            if len({str(video.targets[output.name]) for video in videos if output.name in video.targets}) > 1:
+                return f"the videos of study {videos[0].study_id} differ in {output.name}"
+    return ""
+
+
+def choice_notes(config: StudyConfig, cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> list[str]:
+    """Say what may be a typo: ground truth that keeps studies from being pooled, and views that no video has."""
+    if not config.views and not any(case.study_id for case in cases):
+        return []
+    studies, notes = list(group_by_study(cases).values()), []
+    expected = config.pool == "auto" and len(studies) < len(cases)
+    if expected and all(task_of(o).belongs_to == "clip" for o in outputs) and (why := _obstacle(studies, outputs)):
+        notes.append(f"one answer per video, not per study: {why}")
+    known = {case.view for case in cases}
+    for view in config.views:
+        if view.casefold() not in map(str.casefold, known):
+            notes.append(f"no video has the view {view!r} of study.views.{did_you_mean(view, known)}")
+    return notes
+
+
+def other_views(trained: Pooling, cases: Sequence[Case]) -> list[str]:
+    """Warn if videos or studies are answered from views that a model, whose own pooling is ``trained``, never saw."""
+    config = StudyConfig(views=trained.get("views", ()))
+    other = [video.case_id for case in cases for video in case.videos if not config.takes(video.view)]
+    if not other:
+        return []
+    return [f"the model is made for {few(config.views)}, but {len(other)} video(s) name no such view: {few(other)}"]
+
+
+def use_pooling(model: nn.Module, cases: Sequence[Case], settings: Sequence[str], otherwise: str = "none") -> Pooling:
+    """Set and return the pooling of a trained model for some data: its own, changed by words ``study.KEY=VALUE``.
+
+    ``otherwise`` is the ``study.pool`` of a model that was not trained on studies.
+
+    Raises:
+        ConfigError: as in `choose_pooling`; or the pooling has to be fitted, and the model was trained without it.
+    """
+    info = describe(model)
+    own = info.pooling if any(case.study_id for case in cases) else {}
+    words = {key.partition(".")[2]: v for key, v in parse_overrides(settings).items() if key.startswith("study.")}
+    values = {"pool": "auto" if words or own else otherwise, **own, **words}
+    values.pop("fitted", None)
+    if values["pool"] == "none" and "views" not in words:
+        values.pop("views", None)
+    chosen = choose_pooling(
+        build_section("medvid_core.config.settings:StudyConfig", "study", values), cases, info.outputs
+    )
+    fitted = bool(chosen and pooling_spec(chosen["pool"]).fit)
+    if fitted and any(chosen[key] != own.get(key) for key in ("pool", "features")):
+        raise ConfigError(
+            f"study.pool={chosen['pool']} is fitted in training, and this model has no such fit. Add it with: "
+            f"medvid-run --config RUN/{StoredRun.CONFIG} --weights RUN/{StoredRun.MODEL} train.max_steps=0 "
+            f"study.pool={chosen['pool']}"
+        )
+    for each in (model, *model) if isinstance(model, Ensemble) else (model,):
+        set_pooling(each, {**describe(each).pooling, **chosen} if fitted else chosen)
+    return chosen
+
+
+def set_pooling(model: nn.Module, pooling: Pooling) -> None:
+    """Record in a model how its answers are pooled."""
+    model.medvid = replace(describe(model), pooling=pooling)  # type: ignore[assignment]
+
+
+def study_notes(cases: Sequence[Case], pooling: Pooling) -> list[str]:
+    """Say that studies are counted, and which of them get no answer."""
+    if not pooling:
+        return []
+    studies, config = group_by_study(cases), StudyConfig(views=pooling["views"])
+    notes = [f"one answer per study, pooled over its videos (study.pool={pooling['pool']}): a case is a study"]
+    if lost := [name for (_, name), videos in studies.items() if not any(config.takes(v.view) for v in videos)]:
+        notes.append(f"{len(lost)} of {len(studies)} studies have none of study.views and get no answer: {few(lost)}")
+    return notes

@@ -1,0 +1,153 @@
+"""Find and prepare videos for a trained model."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import cast
+
+import torch
+from accelerate import Accelerator
+
+from medvid.cohort.index import index_data, loose_videos
+from medvid.cohort.notes import case_notes
+from medvid.cohort.preparation import Preparation
+from medvid.prediction.clips import plan_clips
+from medvid.settings.composition import compose
+from medvid.settings.datasets import datasets_for, located
+from medvid.system.header import prepare_lines
+from medvid_core.config.resolved import Composed
+from medvid_core.data.cases import Case, Index
+from medvid_core.data.readers.formats import format_notes
+from medvid_core.errors import ConfigError, DataError
+from medvid_core.inference.windows import Windows
+from medvid_core.io.files import safe_names
+from medvid_core.models.info import ModelInfo
+from medvid_core.plugins import normalise, registry
+from medvid_core.runtime.progress import Progress
+from medvid_core.specs import resolve
+
+
+@dataclass(frozen=True)
+class Opened:
+    """Videos that a model can be run on.
+
+    Attributes:
+        cases: the videos, each with the name of its folder of results.
+        failed: id of each video that cannot be read → the reason.
+        windows: how they are cut and read.
+        preparation: the preprocessing that this model's videos need first; None for none.
+        paths: see `Index`.
+    """
+
+    cases: Sequence[tuple[Case, str]]
+    failed: Mapping[str, str]
+    windows: Windows
+    preparation: Preparation | None
+    paths: Mapping[str, str] = field(default_factory=dict)
+
+
+def open_videos(
+    info: ModelInfo,
+    path: os.PathLike[str] | str | Sequence[Case],
+    overlap: int,
+    batch_size: int,
+    device: torch.device,
+    settings: Sequence[str] = (),
+    config_file: Path | None = None,
+) -> Opened:
+    """Find the videos at a path, as a model reads them; nothing is prepared yet.
+
+    Args:
+        info: the model.
+        path: a video, a folder of frames, or a folder of either; or data in a layout that a data set reads; or cases.
+        overlap: frames that neighbouring windows share.
+        batch_size: windows computed together.
+        device: where they are computed.
+        settings: words ``dataset=NAME`` and ``dataset.KEY=VALUE``, see `find_videos`.
+        config_file: ``config.yaml`` of the model's run, see `find_videos`.
+
+    Raises:
+        DataError: nothing is there. ConfigError: the overlap does not fit the model's clips, or nothing provides a
+            stream that the model reads; or as in `find_videos`.
+    """
+    if not hasattr(overlap, "__index__") or not 0 <= overlap < info.frames:
+        raise ConfigError(f"overlap={overlap} cannot be used: it must be from 0 to {info.frames - 1}.")
+    config = info.clip_config(overlap=overlap)  # before a long search
+    if isinstance(path, os.PathLike | str):
+        index = find_videos(info, os.fspath(path), settings, config_file)
+    elif isinstance(path, Sequence) and all(isinstance(case, Case) for case in path):
+        index = Index(cases=tuple(cast("Sequence[Case]", path)), outputs=())
+    else:
+        raise DataError("Give the path of a video or folder. For frames in memory: Predictor.load(run)(frames).")
+    cases = index.cases
+    clips, preparation = plan_clips(info, config, registry(), cases)
+    names = safe_names([case.case_id for case in cases])
+    windows = Windows(clips, batch_size, device)
+    return Opened(list(zip(cases, names, strict=True)), index.skipped, windows, preparation, index.paths)
+
+
+def compose_for(info: ModelInfo, data: str | None, settings: Sequence[str], config_file: Path | None) -> Composed:
+    """Return the settings for a trained model: those of its run, or else its own, overridden by ``settings``."""
+    spec = info.spec
+    own = info.as_weights(spec) if config_file is None and spec.implies else None
+    return compose(registry(), info.name, data, settings, config_file, own)
+
+
+def find_videos(info: ModelInfo, place: Path | str, settings: Sequence[str], config_file: Path | None) -> Index:
+    """Find the videos at a path: those of the data set that knows its layout, without annotation, or else all.
+
+    Args:
+        info: the model they are for.
+        place: a folder, file or URL.
+        settings: ``dataset=NAME`` if several data sets know the layout, and ``dataset.KEY=VALUE``.
+        config_file: ``config.yaml`` of the model's run, whose settings apply if it was trained on the same data set.
+
+    Raises:
+        DataError: nothing is there, or nothing readable. ConfigError: several data sets know the layout, or a setting
+            does not fit.
+    """
+    path = Path(place)
+    generated = not path.exists() and normalise(path.as_posix()) in registry().names("dataset")
+    if not generated and not settings:
+        if not (able := datasets_for(registry(), located(place))):
+            return loose_videos(path)
+        if path.is_dir() and all(spec.sidecars for spec in able):
+            with suppress(DataError):  # the data set looks further
+                if (loose := loose_videos(path)).cases:
+                    return loose
+    composed = compose_for(info, path.as_posix() if generated else str(located(place)), settings, config_file)
+    if composed.dataset.unlabelled:
+        config = composed.config
+        root = located(config.data_root) if config.data_root else None
+        index: Index = resolve(composed.dataset.unlabelled)(root, config.dataset.config)
+    else:
+        index = index_data(composed)
+    cases = [replace(case.only(()), targets={}, frame_targets={}, points={}) for case in index.cases]
+    return replace(index, cases=tuple(cases))
+
+
+def prepared(opened: Opened, cache: str, front: Accelerator, progress: Progress) -> Opened:
+    """Run the model's preprocessor on the videos, if it has one, and report it; results are kept in ``cache``.
+
+    Raises:
+        DataError: none can be prepared.
+    """
+    opened = replace(opened, windows=replace(opened.windows, clips=replace(opened.windows.clips, cache=cache)))
+    videos = [video for case, _ in opened.cases for video in case.videos]
+    for note in (*case_notes(videos), *format_notes(videos, opened.windows.clips.config.black_out)):
+        progress.say(f"note     {note}")
+    if opened.preparation is None:
+        return opened
+    found = opened.preparation.prepare(videos, cache, front, progress)
+    for line in prepare_lines(found.record, most=None):
+        progress.say(line)
+    kept = [
+        (replace(case, clips=tuple(ready)) if case.clips else ready[0], name)
+        for case, name in opened.cases
+        if (ready := found.of(case.videos))
+    ]
+    return replace(opened, cases=kept, failed={**opened.failed, **found.skipped})

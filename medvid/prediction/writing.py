@@ -1,0 +1,307 @@
+"""Predict on videos without annotation: masks frame by frame as they come, everything else as tables."""
+
+from __future__ import annotations
+
+import json
+import os
+import zlib
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import cast
+
+import numpy as np
+import torch
+from PIL import Image, PngImagePlugin
+
+from medvid.cohort.notes import case_notes
+from medvid.prediction.case_folders import MADE, CaseFolders
+from medvid.prediction.cautions import unlike_lines
+from medvid.prediction.colours import palette
+from medvid.prediction.predictor import Predictor, Videos
+from medvid.prediction.videos import Opened
+from medvid.settings.datasets import check_words
+from medvid.system.header import scan_lines
+from medvid.system.nvidia import card_lines
+from medvid_core.data.cases import Case
+from medvid_core.data.loader import find_crop
+from medvid_core.data.readers import image_size
+from medvid_core.errors import ReportError, counted, report_failed, trouble
+from medvid_core.inference.answers import unread_clips
+from medvid_core.inference.prompted import Prompts
+from medvid_core.inference.results import Predicted, Request, Writer
+from medvid_core.inference.thread_safety import has_safe_readers
+from medvid_core.inference.threads import Worker, map_behind, while_wanted
+from medvid_core.inference.windows import FrameBlock, Windows
+from medvid_core.io.json import read_json, write_json
+from medvid_core.io.tables import read_rows, write_rows
+from medvid_core.metrics.base import Integers
+from medvid_core.metrics.pixels import count_values
+from medvid_core.models.build import sha256
+from medvid_core.models.info import answers_for
+from medvid_core.plugins import Observers, registry
+from medvid_core.runs.stored import StoredRun
+from medvid_core.runtime.processes import gathered, waiting_group
+from medvid_core.runtime.progress import Progress
+from medvid_core.specs import WriterSpec, resolve
+from medvid_core.tasks import masks_of
+
+TABLE, LIST = "prediction.csv", "predictions.csv"
+"""What is predicted for one video, in its folder; and for all videos, beside their folders."""
+
+
+def predict(
+    model_or_run: torch.nn.Module | os.PathLike[str] | str,
+    path: Path | str,
+    out: Path | str = "predictions",
+    *,
+    video: bool = True,
+    format: str = "",
+    overlap: int = 0,
+    prompts: Path | str | None = None,
+    cache: Path | str = "",
+    settings: Sequence[str] = (),
+    progress: Progress | bool = True,
+) -> list[Path]:
+    """Predict on a video, a folder of frames, or a folder of either; or on data in a layout that a data set reads.
+
+    Masks go to ``<case>/masks/<frame>.png``, under the names of the frames if these are files, else their numbers.
+    ``<case>/prediction.csv`` and, if frames have values, ``<case>/frames.csv`` have the columns of a run's
+    ``cases.csv`` and ``frames.csv``; for masks, the first says how many frames show a class, and its mean area there in
+    pixels. The first also has the decisions at a calibrated model's thresholds, and ``cautions`` if there are any.
+    ``predictions.csv`` has a row for every case. If clips are cropped to the sector, masks still cover whole frames,
+    with background outside of the crop, and ``<case>/crop.json`` gives the crop in source pixels.
+
+    A command that was stopped goes on where it was if it is repeated: with the same model, settings and videos.
+
+    Args:
+        model_or_run: a model made by medvid, a run directory, a model file, or the folder of a cross-validation, whose
+            models are averaged.
+        path: what to predict on.
+        out: folder to write to.
+        video: whether to write ``<case>/overlay.webm`` as well.
+        format: the name of a plugin's writer, whose format is written as well.
+        overlap: frames that neighbouring windows share; they are blended. Not for models with ``clip.blend=centre``.
+        prompts: a file of prompts, for models that take them.
+        cache: folder of prepared videos, for models whose videos are prepared; empty: in the user's cache folder.
+        settings: ``dataset=NAME`` and ``dataset.KEY=VALUE``, if the layout alone does not say how ``path`` is read;
+            ``study.KEY=VALUE`` for how the videos of a study get one answer, in one folder.
+        progress: shows lines and bars; false: nothing is printed.
+
+    Returns:
+        The folder of each case.
+
+    Raises:
+        CheckpointError: the model cannot be loaded. DataError: there is nothing to predict on, or ``out`` already holds
+            other predictions for some of the cases (both are checked before anything is computed); or some cases cannot
+            be read (raised after all others are written, with the reasons).
+        PluginError: no plugin writes the format.
+        ReportError: a plugin could not show a prediction; all predictions are written nevertheless.
+        ConfigError: the overlap does not fit the model's clips, or the model takes no prompts; or several data sets
+            know the layout of ``path``, or a setting does not fit.
+    """
+    of_data = [word for word in settings if not word.startswith("study.")]
+    check_words(of_data)
+    spec = registry().get(WriterSpec, format) if format else None
+    predictor = Predictor.load(model_or_run, progress)
+    videos = predictor.open(path, settings=of_data, overlap=overlap, cache=cache).by_study(settings)
+    predictor = videos.predictor  # with the pooling that applies now
+    predictor.say("note", videos.notes)
+    predictor.say("caution", predictor.cautions())
+    pointed = {} if prompts is None else _read_prompts(videos, prompts)
+    made = {"overlap": overlap, "video": video, "data": list(settings), "prompts": prompts and sha256(Path(prompts))}
+    folders = videos.folders(out, "prediction", made | ({"format": spec.name} if spec else {}))
+    left = folders.left(predictor.accelerator)
+    writer = _build_writer(spec, folders, predictor) if spec else None
+    _say_start(predictor, len(videos.found), len(left.cases))
+    ready = videos.prepare(left)
+    windows = replace(videos.windows, watch=predictor.progress.frames)
+    job = _Job(predictor, windows, pointed, writer, video, _unlike_earlier(folders, left, predictor))
+    written, unread = folders.write(ready, predictor.accelerator, predictor.progress, job.write)
+    job.finish(Path(out), unread)
+    return written
+
+
+@dataclass(frozen=True)
+class _Job:
+    """Writes the predictions of one command, and keeps what is reported at its end.
+
+    Attributes:
+        unlike: by case id, the caution for each video that is unlike the training pictures.
+        failed: the errors of plugins that could not show a prediction.
+    """
+
+    predictor: Predictor
+    windows: Windows
+    prompts: Mapping[str, Prompts]
+    writer: Writer | None
+    video: bool
+    unlike: dict[str, str]
+    failed: list[ReportError] = field(default_factory=list)
+    reports: Observers = field(default_factory=lambda: Observers(registry()))
+
+    def write(self, case: Case, folder: Path) -> None:
+        """Fill the folder of a case, and let plugins add to it. DataError: the case cannot be read."""
+        predicted = self._write_files(case, folder)
+        if predicted.unlike:
+            self.unlike[case.case_id] = predicted.cautions[-1]
+        self.predictor.say("note", unread_clips(case, predicted.scored))
+        if self.writer:
+            self.writer.write(predicted)
+        try:
+            self.reports.notify("medvid_predicted", predicted=predicted)
+        except ReportError as error:  # the prediction is written, and the other videos are waiting
+            if isinstance(error.__cause__, OSError) and trouble(error.__cause__):
+                raise error.__cause__ from None  # a full disk: the repeated command starts with this video
+            self.failed.append(error)
+
+    def _write_files(self, case: Case, folder: Path) -> Predicted:
+        info = self.predictor.info
+        if (crop := find_crop(case, info.clip_config())) is not None:
+            height, width = image_size(case.streams["video"])
+            told = {"fan_crop": info.fan_crop, **crop._asdict(), "source_height": height, "source_width": width}
+            write_json(folder / "crop.json", told)
+        files: Sequence[Path] = ()
+        pixels = None
+        with Worker("medvid-unlike") as worker:  # its few frames may lie far from a keyframe
+            unlike = worker.submit(lambda: self.predictor.unlike(case)).result if has_safe_readers(case) else None
+            if (masks := masks_of(info.outputs)) is not None:
+                blocks = self.predictor.masks(case, self.windows, self.prompts.get(case.case_id))
+                names = _frame_names(case)
+                files, pixels = write_masks(blocks, folder / "masks", len(masks.classes), names, masks.classes)
+            found = self.predictor.conclude(case, self.windows, pixels, unlike)
+        if frames := found.frame_rows:
+            write_rows(folder / StoredRun.FRAMES, frames)
+        write_rows(folder / TABLE, [found.row])
+        return Predicted(
+            folder=folder,
+            case=case,
+            outputs=info.outputs,
+            masks=files,
+            scored=found.scored,
+            video=self.video,
+            decisions=found.decisions,
+            cautions=found.cautions,
+            synthetic=info.synthetic,
+            unlike=found.cautions != self.predictor.cautions(),
+        )
+
+    def finish(self, out: Path, unread: Mapping[str, str]) -> None:
+        """Write what spans all cases, then raise what went wrong on the way."""
+        processes = self.predictor.accelerator
+        waiting = waiting_group(processes.num_processes)
+        if processes.is_main_process and (table := write_list(out)):
+            self.predictor.progress.say(f"list     {table}")
+        if self.writer and processes.is_main_process:
+            self.writer.finish()
+        # this waits until all is written: a process that ends with an error ends all
+        self.predictor.say("caution", unlike_lines(gathered(self.unlike, processes.num_processes, waiting)))
+        report_failed(unread)
+        if self.failed:
+            raise self.failed[0]
+
+
+def _read_prompts(videos: Videos, file: Path | str) -> Mapping[str, Prompts]:
+    """Read the prompts of each case, and say what is doubtful about them."""
+    pointed = videos.read_prompts(file)
+    doubted = (replace(case, clips=(), notes=getattr(pointed.get(case.case_id), "notes", ())) for case in videos.found)
+    videos.predictor.say("note", case_notes(doubted))
+    return pointed
+
+
+def _say_start(predictor: Predictor, cases: int, left: int) -> None:
+    if left < cases:
+        predictor.say("kept", [f"{cases - left} of {counted(cases, 'case')}, predicted earlier with this model"])
+    for line in (*card_lines(predictor.device), *scan_lines(predictor.scan)):
+        predictor.progress.say(line)
+
+
+def _unlike_earlier(folders: CaseFolders, left: Opened, predictor: Predictor) -> dict[str, str]:
+    """Return by case id the cautions about single videos whose predictions are kept from an earlier command."""
+    if not predictor.info.pictures or not predictor.accelerator.is_main_process:
+        return {}
+    new, always = {name for _, name in left.cases}, " ".join(predictor.cautions())
+    tables = {case.case_id: folders.out / name / TABLE for case, name in folders.opened.cases if name not in new}
+    return {
+        case_id: (row.get("cautions") or "").removeprefix(always).strip()
+        for case_id, table in tables.items()
+        if table.is_file()
+        for row in read_rows(table)
+    }
+
+
+def _build_writer(spec: WriterSpec, folders: CaseFolders, predictor: Predictor) -> Writer:
+    """Build the writer of a format, which refuses what it cannot write."""
+    request = Request(
+        out=folders.out,
+        cases=[(case, folders.out / name) for case, name in folders.opened.cases],
+        model=predictor.info,
+        made=folders.made,
+        prepared=folders.opened.preparation is not None,
+        progress=predictor.progress,
+        notes=predictor.notes(answers_for(predictor.info.pooling), decides=False),
+    )
+    return cast(Writer, resolve(spec.build)(request))
+
+
+def write_list(out: Path) -> Path | None:
+    """Write one table of all predictions in a folder, those of earlier commands too; return the file, None for none."""
+    rows = []
+    for table in sorted(out.glob(f"*/{TABLE}")):
+        model = read_json(table.with_name(MADE)).get("model", {})
+        made = {"folder": table.parent.name, "model": f"{model.get('name')} {model.get('weights', '')[:8]}"}
+        if "calibration" in model:  # the weights are those of the uncalibrated model
+            made["model"] += f" calibration {model['calibration'][:8]}"
+        rows += [{**made, **row} for row in read_rows(table)]
+    if not rows:
+        return None
+    write_rows(out / LIST, rows)
+    return out / LIST
+
+
+def _frame_names(case: Case) -> list[str]:
+    """Return the names of the frames' own files, so that masks can be paired with them; else their numbers."""
+    source = case.streams["video"]
+    names = [Path(path).stem for path in source.paths] if source.reader == "frames" else []
+    return names if len({name.lower() for name in names}) == case.frames else [f"{i:05d}" for i in range(case.frames)]
+
+
+def write_masks(
+    blocks: Iterable[FrameBlock], folder: Path, classes: int, names: Sequence[str], class_names: Sequence[str] = ()
+) -> tuple[list[Path], Integers]:
+    """Write masks as they come, ``<name>.png``: the value of a pixel is its class, shown in that class's colour.
+
+    Another thread enlarges and writes a block while the next is computed.
+
+    Args:
+        blocks: from `segment_case`.
+        folder: where to.
+        classes: number of classes of the output; with one (binary) the masks hold 0 and 1.
+        names: of all frames of the video.
+        class_names: if given, the masks are recorded as model-labelled. Each file gets the names as JSON in a chunk
+            ``mdVD``, which by its name is unsafe to copy: a program that changes the pixels must drop it. And
+            ``<folder>.json`` lists the ``classes``, and under ``crc32`` a checksum of the pixels of each file.
+
+    Returns:
+        The files, in the order of frames; and how many pixels of each frame belong to which class, [T,K].
+    """
+    folder.mkdir(parents=True, exist_ok=True)
+    colours, mark, checksums = palette(classes).tobytes(), PngImagePlugin.PngInfo(), dict.fromkeys(names, 0)
+    if class_names:
+        mark.add(b"mdVD", json.dumps(list(class_names)).encode())
+
+    def write(block: FrameBlock) -> list[tuple[Path, Integers]]:
+        written = []
+        for frame, mask in while_wanted(block.masks()):
+            image, file = Image.fromarray(mask), folder / f"{names[frame]}.png"
+            image.putpalette(colours)  # mode L becomes P, its values unchanged
+            # masks are runs: faster than the default, and no larger
+            image.save(file, compress_type=zlib.Z_RLE, pnginfo=mark)
+            checksums[names[frame]] = zlib.crc32(np.ascontiguousarray(mask).data)
+            written.append((file, count_values(mask, max(2, classes))))
+        return written
+
+    frames = [frame for block in map_behind(write, blocks) for frame in block]
+    if class_names:
+        write_json(folder.with_name(f"{folder.name}.json"), {"classes": list(class_names), "crc32": checksums})
+    return [file for file, _ in frames], np.array([pixels for _, pixels in frames])

@@ -1,0 +1,325 @@
+"""Merge the settings of a run from all their sources.
+
+Precedence, lowest first: core defaults, the model's clip and recipe, preset, the model's settings for its built-in data
+set, data set, the preset's clip size, what the model's settings imply, ``--weights``, the plan of ``preset=auto``,
+``accelerate launch``, ``--config file.yaml``, ``key=value``. Each value remembers which of these it came from. Nothing
+in a configuration is ever executed or looked up. Where people write ``${``, they expect an expression, so it is refused
+unless it is marked as text or is part of an existing path; from any other source it is plain text.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from medvid.settings.datasets import choose_dataset, located
+from medvid.settings.layers import Layers, user_layers
+from medvid.settings.parsing import is_complete, read_config_file, with_names
+from medvid_core import remedies
+from medvid_core.config.resolved import Composed, format_value, implied, preset_settings
+from medvid_core.config.sections import build_section, typed_section
+from medvid_core.config.settings import (
+    AUTO_PRESET,
+    CHOSEN,
+    DEFAULT_PRESET,
+    FULL_PRESET,
+    NO_PREPROCESSOR,
+    PRESETS,
+    SECTIONS,
+    TOP_LEVEL,
+    Chosen,
+    RunConfig,
+    check_setting,
+)
+from medvid_core.config.values import converted, flatten
+from medvid_core.errors import ConfigError, quoted
+from medvid_core.plan import Plan
+from medvid_core.plugins import Registry, normalise
+from medvid_core.specs import (
+    NO_SETTINGS,
+    DatasetSpec,
+    LossSpec,
+    ModelSpec,
+    PreprocessorSpec,
+    Settings,
+    Weights,
+    resolve,
+)
+from medvid_core.tasks import Task, task_named
+
+DEFAULT_DATASET = "echo-phantom"
+
+
+def _check_keys(layers: Layers, classes: Mapping[str, type]) -> None:
+    """Refuse every key that no section knows, and suggest the closest."""
+    known = set(TOP_LEVEL) | {f"{name}.name" for name in CHOSEN} | {"dataset.root"}
+    for section, config_class in classes.items():
+        known |= {f"{section}.{item.name}" for item in dataclasses.fields(config_class)}
+    for key, (value, origin) in layers.values.items():
+        if key not in known:
+            section = key.partition(".")[0]
+            chosen = layers.get(f"{section}.name") if section in CHOSEN else None
+            raise ConfigError(
+                f"{remedies.for_key(key, value, known)} Unknown key {key!r} (value {value!r}, {origin})"
+                f"{f' with {section}={chosen}' if chosen else ''}."
+            )
+
+
+def chosen_model(
+    registry: Registry, model: str | None, overrides: Sequence[str], config_file: Path | None
+) -> ModelSpec:
+    """Return the model that ``--model``, a ``key=value`` word or the file names; see `compose`."""
+    name = model or user_layers(overrides, config_file).get("model.name")
+    if not name:
+        raise ConfigError("Choose a model with --model NAME; medvid-run plugins list shows all models.")
+    return registry.get(ModelSpec, str(name))
+
+
+def _check_file(file: Path, model: ModelSpec, user: Layers, called_for: Settings, weights: bool) -> None:
+    """Refuse a run's full configuration if it would silently override what other weights or settings now call for."""
+    if not is_complete(file):  # every value in it is meant
+        return
+    stored = read_config_file(file)
+    before = implied(model, {**stored, "weights": weights})
+    lost = [
+        quoted(f"{key}={format_value(value)}")
+        for key, value in called_for.items()
+        if user.origin(key) == str(file)
+        and format_value(value) not in (format_value(stored[key]), format_value(before.get(key)))
+    ]
+    if lost:
+        raise ConfigError(
+            f"{file} would override settings that go with the weights or settings you gave. Leave --config out, or "
+            f"set them yourself: {' '.join(lost)}"
+        )
+
+
+def compose(
+    registry: Registry,
+    model: str | None = None,
+    data: str | None = None,
+    overrides: Sequence[str] = (),
+    config_file: Path | None = None,
+    weights: Weights | None = None,
+    plan: Plan | None = None,
+    command: str = "",
+) -> Composed:
+    """Merge all layers into one validated configuration.
+
+    Args:
+        registry: the installed plugins.
+        model: the model's name (``--model``); None when the file or an override names it.
+        data: a data set's name or a path (``--data``); None for the built-in phantom that the model's recipe names.
+        overrides: ``key=value`` words.
+        config_file: a YAML file, such as another run's ``config.yaml``.
+        weights: the published weights that the run starts from.
+        plan: what was chosen from the data; with one, the preset is ``auto``.
+        command: the command whose own defaults apply, see ``ModelSpec.implies``.
+
+    Raises:
+        ConfigError: an unknown key, a bad value, or a choice that does not exist.
+        PluginError: a name that no plugin offers.
+    """
+    user = user_layers(overrides, config_file)
+    model_spec = chosen_model(registry, model, overrides, config_file)
+    own = str(with_names(model_spec.recipe).get("dataset.name", DEFAULT_DATASET))
+    dataset_spec, root = choose_dataset(registry, data, user, own)
+    made_with = user.get("dataset.name")
+    if made_with is not None and registry.find("dataset", str(made_with)).spec is not dataset_spec:
+        user.drop("dataset", str(config_file))  # settings of the data set the file was made with
+    usual_preset = FULL_PRESET if data or root or user.get("dataset.name") else DEFAULT_PRESET
+    preset = str(user.get("preset") or (usual_preset if plan is None else AUTO_PRESET))
+    if preset == AUTO_PRESET and preset not in model_spec.presets and plan is None:
+        _check_planned(model_spec, config_file)
+    offered = normalise(own) in registry.names("dataset")
+    on_its_own = offered and registry.find("dataset", own).spec is dataset_spec
+    original = resolve(dataset_spec.origin)(located(root)) if dataset_spec.origin and root else dataset_spec
+    layers = _suggested(model_spec, original, preset, on_its_own)
+    of_weights = weights.settings if weights else {}
+    facts = {"dataset.name": dataset_spec.name, "weights": weights is not None, "source": weights and weights.source}
+    facts["command"] = command
+    planned = {key: value for choice in (plan or Plan()).choices for key, value in choice.settings.items()}
+    follow = implied(model_spec, {**layers.plain(), **of_weights, **planned, **user.plain(), **facts})
+    layers.add(follow, f"settings of {model_spec.name}")
+    if weights is not None:
+        layers.add(of_weights, f"weights {weights.name}")
+    if plan is not None:
+        _add_plan(layers, plan, original)
+    if config_file is not None and (follow or of_weights):
+        _check_file(config_file, model_spec, user, {**follow, **of_weights}, weights is not None)
+    tasks = [task_named(name) for name in model_spec.tasks if name in original.tasks] or [Task()]
+    usual = next((task.loss for task in tasks if task.belongs_to == "pixel"), tasks[0].loss)
+    loss_spec = _choose_loss(registry, layers, user, usual)
+    preprocess_config, preprocess_name = _choose_preprocessor(registry, layers, user)
+    layers.values.update(user.values)
+    layers.add({"preset": preset}, user.origin("preset"))
+    layers.add({"model.name": registry.name_of("model", model_spec)}, "--model" if model else user.origin("model.name"))
+    layers.add(
+        {"dataset.name": registry.name_of("dataset", dataset_spec), "dataset.root": root},
+        "--data" if data else layers.origin("dataset.name"),
+    )
+    layers.add({"loss.name": registry.name_of("loss", loss_spec)}, layers.origin("loss.name"))
+    layers.add({"preprocess.name": preprocess_name}, layers.origin("preprocess.name"))
+    composed = _finish(layers, model_spec, dataset_spec, loss_spec, preprocess_config)
+    return dataclasses.replace(composed, weights=weights, original=original.name, plan=plan)
+
+
+def _check_planned(model: ModelSpec, config_file: Path | None) -> None:
+    """Refuse ``preset=auto`` without a plan, unless the file holds the settings that one has chosen."""
+    if model.candidates and (config_file is None or not is_complete(config_file)):
+        others = ", ".join(dict.fromkeys((*model.presets, *PRESETS)))
+        raise ConfigError(f"preset=auto is for the commands train, cv and compare. Choose one of {others}.")
+
+
+def _add_plan(layers: Layers, plan: Plan, dataset: DatasetSpec) -> None:
+    """Add a plan, in place of the recipe's augmentation and of the clips that the data set suggests."""
+    layers.drop("augment")
+    layers.drop("clip", f"data set {dataset.name}")
+    for choice in plan.choices:
+        settings = with_names(choice.settings)
+        if "loss.name" in settings:
+            layers.drop("loss")
+        layers.add(settings, f"plan: {choice.topic}")
+
+
+def compose_data(
+    registry: Registry, data: str | None, overrides: Sequence[str] = ()
+) -> tuple[DatasetSpec, Path | str | None, Any]:
+    """Return a data set, its root and its own configuration, for no model in particular.
+
+    Args:
+        registry: the installed plugins.
+        data: a data set's name or a path.
+        overrides: ``dataset=NAME`` and ``dataset.KEY=VALUE`` words.
+
+    Raises:
+        ConfigError: no data set reads the path, several do, or a setting does not fit.
+    """
+    user = user_layers(overrides, None)
+    spec, root = choose_dataset(registry, data, user, DEFAULT_DATASET)
+    own = {key: value for key, (value, _) in user.section("dataset").items() if key not in ("name", "root")}
+    return spec, located(root) if root else None, build_section(spec.config, "dataset", own)
+
+
+def _suggested(model: ModelSpec, dataset: DatasetSpec, preset: str, on_its_own: bool) -> Layers:
+    """Return all settings that the user need not give; later layers override earlier ones.
+
+    Args:
+        model: the model.
+        dataset: the data set.
+        preset: the name of the preset.
+        on_its_own: whether the data set is the one that the model's recipe names.
+    """
+    planned = preset == AUTO_PRESET and model.candidates and preset not in model.presets
+    of_preset = {} if planned else with_names(preset_settings(model, preset))
+    layers = Layers()
+    layers.add(TOP_LEVEL, "default")
+    layers.add({"clip.frames": model.clip.frames, "clip.size": model.clip.size}, f"model {model.name}")
+    layers.add(with_names(model.recipe), f"recipe of {model.name}")
+    layers.add(of_preset, f"preset {preset}")
+    if on_its_own:
+        layers.add(with_names(model.embedded), f"{model.name} on {dataset.name}")
+    else:
+        layers.drop("dataset")  # the recipe's settings for its own data set do not apply to others
+    layers.add(with_names(dataset.defaults), f"data set {dataset.name}")
+    # a preset sizes network and clips together: with a data set's clips, it would be neither small nor full
+    layers.add({key: of_preset[key] for key in ("clip.frames", "clip.size") if key in of_preset}, f"preset {preset}")
+    return layers
+
+
+def _choose_loss(registry: Registry, layers: Layers, user: Layers, usual: str) -> LossSpec:
+    """Return the user's loss, else the recipe's, whose settings are dropped if it is another, else the usual one."""
+    of_recipe = layers.get("loss.name")
+    spec = registry.get(LossSpec, str(user.get("loss.name") or of_recipe or usual))
+    if of_recipe is None or registry.find("loss", of_recipe).spec is not spec:
+        layers.drop("loss")
+    return spec
+
+
+def _choose_preprocessor(registry: Registry, layers: Layers, user: Layers) -> tuple[str, str]:
+    """Return the configuration class and the name of the user's preprocessor, else the recipe's, else none.
+
+    Raises:
+        PluginError: no plugin offers it. ConfigError: it works on clips and cannot be chosen.
+    """
+    of_recipe = str(layers.get("preprocess.name") or NO_PREPROCESSOR)
+    asked = user.get("preprocess.name")
+    name = of_recipe if asked is None else str(asked)
+    spec = None if name == NO_PREPROCESSOR else registry.get(PreprocessorSpec, name)
+    same = of_recipe != NO_PREPROCESSOR and registry.find("preprocessor", of_recipe).spec is spec
+    if not same:  # the recipe's settings belong to the preprocessor that the recipe names
+        layers.drop("preprocess")
+    if spec is None:
+        return NO_SETTINGS, NO_PREPROCESSOR
+    if not spec.prepare:
+        raise ConfigError(
+            f"preprocess={name}: this preprocessor runs on each clip whenever a model needs what it provides; it "
+            "need not be chosen."
+        )
+    return spec.config, registry.name_of("preprocessor", spec)
+
+
+def _finish(
+    layers: Layers,
+    model: ModelSpec,
+    dataset: DatasetSpec,
+    loss: LossSpec,
+    preprocess_config: str,
+) -> Composed:
+    """Validate all keys and values and build the typed configuration."""
+    classes = {
+        **SECTIONS,
+        "model": resolve(model.config),
+        "dataset": resolve(dataset.config),
+        "loss": resolve(loss.config),
+        "preprocess": resolve(preprocess_config),
+    }
+    _check_keys(layers, classes)
+    reserved = {"model": ("name",), "dataset": ("name", "root"), "loss": ("name",), "preprocess": ("name",)}
+    built: dict[str, Any] = {}
+    for section, config_class in classes.items():
+        values = {k: v for k, v in layers.section(section).items() if k not in reserved.get(section, ())}
+        built[section] = typed_section(config_class, section, values)
+    if built["clip"].fan_crop != "none" and layers.get("preprocess.name") != NO_PREPROCESSOR:
+        raise ConfigError(
+            f"clip.fan_crop={built['clip'].fan_crop} crops videos as recorded, but "
+            f"preprocess={layers.get('preprocess.name')} changes them. Set clip.fan_crop=none "
+            "or preprocess=none."
+        )
+    metrics, outputs = _names("metrics", "a metric", layers), _names("outputs", "an output", layers)
+    check_setting(isinstance(layers.get("cache"), str | None), "cache", layers.get("cache"), "a folder")
+    check_setting(len(metrics) > 0, "metrics", list(metrics), "the name of a metric, or a list of names")
+    config = RunConfig(
+        preset=str(layers.get("preset")),
+        seed=_integer("seed", layers),
+        metrics=metrics,
+        outputs=outputs,
+        data_root=layers.get("dataset.root"),
+        model=Chosen(layers.get("model.name"), built.pop("model")),
+        dataset=Chosen(layers.get("dataset.name"), built.pop("dataset")),
+        loss=Chosen(layers.get("loss.name"), built.pop("loss")),
+        cache=layers.get("cache") or "",
+        preprocess=Chosen(layers.get("preprocess.name"), built.pop("preprocess")),
+        **built,
+    )
+    origins = {key: layers.origin(key) for key in flatten(config.to_dict())}
+    return Composed(config, origins, model, dataset, loss)
+
+
+def _names(key: str, what: str, layers: Layers) -> tuple[str, ...]:
+    value = layers.get(key)
+    names = (value,) if isinstance(value, str) else value
+    named = isinstance(names, list | tuple) and all(isinstance(name, str) for name in names)
+    check_setting(named, key, value, f"the name of {what}, or a list of names")
+    return tuple(names)
+
+
+def _integer(key: str, layers: Layers) -> int:
+    value, origin = layers.values[key]
+    value = converted(value, int)
+    if isinstance(value, bool) or not isinstance(value, int):
+        raise ConfigError(f"{key}={value!r} ({origin}) cannot be used: it must be an integer.")
+    check_setting(0 <= value < 2**63, key, value, "from 0 to 2**63 - 1")
+    return value

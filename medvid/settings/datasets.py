@@ -1,0 +1,112 @@
+"""Find the data set that ``--data`` means: by its name, or by the layout of a folder, file or URL."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from pathlib import Path
+
+from medvid.settings.layers import Layers
+from medvid.settings.parsing import parse_overrides
+from medvid_core import remedies
+from medvid_core.errors import ConfigError, did_you_mean
+from medvid_core.plugins import Problem, Registry, normalise
+from medvid_core.specs import DatasetSpec
+
+_CREDENTIALS = re.compile(r"://[^/]*:.*@|https?://[^/]*@|\?", re.IGNORECASE)
+"""In a URL: a password, a token in place of the user, or a query, which may be a signature."""
+
+
+def located(place: str | Path) -> Path | str:
+    """Return a path as a `Path`, and a URL as text.
+
+    Raises:
+        ConfigError: the URL may hold credentials, which a run would record.
+    """
+    text = str(place)
+    if "://" not in text:
+        return Path(place)
+    if _CREDENTIALS.search(text):
+        raise ConfigError("A URL must hold no password, token or query (?). Set credentials in the environment.")
+    return text.rstrip("/")
+
+
+def detect_dataset(registry: Registry, root: Path | str) -> DatasetSpec:
+    """Return the one data set that can read the folder, file or URL ``root``, judging by file names.
+
+    Raises:
+        ConfigError: the path does not exist, no data set can read it, or several can.
+    """
+    if isinstance(root, str) and (remote := datasets_for(registry, root)):
+        return remote[0]
+    if isinstance(root, str) or not root.exists():
+        names = [spec.name for spec in registry.specs(DatasetSpec) if not spec.can_read]
+        remedy = did_you_mean(str(root), names).strip() or "Check the path, or see the names in: medvid-run plugins."
+        raise ConfigError(f"{remedies.for_path(root, remedy)} There is no folder, file or data set {root}.")
+    failed: list[Problem] = []
+    able = _able(registry, root, failed)
+    if len(able) == 1:
+        return able[0]
+    if not able:
+        hints = [str(hint) for _, hint in registry.asked(DatasetSpec, "hint", root, failed) if hint]
+        empty = root.is_dir() and not any(root.iterdir())
+        what = f"{root} is empty." if empty else f"No data set knows the layout of {root} (see: medvid-run plugins)."
+        said = [*hints, what] if hints else [f"{remedies.for_layout(root)} {what}"]
+        raise ConfigError("\n".join([*said, *map(str, failed)]))
+    several = ", ".join(spec.name for spec in able)
+    raise ConfigError(f"--data {root} can be read as {several}. Say which: dataset={able[0].name}.")
+
+
+def datasets_for(registry: Registry, root: Path | str) -> list[DatasetSpec]:
+    """Return the data sets that can read a folder, file or URL, judging by file names; none if it does not exist."""
+    if isinstance(root, str):
+        return [spec for spec in registry.specs(DatasetSpec) if spec.urls and spec.can_read]
+    return _able(registry, root, []) if root.exists() else []
+
+
+def _able(registry: Registry, root: Path, failed: list[Problem]) -> list[DatasetSpec]:
+    able = [spec for spec, can_read in registry.asked(DatasetSpec, "can_read", root, failed) if can_read]
+    return [spec for spec in able if not spec.generic] or able
+
+
+def choose_dataset(registry: Registry, data: str | None, user: Layers, embedded: str) -> tuple[DatasetSpec, str]:
+    """Return the data set and its root from ``--data NAME|PATH`` and the user's own settings; else the built-in one."""
+    name, root = user.get("dataset.name"), user.get("dataset.root") or ""
+    if data is not None:
+        if not data.strip():  # an unset shell variable, most likely: the phantom must not stand in for the user's data
+            raise ConfigError("--data is empty. Name a data set, or a folder or file of your own; or leave it out.")
+        if normalise(data) in registry.names("dataset") and not Path(data).exists():
+            named = registry.find("dataset", data).spec
+            if isinstance(named, DatasetSpec) and named.can_read and not root:
+                raise ConfigError(
+                    f"--data {data}: there is no such folder or file here. {named.name!r} is also the name of a data "
+                    "set layout: give the folder that holds the data."
+                )
+            name, root = data, ""
+        else:
+            root = data
+            if user.origin("dataset.name") != "command line":
+                name = None  # a stored configuration names the data it was made with, not the data asked for now
+    place = located(root)
+    if root:
+        root = str(place.resolve()) if isinstance(place, Path) else place
+    if name is None and root:
+        return detect_dataset(registry, place), root
+    spec = registry.get(DatasetSpec, str(name or embedded))
+    if isinstance(place, str) and not spec.urls:
+        raise ConfigError(f"dataset={spec.name} reads no URL. Leave it out, or copy the data to a folder.")
+    return spec, root
+
+
+def check_words(settings: Sequence[str]) -> None:
+    """Refuse settings that do not say how data are read.
+
+    Raises:
+        ConfigError: naming the first.
+    """
+    for key in parse_overrides(settings):
+        if not key.startswith("dataset."):
+            raise ConfigError(
+                f"{key} cannot be set here. Settings that can: dataset=NAME and dataset.KEY=VALUE, which say how PATH "
+                "is read."
+            )

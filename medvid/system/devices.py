@@ -1,0 +1,139 @@
+"""The processes and devices at hand, and how a model is computed on them."""
+
+from __future__ import annotations
+
+import atexit
+import os
+from types import SimpleNamespace
+from typing import Protocol, cast
+
+import torch
+from accelerate.state import AcceleratorState, PartialState
+from torch import nn
+
+from medvid.system.device_choice import wanted_device
+from medvid.system.nvidia import cuda_works, need_no_compiler, unusable_card
+from medvid_core.errors import ConfigError, counted
+from medvid_core.runtime.processes import Accelerator, leave_groups
+
+
+def accelerator(precision: str = "no") -> Accelerator:
+    """Return the Accelerate interface to the available processes: CPU, one GPU, or all that torchrun started.
+
+    ``--device`` or ``MEDVID_DEVICE`` may choose. An Apple GPU serves a single process: several would each train
+    separately there, so they share the CPU.
+
+    Raises:
+        ConfigError: the chosen device is not there; or fp16 without a GPU, with which Accelerate would silently train
+            in float32.
+    """
+    alone = int(os.environ.get("WORLD_SIZE", "1")) == 1
+    wanted = wanted_device()
+    require_device(wanted)
+    gpu = (cuda_works() or (torch.backends.mps.is_available() and alone)) if wanted == "auto" else wanted != "cpu"
+    if wanted.startswith("cuda:"):
+        torch.cuda.set_device(int(wanted.removeprefix("cuda:")))
+    if precision == "fp16" and not gpu:
+        raise ConfigError("train.precision=fp16 needs a GPU. On a CPU use bf16, or no for float32.")
+    state = AcceleratorState._shared_state
+    if state and state.get("_mixed_precision") != precision:  # of an earlier run in this process
+        AcceleratorState._reset_state()
+    earlier = PartialState._shared_state.get("device")
+    if alone and earlier is not None and (earlier.type != "cpu") != gpu:
+        AcceleratorState._reset_state(reset_partial_state=True)
+    front = Accelerator(cpu=not gpu, mixed_precision=precision)
+    atexit.unregister(leave_groups)
+    atexit.register(leave_groups)
+    return front
+
+
+def one_process(device: torch.device | str) -> Accelerator:
+    """Return a stand-in for `accelerator` for a process that works alone; Accelerate's global state stays as it is.
+
+    Raises:
+        ConfigError: the device is not there.
+    """
+    try:
+        torch.empty(0, device=device)
+    except (RuntimeError, AssertionError, TypeError) as error:
+        raise ConfigError(f"device={device!r} cannot be used here. Give 'cpu', or a GPU that PyTorch finds.") from error
+    alone = SimpleNamespace(device=torch.device(device), num_processes=1, process_index=0, is_main_process=True)
+    return cast(Accelerator, alone)
+
+
+def require_device(name: str) -> None:
+    """Refuse a device that is not there, or that several processes cannot share; ``name`` as `wanted_device` gives it.
+
+    Raises:
+        ConfigError: saying what to choose instead.
+    """
+    kind, _, number = name.partition(":")
+    if (number or kind == "mps") and int(os.environ.get("WORLD_SIZE", "1")) > 1:
+        instead = "cuda, and choose the GPUs with CUDA_VISIBLE_DEVICES" if number else "cpu"
+        raise ConfigError(f"Use --device {instead}: several processes cannot share {name}.")
+    if kind == "mps" and not torch.backends.mps.is_available():
+        raise ConfigError("Use --device auto or cpu: PyTorch finds no Apple GPU (mps) here.")
+    if kind == "cuda" and not torch.cuda.is_available():
+        raise ConfigError("Use --device auto or cpu: PyTorch finds no CUDA GPU here. For the reason: medvid-run doctor")
+    if number and int(number) >= (count := torch.cuda.device_count()):
+        known = "cuda:0" if count == 1 else f"cuda:0 to cuda:{count - 1}"
+        raise ConfigError(f"Use --device {known}: PyTorch finds {counted(count, 'GPU')}, so there is no {name}.")
+    if kind == "cuda" and not cuda_works(int(number or 0)):
+        raise ConfigError(f"Use another --device: this PyTorch has no kernels for {name}. {unusable_card()}".strip())
+
+
+class Placeable(Protocol):
+    """A part of a network that can be computed in several ways, such as a scan with kernels for some devices."""
+
+    def place(self, device: torch.device, dtype: torch.dtype, trained: bool) -> tuple[str, str]:
+        """Choose how to compute on a device; return the name of the backend and the reason.
+
+        ``trained`` means that the model is already trained and only used here: if the backend it was trained with is
+        not available, another one is chosen that gives the same results up to rounding.
+
+        Raises:
+            ValueError: the requested backend cannot be used here; the text says what to do.
+        """
+
+
+def choose_backends(
+    model: nn.Module, device: torch.device, precision: str = "no", trained: bool = False
+) -> dict[str, str] | None:
+    """Let the parts of a model choose how they are computed (see `Placeable`); None if none has a choice.
+
+    Args:
+        model: any model.
+        device: where it will run.
+        precision: ``no``, ``bf16`` or ``fp16``.
+        trained: whether the model is already trained and only used here.
+
+    Returns:
+        ``backend`` and ``reason``; joined by commas if parts chose differently.
+
+    Raises:
+        ConfigError: a requested backend cannot be used here.
+    """
+    dtype = {"no": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}[precision]
+    if device.type == "cuda":
+        need_no_compiler()
+    # only methods: a submodule may be called `place`
+    parts = [cast(Placeable, module) for module in model.modules() if callable(getattr(type(module), "place", None))]
+    try:
+        choices = list(dict.fromkeys(part.place(device, dtype, trained) for part in parts))
+    except ValueError as error:
+        raise ConfigError(str(error)) from error
+    if len(choices) <= 1:
+        return {"backend": choices[0][0], "reason": choices[0][1]} if choices else None
+    return {
+        "backend": ", ".join(name for name, _ in choices),
+        "reason": ", ".join(f"{name} {reason}" for name, reason in choices),
+    }
+
+
+def check_processes(found: int, expected: int | None) -> None:
+    """Refuse to run with another number of processes than the user meant to start."""
+    if expected is not None and found != expected:
+        raise ConfigError(
+            f"{found} process(es) are running, but --expect-processes says {expected}. On a CPU start them with: "
+            f"torchrun --nproc_per_node {expected} -m medvid …"
+        )

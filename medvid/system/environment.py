@@ -1,0 +1,119 @@
+"""What a run records about its machine: versions, the command, time and memory."""
+
+from __future__ import annotations
+
+import datetime
+import importlib.metadata
+import os
+import platform
+import re
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from medvid.system.device_choice import device_origin
+from medvid_core.plugins import Registry
+
+LIBRARIES = (
+    "torch",
+    "torchvision",
+    "accelerate",
+    "monai",
+    "numpy",
+    "av",
+    "safetensors",
+    "omegaconf",
+    "pluggy",
+    "numba",
+    "triton",
+)
+
+
+def now() -> str:
+    """Return the local time with its offset, to the second."""
+    return datetime.datetime.now().astimezone().isoformat(timespec="seconds")
+
+
+_COMMAND: ContextVar[list[str]] = ContextVar("command")
+
+
+@contextmanager
+def recorded_as(words: list[str]) -> Iterator[None]:
+    """Let a call from Python be recorded as the command line that does the same."""
+    token = _COMMAND.set(words)
+    try:
+        yield
+    finally:
+        _COMMAND.reset(token)
+
+
+def command() -> list[str]:
+    """Return the command line that started this process, or that stands for the present call."""
+    if words := _COMMAND.get(None):
+        return words
+    program = Path(sys.argv[0])
+    as_module = program.name == "__main__.py" and program.parent.name in ("medvid", "medvid_core")
+    return ["medvid-run" if as_module else program.name, *sys.argv[1:]]
+
+
+def environment(registry: Registry, device: torch.device, processes: int) -> dict[str, Any]:
+    """Return versions, plugins and hardware for the record."""
+    return {
+        "versions": {"python": platform.python_version()} | {name: _version(name) for name in LIBRARIES},
+        "plugins": registry.distributions,
+        "plugin_problems": [str(problem) for problem in registry.problems],
+        "hardware": {
+            "device": torch.cuda.get_device_name(device) if device.type == "cuda" else platform.machine(),
+            "device_type": device.type,
+            "device_origin": device_origin(),
+            "cpus": os.cpu_count(),
+            "threads": torch.get_num_threads(),
+            "processes": processes,
+            "hosts": int(os.environ.get("GROUP_WORLD_SIZE", "1")),
+            "system": f"{platform.system()} {platform.release()}",
+        },
+    }
+
+
+def _version(name: str) -> str:
+    try:
+        return importlib.metadata.version(name)
+    except importlib.metadata.PackageNotFoundError:
+        return "absent"
+
+
+def peak_memory_mib(device: torch.device) -> float:
+    """Return the largest memory held so far, in MiB: of the GPU if there is one, else of this process."""
+    if device.type == "cuda":
+        return torch.cuda.max_memory_allocated(device) / 2**20
+    if device.type == "mps":
+        return torch.mps.driver_allocated_memory() / 2**20  # which is not given back by itself
+    return process_peak_mib()
+
+
+def process_peak_mib() -> float:
+    """Return the largest memory that this process has held, in MiB."""
+    if kib := linux_kib("/proc/self/status", "VmHWM"):
+        return kib / 2**10
+    if sys.platform == "win32":
+        import psutil
+
+        return float(psutil.Process().memory_info().peak_wset) / 2**20
+    import resource
+
+    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    return peak / (2**20 if sys.platform == "darwin" else 2**10)  # bytes there, KiB here
+
+
+def linux_kib(path: str, field: str) -> float:
+    """Return a field of a Linux status table, in KiB; 0 on other systems."""
+    try:
+        found = re.search(rf"^{field}:\s+(\d+) kB", Path(path).read_text("ascii", errors="replace"), re.MULTILINE)
+    except OSError:
+        return 0.0
+    return float(found[1]) if found else 0.0

@@ -1,0 +1,5 @@
+"""What other packages may import. Each name is loaded when it is first used."""
+
+from .request import Outset as Outset
+from .request import TrainingRequest as TrainingRequest
+from .setup import check_data as check_data

@@ -1,0 +1,147 @@
+"""What a user should know before a run starts: shown in its header, and kept in its record."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from pathlib import Path
+
+from torch import nn
+
+from medvid.cohort.folds import Folds
+from medvid.cohort.identity import patient_notes
+from medvid.cohort.memory import Memory
+from medvid.cohort.splits import straddles
+from medvid.prediction.cautions import on_weights
+from medvid.prediction.studies import choice_notes
+from medvid.training.start import Start
+from medvid_core.data.cases import Case, known_each
+from medvid_core.data.readers.formats import format_notes
+from medvid_core.data.sampling import RankBatches, steps_per_epoch
+from medvid_core.errors import few
+from medvid_core.losses.base import ChecksTraining
+from medvid_core.runs.stored import StoredRun
+from medvid_core.training.session import Session
+
+
+def on_training(session: Session, start: Start) -> list[str]:
+    """Return notes on this training, whether new or resumed.
+
+    Raises:
+        MedvidError: the loss cannot learn from these cases.
+    """
+    data, anew = session.data, start.past is None and start.weights is None
+    notes = _frozen_at_random(session.network) if anew else []
+    if data.fallen and start.past is None:
+        notes.append(
+            f"{len(data.fallen)} case(s) of the given parts cannot be used and are skipped; the parts are otherwise "
+            f"unchanged: {few(data.fallen)}"
+        )
+    known = zip(data.splits["train"], known_each(data.splits["train"], session.info.outputs), strict=True)
+    if bare := [case.case_id for case, knows in known if not knows and case.case_id not in data.absent]:
+        learns = session.composed.loss.unlabelled
+        what = "are used for training anyway" if learns else "are not used for training"
+        notes.append(f"{len(bare)} training case(s) without annotation {what}: {few(bare)}")
+    if isinstance(session.loss, ChecksTraining):
+        notes += session.loss.check_training(session.network, data.splits["train"])
+    if anew:
+        notes += _too_short(session.batches, session.composed.config.train.max_steps)
+    notes += format_notes(data.index.cases, session.info.black_out)
+    if start.weights is not None and start.past is None:
+        notes += _learnt_before(StoredRun.of_model(start.weights), data.splits["test"])
+    if session.reported != "test":  # also where the test cases have gone since
+        notes.append(f"no test cases: the result is that of the {session.reported} cases, and too optimistic")
+    return notes
+
+
+def _learnt_before(run: StoredRun, tested: Sequence[Case]) -> list[str]:
+    """Warn if the run whose weights this one starts from has learnt from its test cases."""
+    if not (stored := run.identities):
+        return []
+    memory, parts = Memory.from_dict(stored), run.splits
+    learnt = {*parts["train"], *parts["val"]}
+    seen = learnt.intersection(memory.same_recordings(tested).values())
+    return [StoredRun.LEARNT_BEFORE] if seen or memory.same_patients(tested, learnt, named=False) else []
+
+
+def _frozen_at_random(model: nn.Module) -> list[str]:
+    """Warn if a part that is not trained has random weights; a network that loads its own sets ``pretrained``."""
+    frozen = sum(parameter.numel() for parameter in model.parameters() if not parameter.requires_grad)
+    if not frozen or getattr(model, "pretrained", False):
+        return []
+    return [f"{frozen / 1e6:.2f} M parameters stay as drawn at random: give them weights with --weights."]
+
+
+LARGE = 20_000_000
+"""Above this many parameters, training on a CPU is hopeless."""
+
+FEWEST_STEPS = 100
+"""Below this users are warned: on their own phantoms, the small presets take 140 to 470 steps to learn anything."""
+
+
+def _too_short(batches: RankBatches, asked: int | None) -> list[str]:
+    """Warn if all epochs together are too few steps to learn from random weights, unless the user set the steps."""
+    total = batches.last_step
+    if asked is not None or total >= FEWEST_STEPS:
+        return []
+    an_epoch = steps_per_epoch(batches.items, batches.batch_size)
+    return [
+        f"All epochs together are {total} steps, {an_epoch} each: probably too few to learn much from random weights. "
+        f"Set train.epochs={math.ceil(FEWEST_STEPS / an_epoch)} or more."
+    ]
+
+
+def on_data(session: Session) -> list[str]:
+    """Return notes on data and plugins before a new run starts."""
+    composed, splits = session.composed, session.data.splits
+    notes = [*map(str, session.registry.problems), *session.data.index.notes]
+    notes += composed.plan.notes if composed.plan else ()
+    if composed.origins["preset"] == "default" and composed.config.preset == "small":
+        notes.append(
+            "no --data was given: this is the built-in phantom with preset=small. "
+            "Full size: preset=full; your own data: --data FOLDER"
+        )
+    learns = composed.config.train.max_steps != 0
+    large = learns and sum(parameter.numel() for parameter in session.network.parameters()) > LARGE
+    if features := session.clips.of(session.network).features:
+        cached = session.training_clips.features is not None
+        but = "" if cached else "; not those of training clips, unless augment.preset=none"
+        session.progress.say(f"{features}{but}")  # not recorded: in the report, it would look like a warning
+        if large and cached and not composed.plan and session.accelerator.device.type == "cpu":
+            notes.append("on a CPU, the first epoch takes seconds per clip: days for thousands of videos")
+        large = large and not cached
+    if (
+        large
+        and session.accelerator.device.type == "cpu"
+        and "small" in composed.model.presets
+        and composed.config.preset not in ("small", "auto")
+    ):
+        quick = "auto" if composed.model.candidates else "small"
+        notes.append(f"a network of this size takes days on a CPU: preset={quick} takes minutes")
+    if learns and not splits["val"]:
+        notes.append("no validation cases: the last weights are kept, not the best")
+    if learns and splits["val"] and len({case.group_id for case in splits["val"]}) == 1:
+        other = "" if composed.config.split.file else ", or test everybody once (medvid-run cv)"
+        notes.append(
+            "the best weights are chosen on a single patient: validation results are a matter of chance. Validate "
+            f"on more (split.val){other}"
+        )
+    notes += session.data.notes
+    if not session.data.drawn_only and any(case.model_labelled for part in splits.values() for case in part):
+        notes.append(StoredRun.MODEL_LABELLED)
+    notes += on_weights(session.info, composed.original)
+    notes += choice_notes(composed.config.study, session.data.index.cases, session.info.outputs)
+    if straddles(splits):
+        notes.append(StoredRun.STRADDLING)
+    file, skipped = composed.config.split.file, session.data.index.skipped
+    unused = Folds.read(Path(file)).unused.difference(skipped) if file else frozenset()
+    if apart := [case.case_id for case in session.data.index.cases if case.case_id in unused]:
+        notes.append(
+            f"{len(apart)} case(s) could not be used when the folds were made, are in none, and are left out: "
+            f"{few(apart)}"
+        )
+    notes += patient_notes(session.data.index.cases, hasattr(composed.config.dataset.config, "group_column"))
+    notes += [f"left out {case}: {reason}" for case, reason in list(skipped.items())[:5]]
+    if len(skipped) > 5:
+        notes.append(f"… and {len(skipped) - 5} more cases left out, see {StoredRun.RECORD}")
+    return notes

@@ -1,0 +1,209 @@
+"""After the last step: complete the best model, score it and the baselines, and write the results."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any, cast
+
+import torch
+from torch import nn
+
+from medvid.prediction.studies import choose_pooling, set_pooling, study_notes
+from medvid.system.devices import choose_backends
+from medvid.system.environment import peak_memory_mib
+from medvid_core.data.cases import Case
+from medvid_core.errors import DataError
+from medvid_core.evaluation.alarms import alarms_of, need_alarms, own_alarms
+from medvid_core.evaluation.scored import Scored
+from medvid_core.evaluation.scoring import CaseRow
+from medvid_core.evaluation.tables import write_tables
+from medvid_core.inference.pooling import Pooling, count_studies, pooling_spec
+from medvid_core.io import checkpoint
+from medvid_core.models.build import build_model, describe, save_model
+from medvid_core.runs.stored import StoredRun
+from medvid_core.specs import BaselineSpec, resolve
+from medvid_core.training.session import Session
+from medvid_core.training.validate import Alarms, score
+
+
+def finish(session: Session) -> None:
+    """Complete the best model, score it and the baselines on held-out cases, and write the results."""
+    run, network, part = session.run, _restore_best(session), session.reported
+    cases = session.studies(part)
+    pooling = _fit_pooling(session)
+    _calibrate(session)
+    alarms = _alarms(session, network, "alarm thresholds")
+    rows, summary = score(session, network, cases, f"{part} cases", alarms, final=True)
+    if remark := own_alarms(session.scorer.metrics, session.scorer.others, alarms, part):
+        session.note(remark)
+    baselines = _baselines(session, cases)
+    if not session.state.step and not session.info.weights:  # it is the untrained network that has been scored
+        baselines = {"untrained": summary, **baselines}
+    session.observers.notify(
+        "medvid_evaluated", run=run, step=session.state.step, final=True, rows=rows, summary=summary
+    )
+    run.update(  # not yet done: the tables that comparisons need are still missing
+        split=part,
+        studies=count_studies(session.data.splits[part], pooling),
+        results=summary,
+        alarm_thresholds=alarms,
+        baselines=baselines,
+        best={"step": session.state.best_step, "value": session.state.best},
+        peak_memory_mib=round(peak_memory_mib(session.accelerator.device), 1),
+        seconds=round(session.state.seconds, 2),
+    )
+    if run.main:
+        run.log(kind="result", split=part, step=session.state.step, **summary)
+        _write_results(session, cases, rows)
+        _say_result(session, summary, baselines)
+    session.accelerator.wait_for_everyone()
+
+
+def _restore_best(session: Session) -> nn.Module:
+    """Make the best weights the session's network, let its layers end their training, and save it."""
+    best = session.run.directory / StoredRun.BEST
+    session.accelerator.wait_for_everyone()
+    tensors, header = checkpoint.read(best)
+    network = session.network = session.strategy.whole(session.network)
+    network.load_state_dict(tensors, strict=session.base is None)
+    for module in network.eval().modules():
+        if callable(getattr(type(module), "after_training", None)):
+            cast(Any, module).after_training(session)
+    _save_model(session)  # whatever fails later, the model is there
+    if _summarise_pictures(session) and session.run.main:
+        _save_model(session)
+        checkpoint.write(best, tensors, header | {"training": describe(network).to_header()["training"]})
+    return network
+
+
+def _save_model(session: Session) -> None:
+    if session.run.main:
+        save_model(session.network, session.run.stored.model_file, base=session.base)
+
+
+def _summarise_pictures(session: Session) -> bool:
+    """Give the network a summary of its training pictures, unless it has brought one; return whether it got one."""
+    network, cases, info = session.network, session.data.splits["train"], describe(session.network)
+    unread = {*session.data.absent, *session.state.damaged}
+    videos = [cases[n] for n in sorted({item.case for item in session.items}) if cases[n].case_id not in unread]
+    if info.synthetic:  # drawing them is slow: a short run draws no more than its training did
+        videos = videos[: max(1, session.state.step * session.batches.batch_size)]
+    if not info.pictures and (pictures := session.registry.manager.hook.medvid_pictures(model=info, videos=videos)):
+        network.medvid = replace(info, pictures=pictures)  # type: ignore[assignment]
+        return True
+    return False
+
+
+def _fit_pooling(session: Session) -> Pooling:
+    """Fit the pooling of the trained network, if it needs that, and save it with the model."""
+    config, network = session.composed.config, session.network.eval()
+    pooling = choose_pooling(config.study, session.data.index.cases, session.info.outputs)
+    if pooling and (fit := pooling_spec(pooling["pool"]).fit):
+        set_pooling(network, {**pooling, "fitted": resolve(fit)(session)})
+        _save_model(session)
+    for line in study_notes(session.data.splits[session.reported], pooling):
+        session.note(line)
+    return pooling
+
+
+def _calibrate(session: Session) -> None:
+    """Calibrate the trained network on the validation cases, if ``train.calibrate`` asks, and save it again."""
+    if not session.composed.config.train.calibrate:
+        return
+    network, cases = session.network, session.studies("val")
+    try:
+        rows = score(session, network, cases, "calibration")[0] if cases else []
+    except DataError:  # validation has said why
+        rows = []
+    scored = [row.scored for row in rows if row.scored]
+    if fits := tuple(session.registry.manager.hook.medvid_calibration(session=session, cases=scored) or ()):
+        network.medvid = replace(describe(network), calibration=fits)  # type: ignore[assignment]
+        session.run.update(calibration={fit.output: [list(fit.slope), list(fit.intercept)] for fit in fits})
+        _save_model(session)
+
+
+def _alarms(session: Session, model: nn.Module, what: str) -> Alarms:
+    """Choose, on the validation cases, the scores above which an alarm is raised; empty if none are needed."""
+    cases, scorer = session.studies("val"), session.scorer
+    if session.reported != "test" or not cases or not need_alarms(scorer.metrics):
+        return {}
+    try:
+        rows, _ = score(session, model, cases, what)
+    except DataError as error:
+        session.note(f"no validation case can choose thresholds of alarm: {error}")
+        return {}
+    return alarms_of(rows, scorer.others)
+
+
+def _untrained(session: Session) -> nn.Module:
+    """Return the network as it is built, with those parts of the trained one that training has not changed."""
+    device = session.accelerator.device
+    untrained = build_model(session.info).to(device).eval()
+    for name, part in session.network.named_children():  # a frozen encoder has not been trained either
+        if {weight.requires_grad for weight in part.parameters()} == {False}:
+            untrained.add_module(name, part)
+    for name, part in session.network.named_modules():  # nor has one further down, whose features are cached
+        if getattr(part, "weights_hash", ""):
+            untrained.set_submodule(name, part)
+    choose_backends(untrained, device)
+    if getattr(untrained, "pretrained", False):
+        session.note("the baseline 'untrained' is the pretrained network, before its training on these data")
+    return untrained
+
+
+def _baselines(session: Session, cases: Sequence[Case]) -> dict[str, dict[str, float]]:
+    """Score what a model must beat: the untrained network, if this run has trained, and the trivial baselines."""
+    torch.manual_seed(session.composed.config.seed)
+    device = session.accelerator.device
+    readable = [case for case in session.data.splits["train"] if case.case_id not in session.state.damaged]
+    found = {"untrained": _baseline(session, _untrained(session), cases, "untrained")} if session.state.step else {}
+    for spec in session.registry.specs(BaselineSpec):
+        name = session.registry.name_of("baseline", spec)
+        try:
+            built = resolve(spec.build)(readable, cases, session.scorer.outputs, session.composed.config.clip)
+            if built is not None:
+                found[name] = _baseline(session, built.to(device).eval(), cases, name)
+        except Exception as error:  # a failed baseline must not cost the run's result
+            if session.accelerator.num_processes > 1:  # the others may still be scoring it, and would wait
+                raise
+            session.note(f"baseline {name} left out: {type(error).__name__}: {error}")
+    return found
+
+
+def _baseline(session: Session, network: nn.Module, cases: Sequence[Case], name: str) -> dict[str, float]:
+    alarms = _alarms(session, network, f"alarm thresholds of the {name} baseline")
+    return score(session, network, cases, f"{name} baseline", alarms)[1]
+
+
+def _write_results(session: Session, cases: Sequence[Case], rows: Sequence[CaseRow]) -> None:
+    """Write the tables, and let plugins write the report."""
+    run = session.run
+    write_tables(run.directory, rows, session.scorer.outputs)
+    scored = Scored(
+        folder=run.directory,
+        trained=True,
+        record=run.record,
+        model=session.network.eval(),
+        cases=cases,
+        rows=rows,
+        scorer=session.scorer,
+        metrics=run.record["metrics"],
+        progress=session.progress,
+        among=[case for part in session.data.splits for case in session.studies(part)],
+        run=run,
+    )
+    session.observers.notify("medvid_scored", scored=scored)
+
+
+def _say_result(session: Session, summary: Mapping[str, float], baselines: Mapping[str, Mapping[str, float]]) -> None:
+    """Show the first metric beside those of the baselines."""
+    name = session.scorer.metrics[0].name
+    ours, untrained = summary.get(name, math.nan), baselines.get("untrained", {}).get(name, math.nan)
+    others = "".join(f"; {baseline} {values.get(name, math.nan):.4f}" for baseline, values in baselines.items())
+    session.progress.say(f"{session.reported} {name} {ours:.4f}{others}")
+    if StoredRun.MODEL_LABELLED in session.run.record["notes"]:
+        session.progress.say(f"caution  {StoredRun.MODEL_LABELLED}")
+    if session.state.step and (ours <= untrained if session.higher_is_better(name) else ours >= untrained):
+        session.progress.say("On these cases, the model is no better than the untrained network.")

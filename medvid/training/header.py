@@ -1,0 +1,52 @@
+"""The lines that describe a run when it starts."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from medvid.settings.launcher import LAUNCHER
+from medvid.system.header import prepare_lines, scan_lines, weights_lines
+from medvid_core.errors import counted
+from medvid_core.plan import plan_lines
+
+
+def header_lines(record: Mapping[str, Any]) -> list[str]:
+    """Return the lines shown as a run starts."""
+    model, data, hardware = record["model"], record["dataset"], record["hardware"]
+    parts = ", ".join(f"{count} {part}" for part, count in data["cases"].items())
+    precision = "float32" if record["precision"] == "no" else record["precision"]
+    trained = "" if model.get("trainable", "all") == "all" else f": {model['trainable']}"
+    launched = [key for key, origin in (record.get("origins") or {}).items() if origin == LAUNCHER]
+    return [
+        f"model    {model['name']} {model['version']}, preset {record['preset']}, "
+        f"{_large(model['parameters'])} parameters ({_large(model['trained_parameters'])} trained{trained})",
+        *weights_lines(record.get("weights")),
+        f"data     {data['name']}{' at ' + data['root'] if data['root'] else ''}: {parts} cases",
+        f"predicts {'; '.join(map(_predicted, data['outputs']))}",
+        f"device   {hardware['device']} ({hardware['device_type']}), {counted(hardware['processes'], 'process')}, "
+        f"{counted(hardware['threads'], 'thread')}, precision {precision}",
+        *([f"launcher {LAUNCHER} has set {', '.join(launched)}"] if launched else []),
+        *scan_lines(record["scan"]),
+        *plan_lines(record.get("plan")),
+        *prepare_lines(record.get("preprocess")),
+        f"output   {record['directory']}",
+        *[f"note     {note}" for note in record["notes"]],
+    ]
+
+
+def _large(count: int) -> str:
+    """Return ``1,234`` or ``0.66 M``."""
+    return f"{count:,}" if count < 100_000 else f"{count / 1e6:.2f} M"
+
+
+MOST_CLASSES = 8
+"""At most this many classes per output are named when a run starts."""
+
+
+def _predicted(output: Mapping[str, Any]) -> str:
+    """Return name, task and classes of an output; a class that only repeats the name is left out."""
+    classes = [str(label) for label in output["classes"]]
+    more = f", … ({len(classes)} in all)" if len(classes) > MOST_CLASSES else ""
+    named = "" if classes == [output["name"]] else f" of {', '.join(classes[:MOST_CLASSES])}{more}"
+    return f"{output['name']}: {output['task']}{named}"

@@ -1,0 +1,146 @@
+"""Start a run from pretrained weights: a model file of medvid, or weights that were published elsewhere."""
+
+from __future__ import annotations
+
+import dataclasses
+from pathlib import Path
+
+import torch
+from torch import nn
+
+from medvid.training.start import Start
+from medvid_core.errors import (
+    CheckpointError,
+    ConfigError,
+    few,
+)
+from medvid_core.io import checkpoint
+from medvid_core.models.build import (
+    Base,
+    build_model,
+    describe,
+    import_weights,
+    load_model,
+    sha256,
+    stored_info,
+)
+from medvid_core.models.info import ModelInfo
+from medvid_core.runs.stored import StoredRun, weights_named
+from medvid_core.specs import RANDOM
+from medvid_core.weights import EXAMPLES, ImportReport, compare, normalised_as, read_state
+
+
+def initial_network(start: Start, info: ModelInfo) -> tuple[nn.Module, ModelInfo, ImportReport | None]:
+    """Return the network of step 0, its description as the weights have changed it, and what was imported."""
+    composed, config = start.composed, start.composed.config
+    torch.manual_seed(config.seed)
+    model = build_model(info)
+    begun = None if start.weights is None else start_from(model, start.weights, start.source)
+    if describe(model).clip != info.clip:  # the weights bring the normalisation they were trained with
+        info = describe(model)
+        config.clip.mean, config.clip.std = info.clip.mean, info.clip.std
+        composed.origins.update({"clip.mean": f"weights {start.weights}", "clip.std": f"weights {start.weights}"})
+    origin = Path(start.weights or str(info.config.get("weights") or "")).name
+    if not info.weights and origin not in ("", RANDOM):  # no card describes them
+        info = model.medvid = dataclasses.replace(info, weights=weights_named(origin))  # type: ignore[assignment]
+    if config.train.max_steps == 0 and start.weights and (header := checkpoint.peek(start.weights)).get("model"):
+        theirs = stored_info(start.weights, header)  # the weights stay what their own training made of them
+        info = dataclasses.replace(info, synthetic=info.synthetic or theirs.synthetic, pictures=theirs.pictures)
+        model.medvid = info  # type: ignore[assignment]
+    return model, info, begun
+
+
+def start_from(model: nn.Module, weights: Path, source: str | None) -> ImportReport | None:
+    """Load weights to start from; return what was loaded if they were published elsewhere."""
+    if source is not None:
+        return import_weights(model, weights, source)
+    if not checkpoint.peek(weights):
+        keys, kinds = few(list(read_state(weights))), ", ".join(describe(model).spec.importers)
+        raise CheckpointError(
+            f"{weights} was not written by medvid, and its keys ({keys}) are not those of weights that this model "
+            f"lists. Choose another file{f', or say what it holds with --source KIND: {kinds}' if kinds else ''}."
+        )
+    tensors, header = checkpoint.read(weights)
+    if header.get("kind") == "training":
+        raise CheckpointError(f"{weights} is for --resume alone. Give the best.safetensors beside it to --weights.")
+    if "base" in header:
+        tensors = load_model(weights).state_dict()
+    if isinstance(header.get("model"), dict):
+        theirs = ModelInfo.from_dict(header["model"])
+        _require_same_order(describe(model), theirs, weights)
+        normalised_as(model, theirs.clip.mean, theirs.clip.std)
+    try:
+        model.load_state_dict(tensors)
+    except RuntimeError as error:
+        why = _why_not(model, tensors, error)
+        raise CheckpointError(f"The weights in {weights} do not fit this model: {why}") from error
+    return None
+
+
+def _why_not(model: nn.Module, tensors: dict[str, torch.Tensor], error: RuntimeError) -> str:
+    """Say what to do about a file of medvid that a model has refused, in place of PyTorch's list of every key."""
+    importers = describe(model).spec.importers
+    if "encoder" in importers:
+        return "its outputs or settings differ. To take only the encoder, add --source encoder"
+    if not str(error).startswith("Error(s) in loading state_dict"):  # the network has its own explanation
+        return str(error)
+    remedy = "Leave out the model.… settings, so that the file's apply; the data must have its classes."
+    if "other-task" in importers:
+        remedy += " For other classes, add --source other-task."
+    misfits = compare(model, tensors, source="", dead={}).problems(EXAMPLES)
+    return "\n".join([f"its outputs or settings differ. {remedy}", *misfits])
+
+
+def _require_same_order(ours: ModelInfo, theirs: ModelInfo, weights: Path) -> None:
+    """Refuse weights for the same classes in another order: they would load, and give each class another's answer."""
+    for output, before in zip(ours.outputs, theirs.outputs, strict=False):
+        if tuple(output.classes) != tuple(before.classes) and set(output.classes) == set(before.classes):
+            raise CheckpointError(
+                f"{weights} predicts {output.name} in the order [{','.join(before.classes)}], but the data have "
+                f"[{','.join(output.classes)}]. Give them the file's order, with dataset.labels or dataset.classes."
+            )
+
+
+def base_of(start: Start, model: nn.Module, begun: ImportReport | None) -> Base | None:
+    """Return what the model file may leave out, as ``train.save`` asks.
+
+    Raises:
+        ConfigError: nothing may be left out: the run starts from no published weights, nothing is frozen, or what is
+            frozen is not in them.
+    """
+    weights, source = start.weights, start.source
+    if start.composed.config.train.save == "all":
+        return None
+    if start.past is not None:
+        return Base.from_dict(StoredRun(start.directory).training_record["base"])
+    frozen = {name for name, parameter in model.named_parameters() if not parameter.requires_grad}
+    if begun is None or weights is None or source is None or not frozen:
+        raise ConfigError(
+            "train.save=trained leaves out frozen weights that can be obtained again: start from published weights "
+            "(--weights FILE --source KIND) and freeze a part of the model (train.trainable), or set train.save=all."
+        )
+    if lost := sorted(frozen - set(begun.loaded)):
+        raise ConfigError(
+            f"train.save=trained would lose {len(lost)} frozen parameters that {weights} does not hold: "
+            f"{few(lost)}. Set train.save=all."
+        )
+    return Base(
+        file=weights.name,
+        sha256=sha256(weights),
+        source=source,
+        entries=tuple(sorted(frozen)),
+        folder=str(weights.resolve().parent),
+    )
+
+
+def start_of(weights: Path | None, source: str | None) -> dict[str, str | None] | None:
+    """Return the weights a run starts from, as recorded under ``begun_from``; None for random weights.
+
+    Raises:
+        CheckpointError: there is no such file.
+    """
+    if weights is None:
+        return None
+    if not weights.is_file():
+        raise CheckpointError(f"There is no model file {weights}. Give another with --weights.")
+    return {"file": weights.name, "sha256": sha256(weights), "source": source}

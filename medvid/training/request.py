@@ -1,0 +1,237 @@
+"""From what a user asks for to a run: the weights, the plan of ``preset=auto``, and the settings. Imports no torch."""
+
+from __future__ import annotations
+
+import functools
+import os
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass, fields, replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from medvid.cohort.reuse import indexed_once
+from medvid.settings.composition import chosen_model, compose
+from medvid.settings.launcher import check_launcher
+from medvid.settings.layers import user_layers
+from medvid.settings.parsing import is_complete
+from medvid_core import plugins
+from medvid_core.config.resolved import Composed, typed_for
+from medvid_core.config.settings import AUTO_PRESET
+from medvid_core.config.yaml_text import as_word
+from medvid_core.errors import CheckpointError, ConfigError, printable
+from medvid_core.plan import Choice, Plan, PlanRequest
+from medvid_core.runs.stored import StoredRun, for_run
+from medvid_core.specs import RANDOM, ModelSpec, Settings, Weights
+
+if TYPE_CHECKING:
+    from medvid_core.training.session import Session
+
+_SAME_NETWORK = ("model.name", "model.scan_backend")
+"""Settings of a model that do not choose an architecture."""
+
+
+@dataclass(frozen=True)
+class Outset:
+    """What a run starts from.
+
+    Attributes:
+        weights: the file of its initial weights; None for random ones.
+        source: the importer that reads it; None for a model file of medvid.
+        listed: their origin, terms and settings.
+        plan: of ``preset=auto``.
+    """
+
+    weights: Path | None = None
+    source: str | None = None
+    listed: Weights | None = None
+    plan: Plan | None = None
+
+    def begun_from(self) -> dict[str, str | None] | None:
+        """Return the weights as a run records them; None for random ones."""
+        from medvid.training.pretrained import start_of
+
+        return start_of(self.weights, self.source)
+
+    def train(
+        self,
+        composed: Composed,
+        registry: plugins.Registry,
+        out: Path | None = None,
+        resume: Path | None = None,
+        expect_processes: int | None = None,
+    ) -> Path:
+        """Train, evaluate and report with settings that are already composed; return the folder of the run."""
+        from medvid.training.trainer import train
+
+        return train(composed, registry, out, resume, expect_processes, self.weights, self.source).directory
+
+    def dry_session(self, composed: Composed, registry: plugins.Registry) -> Session:
+        """Return the data and the network that a training would start with, for work outside any run."""
+        from medvid.training.setup import build_session
+        from medvid.training.start import Start
+
+        return build_session(
+            Start(composed=composed, registry=registry, directory=Path(), weights=self.weights, source=self.source)
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainingRequest:
+    """A training as the user asks for it. Each field is the option of ``medvid-run train`` with its name."""
+
+    model: str | None = None
+    data: str | None = None
+    settings: Sequence[str] = ()
+    config: Path | None = None
+    weights: Path | None = None
+    source: str | None = None
+    yes: bool = False
+    out: Path | None = None
+    resume: Path | None = None
+    expect_processes: int | None = None
+    print_config: bool = False
+
+    @classmethod
+    def of(cls, arguments: object) -> TrainingRequest:
+        """Return the request in a command's parsed arguments; options that the command lacks keep their defaults."""
+        return cls(
+            **{each.name: getattr(arguments, each.name) for each in fields(cls) if hasattr(arguments, each.name)}
+        )
+
+    def run(self) -> None:
+        """Do what the command does: train, or only print the settings."""
+        if self.print_config:
+            print(printable(self._composed()[0].explain()))
+        else:
+            self.train()
+
+    def train(self) -> Path:
+        """Plan, train, evaluate and report; return the folder of the run.
+
+        Raises:
+            MedvidError: the data, the settings, the weights or a checkpoint cannot be used.
+        """
+        with indexed_once():
+            composed, outset = self._composed()
+            if os.environ.get("RANK", "0") == "0":  # at once: importing PyTorch takes seconds
+                chosen = composed.config
+                print(f"training {chosen.model.name} on {chosen.dataset.name}, preset {chosen.preset}", file=sys.stderr)
+            return outset.train(composed, plugins.registry(), self.out, self.resume, self.expect_processes)
+
+    def initial_weights(self) -> Outset:
+        """Find the weights that are named and, unless the settings are only printed, download them; make no plan.
+
+        Raises:
+            MedvidError: the weights cannot be found, read or downloaded.
+        """
+        if self.weights is None:
+            if self.source:
+                raise ConfigError("--source names the kind of the --weights file; give both.")
+            return Outset()
+        model = self._model()
+        from medvid.hub.published import find
+
+        found = find([model], self.weights, self.source)
+        return Outset(found.path if self.print_config else found.fetch(self.yes), found.source, found.listed)
+
+    def outset(self, earlier: Path | None = None, folds: int = 0, searches: bool = False) -> Outset:
+        """Get the weights that are named or, with ``preset=auto``, make the plan and get its weights.
+
+        Args:
+            earlier: a run that the same command has made before. Its plan stays in force, and so does its lack of one.
+            folds: see `PlanRequest`.
+            searches: see `PlanRequest`.
+
+        Raises:
+            MedvidError: the weights cannot be had, or the data cannot be read.
+        """
+        registry, given = plugins.registry(), self._given()
+        random = self.weights == Path(RANDOM) and not Path(RANDOM).exists()
+        theirs = replace(self, weights=None if random else self.weights).initial_weights()
+        free = theirs.weights is None and not random
+        obtain = functools.cache(lambda name: replace(self, weights=Path(name), source=None).initial_weights())
+
+        def following(plan: Plan | None) -> Outset:
+            return replace(obtain(plan.weights) if free and plan and plan.weights else theirs, plan=plan)
+
+        if self.config is not None and is_complete(self.config):
+            planned = given.get("preset") == AUTO_PRESET and AUTO_PRESET not in self._model().presets
+            return following(_repeated(self.config, free) if planned else None)
+        if not self.wants_plan(chosen=bool(theirs.weights or self.config)):
+            return theirs
+        if earlier is not None and StoredRun(earlier).is_run:
+            before = _plan_of(earlier)
+            if before is not None or "preset" not in given:
+                return following(before)
+        draft = compose(registry, self.model, self.data, self.settings, self.config, theirs.listed, Plan())
+        request = PlanRequest(draft=draft, given=given, obtain=obtain if free else None, folds=folds, searches=searches)
+        if (plan := registry.manager.hook.medvid_plan(request=request)) is None:
+            raise ConfigError(
+                "preset=auto needs a plugin that makes plans. Install medvid-standard, or set preset=full."
+            )
+        return following(plan)
+
+    def wants_plan(self, chosen: bool = False) -> bool:
+        """Whether ``preset=auto`` is named, or data are and no architecture is; ``chosen``: weights or a file are."""
+        model, given = self._model(), self._given()
+        if not model.candidates or AUTO_PRESET in model.presets:
+            return False
+        if given.get("preset"):
+            return bool(given["preset"] == AUTO_PRESET)
+        architecture = any(key.startswith("model.") and key not in _SAME_NETWORK for key in given)
+        # settings of the recipe's loss ask for the recipe, if a plan would take another loss
+        losses = {each.settings.get("loss") for each in model.candidates} - {None, model.recipe.get("loss")}
+        recipe = bool(losses) and "loss.name" not in given and any(key.startswith("loss.") for key in given)
+        return bool(self.data or given.get("dataset.root")) and not (architecture or recipe or chosen)
+
+    def _model(self) -> ModelSpec:
+        return chosen_model(plugins.registry(), self.model, self.settings, self.config)
+
+    def _given(self) -> Settings:
+        user = user_layers(self.settings, self.config)
+        check_launcher(user.plain(), user.origin)
+        return typed_for(self._model(), user.plain())
+
+    def _composed(self) -> tuple[Composed, Outset]:
+        """Return all settings of the run, and what it starts from."""
+        if self.resume is not None:
+            return self._resumed(self.resume), Outset()
+        outset, command = self.outset(), "" if self.config else "train"
+        asked = self.model, self.data, self.settings, self.config
+        return compose(plugins.registry(), *asked, outset.listed, outset.plan, command), outset
+
+    def _resumed(self, run: Path) -> Composed:
+        """Return the settings of a stopped run, with the few that may change."""
+        free = ("cache=", "train.cache_gb=", "train.workers=")
+        others = [word for word in self.settings if not word.startswith(free)]
+        if self.model or self.config or others or self.out or self.weights or self.source:
+            raise ConfigError(
+                "Give --resume alone, or with --data, --device, cache=DIR, train.cache_gb=N or train.workers=N: it "
+                "uses the run's own settings."
+            )
+        if not (config_file := run / StoredRun.CONFIG).is_file():
+            raise ConfigError(f"{for_run(run)} There is no {config_file}.")
+        # data that have moved are the same data set, whatever else might read the folder
+        moved = [as_word("dataset.root", self.data)] if self.data else []
+        return compose(plugins.registry(), overrides=[*self.settings, *moved], config_file=config_file)
+
+
+def _repeated(config_file: Path, needs_weights: bool) -> Plan:
+    """Return the plan that repeats a planned run: its file holds the settings, and its record names the weights."""
+    before = _plan_of(config_file.parent) if needs_weights else Plan()
+    if before is None:
+        raise ConfigError(
+            f"Name the weights to start from with --weights NAME, or --weights random: {config_file} is of a planned "
+            f"run, and the {StoredRun.RECORD} that names its weights is not beside it."
+        )
+    return Plan((Choice("settings", f"those of {config_file}"),), before.weights)
+
+
+def _plan_of(run: Path) -> Plan | None:
+    """Return the plan that a run has recorded."""
+    stored = StoredRun(run).training_record.get("plan")
+    try:
+        return Plan.from_dict(stored) if stored else None
+    except (KeyError, TypeError) as error:
+        raise CheckpointError(f"The plan in {run / StoredRun.RECORD} is damaged: {error}. Restore the file.") from error

@@ -1,0 +1,202 @@
+"""Resume a run on its own cases, in its own order, whatever has happened to the data since."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from medvid.cohort.fingerprints import fingerprint
+from medvid.cohort.memory import SYNTHETIC, Memory
+from medvid.cohort.pseudonyms import key_fingerprint
+from medvid_core.data.cases import Array, Case, Index, Source
+from medvid_core.data.parts import Data
+from medvid_core.data.sampling import ClipItem
+from medvid_core.data.sharing import collector_paused
+from medvid_core.errors import DataError, few
+from medvid_core.models.info import ModelInfo, outputs_from
+from medvid_core.runs.stored import StoredRun
+from medvid_core.specs import RANDOM
+from medvid_core.training.checkpoint import begin_with
+
+_READ_ANEW = "If the files are unchanged, medvid now reads them differently: medvid-run data check says how."
+
+
+@dataclass(frozen=True)
+class ResumeState:
+    """What a run recorded before it stopped; all empty if it was killed before that.
+
+    Attributes:
+        directory: of the run.
+        parts: part → case ids.
+        left_out: ids of cases that could not be used when it began.
+        damaged: ids of cases that could not be read since.
+        memory: what it remembers of its cases; None for runs older than such records.
+        fingerprint: of what was known of all cases; empty if not recorded.
+    """
+
+    directory: Path
+    parts: Mapping[str, Sequence[str]]
+    left_out: frozenset[str]
+    damaged: frozenset[str]
+    memory: Memory | None
+    fingerprint: str
+
+    @classmethod
+    @collector_paused()
+    def read(cls, directory: Path) -> ResumeState:
+        """Read the record of a run.
+
+        Raises:
+            DataError: it is damaged, or see `StoredRun.require_resumable`.
+        """
+        run = StoredRun(directory)
+        remembered, record = run.identities, run.require_resumable().training_record
+        dataset = record.get("dataset") or {}
+        return cls(
+            directory,
+            run.splits,
+            frozenset(dataset.get("skipped", ())),
+            frozenset(record.get("damaged", ())),
+            Memory.from_dict(remembered) if remembered else None,
+            dataset.get("fingerprint", ""),
+        )
+
+    def info(self, info: ModelInfo) -> ModelInfo:
+        """Return the model as described when the run began: numbers stay standardised over the same training cases.
+
+        Raises:
+            DataError: the classes of the data have changed.
+        """
+        record = StoredRun(self.directory).training_record
+        recorded = record.get("dataset") or {}
+        if "outputs" not in recorded:
+            return info
+        outputs = outputs_from(recorded["outputs"])
+        for mine, now in zip(outputs, info.outputs, strict=False):
+            if (mine.name, mine.task, mine.classes) != (now.name, now.task, now.classes):
+                raise DataError(
+                    f"{self.directory} predicts {mine.name} ({', '.join(mine.classes)}), but the data now hold "
+                    f"{now.name} ({', '.join(now.classes)}). Restore the data, or start a new run. {_READ_ANEW}"
+                )
+        weights = record.get("weights") or {}
+        return dataclasses.replace(info, outputs=outputs, weights={} if weights.get("name") == RANDOM else weights)
+
+    @property
+    def _other_key(self) -> bool:
+        return self.memory is not None and self.memory.key != SYNTHETIC and self.memory.key != key_fingerprint()
+
+    def renamed(self, index: Index) -> Index:
+        """Give the run's recordings the ids they had when it began, if another key has changed these."""
+        if self.memory is None or not self._other_key:
+            return index
+        former = self.memory.former_ids([*index.cases, *index.unlabelled])
+        cases, unlabelled = (
+            tuple(dataclasses.replace(case, case_id=former.get(case.case_id, case.case_id)) for case in each)
+            for each in (index.cases, index.unlabelled)
+        )
+        return dataclasses.replace(index, cases=cases, unlabelled=unlabelled)
+
+    def as_begun(self, index: Index) -> Index:
+        """Return the data with the run's ids, and with all masks as drawn if the run began with them so."""
+        index = self.renamed(index)
+        if not any(case.model_labelled for case in index.cases):
+            return index
+        cases = tuple(dataclasses.replace(case, model_labelled=()) for case in index.cases)
+        as_drawn = dataclasses.replace(index, cases=cases)
+        return as_drawn if fingerprint(as_drawn) == self.fingerprint else index
+
+    @collector_paused()
+    def restored(self, data: Data) -> tuple[Data, list[str]]:
+        """Return the data with a placeholder for every missing training case, and notes on what has changed.
+
+        Nothing is learnt from a placeholder, and the order of all other clips stays the same.
+
+        Raises:
+            DataError: recordings have changed since the run began; or a case is missing, and its number of clips is
+                unknown.
+        """
+        if not self.parts:
+            return data, []
+        there = {case.case_id: case for cases in data.splits.values() for case in cases}
+        gone = [name for names in self.parts.values() for name in names if name not in there]
+        known = self.left_out.union(*self.parts.values())
+        present = [case.case_id for case in data.index.cases]
+        new = [name for name in present if name not in known]
+        if self.memory is None:
+            if gone:
+                raise DataError(
+                    f"{len(gone)} case(s) of {self.directory} are gone: {few(gone)}. {anew(self.directory)}"
+                )
+            return data, []
+        changed = self.memory.changed(case for case in there.values() if case.case_id not in self.damaged)
+        if changed or not there:
+            what = f"hold other recordings: {few(changed)}" if changed else "are gone"
+            raise DataError(
+                f"{len(changed or gone)} of the {len(gone) + len(there)} cases of {self.directory} {what}. "
+                f"{anew(self.directory)}"
+            )
+        notes = []
+        if self._other_key and any(case.study_uid for case in there.values()):
+            notes.append("the pseudonym key has changed since the run began: it keeps its cases and their parts")
+        if gone:
+            notes.append(f"{len(gone)} case(s) of the run are gone, and the run continues without them: {few(gone)}")
+        if new:
+            notes.append(f"{len(new)} case(s) came after the run began and are in no part of it: {few(new)}")
+        same_cases = not gone and not new and self.left_out.isdisjoint(present)
+        data = dataclasses.replace(data, fingerprint=fingerprint(data.index))
+        if same_cases and self.fingerprint not in ("", data.fingerprint):
+            notes.append(
+                "annotations, patients or frame times have changed since the run began; it continues with these"
+            )
+            trained = {case.group_id for case in data.splits["train"]}
+            if shared := [case.case_id for case in data.splits.get("test", ()) if case.group_id in trained]:
+                notes.append(
+                    f"the patients of {len(shared)} test case(s) are also in training: {few(shared)}. The result will "
+                    "be too optimistic; a new run keeps them apart"
+                )
+        clips = {name: self.memory.cases[name].clips for name in self.parts["train"] if name not in there}
+        groups = {self.memory.cases[name].patient: case.group_id for name, case in there.items()}
+        training = [
+            there[name] if name in there else _absent(name, groups.get(patient, patient))
+            for name in self.parts["train"]
+            for patient in (self.memory.cases[name].patient,)
+        ]
+        return dataclasses.replace(data, splits={**data.splits, "train": training}, absent=clips), notes
+
+    def check_items(self, items: Sequence[ClipItem], cases: Sequence[Case]) -> None:
+        """Refuse an epoch whose clips differ from those the run began with: their order would change.
+
+        Raises:
+            DataError: naming cases whose annotation has changed.
+        """
+        found = Counter(cases[item.case].case_id for item in items)
+        remembered = self.memory.cases if self.memory is not None else {}
+        if other := [name for name, each in remembered.items() if each.clips != found[name]]:
+            raise DataError(
+                f"The annotation of {len(other)} case(s) of {self.directory} has changed, and so would their "
+                f"clips: {few(other)}. {anew(self.directory)} {_READ_ANEW}"
+            )
+
+
+def anew(directory: Path) -> str:
+    """Return what to do with a run that cannot be resumed."""
+    learnt = begin_with(directory)
+    return f"Restore the data, or start a new run{f' ({learnt} takes over what was learnt)' if learnt else ''}."
+
+
+def _absent(name: str, group: str) -> Case:
+    """Return the placeholder for a missing case."""
+    source = Source(reader=f"{__name__}:read_absent", options=name)
+    return Case(case_id=name, group_id=group, frames=1, streams={"video": source})
+
+
+def read_absent(source: Source, frames: Sequence[int]) -> Array:
+    """Refuse to read a missing case.
+
+    Raises:
+        DataError: always.
+    """
+    raise DataError(f"the case {source.options} is gone.")

@@ -1,0 +1,298 @@
+"""Build everything the training loop works with, and write the first record."""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import nn
+
+from medvid.cohort.drawn import count_masks
+from medvid.cohort.fingerprints import fingerprint, recordings
+from medvid.cohort.index import index_data, open_data, require_same_data
+from medvid.cohort.memory import Memory
+from medvid.cohort.preparation import prepare_index
+from medvid.cohort.pseudonyms import key_fingerprint
+from medvid.media.fan import check_fans
+from medvid.system import devices
+from medvid.system.environment import command, environment, now
+from medvid.system.nvidia import card_lines
+from medvid.training.advice import on_data, on_training
+from medvid.training.header import header_lines
+from medvid.training.inputs import epoch_items, plan_model, plan_reading
+from medvid.training.pretrained import base_of, initial_network
+from medvid.training.start import Start
+from medvid_core.config.resolved import Composed
+from medvid_core.config.settings import RunConfig
+from medvid_core.data.cases import Case
+from medvid_core.data.loader import ClipPlan
+from medvid_core.data.parts import Data
+from medvid_core.data.sampling import ClipItem
+from medvid_core.data.sharing import collector_paused
+from medvid_core.errors import CheckpointError, ConfigError, did_you_mean
+from medvid_core.evaluation.scoring import Scorer, build_metrics, pointing_of
+from medvid_core.io.json import restored
+from medvid_core.losses.base import Loss, build_loss
+from medvid_core.models.build import Base, build_model
+from medvid_core.models.info import ModelInfo, model_info
+from medvid_core.plugins import Observers, Registry
+from medvid_core.runs.record import Run
+from medvid_core.runs.stored import FORMAT, StoredRun, initial_weights
+from medvid_core.runtime.processes import Accelerator
+from medvid_core.runtime.progress import Progress
+from medvid_core.specs import TrackerSpec, check_tasks, resolve
+from medvid_core.training.checkpoint import load_training
+from medvid_core.training.optim import build_optimizer, freeze
+from medvid_core.training.session import Session, State, Strategy
+from medvid_core.weights import ImportReport
+
+
+def chosen_trackers(config: RunConfig, registry: Registry) -> dict[str, object]:
+    """Build the trackers that ``train.trackers`` names, keyed by the names used to report their failures.
+
+    Raises:
+        PluginError: no plugin offers one. ConfigError: something a tracker needs is not installed.
+    """
+    found = {}
+    for name in config.train.trackers:
+        spec = registry.get(TrackerSpec, name)
+        found[f"{registry.find('tracker', name).distribution}:{spec.name}"] = resolve(spec.build)(config)
+    return found
+
+
+def check_data(composed: Composed, plugins: Registry) -> ModelInfo:
+    """Return the model for settings and data; refuse early what would otherwise fail hours later.
+
+    Raises:
+        MedvidError: see `open_data` and `model_info`. DataError: a fan mask does not fit its video.
+    """
+    data = open_data(composed)
+    check_fans([case for cases in data.splits.values() for case in cases], composed.config.clip.fan_crop)
+    info = model_info(composed, plugins, data.index.outputs, data.splits["train"])
+    build_model(info)  # what it needs may not be installed
+    return info
+
+
+def open_session(start: Start) -> Session:
+    """Build everything the loop needs, and write the first record."""
+    session = build_session(start)
+    accelerator = session.accelerator
+    session.strategy = start.registry.manager.hook.medvid_strategy(session=session) or Strategy(session)
+    recorded = None if start.past is None else StoredRun(start.directory).training_record.get("batch_size")
+    size = recorded or session.strategy.batch_size()
+    session.batches = session.plan_batches(size, accelerator.process_index, accelerator.num_processes)
+    session.notes += on_training(session, start)
+    # everything that can be refused has been refused by now: a retry with the same --out finds no half-made run
+    if start.past is not None:
+        _load_state(session)
+    _write_start(session, new=start.past is None)
+    if session.begun is not None:
+        session.progress.say(session.begun.text())
+    if session.base is not None:
+        session.run.update(base=dataclasses.asdict(session.base))
+    for line in session.notes:
+        session.note(line)
+    accelerator.wait_for_everyone()
+    session.model = session.strategy.prepare()
+    if session.state.scaler and accelerator.scaler is not None:
+        accelerator.scaler.load_state_dict(session.state.scaler)
+    return session
+
+
+def build_session(start: Start) -> Session:
+    """Open the data and build the network; nothing is written to the run's directory."""
+    config, registry = start.composed.config, start.registry
+    if config.evaluate.map:
+        raise ConfigError("evaluate.map has no effect on training. Give it to medvid-run evaluate afterwards.")
+    accelerator = devices.accelerator(config.train.precision)
+    trackers = chosen_trackers(config, registry)
+    progress = Progress(enabled=accelerator.is_main_process)
+    data, built, prepared = _open(start, accelerator, progress)
+    data, changes = (data, []) if start.past is None else start.past.restored(data)
+    return Session(
+        **vars(dataclasses.replace(built, scorer=dataclasses.replace(built.scorer, watch=progress.frames))),
+        composed=start.composed,
+        registry=registry,
+        accelerator=accelerator,
+        run=Run(start.directory, main=accelerator.is_main_process),
+        data=data,
+        items=_items(start, data, built.info),
+        observers=Observers(registry, trackers, enabled=accelerator.is_main_process),
+        progress=progress,
+        prepared=prepared,
+        notes=changes,
+    )
+
+
+def _open(start: Start, accelerator: Accelerator, progress: Progress) -> tuple[Data, _Built, Mapping[str, Any]]:
+    """Open the data, build the network, and prepare the videos if it asks for that."""
+    composed, parts = start.composed, start.past.parts if start.past is not None else None
+    index = index_data(composed)
+    require_same_data(accelerator, index.cases)
+    data = open_data(composed, index if start.past is None else start.past.as_begun(index), recorded=parts)
+    info = _info(start, data)
+    clips, preparation = plan_reading(composed, info, data, start.registry)
+    built = _build(start, accelerator, info, clips, data.index.cases)
+    if preparation is None:
+        return data, built, {}
+    # this may take hours: everything that can be refused without it has been refused
+    index, found = prepare_index(data.index, composed, preparation, accelerator, progress)
+    data = open_data(composed, index, found.cases, parts)
+    left = _info(start, data)
+    if left.outputs != info.outputs:  # numbers are standardised over the training cases; some were left out
+        built = _build(start, accelerator, left, clips, data.index.cases)
+    return data, built, found.record
+
+
+def _items(start: Start, data: Data, info: ModelInfo) -> Sequence[ClipItem]:
+    """Return the clips of an epoch."""
+    items = epoch_items(start.composed, data.splits["train"], info, data.absent)
+    if start.past is not None:
+        start.past.check_items(items, data.splits["train"])
+    return items
+
+
+def _info(start: Start, data: Data) -> ModelInfo:
+    """Describe the model; a resumed run keeps the outputs it began with."""
+    info = plan_model(start.composed, data, start.registry)
+    return info if start.past is None else start.past.info(info)
+
+
+@dataclass(frozen=True)
+class _Built:
+    """Everything built from a model and its settings, whatever the videos contain."""
+
+    network: nn.Module
+    info: ModelInfo
+    clips: ClipPlan
+    begun: ImportReport | None
+    base: Base | None
+    backend: dict[str, str] | None
+    average: nn.Module | None
+    optimizer: torch.optim.Optimizer
+    loss: Loss
+    scorer: Scorer
+
+
+def _build(start: Start, accelerator: Accelerator, info: ModelInfo, clips: ClipPlan, cases: Sequence[Case]) -> _Built:
+    """Build the network, and everything that trains and scores it."""
+    composed, config = start.composed, start.composed.config
+    model, info, begun = initial_network(start, info)
+    layers = [name for name, _ in model.named_modules()]
+    if (layer := config.study.features) not in layers:
+        raise ConfigError(f"study.features={layer}: the model has no such layer.{did_you_mean(layer, layers)}")
+    freeze(model, composed.model, config.train.trainable)
+    check_tasks(composed.loss, info.outputs)
+    learnt = dataclasses.replace(clips, spec=dataclasses.replace(info.clip, streams=clips.spec.streams))
+    return _Built(
+        network=model,
+        info=info,
+        clips=learnt,
+        begun=begun,
+        base=base_of(start, model, begun),
+        backend=devices.choose_backends(model, accelerator.device, config.train.precision),
+        average=copy.deepcopy(model).eval().requires_grad_(False).to(accelerator.device) if config.train.ema else None,
+        optimizer=build_optimizer(config.optimizer, model),
+        loss=build_loss(composed.loss, config.loss.config, info.outputs),
+        scorer=Scorer(
+            info.outputs,
+            build_metrics(start.registry, config.metrics, info.outputs, cases),
+            dataclasses.replace(clips, spec=info.clip),
+            config.evaluate,
+            accelerator.device,
+            pointing_of(composed.model, config.evaluate),
+        ),
+    )
+
+
+def _load_state(session: Session) -> None:
+    run = session.run
+    path = run.directory / StoredRun.LAST
+    run.record = run.stored.training_record
+    processes = session.accelerator.num_processes
+    before = run.record.get("hardware", {}).get("processes", processes)
+    if before != processes:
+        session.progress.say(
+            f"The run had {before} process(es) and continues with {processes}: equal, but not bit for bit."
+        )
+    if not path.exists():
+        if session.info.weights and not session.info.config.get("weights"):
+            raise CheckpointError(
+                f"{run.directory} holds no checkpoint, so it would restart from random weights instead of "
+                f"{session.info.weights['name']}. Start a new run with the command in its {StoredRun.RECORD}."
+            )
+        run.forget_after(0)
+        return  # killed before its first checkpoint: it restarts, with the same result
+    values = load_training(path, session.network, session.optimizer, session.average)
+    try:
+        session.state = restored(State, values)
+    except TypeError as error:
+        raise CheckpointError(f"{path} is damaged or of another version: {error}.") from error
+    run.forget_after(session.state.step)
+
+
+@collector_paused()
+def _write_start(session: Session, new: bool) -> None:
+    """Write configuration, splits and the record, and show the header."""
+    run, config, data = session.run, session.composed.config, session.data
+    parts = {part: [case.case_id for case in cases] for part, cases in data.splits.items()}
+    run.begin(config.to_yaml(), parts, _identities(session), new)
+    parameters = list(session.network.parameters())
+    by_model, masks = count_masks(data.splits["train"])
+    run.update(
+        format=FORMAT,
+        status="running",
+        directory=str(run.directory),
+        preset=config.preset,
+        seed=config.seed,
+        precision=config.train.precision,
+        batch_size=session.batches.batch_size,
+        started=run.record.get("started", now()),
+        model={
+            "name": session.info.name,
+            "version": session.info.version,
+            "parameters": sum(p.numel() for p in parameters),
+            "trained_parameters": sum(p.numel() for p in parameters if p.requires_grad),
+            "trainable": session.composed.config.train.trainable,
+        },
+        dataset={
+            "name": config.dataset.name,
+            "root": config.data_root,
+            "synthetic": data.index.synthetic,
+            "cases": {part: len(cases) for part, cases in data.splits.items()},
+            "classes": list(session.info.outputs[0].classes),
+            "outputs": [dataclasses.asdict(output) for output in session.info.outputs],
+            # a resumed run does not look at masks again
+            "skipped": {**(run.record.get("dataset") or {}).get("skipped", {}), **data.index.skipped},
+            "fingerprint": data.fingerprint or fingerprint(data.index),
+            "recordings": recordings(data.index),
+            **({"training_masks": {"all": masks, "model_labelled": by_model}} if by_model else {}),
+        },
+        key_fingerprint="" if data.index.synthetic else key_fingerprint(),
+        weights=initial_weights(session.info.weights, run.record),
+        scan=session.backend,
+        preprocess=session.prepared,
+        metrics={metric.name: session.higher_is_better(metric.name) for metric in session.scorer.metrics},
+        **environment(session.registry, session.accelerator.device, session.accelerator.num_processes),
+        # a resumed run keeps the command that began it
+        command=run.record.get("command", command()),
+        plan=run.record.get("plan", session.composed.plan and session.composed.plan.to_dict()),
+        origins=run.record.get("origins", session.composed.origins),
+        notes=run.record["notes"] if "notes" in run.record else on_data(session),
+    )
+    for line in (*header_lines(run.record), *card_lines(session.accelerator.device)):
+        session.progress.say(line)
+    if session.state.step:
+        session.progress.say(f"resumes  at step {session.state.step}")
+
+
+def _identities(session: Session) -> Iterator[str]:
+    """Yield the JSON of what the run needs to recognise its cases later."""
+    splits = session.data.splits
+    clips = Counter(splits["train"][item.case].case_id for item in session.items)
+    yield from Memory.json_of([case for part in splits.values() for case in part], clips, session.data.index.synthetic)

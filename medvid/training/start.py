@@ -1,0 +1,31 @@
+"""What a run starts from."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from medvid.training.resume import ResumeState
+from medvid_core.config.resolved import Composed
+from medvid_core.plugins import Registry
+
+
+@dataclass(frozen=True, kw_only=True)
+class Start:
+    """What a run starts from.
+
+    Attributes:
+        composed: the configuration.
+        registry: the installed plugins.
+        directory: of the run.
+        past: what the resumed run remembers; None for a new run.
+        weights: a model file whose weights training starts from.
+        source: the kind of that file if it was published elsewhere.
+    """
+
+    composed: Composed
+    registry: Registry
+    directory: Path
+    past: ResumeState | None = None
+    weights: Path | None = None
+    source: str | None = None

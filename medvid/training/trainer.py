@@ -1,0 +1,156 @@
+"""A run from start to end: set up, train, finish, and say how to resume if it is interrupted."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Iterator
+from pathlib import Path
+
+from medvid.settings.launcher import check_launcher
+from medvid.system import devices
+from medvid.system.environment import now
+from medvid.system.folder import refuse_run, reserved, run_folder
+from medvid.training.finish import finish
+from medvid.training.pretrained import start_of
+from medvid.training.resume import ResumeState
+from medvid.training.setup import open_session
+from medvid.training.start import Start
+from medvid_core.config.resolved import Composed
+from medvid_core.data.sharing import collector_restored
+from medvid_core.errors import CheckpointError, MedvidError, ReportError, StoppedError, quoted, trouble
+from medvid_core.plugins import Registry
+from medvid_core.runs.record import Run
+from medvid_core.training.loop import train_loop
+from medvid_core.training.session import Session
+
+
+@collector_restored()
+def train(
+    composed: Composed,
+    registry: Registry,
+    out: Path | None = None,
+    resume: Path | None = None,
+    expect_processes: int | None = None,
+    weights: Path | None = None,
+    source: str | None = None,
+) -> Run:
+    """Train, evaluate and report a model.
+
+    Args:
+        composed: the configuration.
+        registry: the installed plugins.
+        out: the run directory to create; None for a new one under ``runs/``.
+        resume: a run directory to resume instead.
+        expect_processes: refuse to start with a different number of processes.
+        weights: a model file whose weights training starts from.
+        source: the kind of that file if it was published elsewhere; None: one of medvid's own.
+
+    Returns:
+        The finished run.
+
+    Raises:
+        MedvidError: the data, the configuration or a checkpoint cannot be used.
+    """
+    check_launcher(composed.settings, composed.origins.__getitem__)
+    accelerator = devices.accelerator(composed.config.train.precision)
+    wanted = resume or out or run_folder(composed.model.name, composed.dataset.name)
+    with reserved(accelerator, wanted, new=not (resume or out), check=None if resume else refuse_run) as directory:
+        devices.check_processes(accelerator.num_processes, expect_processes)
+        past = ResumeState.read(resume) if resume is not None else None
+        start = Start(
+            composed=composed, registry=registry, directory=directory, past=past, weights=weights, source=source
+        )
+        session = open_session(start)
+        try:
+            return _trained(session, weights, source)
+        except (CheckpointError, OSError, RuntimeError) as error:
+            if not (mishap := _mishap(error, directory)):
+                raise
+            raise MedvidError(f"{mishap} Then resume: {_resume(directory)}") from error
+
+
+def _mishap(error: Exception, directory: Path) -> str:
+    """Return in words what has happened to the machine, not to the program; empty for anything else."""
+    if isinstance(error, CheckpointError):
+        return str(error)
+    if isinstance(error, OSError):
+        error.filename = error.filename or str(directory)  # unknown if a file was open already
+        return trouble(error) and f"{trouble(error)}."
+    if "DataLoader worker" in str(error):
+        return (
+            "A process that loads clips was killed, most likely because memory ran out. Close other programs, or add "
+            "train.workers=0."
+        )
+    return ""
+
+
+def _trained(session: Session, weights: Path | None, source: str | None) -> Run:
+    """Carry out an open session, and tell the record and the observers how it has begun and ended."""
+    run, observers = session.run, session.observers
+    if weights is not None:
+        run.update(begun_from=start_of(weights, source))
+        session.save()  # a run killed before its first checkpoint restarts from these
+    cases = [case for part in session.data.splits.values() for case in part]
+    observers.notify("medvid_run_started", run=run, cases=cases, clip=session.composed.config.clip)
+    status = "failed"
+    try:
+        _train_and_finish(session)
+        status = "done"
+    except ReportError:
+        status = "done"
+        raise
+    except KeyboardInterrupt as error:
+        status = "stopped"
+        raise StoppedError(_stopped(session)) from error
+    finally:
+        run.update(status=status, finished=now(), seconds=round(session.state.seconds, 2))
+        if run.main:
+            observers.notify("medvid_run_ended", run=run, status=status)
+    return run
+
+
+def _train_and_finish(session: Session) -> None:
+    """Go through both phases, each with its own answer to a request to stop."""
+    stop = session.stop
+    stop.alone = session.accelerator.num_processes == 1
+    stop.sharded = session.composed.config.train.shard and not stop.alone
+    stop.rescue = functools.partial(_rescue, session)
+    with stop:
+        with session.progress, _saved_if_interrupted(session):
+            train_loop(session)
+        stop.rescue = lambda _: _rescue(session, waiting=False)  # the best weights replace the last ones
+        with session.progress, stop.at_once(True):
+            finish(session)
+
+
+def _stopped(session: Session) -> str:
+    return f"Stopped at step {session.state.step}. Resume with: {_resume(session.run.directory)}"
+
+
+@contextlib.contextmanager
+def _saved_if_interrupted(session: Session) -> Iterator[None]:
+    """Save the last complete step if a signal, or the end of another process, interrupts the wait for the next."""
+    try:
+        yield
+    except (KeyboardInterrupt, RuntimeError):
+        if session.stop.interrupted:
+            session.save()
+        raise
+
+
+def _rescue(session: Session, waiting: bool) -> None:
+    """Keep what can be kept of a run that hangs after a stop request; its process ends afterwards."""
+    said = f"Stopped: the run did not react. Resume from its last checkpoint: {_resume(session.run.directory)}"
+    try:
+        if waiting:
+            session.save()
+            said = _stopped(session)
+        session.run.update(status="stopped", finished=now(), seconds=round(session.state.seconds, 2))
+    except (MedvidError, OSError) as error:
+        said = f"{error}\n{said}"
+    session.progress.say(f"medvid-run: {said}")
+
+
+def _resume(run: Path) -> str:
+    return f"medvid-run train --resume {quoted(run)}"

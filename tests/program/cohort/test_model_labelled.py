@@ -1,0 +1,97 @@
+"""Training learns from model-labelled masks; parts and scores rest on drawn ones."""
+
+from dataclasses import replace
+
+import pytest
+
+from medvid.cohort.contents import Content
+from medvid.cohort.fingerprints import fingerprint
+from medvid.cohort.folds import Folds
+from medvid.cohort.index import try_splitting
+from medvid.cohort.splits import split_cases
+from medvid.training.resume import ResumeState
+from medvid_core import Case, Index, OutputSpec, Source
+from medvid_core.config import SplitConfig
+from medvid_core.data.cases import without_mask
+from medvid_core.errors import DataError
+from medvid_core.io import write_json
+from medvid_core.runs import StoredRun
+from medvid_standard.tools.continuing import check_same_data
+from medvid_standard.tools.cv.make_folds import make_folds
+
+MASK = OutputSpec(name="mask", task="segmentation", classes=("lesion",))
+CONTENT = Content(frozenset({"mask: lesion"}), (0.1,), (1.0,), 4)
+STREAMS = {"video": Source(reader="x:video"), "mask": Source(reader="x:mask")}
+
+
+def cohort(drawn, undrawn):
+    """Cases d0, d1, … with frame 2 drawn, and m0, m1, … with no drawn frame."""
+    kinds = {f"d{n}": (0, 1, 3) for n in range(drawn)} | {f"m{n}": (0, 1, 2, 3) for n in range(undrawn)}
+    return [Case(case_id=k, group_id=k, frames=4, streams=STREAMS, model_labelled=v) for k, v in kinds.items()]
+
+
+def parts(cases, seed=0, **more):
+    contents = {case.case_id: CONTENT for case in cases}
+    found = split_cases(cases, SplitConfig(seed=seed), True, (MASK,), contents, **more)
+    return tuple("".join(case.case_id[0] for case in found[part]) for part in ("train", "val", "test"))
+
+
+def test_the_field_follows_the_frames():
+    (case,) = cohort(1, 0)
+    assert (case.drawn().labelled, case.drawn().model_labelled, case.drawn().annotated) == ((2,), (), (2,))
+    assert replace(case, labelled=(0, 2), model_labelled=(0,)).drawn().labelled == (2,)
+    assert case.taken([2, 3], [0, 1], STREAMS).model_labelled == (1,)
+    assert without_mask(case).model_labelled == ()
+    prints = {fingerprint(Index(cases=(each,), outputs=())) for each in (case, replace(case, model_labelled=()))}
+    assert len(prints) == 2
+
+
+@pytest.mark.parametrize(
+    ("drawn", "undrawn", "expected"),
+    [
+        (1, 1, ("m", "", "d")),
+        (1, 2, ("mm", "", "d")),
+        (2, 0, ("d", "", "d")),
+        (2, 1, ("m", "d", "d")),
+        (3, 0, ("d", "d", "d")),
+        (5, 4, ("dddmmmm", "d", "d")),
+        (0, 3, ("m", "m", "m")),
+    ],
+)
+def test_patients_without_a_drawn_mask_stay_in_training(drawn, undrawn, expected):
+    assert {parts(cohort(drawn, undrawn), seed) for seed in range(5)} == {expected}
+
+
+def test_they_are_held_out_on_request_or_for_their_labels():
+    cases = cohort(1, 5)
+    assert "m" in "".join(parts(cases, model_labelled=True)[1:])
+    assert "m" in "".join(parts([replace(case, targets={"grade": 1}) for case in cases])[1:])
+
+
+def test_a_fixed_part_without_a_drawn_mask_is_refused():
+    cases = [replace(case, split="test" if case.only_model_labelled else "train") for case in cohort(2, 1)]
+    with pytest.raises(DataError, match=r"None of the 1 test case.* drawn mask.*evaluate.model_labelled=true"):
+        try_splitting(cases, (MASK,), {case.case_id: CONTENT for case in cases})
+
+
+def test_every_fold_trains_on_them(tmp_path):
+    cases = cohort(2, 2)
+    write_json(tmp_path / "folds.json", make_folds(cases, (MASK,), [CONTENT] * 4, 2, SplitConfig()).to_dict())
+    folds = Folds.read(tmp_path / "folds.json")
+    folds.check(cases, SplitConfig(), "folds.json")
+    assert sorted(folds.test) == [("d0",), ("d1",)]
+    assert all({"m0", "m1"} < folds.ids(fold)["train"] for fold in (0, 1, None))
+    with pytest.raises(DataError, match="2 patients with drawn masks cannot be divided into 3 folds"):
+        make_folds(cases, (MASK,), [CONTENT] * 4, 3, SplitConfig())
+    assert not make_folds(cases, (MASK,), [CONTENT] * 4, 3, SplitConfig(), model_labelled=True).training_only
+
+
+def test_a_run_that_took_them_for_drawn_resumes_so_and_is_joined_with_no_new_one(tmp_path, monkeypatch):
+    now = Index(cases=tuple(cohort(2, 1)), outputs=(MASK,))
+    then = replace(now, cases=tuple(replace(case, model_labelled=()) for case in now.cases))
+    for begun in (then, now):
+        past = ResumeState(tmp_path, {}, frozenset(), frozenset(), None, fingerprint(begun))
+        assert past.as_begun(now).cases == begun.cases
+    monkeypatch.setattr(StoredRun, "training_record", {"dataset": {"fingerprint": fingerprint(then)}})
+    with pytest.raises(DataError, match=r"model-labelled.*another --out"):
+        check_same_data(tmp_path, fingerprint(now), now.cases)

@@ -1,0 +1,126 @@
+"""The key is made once, kept private and never replaced."""
+
+import hashlib
+import json
+import os
+import re
+import subprocess
+import sys
+
+import pytest
+
+from medvid.cohort import pseudonyms
+from medvid.cohort.memory import Memory
+from medvid.cohort.pseudonyms import key_file, key_fingerprint, pseudonym
+from medvid_core.data.cases import Case, Source
+from medvid_core.errors import ConfigError
+
+
+@pytest.fixture
+def home(tmp_path, monkeypatch):
+    for name in ("MEDVID_KEY_FILE", "XDG_CONFIG_HOME", "APPDATA"):
+        monkeypatch.delenv(name, raising=False)
+    for name in ("HOME", "USERPROFILE"):
+        monkeypatch.setenv(name, str(tmp_path / "home"))
+    return tmp_path / "home"
+
+
+def test_values_follow_rfc_2104(change_key):
+    def by_hand(message):
+        inner, outer = (bytes(byte ^ pad for byte in b"\xc3" * 32 + bytes(32)) for pad in (0x36, 0x5C))
+        return hashlib.sha256(outer + hashlib.sha256(inner + message).digest()).hexdigest()
+
+    change_key("c3")
+    assert pseudonym("patient", " 007aB ") == by_hand(b"patient\x00007aB")[:16]
+    assert key_fingerprint() == by_hand(b"fingerprint")[:8]
+    assert pseudonym("study", " ") == ""
+
+
+@pytest.mark.parametrize(
+    ("system", "folder"),
+    [("linux", ".config"), ("darwin", "Library/Application Support"), ("win32", "AppData/Roaming")],
+)
+def test_place(home, monkeypatch, system, folder):
+    monkeypatch.setenv("XDG_CONFIG_HOME", "relative")
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "platform", system)
+        found = key_file()
+    assert found == home / folder / "medvid" / "key"
+
+
+def test_processes_that_start_together_share_one_key(home):
+    code = "from medvid.cohort.pseudonyms import *; print(flush=True); input(); print(key_fingerprint())"
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    racers = [subprocess.Popen([sys.executable, "-c", code], text=True, **pipes) for _ in range(4)]
+    for racer in racers:
+        racer.stdout.readline()
+    for racer in racers:
+        print(file=racer.stdin, flush=True)
+    said = [racer.communicate() for racer in racers]
+    assert {out.strip() for out, _ in said} == {key_fingerprint()}
+    assert sum("back it up" in err for _, err in said) == 1
+    assert os.name == "nt" or key_file().stat().st_mode & 0o777 == 0o600
+
+
+def test_the_loser_of_the_race_waits_for_the_winner(home, monkeypatch):
+    key_file().parent.mkdir(parents=True)
+    key_file().touch()
+    monkeypatch.setattr(pseudonyms.os.path, "lexists", lambda _: False)
+    monkeypatch.setattr(
+        pseudonyms.time, "sleep", lambda _: key_file().write_bytes(b"\xef\xbb\xbf" + b"AB" * 32 + b"\r\n")
+    )
+    assert pseudonyms._key(key_file()) == b"\xab" * 32
+
+
+def test_a_damaged_key_is_not_replaced(home):
+    key_file().parent.mkdir(parents=True)
+    key_file().write_text("abc")
+    with pytest.raises(ConfigError, match=r"is damaged.*move it away"):
+        key_fingerprint()
+    assert key_file().rename(home / "old").read_text() == "abc"
+    assert key_fingerprint()
+
+
+def cases(*patients):
+    streams = {"video": Source(reader="video", paths=("a",))}
+    return [Case(case_id=f"c{k}", group_id=name, frames=1, streams=streams) for k, name in enumerate(patients)]
+
+
+def test_a_home_that_cannot_be_written(home, monkeypatch):
+    home.touch()  # permissions do not stop root
+    memory = Memory.of(cases("ann", "bob", "ann"), {})
+    assert [each.patient for each in memory.cases.values()] == ["#0", "#1", "#0"]
+    assert "without a pseudonym key" in memory.key_notes([])[0]
+    with pytest.raises(ConfigError, match="Set MEDVID_KEY_FILE"):
+        pseudonym("patient", "ann")
+    monkeypatch.setenv("MEDVID_KEY_FILE", str(home.with_name("elsewhere") / "key"))
+    assert pseudonym("patient", "ann")
+
+
+def test_a_run_alone_does_not_confirm_a_guessed_id(change_key):
+    memory, guess = Memory.of(cases("ann"), {}).to_dict(), cases("bob", "ann")
+    assert Memory.from_dict(memory).same_patients(guess, ["c0"], False) == {"c1"}
+    change_key()
+    for claimed in (memory["key"], key_fingerprint(), None):
+        assert not Memory.from_dict(memory | {"key": claimed}).same_patients(guess, ["c0"], False)
+
+
+def test_a_run_from_before_keys_still_knows_its_patients():
+    ann = hashlib.blake2b(b"ann", key=b"\1", digest_size=16).hexdigest()
+    memory = Memory.from_dict({"salt": "01", "cases": {"c0": {"recording": "", "patient": ann}}})
+    assert memory.same_patients(cases("bob", "ann"), ["c0"], False) == {"c1"}
+    assert memory.key_notes(cases("ann")) == []
+
+
+def test_a_phantom_needs_no_key_and_says_nothing_of_one(home, medvid, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    data = ("dataset.cases=7", "dataset.frames=2", "dataset.size=[32,32]")
+    medvid("--model", "unet", "preset=tiny", *data, "train.max_steps=1", "evaluate.overlays=0", "--out", "run")
+    medvid("evaluate", "run", "--split", "all", "--out", "scored")
+    assert not re.search("key|secret|pseudonym", "".join(capsys.readouterr()))
+    assert not key_file().exists()
+    assert json.loads((tmp_path / "scored/summary.json").read_text())["dataset"]["learnt_by_the_run"]
+    for page in ("run/report.html", "scored/evaluation.html"):
+        assert "The data are synthetic" in (tmp_path / page).read_text("utf-8")
+    assert key_fingerprint()
+    assert "back it up" in capsys.readouterr().err  # whoever later needs a key is still told of it

@@ -1,0 +1,143 @@
+"""Two commands never write to one folder."""
+
+import errno
+import json
+import multiprocessing
+import os
+from pathlib import Path
+
+import numpy as np
+import pytest
+from PIL import Image
+
+from medvid.system.devices import accelerator
+from medvid.system.folder import LOCK, alone, reserved
+from medvid_core.errors import DataError
+
+QUICK = ("--model", "unet", "preset=tiny", "dataset.cases=4", "dataset.frames=5", "dataset.size=[40,40]")
+SHORT = (*QUICK, "train.max_steps=2", "evaluate.overlays=0")
+
+
+def in_use(folder: Path) -> str:
+    return f"{folder} is in use: process {os.getpid()} on "
+
+
+def take_new(front, base: Path, start, names) -> None:
+    start.wait()
+    with reserved(front, base, new=True) as folder:
+        (folder / "mine").write_text(str(os.getpid()))
+        names.put(folder.name)
+
+
+def test_new_folders_are_taken_once(tmp_path):
+    """Many begin at the same moment with the same name."""
+    context = multiprocessing.get_context("fork")
+    start, names = context.Barrier(8), context.Queue()
+    words = (accelerator(), tmp_path / "runs" / "a", start, names)
+    jobs = [context.Process(target=take_new, args=words) for _ in range(8)]
+    for job in jobs:
+        job.start()
+    found = sorted(names.get(timeout=600) for _ in jobs)
+    for job in jobs:
+        job.join()
+    assert found == ["a", *(f"a-{number}" for number in range(1, 8))]
+    assert len({(tmp_path / "runs" / name / "mine").read_text() for name in found}) == 8
+
+
+def test_a_folder_in_which_nothing_was_written_is_freed(tmp_path):
+    for there in (False, True):
+        if there:
+            (tmp_path / "a").mkdir()
+        with pytest.raises(FileNotFoundError), reserved(accelerator(), tmp_path / "a") as folder:
+            (folder / "absent").read_text()
+        assert [path.name for path in tmp_path.rglob("*")] == ["a"] * there
+
+
+def test_a_file_system_without_locks_is_named_and_used(tmp_path, monkeypatch):
+    def refuse(*_):
+        raise OSError(errno.ENOLCK, "No locks available")
+
+    monkeypatch.setattr(pytest.importorskip("fcntl"), "flock", refuse)
+    with pytest.warns(UserWarning, match="has no locks"), reserved(accelerator(), tmp_path / "a") as folder:
+        assert folder == tmp_path / "a"
+
+
+def test_a_folder_that_cannot_be_made(tmp_path):
+    (tmp_path / "file").touch()
+    with pytest.raises(DataError, match=r"^Choose another --out: .*file is a file; it must be a folder"):
+        reserved(accelerator(), tmp_path / "file").__enter__()
+    with pytest.raises(DataError, match=r"^Choose another --out: .*cannot be made: Not a directory"):
+        reserved(accelerator(), tmp_path / "file" / "a").__enter__()
+
+
+@pytest.mark.parametrize("command", ["train", "resume", "evaluate", "cv", "compare"])
+def test_a_folder_in_use_is_refused(refused, tiny_run, tmp_path, command):
+    """The command that is at work is named; nothing is touched."""
+    folder = tiny_run if command == "resume" else tmp_path / "out"
+    words = {
+        "train": (*SHORT, "--out", folder),
+        "resume": ("train", "--resume", folder),
+        "evaluate": ("evaluate", tiny_run, "--out", folder),
+        "cv": ("cv", *SHORT, "--out", folder),
+        "compare": ("compare", tiny_run, "--no-cost", "--out", folder),
+    }
+    with reserved(accelerator(), folder):
+        before = sorted(folder.rglob("*"))
+        text = refused(*words[command])
+        assert text.startswith(in_use(folder))
+        assert text.endswith(" is writing there. Wait until it has ended, or choose another folder.")
+        assert sorted(folder.rglob("*")) == before
+
+
+def test_predictions_of_several_commands_share_a_folder_but_no_case(medvid, refused, tiny_run, tmp_path):
+    for name in "ab":
+        (tmp_path / name).mkdir()
+        Image.fromarray(np.zeros((40, 36), np.uint8)).save(tmp_path / name / "0.png")
+    out = tmp_path / "out"
+    out.mkdir()
+    with alone(out / ".a.lock"):
+        medvid("predict", tiny_run, tmp_path / "b", "--out", out)
+        assert refused("predict", tiny_run, tmp_path / "a", "--out", out).startswith(in_use(out))
+    assert [path.name for path in out.glob("*/")] == ["b"]
+
+
+def test_a_new_run_takes_nothing_over_from_a_start_that_was_killed(medvid, tmp_path, monkeypatch):
+    """It was divided otherwise: evaluate would take training cases for test cases."""
+
+    def killed(*_) -> None:
+        raise SystemExit(9)
+
+    with monkeypatch.context() as patch:
+        patch.setattr("medvid.training.setup.environment", killed)
+        with pytest.raises(SystemExit):
+            medvid(*SHORT, "dataset.cases=8", "split.seed=1", "--out", tmp_path / "run")
+    before = {name: (tmp_path / "run" / name).read_text() for name in ("splits.json", "identities.json")}
+    medvid(*SHORT, "dataset.cases=8", "split.test=0.5", "--out", tmp_path / "run")
+    medvid(*SHORT, "dataset.cases=8", "split.test=0.5", "--out", tmp_path / "other")
+    splits = (tmp_path / "run" / "splits.json").read_text()
+    assert splits == (tmp_path / "other" / "splits.json").read_text() != before["splits.json"]
+    assert (tmp_path / "run" / "identities.json").read_text() != before["identities.json"]
+
+
+ONE_SECOND = """
+import sys
+from pathlib import Path
+from medvid.cli.main import main
+from medvid.training import trainer
+trainer.run_folder = lambda *names: Path("runs/same-second")
+main()
+"""
+
+
+@pytest.mark.slow
+def test_three_runs_at_once_give_three_results(tmp_path, forked):
+    """As a job array starts them, without --out."""
+    jobs = [forked.Child("-c", ONE_SECOND, *SHORT, f"seed={seed}", cwd=tmp_path) for seed in range(3)]
+    for job in jobs:
+        _, errors = job.communicate(timeout=600)
+        assert job.returncode == 0, errors
+    records = [json.loads(path.read_text()) for path in sorted((tmp_path / "runs").glob("*/run.json"))]
+    assert [record["status"] for record in records] == ["done"] * 3
+    assert sorted(record["seed"] for record in records) == [0, 1, 2]
+    assert len(list(tmp_path.glob("runs/*/model.safetensors"))) == 3
+    assert not list(tmp_path.rglob(LOCK))
