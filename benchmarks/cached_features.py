@@ -17,7 +17,7 @@ from pathlib import Path
 
 from measuring import machine, table
 
-from medvid.system.devices import accelerator
+from medvid.system.devices import create_accelerator
 
 VARIANTS = {"no cache": "none", "empty cache": "float32", "filled cache": "float32"}
 WORDS = ("model.tuning=frozen", "dataset.question=ejection_fraction", "clip.stride=1", "train.batch_size=4")
@@ -30,7 +30,7 @@ def main(words: Sequence[str] | None = None) -> None:
     parser.add_argument("--epochs", type=int, default=20)
     options = parser.parse_args(words)
     asked = [f"encoder={options.encoder}", f"dataset.patients={options.patients}", f"train.epochs={options.epochs}"]
-    print(f"# Features once\n\n{machine(accelerator().device)} {datetime.date.today()}.\n")
+    print(f"# Features once\n\n{machine(create_accelerator().device)} {datetime.date.today()}.\n")
     print(f"`medvid-run --model probe preset=full {' '.join([*asked, *WORDS])}`\n")
     rows, seconds = [], []
     with tempfile.TemporaryDirectory() as folder:

@@ -69,7 +69,7 @@ def plain_step(session: Session, batch: Batch) -> Callable[[], None]:
     from medvid_core.training.optim import update_average
 
     network, loss, optimizer = session.network, session.loss, session.optimizer.optimizer
-    config, parameters = session.composed.config, list(network.parameters())
+    config, parameters = session.config, list(network.parameters())
 
     def step() -> None:
         counts, sums = loss.counts(batch), loss(network.forward(batch), batch)
@@ -90,21 +90,21 @@ def overhead(model: str, seconds: float, folder: Path) -> dict[str, float]:
 
     from medvid_core.data import ClipKey, collate
     from medvid_core.training import loop
-    from medvid_core.training.step import step_seed
+    from medvid_core.training.step import compute_step_seed
 
     session = planned_session(model, folder)
-    batch = collate([session.training_set()[ClipKey(0, 0, 0)]] * session.batches.batch_size)
+    batch = collate([session.build_dataset()[ClipKey(0, 0, 0)]] * session.batches.batch_size)
     schedule, plain = loop._Schedule(session), plain_step(session, batch)
     session.model.train()
 
     def engine() -> None:
-        lr = schedule.learning_rate()
-        schedule.log_step(loop.train_step(session, [batch], lr, False)[0], lr)
+        lr = schedule.compute_learning_rate()
+        schedule.finish_step(loop.train_step(session, [batch], lr, False)[0], lr)
 
     engine()
     times: dict[Callable[[], None], list[float]] = {plain: [], engine: []}
     while len(times[plain]) < 4 or sum(map(sum, times.values())) < seconds:
-        seed = step_seed(session.composed.config.seed, session.state.step, 0, 0)
+        seed = compute_step_seed(session.config.seed, session.state.step, 0, 0)
         for step in (plain, engine) if len(times[plain]) % 2 else (engine, plain):
             torch.manual_seed(seed)
             began = time.process_time()

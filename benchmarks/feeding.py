@@ -109,7 +109,7 @@ def epochs(folder: Path, kind: str, augment: dict[str, Any], workers: int = 0) -
     from medvid_core.data import batches
     from medvid_core.data.loader import ClipPlan
     from medvid_core.data.sampling import ClipItem, RankBatches
-    from medvid_core.data.training_clips import TrainingClips, training_loader
+    from medvid_core.data.training_clips import TrainingClips, build_loader
     from medvid_core.plugins import registry
     from medvid_core.specs import ClipSpec
 
@@ -123,14 +123,14 @@ def epochs(folder: Path, kind: str, augment: dict[str, Any], workers: int = 0) -
         clips = TrainingClips(cases, [ClipItem(n, None) for n in range(len(cases))], plan, AugmentConfig(**augment), 0)
         clips.compact = True
         order = RankBatches(0, len(cases), BATCH, 1, 0, 1, 0, 100 * steps)
-        loading, digest = iter(training_loader(clips, order, workers, pin=False)), hashlib.sha256()
+        loading, digest = iter(build_loader(clips, order, workers, pin=False)), hashlib.sha256()
         children = psutil.Process().children() if workers else []
 
         def rate(count: int, hashed: bool = False) -> float:
             spent = 0.0
             for _ in range(count * steps):
                 began = cpu_s(children)
-                batch = batches.expanded(next(loading), spec, clip.padding) if hook else next(loading)
+                batch = batches.expand_batch(next(loading), spec, clip.padding) if hook else next(loading)
                 if hashed:
                     paused = time.process_time()
                     digest.update(batch["video"].numpy())

@@ -20,7 +20,7 @@ from measuring import machine, table
 from pretraining import trained
 
 from medvid.cli.main import main as medvid
-from medvid.system.devices import accelerator
+from medvid.system.devices import create_accelerator
 from medvid_core.io.json import read_json
 from medvid_core.io.tables import write_rows
 from medvid_standard.phantoms.echo import EchoCase, EchoPhantomConfig, draw_case, render_chambers, render_video
@@ -122,7 +122,7 @@ def main(words: Sequence[str] | None = None) -> None:
     for name in LAYOUTS:
         run = trained(options.out / name, "--data", data / "train" / name, *RUN, f"train.max_steps={options.steps}")
         rows.append([name, *(dice(run, data / "test" / other) for other in LAYOUTS)])
-    print(f"# One layout against the others\n\n{machine(accelerator().device)} {datetime.date.today()}.\n")
+    print(f"# One layout against the others\n\n{machine(create_accelerator().device)} {datetime.date.today()}.\n")
     print(table(["trained on", *(f"tested on {name}" for name in LAYOUTS)], rows))
     print(NOTES.format(**vars(options)))
 

@@ -75,7 +75,7 @@ def main(words: Sequence[str] | None = None) -> None:
     arguments = parser.parse_args(words)
     index = open_dataset(arguments.data)
     output = next(output for output in index.outputs if output.task == "segmentation")
-    case = next(case for case in index.cases if case.knows(output))
+    case = next(case for case in index.cases if case.has_target(output))
     labelled = [frame for frame in range(case.frames) if case.is_labelled(frame)]
     chosen = np.array(labelled)[np.linspace(0, len(labelled) - 1, FRAMES).astype(int)]
     torch.manual_seed(0)

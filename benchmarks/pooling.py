@@ -17,7 +17,7 @@ from pretraining import scores, trained
 
 from medvid.cohort.index import index_data
 from medvid.settings.composition import compose
-from medvid.system.devices import accelerator
+from medvid.system.devices import create_accelerator
 from medvid_core.io.tables import read_rows
 from medvid_core.plugins import registry
 from medvid_standard.stats.intervals import mean_interval
@@ -64,7 +64,7 @@ def main(words: Sequence[str] | None = None) -> None:
         ]
         for pool in POOLS
     ]
-    print(f"# One answer per study\n\n{machine(accelerator().device)} {datetime.date.today()}.\n")
+    print(f"# One answer per study\n\n{machine(create_accelerator().device)} {datetime.date.today()}.\n")
     print(table(["`study.pool`", "error of the ejection fraction", "difference to the mean", "weight on hearts"], rows))
     print(
         f"\nMean absolute error in points: {errors['mean'].shape[1]} test studies, {options.seeds} seeds of a small "

@@ -19,7 +19,7 @@ import numpy as np
 from measuring import machine, table
 
 from medvid.cli.main import main as medvid
-from medvid.system.devices import accelerator
+from medvid.system.devices import create_accelerator
 from medvid_core.runs.stored import StoredRun
 from medvid_standard.phantoms.echo import CLASSES, EchoPhantomConfig, draw_case, render_masks, render_video
 from medvid_standard.stats.intervals import mean_interval
@@ -101,7 +101,7 @@ def main(words: Sequence[str] | None = None) -> None:
                 for arm, start in starts.items()
             ]
             found[name].append([scores(run, column) for run in runs])
-    print(f"# Learning from unlabelled video\n\n{machine(accelerator().device)} {datetime.date.today()}.\n")
+    print(f"# Learning from unlabelled video\n\n{machine(create_accelerator().device)} {datetime.date.today()}.\n")
     rows = [[name, *cells(np.array(values))] for name, values in found.items()]
     print(table(["100 test patients", "20 labelled", "and 500 unlabelled", "difference"], rows))
     print(NOTES)

@@ -19,7 +19,7 @@ from medvid.settings.composition import compose
 from medvid.system.devices import choose_backends
 from medvid.testing.samples import ModelUnderTest, total
 from medvid_core import plugins
-from medvid_core.config.resolved import Composed
+from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.data.batches import to_device
 from medvid_core.models.build import create_model
 from medvid_core.specs import ModelSpec, OutputSpec, resolve
@@ -47,7 +47,7 @@ class Recipe:
         """Return the recipe with a batch that only shows whether everything runs."""
         return replace(self, clips=2, frames=2, size=(56, 56) if "DINO" in self.summary else (64, 64))
 
-    def composed(self) -> Composed:
+    def composed(self) -> ResolvedConfig:
         """Return the configuration. Prompts are left out: they would make some steps longer than others."""
         spec = plugins.registry().get(ModelSpec, self.model)
         candidate = next(each for each in spec.candidates if each.summary.startswith(self.summary))

@@ -19,13 +19,13 @@ import torch
 from measuring import MIB, interleaved, machine, seconds, table
 
 from medvid.settings.composition import compose
-from medvid.system.devices import accelerator
+from medvid.system.devices import create_accelerator
 from medvid.training.setup import open_session
 from medvid.training.start import Start
 from medvid_core import plugins
 from medvid_core.data.batches import to_device
 from medvid_core.data.cases import Batch
-from medvid_core.data.training_clips import TrainingClips, training_loader
+from medvid_core.data.training_clips import TrainingClips, build_loader
 from medvid_core.training.session import Session
 from medvid_core.training.step import train_step
 from medvid_standard.scaling.allocator import reuse_freed_memory
@@ -49,14 +49,14 @@ includes compiling. *memory*: the peak of the tensors that a step allocates; not
 
 def first_batch(session: Session) -> Batch:
     """Return the batch that training would start with."""
-    config = session.composed.config
+    config = session.config
     clips = TrainingClips(session.data.splits["train"], session.items, session.clips, config.augment, config.seed)
-    return to_device(next(iter(training_loader(clips, session.batches, 0, pin=False))), session.accelerator.device)
+    return to_device(next(iter(build_loader(clips, session.batches, 0, pin=False))), session.accelerator.device)
 
 
 def measure(model: str, preset: str, ways: Sequence[str], rounds: int) -> list[list[str]]:
     """Return a row for training as usual, and one for each setting in ``ways``."""
-    device, steps, rest = accelerator().device, {}, {}
+    device, steps, rest = create_accelerator().device, {}, {}
     for way in ("", *ways):
         settings = [f"preset={preset}", MODELS[model], *([f"train.{way}=true"] if way else [])]
         with tempfile.TemporaryDirectory() as folder:
@@ -81,7 +81,8 @@ def main(words: Sequence[str] | None = None) -> int:
     parser.add_argument("--preset", default="full")
     parser.add_argument("--rounds", type=int, default=15)
     arguments = parser.parse_args(words)
-    print(f"# A training step, preset {arguments.preset}\n\n{machine(accelerator().device)} {datetime.date.today()}.\n")
+    device = create_accelerator().device
+    print(f"# A training step, preset {arguments.preset}\n\n{machine(device)} {datetime.date.today()}.\n")
     rows = []
     for model in arguments.models:
         torch.compiler.reset()

@@ -24,7 +24,7 @@ from measuring import machine, say, table
 
 from medvid.evaluation.evaluator import score_model
 from medvid.prediction.writing import predict
-from medvid.system.devices import accelerator
+from medvid.system.devices import create_accelerator
 from medvid_core import plugins
 from medvid_standard.phantoms.echo import draw_case, render_case
 from medvid_standard.phantoms.segments import CLASSES, SegmentPhantomConfig
@@ -220,7 +220,7 @@ def main(words: Sequence[str] | None = None) -> None:
             first[variant] = runs[0]
         seed, cases, size = (json.loads(word.partition("=")[2]) for word in tested)
         draw(first, SegmentPhantomConfig(seed=seed, cases=cases, size=tuple(size)), arguments.plot)
-    print(f"# The segment that stands still\n\n{machine(accelerator().device)} {datetime.date.today()}.\n")
+    print(f"# The segment that stands still\n\n{machine(create_accelerator().device)} {datetime.date.today()}.\n")
     print(table(["network", "segment ↑", "false, % ↓", "cavity ↑", "minutes"], rows))
     print(NOTES)
 

@@ -30,7 +30,7 @@ from PIL import Image
 from recipes import CLASSES, MASKS, RECIPES, Recipe, Workload, operations
 from torch import nn
 
-from medvid.system.devices import accelerator, choose_backends
+from medvid.system.devices import choose_backends, create_accelerator
 from medvid_core.models.build import create_model
 from medvid_standard.scaling.allocator import reuse_freed_memory
 from medvid_standard.tools.stream.stream import predict_stream
@@ -58,7 +58,7 @@ class Bench:
     """Measures one network at a time in this process, as the command line says."""
 
     def __init__(self, arguments: argparse.Namespace) -> None:
-        self.arguments, self.device = arguments, accelerator().device
+        self.arguments, self.device = arguments, create_accelerator().device
         self.timers: dict[str, Timer] = {}
 
     def timer(self, run: Callable[[], object], frames: int = 1) -> Timer:

@@ -14,7 +14,7 @@ from pathlib import Path
 import numpy as np
 from measuring import table
 
-from medvid.cohort.index import index_data, loose_videos
+from medvid.cohort.index import find_loose_videos, index_data
 from medvid.settings.composition import compose
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import read_images
@@ -69,7 +69,7 @@ def main() -> None:
         "phantom": described(data_set("unet", "echo-phantom", "preset=small", "dataset.cases=40", "dataset.seed=1")),
     }
     for name, _, path in (other.partition("=") for other in arguments.others):
-        sets[name] = described(loose_videos(Path(path)).cases)
+        sets[name] = described(find_loose_videos(Path(path)).cases)
     trained = [("CAMUS", MOST_VIDEOS), ("CAMUS", 20), ("CAMUS", 10), ("CAMUS", 4), ("lung", 20), ("phantom", 32)]
     heads = ["trained on", *(f"{name} ({len(videos)})" for name, videos in sets.items())]
     print(table(heads, [flagged(sets, *each) for each in trained]))

@@ -6,12 +6,21 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from accelerate import Accelerator
+
+from medvid.cohort.contents import Content
 from medvid.cohort.folds import Folds
+from medvid.cohort.index import check_processes_have_same_data
+from medvid.cohort.splits import describe_missing_classes
 from medvid.cohort.strata import Cohort
 from medvid_core.arrays import Bools
 from medvid_core.config.settings import SplitConfig
 from medvid_core.data.cases import Case
+from medvid_core.data.parts import Splits
+from medvid_core.data.sampling import RankBatches
 from medvid_core.runs.stored import StoredRun, _in_todays_format
+from medvid_core.specs import OutputSpec
+from medvid_core.training.session import Session
 
 MEMORY, RESULT = StoredRun.IDENTITIES, StoredRun.CV
 
@@ -72,3 +81,18 @@ def check_folds(folds: Folds, cases: Sequence[Case], config: SplitConfig, where:
 def draw_part(cohort: Cohort, rest: Bools, fraction: float, seed: Sequence[int], draws: int) -> Bools:
     """See `Cohort.draw_part`."""
     return cohort.draw_part(rest, fraction, seed, draws)
+
+
+def remarks(splits: Splits, outputs: Sequence[OutputSpec], contents: Mapping[str, Content], drawn: bool) -> list[str]:
+    """See `describe_missing_classes`."""
+    return describe_missing_classes(splits, outputs, contents, random_split=drawn)
+
+
+def require_same_data(front: Accelerator, cases: Sequence[Case]) -> None:
+    """See `check_processes_have_same_data`."""
+    check_processes_have_same_data(front, cases)
+
+
+def plan_batches(session: Session, batch_size: int, rank: int, processes: int) -> RankBatches:
+    """See `Session.plan_batches`."""
+    return session.plan_batches(batch_size, rank, processes)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
 from medvid.settings.launcher import refuse_sharding
 from medvid.system.device_scope import on_device
-from medvid.system.environment import recorded_as
+from medvid.system.environment import record_command_as
 from medvid.system.isolation import isolated, muted
 from medvid.training.request import TrainingRequest
 from medvid_core import plugins
@@ -80,7 +80,7 @@ def train(
     }
     words = _words(settings)
     flags = [f"--{name}" if value is True else f"--{name}={value}" for name, value in options.items() if value]
-    with recorded_as(["medvid-run", "train", *flags, *words]):
+    with record_command_as(["medvid-run", "train", *flags, *words]):
         return _as_command("train", TrainingRequest(settings=words, **options).train, options, words, device, verbose)
 
 

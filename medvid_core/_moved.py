@@ -9,13 +9,34 @@ from __future__ import annotations
 import contextlib
 import operator
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
-from typing import Any
+from typing import Any, TypeVar
+
+_Class = TypeVar("_Class", bound=type)
 
 MOVED: dict[str, dict[str, str]] = {
+    "medvid": {
+        "cohort.contents": (
+            "Looking=MaskScanner changed=stat_file read_each=read_in_parallel is_known=is_scanned "
+            "empty_masks=warn_of_empty_masks need_not_be_learnt=list_optional_classes"
+        ),
+        "cohort.index": "look_at=scan_contents damaged_masks=find_damaged_masks loose_videos=find_loose_videos",
+        "cohort.splits": "divide=split_usable_cases recorded_splits=restore_splits few_reasons=summarise_reasons",
+        "prediction.studies": (
+            "choice_notes=warn_of_pooling_choice other_views=warn_of_other_views study_notes=describe_pooling"
+        ),
+        "settings.composition": "chosen_model=choose_model",
+        "settings.parsing": "with_names=expand_short_keys",
+        "system.devices": "accelerator=create_accelerator one_process=create_local_accelerator",
+        "system.environment": (
+            "command=get_command_line environment=describe_environment peak_memory_mib=measure_peak_mib "
+            "process_peak_mib=measure_process_peak_mib linux_kib=read_linux_kib recorded_as=record_command_as"
+        ),
+        "training.resume": "anew=advise_new_run",
+    },
     "medvid_clinic": {
         "datasets.mimic_tables": "collect.mimic_tables",
     },
@@ -42,19 +63,33 @@ MOVED: dict[str, dict[str, str]] = {
         "config.datasets": "medvid.settings.datasets",
         "config.layers": "medvid.settings.layers",
         "config.parsing": "medvid.settings.parsing config.values",
+        "config.resolved": (
+            "Composed=ResolvedConfig preset_settings=get_preset_settings implied=derive_settings "
+            "typed_for=convert_model_settings"
+        ),
+        "config.values": "with_texts=map_strings",
+        "contract": "given=describe_batch_on_error check_parts=check_loss_parts",
+        "data.batches": "expanded=expand_batch without=drop_clips",
+        "data.cases": "altered=replace_fields without_mask=drop_masks known_each=have_targets same_scale=is_same_scale",
         "data.contents": (
             "medvid.cohort.contents data.parts content_of=Content.of contents_of=Content.of_each "
             "masks_key=Content.key_of remember=Content.remember"
         ),
         "data.drawn": "medvid.cohort.drawn",
+        "data.extra_streams": "read_others=read_extra_streams finished_stream=scale_stream",
         "data.fan": "medvid.media.fan",
         "data.fingerprints": "medvid.cohort.fingerprints",
         "data.folds": "medvid.cohort.folds medvid._released read_folds=Folds.read",
+        "data.handover": "handed_over=pack_for_handover",
         "data.identity": "medvid.cohort.identity medvid._released medvid.cohort.memory fingerprint=video_fingerprint",
-        "data.index": "medvid.cohort.index data.parts",
-        "data.loader": "data.training_clips data.batches",
+        "data.index": "medvid.cohort.index data.parts medvid._released medvid.cohort.targets",
+        "data.loader": (
+            "data.training_clips data.batches data.handover data.extra_streams latest=pack_history "
+            "frame_values=select_frame_values frame_times=select_frame_times"
+        ),
         "data.memory": "medvid.cohort.memory",
         "data.notes": "medvid.cohort.notes",
+        "data.parts": "classes_of=find_classes all_classes=list_classes",
         "data.preparation": "medvid.cohort.preparation",
         "data.pseudonyms": "medvid.cohort.pseudonyms",
         "data.readers.containers": "medvid.media.containers",
@@ -65,10 +100,15 @@ MOVED: dict[str, dict[str, str]] = {
         "data.readers.timing": "medvid.media.timing",
         "data.readers.video": "medvid.media.video",
         "data.reuse": "medvid.cohort.reuse",
+        "data.sampling": "limited=limit_clips_per_patient",
         "data.splits": (
-            "medvid.cohort.splits runs.stored data.parts STRADDLING=StoredRun.STRADDLING UNTESTED=StoredRun.UNTESTED"
+            "medvid.cohort.splits runs.stored data.parts medvid._released STRADDLING=StoredRun.STRADDLING "
+            "UNTESTED=StoredRun.UNTESTED"
         ),
         "data.strata": "medvid.cohort.strata medvid._released",
+        "data.training_clips": (
+            "data.handover started=start_loader training_loader=build_loader default_workers=choose_worker_count"
+        ),
         "engine.advice": (
             "medvid.training.advice medvid.cohort.identity medvid.prediction.cautions "
             "LEARNT_BEFORE=StoredRun.LEARNT_BEFORE"
@@ -89,8 +129,8 @@ MOVED: dict[str, dict[str, str]] = {
         "engine.kept_rows": "medvid.evaluation.cache KeptRows=RowCache",
         "engine.load": "medvid.prediction.loading medvid._released",
         "engine.matching": "evaluation.matching",
-        "engine.open_data": "medvid.cohort.index data.parts",
-        "engine.open_videos": "medvid.prediction.videos medvid._released medvid.settings.datasets",
+        "engine.open_data": "medvid.cohort.index data.parts medvid._released medvid.cohort.targets",
+        "engine.open_videos": "medvid.prediction.videos medvid._released medvid.settings.datasets medvid.cohort.index",
         "engine.pooling": "inference.pooling",
         "engine.predict": "medvid.prediction.writing medvid.prediction.predictor",
         "engine.prepare_videos": "medvid.cohort.preparation medvid.prediction.clips",
@@ -102,7 +142,9 @@ MOVED: dict[str, dict[str, str]] = {
         "engine.results": "inference.results evaluation.scored",
         "engine.resume": "medvid.training.resume medvid._released training.checkpoint Past=ResumeState",
         "engine.scoring": "evaluation.scoring evaluation.alarms inference.answers evaluation.tables medvid._released",
-        "engine.session": "training.session training.optim medvid.training.setup medvid.training.start",
+        "engine.session": (
+            "training.session training.optim medvid.training.setup medvid.training.start medvid._released"
+        ),
         "engine.sliding": "inference.sliding",
         "engine.strategy": "training.session",
         "engine.train": "medvid.training.trainer training.validate runtime.stopping training.optim training.step",
@@ -117,12 +159,15 @@ MOVED: dict[str, dict[str, str]] = {
         "inference.cautions": "medvid.prediction.cautions",
         "inference.loading": "medvid.prediction.loading",
         "inference.outcome": "medvid.prediction.outcome",
-        "inference.pooling": "medvid.prediction.studies",
+        "inference.pooling": (
+            "medvid.prediction.studies pooling_spec=get_pooling_spec as_studies=merge_into_studies "
+            "USUAL=DEFAULT_POOLING"
+        ),
         "inference.prediction": "medvid.prediction.writing",
         "inference.predictor": "medvid.prediction.predictor",
         "inference.videos": "medvid.prediction.videos",
         "io.colours": "medvid.prediction.colours",
-        "metrics.base": "metrics.base CURVE=Metric.CURVE",
+        "metrics.base": "CURVE=Metric.CURVE",
         "model_info": "models.info config.outputs",
         "models": "models.build medvid._released",
         "models.clips": "medvid.prediction.clips",
@@ -141,6 +186,7 @@ MOVED: dict[str, dict[str, str]] = {
         "runtime.isolation": "medvid.system.isolation",
         "runtime.launcher": "medvid.settings.launcher",
         "runtime.nvidia": "medvid.system.nvidia",
+        "runtime.processes": "gathered=gather_results waiting_group=create_waiting_group",
         "tables": "io.tables",
         "testing.conformance.dataset": "medvid.testing.conformance.dataset",
         "testing.conformance.loss": "medvid.testing.conformance.loss",
@@ -156,6 +202,7 @@ MOVED: dict[str, dict[str, str]] = {
         "testing.subject": "medvid.testing.subject",
         "testing.worker": "medvid.testing.worker",
         "training.advice": "medvid.training.advice",
+        "training.checkpoint": "begin_with=suggest_weights_option",
         "training.clips": "medvid.training.clips",
         "training.finish": "medvid.training.finish",
         "training.header": "medvid.training.header",
@@ -163,8 +210,9 @@ MOVED: dict[str, dict[str, str]] = {
         "training.pretrained": "medvid.training.pretrained",
         "training.request": "medvid.training.request",
         "training.resume": "medvid.training.resume training.checkpoint",
-        "training.session": "medvid.training.start",
+        "training.session": "medvid.training.start medvid._released",
         "training.setup": "medvid.training.setup",
+        "training.step": "step_seed=compute_step_seed",
         "training.trainer": "medvid.training.trainer",
     },
     "medvid_encoders": {
@@ -252,8 +300,9 @@ MOVED: dict[str, dict[str, str]] = {
         "preprocess.compat": "testing.original_crops",
     },
 }
-"""Package → old module → the modules that hold its names now, and ``old=new`` for each name that has changed
-(``old=Class.method`` for a static method). A home that starts with ``medvid`` is in another package."""
+"""Package → module → its homes, which are the modules that hold its former names now, and ``old=new`` for each name
+that has changed (``old=Class.method`` for a static method). A home that starts with ``medvid`` is in another package.
+List a changed name in the row of the module that defines it: rows that have this module as a home inherit it."""
 
 EXPORTS: dict[str, dict[str, str]] = {
     "medvid_core": {
@@ -265,31 +314,42 @@ EXPORTS: dict[str, dict[str, str]] = {
     "medvid_core.cli": {"medvid.cli": "add_options"},
     "medvid_core.config": {
         "medvid.settings": (
-            "DEFAULT_DATASET check_words chosen_model compose compose_data datasets_for located parse_overrides "
-            "read_config_file"
-        )
+            "DEFAULT_DATASET check_words chosen_model=choose_model compose compose_data datasets_for located "
+            "parse_overrides read_config_file"
+        ),
+        "medvid_core.config": "Composed=ResolvedConfig implied=derive_settings",
     },
     "medvid_core.data": {
+        "medvid._released": "require_same_data",
         "medvid.cohort": (
             "Cohort Content Folds KEY_FILE MOST_SPELLINGS Memory PATIENT_COLUMNS PreparedCases Remark case_notes "
-            "changed damaged_masks empty_masks fingerprint fixes_parts groups_of identify index_data "
-            "index_dataset is_pseudonym key_fingerprint look_at loose_videos need_not_be_learnt open_data "
-            "other_key patient_notes plan_preparation prepare_index pseudonym read_each require_same_data "
+            "changed=stat_file damaged_masks=find_damaged_masks empty_masks=warn_of_empty_masks fingerprint "
+            "fixes_parts groups_of identify index_data index_dataset is_pseudonym key_fingerprint "
+            "look_at=scan_contents loose_videos=find_loose_videos need_not_be_learnt=list_optional_classes open_data "
+            "other_key patient_notes plan_preparation prepare_index pseudonym read_each=read_in_parallel "
             "streams_at_hand try_splitting video_fingerprint"
         ),
         "medvid.media": "decoder_limits live_stream stream_of",
+        "medvid_core.data": "same_scale=is_same_scale",
     },
     "medvid_core.evaluation": {"medvid.evaluation": "UNKNOWN score_validation"},
-    "medvid_core.inference": {"medvid.prediction": "Predictor predict unlike_in"},
+    "medvid_core.inference": {
+        "medvid.prediction": "Predictor predict unlike_in",
+        "medvid_core.inference": "as_studies=merge_into_studies",
+    },
     "medvid_core.io": {"medvid.prediction": "foreground palette to_hex"},
     "medvid_core.models": {"medvid.hub": "find", "medvid.prediction": "plan_clips"},
     "medvid_core.runs": {"medvid.system": "from_main reserved"},
     "medvid_core.runtime": {
-        "medvid.system": "accelerator choose_backends linux_kib now process_peak_mib unusable_card"
+        "medvid.system": (
+            "accelerator=create_accelerator choose_backends linux_kib=read_linux_kib now "
+            "process_peak_mib=measure_process_peak_mib unusable_card"
+        ),
+        "medvid_core.runtime": "gathered=gather_results waiting_group=create_waiting_group",
     },
     "medvid_core.training": {"medvid.training": "Outset TrainingRequest check_data"},
 }
-"""Package → a package that exports some of its former exports now → their names, or ``old=new``."""
+"""Package → the module that holds some of its former exports now → their names, or ``old=new``."""
 
 _OLD = {f"{package}.{old}": homes.split() for package, table in MOVED.items() for old, homes in table.items()}
 _OLD_PACKAGES = {name.rsplit(".", up)[0] for name in _OLD for up in range(1, name.count("."))}
@@ -304,19 +364,20 @@ def _homes(old: str) -> list[str]:
 def _forward_names(module: ModuleType) -> None:
     """Make a module look for the names that it lacks in their new homes."""
     old, own = module.__name__, vars(module).get("__getattr__")
-    renamed = dict(word.split("=") for word in _OLD[old] if "=" in word)
+    homes = [old, *_homes(old)]
+    renamed = dict(word.split("=") for home in reversed(homes) for word in _OLD.get(home, ()) if "=" in word)
 
     def find(name: str) -> Any:
         with contextlib.suppress(AttributeError):
             if own:
                 return own(name)
         if name == "__all__":  # for `import *`
-            names = [*vars(module), *renamed, *(name for home in _homes(old) for name in vars(import_module(home)))]
+            names = [*renamed, *(name for home in homes for name in vars(import_module(home)))]
             return sorted({name for name in names if not name.startswith("_")})
         new = renamed.get(name, name)
         # `from package import module` asks here first, and must get the module whether or not it is imported yet
         is_module = "__path__" in vars(module) and PathFinder.find_spec(name, module.__path__)
-        for home in () if is_module or name.startswith("__") else _homes(old):
+        for home in () if is_module or name.startswith("__") else homes:
             if new.partition(".")[0] in vars(found := import_module(home)):
                 return operator.attrgetter(new)(found)
         raise AttributeError(f"module {old!r} has no attribute {name!r}")
@@ -342,6 +403,32 @@ def forward_exports(package: ModuleType) -> None:
         return own(name)
 
     vars(package).update(__getattr__=find, __dir__=names.copy, __all__=names)
+
+
+def released_names(**renamed: str) -> Callable[[_Class], _Class]:
+    """Return a class decorator that keeps the released names of members, given as ``old="new"``.
+
+    A subclass may override a member under either name, and is then reached under both.
+    """
+
+    def link_overrides(subclass: type) -> None:
+        for old, new in renamed.items():
+            members = next(vars(base) for base in subclass.__mro__ if old in vars(base) or new in vars(base))
+            if (old in members) != (new in members):
+                setattr(subclass, new if old in members else old, members[old if old in members else new])
+
+    def add_names(cls: _Class) -> _Class:
+        for old, new in renamed.items():
+            setattr(cls, old, vars(cls)[new])
+
+        def init_subclass(subclass: Any, /, **options: Any) -> None:
+            super(cls, subclass).__init_subclass__(**options)  # type: ignore[arg-type]
+            link_overrides(subclass)
+
+        cls.__init_subclass__ = classmethod(init_subclass)  # type: ignore[assignment]
+        return cls
+
+    return add_names
 
 
 class _Forwarding:

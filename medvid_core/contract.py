@@ -74,7 +74,7 @@ def mapping_of(returned: Any, whose: str, wanted: str) -> Mapping[str, Any]:
 
 
 @contextlib.contextmanager
-def given(batch: Mapping[str, Any]) -> Iterator[None]:
+def describe_batch_on_error(batch: Mapping[str, Any]) -> Iterator[None]:
     """Add what the network was given to the traceback of an unexpected error."""
     try:
         yield
@@ -220,7 +220,7 @@ def check_arguments(whose: str, specs: Sequence[OutputSpec], outputs: Any, batch
     return handmade(batch)
 
 
-def check_parts(name: str, parts: Any, counts: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def check_loss_parts(name: str, parts: Any, counts: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Check and return the sums of a loss.
 
     Args:

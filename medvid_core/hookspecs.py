@@ -1,8 +1,14 @@
-"""The hooks a plugin may implement: providers return specs, observers watch a run, reports show results.
+"""The hooks through which a plugin takes part in medvid.
 
-Providers are called one plugin at a time, so that every spec has an owner and one failure costs one plugin. Observers
-are called on the main process only; they must not change anything; one that raises is reported once and dropped. If a
-report fails, so does the command: the report is what the user is waiting for.
+A plugin is a module that an entry point in the group ``medvid.plugins`` names. It sets ``MEDVID_PLUGIN_API`` and
+defines any of the functions below, each marked with `hookimpl`. A function may leave out arguments that it does not
+need. Most plugins need only the first of the four kinds of hooks:
+
+1. *Providers* return specs (`medvid_core.specs`). If one fails, only its own plugin is affected.
+2. *Deciders* choose how something is done. The plugins are asked in turn, and the first answer that is not None counts.
+3. *Observers* watch a run from the main process, and must not change anything. One that raises an error is reported
+   once, and not called again.
+4. *Reports* show results. If one fails, so does the command, because the report is what the user is waiting for.
 """
 
 from __future__ import annotations
@@ -35,7 +41,7 @@ if TYPE_CHECKING:
 
     from accelerate import Accelerator
 
-    from medvid_core.config.resolved import Composed
+    from medvid_core.config.resolved import ResolvedConfig
     from medvid_core.config.settings import ClipConfig, RunConfig
     from medvid_core.data.box import Box
     from medvid_core.data.cases import Case, Index
@@ -54,6 +60,9 @@ __all__ = ["hookimpl"]
 PROJECT = "medvid"
 hookspec = pluggy.HookspecMarker(PROJECT)
 hookimpl = pluggy.HookimplMarker(PROJECT)
+
+
+# -- 1. Providers ------------------------------------------------------------------------------------------------------
 
 
 @hookspec
@@ -118,7 +127,7 @@ def medvid_trackers() -> Iterable[TrackerSpec]:
 
 @hookspec
 def medvid_poolings() -> Iterable[PoolingSpec]:
-    """Return this plugin's ways to make one answer of the videos of a study."""
+    """Return this plugin's ways to combine the answers for the videos of a study."""
     raise NotImplementedError
 
 
@@ -128,12 +137,15 @@ def medvid_baselines() -> Iterable[BaselineSpec]:
     raise NotImplementedError
 
 
-@hookspec(firstresult=True)
-def medvid_match(outputs: Sequence[OutputSpec], index: Index, composed: Composed) -> Matching | None:
-    """Say how ``evaluate`` compares a model's ``outputs`` with other data; None if there is nothing to convert.
+# -- 2. Deciders -------------------------------------------------------------------------------------------------------
 
-    ``index`` holds the cases to score. Every process calls it, and the first answer counts. Raise a `ConfigError` if
-    the two cannot be compared.
+
+@hookspec(firstresult=True)
+def medvid_match(outputs: Sequence[OutputSpec], index: Index, composed: ResolvedConfig) -> Matching | None:
+    """Say how ``evaluate`` compares a model's ``outputs`` with data whose classes or units differ from the model's.
+
+    ``index`` holds the cases to score, and ``composed`` the settings. Return None if there is nothing to convert, and
+    raise a `ConfigError` if the two cannot be compared. Every process calls it.
     """
 
 
@@ -154,7 +166,7 @@ def medvid_crop(case: Case, clip: ClipConfig) -> Box | None:
 
 @hookspec(firstresult=True)
 def medvid_strategy(session: Session) -> Strategy | None:
-    """Say how the processes train the session's network; None for the usual way. The first answer counts."""
+    """Say how the processes train the session's network, or return None for plain data parallelism."""
 
 
 @hookspec(firstresult=True)
@@ -166,47 +178,43 @@ def medvid_frame_caches(
     accelerator: Accelerator | None,
     say: Callable[[str], None],
 ) -> AbstractContextManager[tuple[FrameCache, FrameCache] | None] | None:
-    """Return a context in which the decoded frames of training and of validation are kept. The first answer counts.
+    """Return a context manager that keeps decoded frames while training runs.
 
-    ``epochs`` are those yet to come. All processes of the ``accelerator`` enter the context together; without one, this
-    process is alone. The context gives None if nothing is kept.
+    It yields one cache for the ``training`` cases and one for the ``validation`` cases, or None if nothing is kept.
+    ``epochs`` is the number of epochs still to come, and ``say`` shows a message to the user. All processes of the
+    ``accelerator`` enter the context together; if that is None, this process is alone.
     """
 
 
 @hookspec(firstresult=True)
 def medvid_calibration(session: Session, cases: Sequence[ScoredCase]) -> Sequence[Calibration] | None:
-    """Fit what ``train.calibrate`` asks for to the validation ``cases``, in every process. The first answer counts."""
+    """Fit what ``train.calibrate`` asks for to the scored validation ``cases``. Every process calls it."""
 
 
 @hookspec(firstresult=True)
 def medvid_pictures(model: ModelInfo, videos: Sequence[Case]) -> Mapping[str, Any] | None:
-    """Summarise the training ``videos`` as `ModelInfo.pictures`, in every process. The first answer counts.
+    """Summarise what the training ``videos`` look like, for `ModelInfo.pictures`. Every process calls it.
 
-    The summary is published with the model: it must be plain data from which no patient can be recognised.
+    The summary is published with the model, so it must be plain data from which no patient can be recognised.
     """
 
 
 @hookspec(firstresult=True)
 def medvid_unlike(model: ModelInfo, video: Case) -> Sequence[str] | None:
-    """Name the aspects, such as ``colour``, in which a video is unlike `ModelInfo.pictures`.
+    """Name the aspects, such as ``colour``, in which a video differs from those that the model was trained on.
 
-    None if the summary is another plugin's. The first answer counts.
+    These are summarised in `ModelInfo.pictures`. Return None if another plugin has made that summary.
     """
 
 
-@hookspec
-def medvid_around_command(arguments: Namespace) -> AbstractContextManager[object] | None:
-    """Return a context in which every process runs a command; it may raise a `MedvidError`.
-
-    It also surrounds ``medvid.train`` and ``medvid.evaluate``; ``arguments.from_python`` is then set.
-    """
+# -- 3. Observers ------------------------------------------------------------------------------------------------------
 
 
 @hookspec
 def medvid_run_started(run: Run, cases: Sequence[Case], clip: ClipConfig) -> None:
-    """Observe the start of a run, after its directory was made.
+    """Observe the start of a run, after its folder was made.
 
-    ``cases`` are those of all parts; ``clip`` says how clips are cut from them.
+    ``cases`` holds the training, validation and test cases, and ``clip`` says how clips are cut from them.
     """
 
 
@@ -219,7 +227,10 @@ def medvid_step_ended(run: Run, step: int, values: Mapping[str, float]) -> None:
 def medvid_evaluated(
     run: Run, step: int, final: bool, rows: Sequence[Mapping[str, Any]], summary: Mapping[str, float]
 ) -> None:
-    """Observe an evaluation, one row per case: of validation cases, or the ``final`` one of the best weights."""
+    """Observe a validation or, if ``final`` is true, the scoring of the best weights at the end of the run.
+
+    ``rows`` has the scores of each case, and ``summary`` those over all cases.
+    """
 
 
 @hookspec
@@ -232,11 +243,26 @@ def medvid_run_ended(run: Run, status: Literal["done", "stopped", "failed"]) -> 
     """Observe the end of a run; if ``status`` is ``done``, its result is written, even if a report failed."""
 
 
+# -- 4. Reports --------------------------------------------------------------------------------------------------------
+
+
 @hookspec
 def medvid_scored(scored: Scored) -> None:
-    """Show the result of a scored model, at the end of a run or by ``evaluate``; its tables are written already."""
+    """Show the scores of a model, at the end of a run or of ``evaluate``. Its tables are already written."""
 
 
 @hookspec
 def medvid_predicted(predicted: Predicted) -> None:
-    """Show the predictions for one case, in the process that made them; masks and tables are written already."""
+    """Show the predictions for one case, in the process that made them. Masks and tables are already written."""
+
+
+# -- Around every command ----------------------------------------------------------------------------------------------
+
+
+@hookspec
+def medvid_around_command(arguments: Namespace) -> AbstractContextManager[object] | None:
+    """Return a context manager inside which every process runs the command. It may raise a `MedvidError`.
+
+    The contexts of all plugins are entered. They also surround ``medvid.train`` and ``medvid.evaluate``;
+    ``arguments.from_python`` is then set.
+    """

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from medvid_core.specs import Settings
 
 if TYPE_CHECKING:
-    from medvid_core.config.resolved import Composed
+    from medvid_core.config.resolved import ResolvedConfig
 
 __all__ = ["Choice", "Plan", "PlanRequest"]
 
@@ -67,7 +67,7 @@ class PlanRequest:
         searches: whether settings or models are compared, so that all must keep the usual validation part.
     """
 
-    draft: Composed
+    draft: ResolvedConfig
     given: Settings
     obtain: Callable[[str], object] | None
     folds: int = 0

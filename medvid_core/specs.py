@@ -1,7 +1,15 @@
-"""What a plugin declares: frozen, torch-free descriptions of models, data sets, losses, metrics and preprocessors.
+"""What a plugin offers. Each of its hooks returns specs, which are frozen descriptions of its components.
 
-A spec names its heavy parts as ``"module:attribute"`` strings, imported only when used, so that listing
-plugins never imports torch. Optional fields always have defaults: a plugin written for an older core keeps loading.
+- A model is a `ModelSpec`. Its input is described by a `ClipSpec`, and each thing that it predicts by an `OutputSpec`.
+- A data set, a loss and a metric are a `DatasetSpec`, a `LossSpec` and a `MetricSpec`. Any of them works with any model
+  that shares a task with it, such as ``segmentation``.
+- A `Card` says where a component comes from. The remaining specs are for rarer additions, such as commands.
+
+A spec names code by a *reference*, the text ``"module:attribute"``, which is imported only when it is used. Listing
+plugins therefore never imports torch. Below, a field that is described by a signature, such as
+``(config) -> nn.Module``, holds a reference to such a function. An empty reference means that there is none.
+
+Fields that were added later have defaults, so that a plugin written for an older release keeps loading.
 """
 
 from __future__ import annotations
@@ -48,62 +56,35 @@ PLUGIN_API = (2, 4)
 """The version (major, minor) of this core's plugin API; CHANGELOG.md says what changed in each."""
 
 RANDOM = "random"
-"""The name of initial weights that are drawn at random: for ``--weights``, and in records and headers."""
+"""The name that stands for random initial weights, in ``--weights`` and in a run's record."""
 
 Settings = Mapping[str, Any]
-"""Dotted configuration keys and their values, e.g. ``{"optimizer.lr": 1e-4}``."""
-
-
-def load_module(reference: str) -> ModuleType:
-    """Import the module that a plugin names, by itself or as ``"package.module:attribute"``.
-
-    Raises:
-        PluginError: it cannot be imported, for whatever reason.
-    """
-    try:
-        return importlib.import_module(reference.partition(":")[0])
-    except KeyboardInterrupt:
-        raise
-    except BaseException as error:
-        raise PluginError(f"Cannot import {reference!r}: {type(error).__name__}: {error}.") from error
-
-
-def resolve(reference: str) -> Any:
-    """Import what ``"package.module:attribute"`` names.
-
-    Raises:
-        PluginError: if the text is not a reference, the module cannot be imported for whatever reason, or the
-            attribute does not exist.
-    """
-    module_name, separator, attribute = reference.partition(":")
-    if not separator or not module_name or not attribute:
-        raise PluginError(f"{reference!r} is not a reference of the form 'package.module:attribute'.")
-    module = load_module(reference)
-    try:
-        return getattr(module, attribute)
-    except AttributeError as error:
-        meant = did_you_mean(attribute, dir(module))
-        raise PluginError(f"Module {module_name!r} has no attribute {attribute!r}.{meant}") from error
+"""Settings by their dotted keys, such as ``{"optimizer.lr": 1e-4}``."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class OutputSpec:
-    """One thing a model predicts.
+    """One thing that a model predicts. The data set defines it, and model, loss and metric are built for it.
 
-    The output tensor is keyed by ``name`` and shaped by task: segmentation [B,T,K,H,W], classification and multilabel
-    [B,K], frame_classification [B,T,K], regression [B,D], ordinal [B,K-1], anomaly [B,T], points [B,T,K,H,W]. K and D
-    are ``len(classes)``. For a regression, the classes name the predicted numbers; for an ordinal task, the grades in
-    rising order, and output k is the logit of "above grade k". A segmentation with one class is binary (sigmoid); with
-    more, class 0 is the background. An anomaly output is a score, larger for more abnormal frames; its one class names
-    what is looked for. For points, the network returns a heatmap of logits for each, or x and y [B,T,K,2] as fractions
-    of the clip's width and height, from its top left corner.
+    The network returns a tensor under the output's ``name``. Its shape depends on the task; B counts clips, T frames,
+    and K is ``len(classes)``:
+
+    | task | tensor |
+    | --- | --- |
+    | ``segmentation`` | logits [B,T,K,H,W]. One class is binary (sigmoid); of several, class 0 is the background. |
+    | ``classification``, ``multilabel`` | logits [B,K] |
+    | ``frame_classification`` | logits [B,T,K] |
+    | ``regression`` | numbers [B,K], which the classes name |
+    | ``ordinal`` | logits [B,K-1]. The classes are grades in rising order, and logit k means "above grade k". |
+    | ``anomaly`` | scores [B,T], larger for more abnormal frames. The one class names what is looked for. |
+    | ``points`` | heatmaps of logits [B,T,K,H,W], or x and y [B,T,K,2] as fractions of the clip, from its top left |
 
     Attributes:
-        name: key of the output, and of its target in a batch; the target of a segmentation is always ``mask``.
-        task: the name of a task that a plugin offers (`TaskSpec`).
-        classes: names of the K classes or D numbers.
-        center: for numbers, their means over the training cases. A network returns values x of the order of 1; core
-            converts them to ``center + scale * x``.
+        name: the key of the output, and of its target in a batch. The target of a segmentation is always ``mask``.
+        task: the name of a task that a plugin offers; see `TaskSpec`.
+        classes: the names of the classes, numbers, grades or points.
+        center: for numbers, their means over the training cases. A network returns values x of the order of 1, and
+            medvid converts them to ``center + scale * x``.
         scale: for numbers, their standard deviations over the training cases.
     """
 
@@ -126,18 +107,18 @@ class OutputSpec:
 
 @dataclass(frozen=True, kw_only=True)
 class ClipSpec:
-    """What a model takes in.
+    """The input of a model. A clip is a short run of frames that is cut from a video.
 
     Attributes:
-        frames: clip length T the model was designed for.
-        size: height and width in pixels the model was designed for.
+        frames: the clip length T that the model was designed for. It is the default of the setting ``clip.frames``.
+        size: the height and width in pixels that it was designed for. They are the default of ``clip.size``.
         multiple: height and width must be multiples of this.
-        fixed_frames: whether the network, once built, only takes clips of the configured length (``clip.frames``).
-        fixed_size: whether it only takes clips of the configured height and width (``clip.size``).
-        channels: 3 (RGB) or 1 (grey).
-        mean: per-channel mean subtracted from images scaled to [0, 1].
-        std: per-channel standard deviation the difference is divided by.
-        streams: sample streams the model reads.
+        fixed_frames: whether the network, once built, takes only clips of the configured length.
+        fixed_size: whether it takes only clips of the configured height and width.
+        channels: 3 for RGB, or 1 for grey.
+        mean: the mean of each channel, which is subtracted after the pixels are scaled to [0, 1].
+        std: the standard deviation of each channel, by which they are then divided.
+        streams: the inputs that the model reads from a batch: ``video``, and perhaps others, such as optical flow.
     """
 
     frames: int = 5
@@ -153,26 +134,26 @@ class ClipSpec:
 
 @dataclass(frozen=True, kw_only=True)
 class Weights:
-    """Published weights that ``--weights NAME`` fetches, and that ``--weights FILE`` recognises.
+    """Published weights that ``--weights NAME`` downloads, and that ``--weights FILE`` recognises.
 
     Attributes:
         name: what the user types.
-        source: the model's importer that reads them.
-        file: their name in the folder of downloads.
-        url: where they can be downloaded; a ``.zip`` that holds ``file`` is unpacked. Empty if they have a
-            ``repository``, or if users must fetch them.
-        page: where users find them and their terms.
-        megabytes: size of the download; 0 if unknown.
-        sha256: checksum of the file; empty if unknown.
-        terms: the licence in one line. If the authors state several, the strictest.
+        source: the key of the function in `ModelSpec.importers` that reads them.
+        file: their file name in the folder of downloads.
+        url: where they can be downloaded; a ``.zip`` that holds ``file`` is unpacked. Leave it empty if they have a
+            ``repository``, or if users must fetch them by hand.
+        page: the web page on which users find them and their terms.
+        megabytes: the size of the download; 0 if unknown.
+        sha256: the checksum of the file; empty if unknown.
+        terms: the licence in one line. If the authors state several, give the strictest.
         restricted: whether the terms restrict use, for example to research.
-        trained_on: what the network has seen.
-        datasets: names of the data sets among that; a result on them comes with a warning.
-        keys: what tells such a file from others: regular expressions that each match a whole key, with the first
-            dimensions of its tensor; None for a key that must be absent. Empty: such files are not recognised.
-        settings: settings that go with the weights, by dotted key; only the user overrides them.
+        trained_on: the data on which they were trained, in words.
+        datasets: the names of medvid's data sets among those data. A result on one of these comes with a warning.
+        keys: how to recognise such a file. Each regular expression must match the whole name of a tensor whose shape
+            begins with the given dimensions or, if its value is None, match no name. If empty, no file is recognised.
+        settings: the settings that these weights need. Only the user's own settings override them.
         repository: their model repository on the Hugging Face Hub, such as ``timm/resnet18.a1_in1k``.
-        revision: the commit of that repository; empty: its main branch, which may change.
+        revision: the commit of that repository. If it is empty, the main branch is used, which may change.
         repository_file: their path in that repository.
     """
 
@@ -202,7 +183,7 @@ class Weights:
 
     @property
     def download(self) -> str:
-        """What the name alone gets a user, in a few words for catalogues."""
+        """What ``--weights NAME`` downloads, in a few words for the lists of weights."""
         if not self.address:
             return "none: a web page, get the file by hand" if "://" in self.page else "none: bring your own file"
         size = f" of {self.megabytes:,} MB" if self.megabytes else ""
@@ -215,11 +196,11 @@ class Card:
 
     Attributes:
         summary: one line, shown by ``medvid-run plugins list``.
-        paper: what to cite.
-        upstream: the original code.
-        code_license: SPDX name of the licence of this code, such as ``Apache-2.0``.
-        weights_license: terms of published weights.
-        data_license: terms of the data.
+        paper: the publication to cite.
+        upstream: where the original code is.
+        code_license: the SPDX name of the licence of this code, such as ``Apache-2.0``.
+        weights_license: the terms of its published weights.
+        data_license: the terms of its data.
         reproduced: which published results were reproduced.
         weights: a model's published weights.
     """
@@ -240,7 +221,7 @@ class NoSettings:
 
 
 NO_SETTINGS = f"{__name__}:NoSettings"
-"""The ``config`` of a component that names none."""
+"""The default ``config`` of a spec."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -248,20 +229,20 @@ class Candidate:
     """A network that ``preset=auto`` may choose, and how it is trained.
 
     Costs are seconds of one CPU core per million input pixels (frames · height · width). They are declared, not
-    measured at run time, so that the same inputs give the same plan.
+    measured at run time, so that the same data and settings always give the same plan.
 
     Attributes:
-        summary: what it is, in a few words; the plan prints it.
-        settings: the network and its recipe, by dotted key. The plan leaves these keys alone.
-        weights: the name, in the model's card, of the weights it starts from; empty: random weights.
-        tasks: the tasks it is meant for; empty: all of the model's.
-        sides: sides of the square frames it works at, in pixels, rising.
-        frames: the longest clip worth giving it.
-        cost: of a training step, forward and backward; without ``encoder_cost``.
-        encoder_cost: of a frozen encoder whose features are cached, paid once for each frame; 0 if there is none.
-            Such a network is trained without augmentation, on the same clips in every epoch.
-        least_steps: it is passed over if the time budget pays for fewer optimiser steps.
-        least_patients: it is passed over if there are fewer training patients.
+        summary: what it is, in a few words. The plan prints it.
+        settings: the settings of the network and its training. The plan leaves these keys alone.
+        weights: the name of its initial weights in the model's card; empty for random weights.
+        tasks: the tasks that it is meant for; empty for all of the model's tasks.
+        sides: the side lengths, in pixels and in rising order, of the square frames that it can work on.
+        frames: the longest clip that is worth giving it.
+        cost: the cost of a training step, forward and backward, without ``encoder_cost``.
+        encoder_cost: the cost of a frozen encoder whose features are cached, paid once for each frame; 0 if there is
+            none. Such a network is trained without augmentation, on the same clips in every epoch.
+        least_steps: it is not chosen if the time budget allows fewer optimiser steps than this.
+        least_patients: it is not chosen if there are fewer training patients than this.
     """
 
     summary: str
@@ -278,49 +259,55 @@ class Candidate:
 
 @dataclass(frozen=True, kw_only=True)
 class ModelSpec:
-    """An architecture. A name, its tasks, ``build`` and a card with a summary are enough.
+    """An architecture. Only ``name``, ``tasks`` and ``build`` are required; add a card with a summary.
+
+    The network is an ``nn.Module`` that maps a `Batch` to a dict with a tensor for each `OutputSpec`. It may also have:
+
+    - a method ``after_step(step: int)``, which is called after each optimiser step;
+    - a method ``cached_clips``, to get cached features instead of frames (`medvid_core.data.loader.ClipPlan.adapt_to`);
+    - layers with a method ``place``, to choose their kernels for a device (`medvid.system.devices.Placeable`).
+
+    If its anomaly score is an error that training minimises on normal videos, it must set ``scores_error = True``.
 
     Attributes:
-        name: what the user types, e.g. ``vivim``.
-        tasks: the tasks it can be built for.
-        build: ``(config, outputs: tuple[OutputSpec, ...]) -> nn.Module``. A function that also takes an argument
-            ``clip`` is given the `ClipSpec` with the configured length and size. The module maps a batch (dict) to a
-            dict of output tensors keyed by ``OutputSpec.name``. If its anomaly score is an error that training
-            minimises on normal videos, it must set ``scores_error = True``. It may have ``after_step(step: int)``,
-            called after each optimiser step; any part of it may have a method ``place``, see
-            `medvid.system.devices.Placeable`. With a method ``cached_clips`` it gets cached features,
-            see `medvid_core.data.loader.ClipPlan.of`.
-        config: torch-free dataclass, every field with a default.
-        presets: named partial settings. ``tiny`` (tests), ``small`` (the default without ``--data``) and ``full`` can
-            always be requested; those that are left out set nothing.
-        candidates: the networks that ``preset=auto`` chooses from, best first; the last should need no download and
-            suit any CPU. Without any, ``full`` is the default with ``--data``.
-        clip: the input the model is made for.
-        streams: ``(config) -> tuple[str, ...]``, for models whose configuration decides which sample streams they read;
-            empty: ``clip.streams``.
-        framing: ``(config) -> Framing``, for models that crop and resize frames in their own way; see
+        name: what the user types after ``--model``, such as ``vivim``.
+        tasks: the tasks that it can be built for.
+        build: ``(config, outputs: tuple[OutputSpec, ...]) -> nn.Module``. If the function also takes an argument
+            ``clip``, it gets the `ClipSpec` with the configured length and size.
+        config: a reference to the dataclass of its settings, ``model.…``. Every field needs a default, and the module
+            must not import torch.
+        presets: named groups of settings that override the recipe. ``tiny`` (for tests), ``small`` (the default without
+            ``--data``) and ``full`` can always be requested; one that is left out changes nothing.
+        candidates: the networks that ``preset=auto`` chooses from, the best first. The last should need no download and
+            suit any CPU. If there are none, ``full`` is the default with ``--data``.
+        clip: the input that the model is made for.
+        streams: ``(config) -> tuple[str, ...]``, for a model whose settings decide which streams it reads. Without it,
+            ``clip.streams`` says.
+        framing: ``(config) -> Framing``, for a model that crops and resizes frames in its own way; see
             `medvid_core.data.loader.Framing`.
-        implies: ``(settings) -> settings``: defaults that follow from other settings, such as the clip size of the
-            chosen encoder. The key ``weights`` says whether the run starts from any, ``source`` names their importer,
-            ``preset`` is empty unless the user named one, and ``command`` is ``train`` for a single new run that no
-            file configures. Imports no torch.
-        recipe: default training settings, by dotted key.
-        embedded: settings that apply only to the data set that the recipe names; they override recipe and preset.
-        importers: source name to ``(state: dict[str, Tensor], model) -> ImportReport``. One named ``encoder`` must
-            also take the encoder from the model files of its own plugin.
-        recognises: ``(given: Path) -> Weights | None``, for weights that the card does not list: the entry that a name
-            or a file given with ``--weights`` stands for. It downloads nothing.
-        inherits_clips: if the card lists weights, whether a model file given with ``--weights`` brings its ``clip``
-            settings as well as its network. False for a network that works on clips of any shape.
-        needs_weights: whether it is of no use without published weights; ``board`` then trains it only if it is named.
-        upstream_config: ``(mapping of upstream constructor arguments) -> config``.
-        trainable: named selections of parameters to train, as prefixes or glob patterns of their names; the rest is
-            frozen.
-        shard_units: class names of the repeated blocks, the units of ``train.shard`` and ``train.checkpointing``.
-        unused_parameters: glob patterns of parameters that receive no gradient.
-        streaming: whether the module has ``initial_state(batch)`` and ``step(frames, state) -> outputs, state``.
-        prompts: the module that lets users point at things in a video (points, boxes, masks), see
-            `medvid_core.inference.prompted.Pointing`; empty: it takes no prompts.
+        implies: ``(settings) -> settings`` returns defaults that follow from other settings, such as the clip size of
+            the chosen encoder. It must not import torch. Its argument has four further keys: ``weights`` says whether
+            the run starts from any, ``source`` names their importer, ``preset`` is empty unless the user named one, and
+            ``command`` is ``train`` for a single new run that no file configures.
+        recipe: its default settings for training, such as the loss and the learning rate. The key ``dataset`` names the
+            data set that is used without ``--data``.
+        embedded: settings that apply only on the data set that the recipe names. They override recipe and preset.
+        importers: for each kind of published weights, ``(state: dict[str, Tensor], model) -> ImportReport``, which
+            loads them. One named ``encoder`` must also take the encoder from this plugin's own model files.
+        recognises: ``(given: Path) -> Weights | None`` describes weights that the card does not list, given the name or
+            the file after ``--weights``. It must download nothing.
+        inherits_clips: whether a model file after ``--weights`` brings its ``clip`` settings as well as its network.
+            Set it to false for a network that works on clips of any shape. It matters only if the card lists weights.
+        needs_weights: whether it is of no use without published weights. ``board`` then trains it only if it is named.
+        upstream_config: ``(arguments: Mapping) -> config`` converts the constructor arguments of the original code.
+        trainable: the choices of ``train.trainable``. Each lists the parameters to train, by prefixes or glob patterns
+            of their names; the others are frozen.
+        shard_units: the class names of its repeated blocks. ``train.shard`` and ``train.checkpointing`` work on these.
+        unused_parameters: glob patterns of the parameters that receive no gradient.
+        streaming: whether the network can run on live video, through the methods ``initial_state(batch)`` and
+            ``step(frames, state) -> outputs, state``.
+        prompts: the module that reads the points, boxes and masks with which users mark an object; see
+            `medvid_core.inference.prompted.Pointing`. It is empty if the model takes no prompts.
     """
 
     name: str
@@ -350,24 +337,28 @@ class ModelSpec:
 
 @dataclass(frozen=True, kw_only=True)
 class DatasetSpec:
-    """A way to read a folder (or to generate data).
+    """A way to read folders of one layout, or to generate videos. It needs ``name``, ``tasks`` and ``index``.
 
     Attributes:
-        can_read: ``(root: Path) -> bool``, looking at file names only. Empty for data sets without a folder.
-        generic: whether the layout is so general that it gives way to any other that fits.
-        hint: ``(root: Path) -> str``: advice for a folder that no data set can read but that nearly has this layout;
-            empty text for any other.
-        index: ``(root: Path | None, config) -> Index``; opens as few files as it can.
-        unlabelled: the same for prediction: lists every video, annotated or not, without looking at annotations. Empty
-            if ``index`` already lists videos without annotation.
-        loose: ``(path: Path) -> Index``, for prediction if no data set knows the layout: the videos at a path. The pair
-            of its ``cases`` and ``skipped`` will do, too. If several data sets offer this, the first is used.
-        config: torch-free dataclass, every field with a default.
-        defaults: settings this data set suggests, by dotted key.
+        name: what the user types after ``--data`` or ``dataset=``.
+        tasks: the tasks for which it can have annotation.
+        index: ``(root: Path | None, config) -> Index`` lists the cases. It should open as few files as it can.
+        config: a reference to the dataclass of its settings, ``dataset.…``; see `ModelSpec.config`.
+        can_read: ``(root: Path) -> bool`` tells from file names alone whether a folder has this layout. Generated data
+            need none.
+        generic: whether the layout is so general that any other data set that can read a folder is preferred.
+        hint: ``(root: Path) -> str`` gives advice on a folder that no data set can read but that nearly has this
+            layout, and an empty text for any other folder.
+        unlabelled: like ``index``, but for prediction: it lists every video without looking at annotations. It is not
+            needed if ``index`` also lists the videos without annotation.
+        loose: ``(path: Path) -> Index`` finds videos to predict on at a path whose layout no data set knows. It may
+            also return the pair of ``cases`` and ``skipped``. If several data sets offer this, the first is used.
+        defaults: the settings that this data set suggests.
         urls: whether ``root`` may also be a URL, as text. A URL is read by the first such data set with ``can_read``.
-        origin: ``(root) -> DatasetSpec``, for copies of other data: the name, tasks and defaults of the original.
-        sidecars: whether the layout is only annotation files among loose videos. Unless a setting asks for the data
-            set, prediction then finds the videos that it would find without these files, if there are any.
+        origin: ``(root) -> DatasetSpec``, for a format that holds copies of other data sets. It returns the name, tasks
+            and defaults of the original.
+        sidecars: whether the layout consists only of annotation files among loose videos. Prediction then finds the
+            videos that it would find without these files, if there are any, unless a setting names this data set.
     """
 
     name: str
@@ -391,10 +382,12 @@ class LossSpec:
     """A loss.
 
     Attributes:
+        name: what the user types after ``loss=``.
+        tasks: the tasks that it can train.
         build: ``(config, outputs) -> medvid_core.losses.Loss``.
-        config: torch-free dataclass, every field with a default.
-        streams: streams it reads besides the annotation and the model's own streams, such as a covariate.
-        unlabelled: whether it also learns from videos without annotation, which are then drawn like all others.
+        config: a reference to the dataclass of its settings, ``loss.…``; see `ModelSpec.config`.
+        streams: the streams that it reads besides the annotation and the model's own, such as a covariate.
+        unlabelled: whether it also learns from videos without annotation. Training then samples these like all others.
     """
 
     name: str
@@ -408,7 +401,14 @@ class LossSpec:
 
 @dataclass(frozen=True, kw_only=True)
 class MetricSpec:
-    """A metric. ``build``: ``(outputs) -> medvid_core.metrics.Metric | CaseMetric``, which gets the name given here."""
+    """A metric.
+
+    Attributes:
+        name: what the user types in ``metrics=[…]``. The built metric gets this name too.
+        tasks: the tasks that it can score.
+        build: ``(outputs) -> medvid_core.metrics.Metric | CaseMetric``. A class with such a constructor will do.
+        higher_is_better: whether larger values are better. The first metric of a run chooses its best checkpoint.
+    """
 
     name: str
     tasks: tuple[str, ...]
@@ -419,16 +419,18 @@ class MetricSpec:
 
 @dataclass(frozen=True, kw_only=True)
 class PreprocessorSpec:
-    """Derives streams from others, e.g. optical flow from video: separately for each clip, or once per video.
+    """Computes streams from other streams, such as optical flow from the video, for each clip or once for each video.
 
-    A preprocessor with ``run`` works whenever a model needs what it provides; one with ``prepare`` is chosen by name
-    (``preprocess=NAME``, or the model's recipe).
+    One with ``run`` is applied whenever a model needs what it provides. One with ``prepare`` must be chosen by name,
+    with ``preprocess=NAME`` or in the model's recipe.
 
     Attributes:
-        run: ``(sample: dict, config) -> dict`` with the provided streams added.
-        prepare: ``(full_name: str, config, streams) -> Preparation`` (`medvid.cohort.preparation`): works on
-            whole videos, before anything else. ``streams`` names the streams that the model reads.
-        trial: settings with which ``prepare`` needs nothing but the video, for the conformance suite.
+        requires: the names of the streams that it reads.
+        provides: the names of the streams that it makes.
+        run: ``(sample: dict, config) -> dict`` returns the sample of one clip with the provided streams added.
+        prepare: ``(full_name: str, config, streams) -> Preparation`` works on whole videos before training; see
+            `medvid.cohort.preparation`. ``streams`` names the streams that the model reads.
+        trial: settings with which ``prepare`` needs nothing but the video. The conformance tests use them.
     """
 
     name: str
@@ -443,7 +445,7 @@ class PreprocessorSpec:
 
 @dataclass(frozen=True, kw_only=True)
 class TaskSpec:
-    """A kind of prediction. ``task``: a subclass of `medvid_core.tasks.Task`, built without arguments."""
+    """A kind of prediction. ``task`` refers to a subclass of `medvid_core.tasks.Task` that takes no arguments."""
 
     name: str
     task: str
@@ -471,9 +473,9 @@ class ReaderSpec:
     """A file format that holds a whole clip.
 
     Attributes:
-        name: what `medvid_core.data.cases.Source` calls it.
-        suffixes: file name endings, in lower case, each with its dot.
-        module: what reads them, see `medvid_core.data.readers.formats.Format`; imported with the first such file.
+        name: the ``reader`` of a `medvid_core.data.cases.Source` in this format.
+        suffixes: the endings of its file names, in lower case, each with its dot.
+        module: the module that reads such files; see `medvid_core.data.readers.formats.Format`.
         recognises: ``(path: Path) -> bool``: recognises such a file by its content, whatever its name. Empty for
             formats recognised by file name alone.
         located: whether files say where in the patient their pixels lie, so that masks are oriented like their clip.
@@ -525,7 +527,7 @@ class BaselineSpec:
     """A trivial baseline, scored beside every trained model.
 
     Attributes:
-        name: what tables and report call it.
+        name: what the tables and the report call it.
         build: ``(training: Sequence[Case], scored: Sequence[Case], outputs, clip: ClipConfig) -> nn.Module | None``: a
             network, or a `medvid_core.inference.windows.Answers`; None if it does not apply to these cases.
     """
@@ -537,19 +539,19 @@ class BaselineSpec:
 
 @dataclass(frozen=True, kw_only=True)
 class PoolingSpec:
-    """A way to make one answer of the videos of a study (``study.pool=NAME``).
+    """A way to combine the answers for the videos of a study into one (``study.pool=NAME``).
 
     Attributes:
         name: what the user types.
-        predict: ``(model, outputs, study: Case, windows) -> dict[str, Tensor]``: each output's answer [K] and, under
-            ``NAME:clips`` and ``NAME:weights``, the answers and weights [N,K] of the study's `Case.clips`, NaN for
-            those that cannot be read. Its settings are in the model's `ModelInfo.pooling`.
+        predict: ``(model, outputs, study: Case, windows) -> dict[str, Tensor]`` returns each output's answer [K].
+            Under ``NAME:clips`` and ``NAME:weights``, it adds the answers and weights [N,K] of the study's videos,
+            with NaN for unreadable ones. Its settings are in the model's `ModelInfo.pooling`.
         fit: ``(session) -> str``, called by every process once the network is trained; the model keeps the text as
             ``fitted``. Until then, validation takes the mean. Empty if there is nothing to fit.
     """
 
     OF_CLIPS, OF_WEIGHTS = ":clips", ":weights"
-    """After an output's name: the answers and weights of a study's videos."""
+    """Suffixes of an output's name, for the answers and the weights of a study's videos."""
 
     name: str
     predict: str
@@ -586,3 +588,35 @@ def check_tasks(spec: ModelSpec | LossSpec | MetricSpec, outputs: Sequence[Outpu
                 f"{kind.capitalize()} {spec.name!r} does {', '.join(spec.tasks)}, but the data ask for {output.task} "
                 f"(output {output.name!r}). Choose another {kind} or data set."
             )
+
+
+def load_module(reference: str) -> ModuleType:
+    """Import the module that a plugin names, by itself or as ``"package.module:attribute"``.
+
+    Raises:
+        PluginError: it cannot be imported, for whatever reason.
+    """
+    try:
+        return importlib.import_module(reference.partition(":")[0])
+    except KeyboardInterrupt:
+        raise
+    except BaseException as error:
+        raise PluginError(f"Cannot import {reference!r}: {type(error).__name__}: {error}.") from error
+
+
+def resolve(reference: str) -> Any:
+    """Import what ``"package.module:attribute"`` names.
+
+    Raises:
+        PluginError: if the text is not a reference, the module cannot be imported for whatever reason, or the
+            attribute does not exist.
+    """
+    module_name, separator, attribute = reference.partition(":")
+    if not separator or not module_name or not attribute:
+        raise PluginError(f"{reference!r} is not a reference of the form 'package.module:attribute'.")
+    module = load_module(reference)
+    try:
+        return getattr(module, attribute)
+    except AttributeError as error:
+        meant = did_you_mean(attribute, dir(module))
+        raise PluginError(f"Module {module_name!r} has no attribute {attribute!r}.{meant}") from error

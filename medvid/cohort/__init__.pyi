@@ -1,10 +1,10 @@
 """What other packages may import. Each name is loaded when it is first used."""
 
 from .contents import Content as Content
-from .contents import changed as changed
-from .contents import empty_masks as empty_masks
-from .contents import need_not_be_learnt as need_not_be_learnt
-from .contents import read_each as read_each
+from .contents import list_optional_classes as list_optional_classes
+from .contents import read_in_parallel as read_in_parallel
+from .contents import stat_file as stat_file
+from .contents import warn_of_empty_masks as warn_of_empty_masks
 from .fingerprints import fingerprint as fingerprint
 from .folds import Folds as Folds
 from .identity import MOST_SPELLINGS as MOST_SPELLINGS
@@ -12,13 +12,13 @@ from .identity import PATIENT_COLUMNS as PATIENT_COLUMNS
 from .identity import identify as identify
 from .identity import patient_notes as patient_notes
 from .identity import video_fingerprint as video_fingerprint
-from .index import damaged_masks as damaged_masks
+from .index import check_processes_have_same_data as check_processes_have_same_data
+from .index import find_damaged_masks as find_damaged_masks
+from .index import find_loose_videos as find_loose_videos
 from .index import index_data as index_data
 from .index import index_dataset as index_dataset
-from .index import look_at as look_at
-from .index import loose_videos as loose_videos
 from .index import open_data as open_data
-from .index import require_same_data as require_same_data
+from .index import scan_contents as scan_contents
 from .index import try_splitting as try_splitting
 from .memory import Memory as Memory
 from .notes import Remark as Remark

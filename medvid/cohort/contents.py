@@ -1,4 +1,8 @@
-"""What cases hold that is balanced across parts: their classes and, for masks, how much of each."""
+"""Find the classes that each case holds, so that a split can balance them.
+
+For targets, the index tells. For masks, `MaskScanner` reads them and notes how much of each class they hold. The result
+is a `Content`, which is remembered for as long as the files do not change.
+"""
 
 from __future__ import annotations
 
@@ -13,10 +17,11 @@ from typing import Any, TypeVar
 
 import numpy as np
 
+from medvid_core._moved import released_names
 from medvid_core.data.cases import UNLABELLED, Case, Source
 from medvid_core.data.hashes import hash_of, reader_name
 from medvid_core.data.loader import read_case_masks
-from medvid_core.data.parts import all_classes
+from medvid_core.data.parts import list_classes
 from medvid_core.data.readers import frame_size
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
@@ -30,9 +35,10 @@ _FRAMES_AT_ONCE = 32
 _THREADS = 8
 
 
+@released_names(listed="build_importer")
 @dataclass(frozen=True)
 class Content:
-    """The content of a case that is balanced across parts.
+    """The classes that one case holds.
 
     Attributes:
         classes: names of the classes that occur in it, as ``output: class``.
@@ -74,7 +80,7 @@ class Content:
     @staticmethod
     def of_each(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> Iterator[Content]:
         """Yield what each case holds, in order."""
-        return Looking(cases, outputs).contents()
+        return MaskScanner(cases, outputs).scan()
 
     @staticmethod
     def key_of(case: Case, output: OutputSpec) -> str:
@@ -83,36 +89,38 @@ class Content:
         if masks and masks.url:  # there may be millions, and their options tell their content
             return hash_of(f"{output.classes} {case.labelled} {masks.options}")
         files = [*(masks.paths if masks else ()), *video.paths[:1]]  # the first frame gives the size
-        versions = [changed(path) for path in files]
+        versions = [stat_file(path) for path in files]
         return hash_of([output, case.frames, case.labelled, masks, reader_name(video.reader), files, versions])
 
     @staticmethod
     def remember(contents: Iterable[Content]) -> None:
-        """Take over earlier results: masks whose files have not changed are not read again."""
-        _SEEN.update((content.key, content) for content in contents if content.key)
+        """Remember earlier results: masks whose files have not changed are not read again."""
+        _SCANNED.update((content.key, content) for content in contents if content.key)
 
     @staticmethod
-    def listed(output: OutputSpec) -> Callable[[Case, Mapping[str, Any]], None]:
-        """Return a function that takes over what an index says of a case's masks, so that they are never read.
+    def build_importer(output: OutputSpec) -> Callable[[Case, Mapping[str, Any]], None]:
+        """Return a function that remembers what a data set has stored about a case's masks, so that they are not read.
 
         It takes a case and its ``shares``, ``presence``, ``annotated`` and ``digest``, and raises KeyError, TypeError
         or ValueError for anything else.
         """
-        joined, none = _joiner(output), frozenset[str]()
+        add_classes, none = _build_class_adder(output), frozenset[str]()
 
         def take(case: Case, data: Mapping[str, Any]) -> None:
             shares, presence = tuple(data["shares"]), tuple(data["presence"])
-            content = Content(joined(none, *map(bool, presence)), shares, presence, data["annotated"], data["digest"])
-            _SEEN[_key(case, output)] = content
+            content = Content(
+                add_classes(none, *map(bool, presence)), shares, presence, data["annotated"], data["digest"]
+            )
+            _SCANNED[_compute_key(case, output)] = content
 
         return take
 
 
-_SEEN: dict[Hashable, Content] = {}
-"""Content of masks, by `_key`: a command reads them only once, however often it asks."""
+_SCANNED: dict[Hashable, Content] = {}
+"""Content of masks, by `_compute_key`: a command reads them only once, however often it asks."""
 
 
-def _key(case: Case, output: OutputSpec) -> Hashable:
+def _compute_key(case: Case, output: OutputSpec) -> Hashable:
     """Return `Content.key_of` or, for packed masks, what it is the hash of: a million hashes take seconds."""
     masks = case.streams.get("mask")
     if masks and masks.url and isinstance(masks.options, tuple):
@@ -125,19 +133,20 @@ def _key(case: Case, output: OutputSpec) -> Hashable:
     return Content.key_of(case, output)
 
 
-def _joiner(masks: OutputSpec) -> Callable[..., frozenset[str]]:
-    """Return a function that adds to some classes those of the masks, given for each whether it occurs."""
-    labels = all_classes([masks])
+def _build_class_adder(masks: OutputSpec) -> Callable[..., frozenset[str]]:
+    """Return a function ``(classes, *occurs)`` that adds each class of the masks that occurs to a set of classes."""
+    labels = list_classes([masks])
 
     @functools.cache
-    def joined(classes: frozenset[str], *held: bool) -> frozenset[str]:
+    def add_classes(classes: frozenset[str], *held: bool) -> frozenset[str]:
         return classes.union(label for label, there in zip(labels, held, strict=True) if there)
 
-    return joined
+    return add_classes
 
 
-class Looking:
-    """Finds what cases hold, and reads only the masks that are not known yet.
+@released_names(contents="scan")
+class MaskScanner:
+    """Finds the content of cases, and reads only the masks that have not been scanned before.
 
     Attributes:
         unread: the cases whose masks have to be read, by `Content.key_of`.
@@ -146,37 +155,41 @@ class Looking:
     def __init__(self, cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> None:
         self.cases, self.outputs, self.masks = cases, outputs, masks_of(outputs)
         self.unread: dict[str, Case] = {}
-        self._found: list[Content | str] = []  # of each case, the content or its key
+        self._found: list[Content | str] = []  # for each case, its content if that is known, else its key
         if self.masks is not None:
             for case in cases:
-                if (content := _SEEN.get(key := _key(case, self.masks))) is None:
+                if (content := _SCANNED.get(key := _compute_key(case, self.masks))) is None:
                     key = key if isinstance(key, str) else Content.key_of(case, self.masks)
-                    if key not in _SEEN:
+                    if key not in _SCANNED:
                         self.unread.setdefault(key, case)
                     self._found.append(key)
                 else:
                     self._found.append(content)
 
-    def contents(self) -> Iterator[Content]:
+    def scan(self) -> Iterator[Content]:
         """Yield the content of each case, in order."""
-        of_targets = _classes_of_each(self.cases, self.outputs)
+        of_targets = _find_classes_of_each(self.cases, self.outputs)
         if self.masks is None:
             yield from map(functools.cache(Content), of_targets)
             return
-        names, joined, unread = task_of(self.masks).classes(self.masks), _joiner(self.masks), set(self.unread)
-        each = read_each if len(unread) > 1 else map
-        read = each(lambda case: _look(case, names), list(self.unread.values()))
+        names, add_classes, unread = (
+            task_of(self.masks).classes(self.masks),
+            _build_class_adder(self.masks),
+            set(self.unread),
+        )
+        each = read_in_parallel if len(unread) > 1 else map
+        read = each(lambda case: _scan_masks(case, names), list(self.unread.values()))
         for found, targets in zip(self._found, of_targets, strict=True):
             if isinstance(found, str) and found in unread:
                 unread.remove(found)
-                _SEEN[found] = replace(next(read), key=found)
-            seen = _SEEN[found] if isinstance(found, str) else found
-            if (classes := joined(targets, *map(bool, seen.presence))) != seen.classes:
+                _SCANNED[found] = replace(next(read), key=found)
+            seen = _SCANNED[found] if isinstance(found, str) else found
+            if (classes := add_classes(targets, *map(bool, seen.presence))) != seen.classes:
                 seen = Content(classes, seen.shares, seen.presence, seen.annotated, seen.digest, seen.key, seen.problem)
             yield seen
 
 
-def changed(path: str) -> tuple[int, int]:
+def stat_file(path: str) -> tuple[int, int]:
     """Return size and modification time of a file; zeros if there is none."""
     try:
         found = os.stat(path)
@@ -185,26 +198,26 @@ def changed(path: str) -> tuple[int, int]:
     return found.st_size, found.st_mtime_ns
 
 
-def read_each(read: Callable[[Case], T], cases: Sequence[Case]) -> Iterator[T]:
+def read_in_parallel(read: Callable[[Case], T], cases: Sequence[Case]) -> Iterator[T]:
     """Yield what a function reads of each case, in order; several are read at once, as files may be remote."""
-    shared = all(_takes_threads(source) for case in cases for source in case.streams.values())
+    shared = all(_allows_threads(source) for case in cases for source in case.streams.values())
     with ThreadPoolExecutor(_THREADS if shared else 1) as pool:
         yield from pool.map(read, cases)
 
 
-def _takes_threads(source: Source) -> bool:
+def _allows_threads(source: Source) -> bool:
     """Whether several threads may read at once: plugins' readers need not allow it, NIfTI files are unpacked whole."""
     ours = ":" in source.reader and ":" not in reader_name(source.reader)
     return ours or source.reader in ("frames", "video", "dicom")
 
 
-def is_known(case: Case, outputs: Sequence[OutputSpec]) -> bool:
-    """Whether `Content.of` need not read a file."""
-    return not Looking([case], outputs).unread
+def is_scanned(case: Case, outputs: Sequence[OutputSpec]) -> bool:
+    """Whether the content of a case is known without reading a file."""
+    return not MaskScanner([case], outputs).unread
 
 
-def _look(case: Case, names: Sequence[str]) -> Content:
-    """Read masks of a case; ``names`` are their foreground classes."""
+def _scan_masks(case: Case, names: Sequence[str]) -> Content:
+    """Read and count up to `MOST_MASKS` masks of a case; ``names`` are their foreground classes."""
     annotated = range(case.frames) if case.labelled is None else case.labelled
     if "mask" not in case.streams:
         annotated = ()
@@ -213,7 +226,7 @@ def _look(case: Case, names: Sequence[str]) -> Content:
     pixels, present, known = np.zeros(len(names)), np.zeros(len(names)), 0
     digest = hashlib.sha256()
     if len(frames) < len(annotated):  # for the others, the file size counts
-        digest.update(repr([changed(path)[0] for path in case.streams["mask"].paths]).encode())
+        digest.update(repr([stat_file(path)[0] for path in case.streams["mask"].paths]).encode())
     try:
         size = frame_size(case) if frames else (1, 1)
         for start in range(0, len(frames), _FRAMES_AT_ONCE):
@@ -234,7 +247,7 @@ def _look(case: Case, names: Sequence[str]) -> Content:
     )
 
 
-def empty_masks(cases: Sequence[Case], contents: Mapping[str, Content], settings: object) -> list[str]:
+def warn_of_empty_masks(cases: Sequence[Case], contents: Mapping[str, Content], settings: object) -> list[str]:
     """Return a warning if most masks are empty, unless the data set's ``settings`` say that this is meant."""
     seen = [contents[case.case_id] for case in cases if case.case_id in contents]
     count = sum(content.annotated for content in seen if content.presence)
@@ -250,7 +263,7 @@ def empty_masks(cases: Sequence[Case], contents: Mapping[str, Content], settings
     return [said + remedy if hasattr(settings, "mask_empty") else said]
 
 
-def _classes_of_each(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> Iterator[frozenset[str]]:
+def _find_classes_of_each(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> Iterator[frozenset[str]]:
     """Yield `classes_of` each case; equal sets are the same object."""
     asked = [(output, task) for output in outputs if type(task := task_of(output)).classes_in is not Task.classes_in]
     if not asked:
@@ -265,6 +278,6 @@ def _classes_of_each(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> It
     return map(named, *(map(tuple, map(task.classes_in, cases, itertools.repeat(output))) for output, task in asked))
 
 
-def need_not_be_learnt(outputs: Sequence[OutputSpec]) -> frozenset[str]:
-    """Return the classes that may be missing from the training cases, see `medvid_core.tasks.Task.optional`."""
+def list_optional_classes(outputs: Sequence[OutputSpec]) -> frozenset[str]:
+    """Return the classes that may be missing from the training cases; see `medvid_core.tasks.Task.optional`."""
     return frozenset(f"{output.name}: {name}" for output in outputs for name in task_of(output).optional)

@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from medvid.cohort.notes import Remark
 from medvid.cohort.pseudonyms import is_pseudonym
-from medvid_core.data.cases import Array, Case, Index, altered
+from medvid_core.data.cases import Array, Case, Index, replace_fields
 from medvid_core.data.hashes import hash_of, reader_name
 from medvid_core.data.readers import read_images
 from medvid_core.data.readers.formats import format_named, formats
@@ -60,7 +60,7 @@ def identify(index: Index) -> Index:
     cases, doubtful = [], {key: number for key, number in count.items() if number != 1}
     for case, key in zip(index.cases, found, strict=True):
         recording = "" if key in doubtful and (not doubtful[key] or is_blank(case)) else key
-        cases.append(case if case.recording == recording else altered(case, recording=recording))
+        cases.append(case if case.recording == recording else replace_fields(case, recording=recording))
     index = dataclasses.replace(index, cases=tuple(cases), notes=notes)
     return _joined(_without_false_patients(_without_false_studies(index)), doubtful)
 
@@ -146,7 +146,7 @@ def _without_false_studies(index: Index) -> Index:
     false = {study: len(groups) for study, groups in patients.items() if len(groups) > MOST_SPELLINGS}
     if not false:
         return index
-    cases = tuple(altered(case, study_uid="") if case.study_uid in false else case for case in index.cases)
+    cases = tuple(replace_fields(case, study_uid="") if case.study_uid in false else case for case in index.cases)
     told = f"{max(false.values())} patients have the same StudyInstanceUID, which is not taken for one study"
     return dataclasses.replace(index, cases=cases, notes=(*index.notes, Remark(told)))
 
@@ -196,7 +196,7 @@ def _joined(index: Index, copied: Container[str]) -> Index:
             notes.append(Remark(f"{joined[0]}{more} are {what}: they count as one patient"))
     if not groups:
         return index
-    cases = tuple(altered(case, group_id=of(case.group_id)) for case in index.cases)
+    cases = tuple(replace_fields(case, group_id=of(case.group_id)) for case in index.cases)
     return dataclasses.replace(index, cases=cases, notes=(*index.notes, *notes))
 
 

@@ -10,7 +10,7 @@ from accelerate import Accelerator
 
 from medvid.cohort.splits import check_classes_left
 from medvid.system.header import prepare_lines
-from medvid_core.config.resolved import Composed
+from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.config.settings import NO_PREPROCESSOR, Chosen
 from medvid_core.data.cases import Case, Index
 from medvid_core.plugins import Registry
@@ -95,7 +95,7 @@ def streams_at_hand(preparation: Preparation | None, cases: Iterable[Case]) -> s
 
 
 def prepare_index(
-    index: Index, composed: Composed, preparation: Preparation, front: Accelerator, progress: Progress
+    index: Index, composed: ResolvedConfig, preparation: Preparation, front: Accelerator, progress: Progress
 ) -> tuple[Index, PreparedCases]:
     """Prepare all cases of a data set, each with what the model's outputs need.
 
@@ -106,6 +106,8 @@ def prepare_index(
         MedvidError: as `Preparation.prepare` does.
     """
     outputs = composed.outputs(index.outputs)
-    cases = [case.only(outputs) for case in (*index.cases, *index.unlabelled) if case.case_id not in index.skipped]
+    cases = [
+        case.restrict_to(outputs) for case in (*index.cases, *index.unlabelled) if case.case_id not in index.skipped
+    ]
     found = preparation.prepare(cases, composed.config.cache, front, progress)
     return replace(index, skipped={**index.skipped, **found.skipped}), found

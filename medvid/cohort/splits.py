@@ -1,4 +1,9 @@
-"""Divide cases into train, val and test, whole groups (patients) at a time: `divide`, by the rule of `split_cases`."""
+"""Split cases into training, validation and test, so that all cases of a patient are in the same part.
+
+- `split_cases` is the rule: it keeps what the data set or a file of folds fixes, and chooses the rest at random.
+- `split_usable_cases` applies that rule to a run in which some cases may be unusable.
+- `describe_missing_classes` tells the user which classes a part lacks.
+"""
 
 from __future__ import annotations
 
@@ -9,14 +14,14 @@ from pathlib import Path
 
 import numpy as np
 
-from medvid.cohort.contents import MOST_MASKS, Content, need_not_be_learnt
+from medvid.cohort.contents import MOST_MASKS, Content, list_optional_classes
 from medvid.cohort.drawn import scores_drawn_only
 from medvid.cohort.folds import Folds, split_by_file
 from medvid.cohort.strata import Cohort, groups_of, kinship
-from medvid_core.config.resolved import Composed
+from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.config.settings import NO_PREPROCESSOR, SplitConfig
 from medvid_core.data.cases import Case, Index
-from medvid_core.data.parts import Splits, all_classes, classes_of
+from medvid_core.data.parts import Splits, find_classes, list_classes
 from medvid_core.errors import DataError, few
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
@@ -34,8 +39,8 @@ def split_cases(
 ) -> Splits:
     """Return the cases of each part: a pure function of the cases, whatever their order, and of the configuration.
 
-    If the data set fixes the parts, these are used; if it fixes no validation part, one is drawn from the training
-    groups. Otherwise, first the test part and then the validation part are drawn by `Cohort`: if possible, every
+    If the data set fixes the parts, these are used; if it fixes no validation part, one is taken from the training
+    patients at random. Otherwise, `Cohort` chooses first the test part and then the validation part: if possible, every
     class is in the training part, then in the test part, then in the validation part. With ``config.file`` the parts
     are those of a fold (`medvid.cohort.folds`), whatever the data set says.
 
@@ -55,7 +60,7 @@ def split_cases(
         return split_by_file(cases, config)
     order = sorted(range(len(cases)), key=[case.case_id for case in cases].__getitem__)
     ordered = [cases[number] for number in order]
-    known = [contents[case.case_id] if contents else Content(classes_of(case, outputs)) for case in ordered]
+    known = [contents[case.case_id] if contents else Content(find_classes(case, outputs)) for case in ordered]
     fixed = fixes_parts(cases)
     parts = np.array([PARTS.index(case.split or "train") for case in ordered] if fixed else [0] * len(ordered), np.int8)
     fractions = {"test": config.test, "val": config.val / (1 - config.test)}
@@ -65,18 +70,18 @@ def split_cases(
     staying = Cohort.training_only(ordered, config) if scores_drawn_only(cases, model_labelled) else None
     for number, (part, fraction) in enumerate(fractions.items()):
         if cohort is not None:
-            drawn = cohort.draw_part(parts == 0, fraction, [config.seed, number], max(1, config.attempts), staying)
-            parts[drawn] = PARTS.index(part)
+            chosen = cohort.draw_part(parts == 0, fraction, [config.seed, number], max(1, config.attempts), staying)
+            parts[chosen] = PARTS.index(part)
     if training and config.test and not fixed and len(cases) > 1 and PARTS.index("test") not in parts:
-        raise _no_test(ordered, known, config)
+        raise _explain_missing_test(ordered, known, config)
     parts[order] = parts.copy()
     splits = {part: list(itertools.compress(cases, (parts == number).tolist())) for number, part in enumerate(PARTS)}
     _check_splits(splits, config, training)
     return splits
 
 
-def divide(
-    composed: Composed,
+def split_usable_cases(
+    composed: ResolvedConfig,
     index: Index,
     prepared: Mapping[str, Case] | None,
     recorded: Mapping[str, Sequence[str]],
@@ -99,47 +104,47 @@ def divide(
     config, cases, by_model = composed.config.split, index.cases, composed.config.evaluate.model_labelled
     if recorded:  # a resumed run keeps its parts
         left = cases if prepared is None else [prepared[c.case_id] for c in cases if c.case_id in prepared]
-        return recorded_splits(left, recorded), ()
+        return restore_splits(left, recorded), ()
     if prepared is None and not config.file and not (index.skipped and any(c.case_id in index.skipped for c in cases)):
         return split_cases(cases, config, True, index.outputs, contents, by_model), ()
-    later = prepared is None and composed.config.preprocess.name != NO_PREPROCESSOR
-    at_hand = {case.case_id: case for case in cases} if prepared is None else prepared
-    usable = {name: case for name, case in at_hand.items() if name not in index.skipped}
+    preprocessed_later = prepared is None and composed.config.preprocess.name != NO_PREPROCESSOR
+    available = {case.case_id: case for case in cases} if prepared is None else prepared
+    usable = {name: case for name, case in available.items() if name not in index.skipped}
     gone = [case for case in cases if case.case_id not in usable]
     named: set[str] = set()  # in parts that already exist
     if config.file:
         folds = Folds.read(Path(config.file))
         named = {name for names in (*folds.test, *folds.val, folds.held_out, folds.training_only) for name in names}
         # the file does not name cases that could not be used when it was made
-        known = named if later else {*named, *usable}
-        asked = split_cases([case for case in cases if case.case_id in known], config)
+        known = named if preprocessed_later else {*named, *usable}
+        planned = split_cases([case for case in cases if case.case_id in known], config)
     else:
-        asked = split_cases(cases, config, True, index.outputs, contents, by_model)
-    parts = asked
+        planned = split_cases(cases, config, True, index.outputs, contents, by_model)
+    parts = planned
     if gone and not named:
         left = [case for case in cases if case.case_id in usable]
         parts = split_cases(left, config, False, index.outputs, contents, by_model)
     splits = {part: [usable[c.case_id] for c in members if c.case_id in usable] for part, members in parts.items()}
     for part in PARTS:
-        kinds = {case.split for case in asked[part]}  # a part that the data set fixes cannot consist of other cases
-        if asked[part] and not any(case.split in kinds for case in splits[part]):
+        kinds = {case.split for case in planned[part]}  # a part that the data set fixes cannot consist of other cases
+        if planned[part] and not any(case.split in kinds for case in splits[part]):
             raise DataError(
                 f"No {part} case is left, as {len(gone)} of {len(cases)} case(s) cannot be used: "
-                f"{few_reasons(index.skipped, [case.case_id for case in gone])} Repair or replace some, or divide the "
-                "cases differently."
+                f"{summarise_reasons(index.skipped, [case.case_id for case in gone])} Repair or replace some, or "
+                "divide the cases differently."
             )
-    trained = {case.case_id for case in asked["train"]}
+    trained = {case.case_id for case in planned["train"]}
     lost = [
         case
         for case in gone
         if case.case_id in trained or (case.case_id not in named and case.split in (None, "train"))
     ]
     check_classes_left(lost, splits["train"], outputs, index.skipped)
-    fell = named & {case.case_id for members in asked.values() for case in members} - set(usable)
-    return splits, tuple(sorted(fell))
+    unusable = named & {case.case_id for members in planned.values() for case in members} - set(usable)
+    return splits, tuple(sorted(unusable))
 
 
-def _no_test(cases: Sequence[Case], contents: Sequence[Content], config: SplitConfig) -> DataError:
+def _explain_missing_test(cases: Sequence[Case], contents: Sequence[Content], config: SplitConfig) -> DataError:
     """Say why no group can be held out."""
     if len(groups := set(groups_of(cases, config))) == 1:
         shared = kinship(cases[0], cases[-1])
@@ -171,7 +176,7 @@ def fixes_parts(cases: Sequence[Case]) -> bool:
     return bool(named - {None})
 
 
-def recorded_splits(cases: Sequence[Case], recorded: Mapping[str, Sequence[str]]) -> Splits:
+def restore_splits(cases: Sequence[Case], recorded: Mapping[str, Sequence[str]]) -> Splits:
     """Return the cases of each part as a run recorded them (``splits.json``), by case id.
 
     Cases added after the run are in no part: dividing again could turn a training case of the run into a test case.
@@ -192,12 +197,12 @@ def _check_splits(splits: Splits, config: SplitConfig, training: bool) -> None:
     for part, cases in splits.items():
         for case, group in zip(cases, groups_of(cases, config), strict=True):
             if owner.setdefault(group, part) != part:
-                raise _straddling(case, part, splits[owner[group]], owner[group])
+                raise _explain_straddling(case, part, splits[owner[group]], owner[group])
     if training and not splits["train"]:
         raise DataError("There is no training case: every case is in val or test.")
 
 
-def _straddling(case: Case, part: str, others: Sequence[Case], other_part: str) -> DataError:
+def _explain_straddling(case: Case, part: str, others: Sequence[Case], other_part: str) -> DataError:
     """Say why a case cannot be in a different part than others."""
     if twin := next((other for other in others if kinship(other, case)), None):
         return DataError(
@@ -211,15 +216,15 @@ def _straddling(case: Case, part: str, others: Sequence[Case], other_part: str) 
 
 
 @dataclass(frozen=True)
-class _Lack:
+class _MissingClassAdvice:
     """What to say if a part lacks a class.
 
     Attributes:
-        part: its name in words.
-        meaning: the consequence.
+        part: the name of the part, in words.
+        meaning: what follows from the missing class.
         patients: how many must have the class for this part to hold it: it goes to training first, then to test, then
             to validation.
-        remedy: what helps if the parts are drawn.
+        remedy: what helps if the parts are chosen at random.
     """
 
     part: str
@@ -228,45 +233,49 @@ class _Lack:
     remedy: str
 
 
-_LACKS = {
-    "train": _Lack(
+_ADVICE = {
+    "train": _MissingClassAdvice(
         "training",
         "the model cannot know it",
         1,
         "Add patients who have it, or hold nobody out (split.test=0 split.val=0)",
     ),
-    "test": _Lack("test", "the result says nothing about it", 2, "Hold out more patients (split.test)"),
-    "val": _Lack("validation", "the best weights are chosen without it", 3, "Hold out more patients (split.val)"),
+    "test": _MissingClassAdvice("test", "the result says nothing about it", 2, "Hold out more patients (split.test)"),
+    "val": _MissingClassAdvice(
+        "validation", "the best weights are chosen without it", 3, "Hold out more patients (split.val)"
+    ),
 }
 
 
-def remarks(splits: Splits, outputs: Sequence[OutputSpec], contents: Mapping[str, Content], drawn: bool) -> list[str]:
+def describe_missing_classes(
+    splits: Splits, outputs: Sequence[OutputSpec], contents: Mapping[str, Content], random_split: bool
+) -> list[str]:
     """Return a sentence on each part that lacks classes: which, what that means, and what helps.
 
     Args:
         splits: the parts.
         outputs: what is predicted.
         contents: by case id, what the cases hold.
-        drawn: whether the parts were drawn here, not given by the data or a file.
+        random_split: whether the parts were chosen at random, not given by the data or a file.
     """
-    wanted = set(all_classes(outputs))
+    wanted = set(list_classes(outputs))
     if all(not cases or _holds_all(cases, contents, wanted) for cases in splits.values()):
         return []
-    held = {part: _patients(cases, contents) for part, cases in splits.items()}
+    held = {part: _find_patients_by_class(cases, contents) for part, cases in splits.items()}
     some = any(content.annotated > MOST_MASKS for content in contents.values())
     seen = f" in the {MOST_MASKS} masks of each video that were looked at" if some else ""
-    names, exempt, found = all_classes(outputs), need_not_be_learnt(outputs), []
-    for part, lack in _LACKS.items():
+    names, exempt, found = list_classes(outputs), list_optional_classes(outputs), []
+    for part, advice in _ADVICE.items():
         lacked = [name for name in names if name not in held[part] and not (part == "train" and name in exempt)]
         if not splits[part] or not lacked:
             continue
         names = [name for name in names if name not in lacked]  # report each once
         patients = min(len(set[str]().union(*(each.get(name, ()) for each in held.values()))) for name in lacked)
-        if patients < lack.patients:
+        if patients < advice.patients:
             remedy = "Add patients who have it"
         else:
-            remedy = lack.remedy if drawn else f"Put some who have it into the {lack.part} part"
-        found.append(f"no {lack.part} case holds {few(lacked)}{seen}: {lack.meaning}. {remedy}")
+            remedy = advice.remedy if random_split else f"Put some who have it into the {advice.part} part"
+        found.append(f"no {advice.part} case holds {few(lacked)}{seen}: {advice.meaning}. {remedy}")
     return found
 
 
@@ -275,7 +284,7 @@ def _holds_all(cases: Sequence[Case], contents: Mapping[str, Content], classes: 
     return any(not (classes := classes - contents[case.case_id].classes) for case in cases)
 
 
-def _patients(cases: Sequence[Case], contents: Mapping[str, Content]) -> dict[str, set[str]]:
+def _find_patients_by_class(cases: Sequence[Case], contents: Mapping[str, Content]) -> dict[str, set[str]]:
     """Return, by class, the patients whose cases hold it."""
     found: dict[str, set[str]] = {}
     for case in cases:
@@ -305,11 +314,11 @@ def check_classes_left(
             if ids and name not in learnt:
                 raise DataError(
                     f"No training case is left that holds {output.name}: {name}, as {len(ids)} cannot be used: "
-                    f"{few_reasons(reasons, ids)} Repair or replace some, or leave the class out."
+                    f"{summarise_reasons(reasons, ids)} Repair or replace some, or leave the class out."
                 )
 
 
-def few_reasons(reasons: Mapping[str, str], ids: Sequence[str]) -> str:
+def summarise_reasons(reasons: Mapping[str, str], ids: Sequence[str]) -> str:
     """Return, in words, why the first few of these cases are left out; only the first reason if they are long."""
     each = [f"{name}: {reasons[name].rstrip('.')}" for name in ids[:3]]
     shown = each if len("".join(each)) < 300 else each[:1]

@@ -69,7 +69,7 @@ class Cohort:
         if not any(case.model_labelled for case in cases):
             return np.zeros(len(cases), bool)
         groups = groups_of(cases, config)
-        drawn = (case.drawn() for case in cases)
+        drawn = (case.drop_model_labels() for case in cases)
         known = [bool(case.mask_count or case.targets or case.frame_targets or case.points) for case in drawn]
         by_model = {group for group, case in zip(groups, cases, strict=True) if case.model_labelled}
         by_model.difference_update(itertools.compress(groups, known))

@@ -12,7 +12,7 @@ from typing import Any
 from accelerate import Accelerator
 
 from medvid.cohort.fingerprints import fingerprint
-from medvid.cohort.index import require_same_data
+from medvid.cohort.index import check_processes_have_same_data
 from medvid.cohort.preparation import PreparedCases
 from medvid.cohort.pseudonyms import key_fingerprint
 from medvid.evaluation.cache import FOLDER as UNFINISHED
@@ -22,11 +22,11 @@ from medvid.prediction.cautions import unlike_lines, unlike_training
 from medvid.prediction.clips import plan_clips
 from medvid.prediction.loading import Loaded, described
 from medvid.prediction.predictor import Predictor
-from medvid.system.environment import environment, now
+from medvid.system.environment import describe_environment, now
 from medvid.system.folder import LOCK, from_main, reserved
 from medvid.system.header import prepare_lines, scan_lines, weights_lines
 from medvid.system.nvidia import card_lines
-from medvid_core.config.resolved import Composed
+from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.data.cases import Case
 from medvid_core.errors import ConfigError, DataError, StoppedError, counted, few, printable
 from medvid_core.evaluation.alarms import own_alarms, set_alarms
@@ -48,7 +48,7 @@ from medvid_core.metrics.base import CaseMetric, Metric, ScoredCase
 from medvid_core.models.build import MODEL_FILE, weights_hash
 from medvid_core.plugins import Observers, registry
 from medvid_core.runs.stored import StoredRun
-from medvid_core.runtime.processes import gathered, waiting_group
+from medvid_core.runtime.processes import create_waiting_group, gather_results
 from medvid_core.runtime.progress import Progress
 from medvid_core.specs import MetricSpec, OutputSpec
 
@@ -84,7 +84,7 @@ def score_model(
     predictor = Predictor.load(run_or_file)
     accelerator, loaded = predictor.accelerator, predictor.stored
     plan = plan_evaluation(loaded, data, split, settings, by)
-    require_same_data(accelerator, plan.index.cases)
+    check_processes_have_same_data(accelerator, plan.index.cases)
     copy = plan.info.calibration and loaded.file.name != MODEL_FILE
     name = _default_name(plan.composed, plan.part) + (f"-{loaded.file.stem}" if copy else "")
     if numbered and out is None:
@@ -122,7 +122,7 @@ def score_validation(loaded: Loaded, data: str | None, settings: Sequence[str]) 
         raise DataError(f"{loaded.home} records no validation cases. Name a run that was trained with split.val > 0.")
     accelerator = Predictor.load(loaded).accelerator
     plan = plan_evaluation(loaded, data, "val", settings, ())
-    require_same_data(accelerator, plan.index.cases)
+    check_processes_have_same_data(accelerator, plan.index.cases)
     if any(plan.parts.get(case.case_id) != "val" for case in plan.cases):
         raise DataError(f"These are not the validation cases of {loaded.home}. Use the data that it was trained with.")
     if plan.composed.config.evaluate.map or plan.outputs != plan.info.outputs:
@@ -182,7 +182,7 @@ def _score(plan: EvaluationPlan, predictor: Predictor, folder: Path) -> Scored:
         "notes": notes,
         "unlike_training": sorted(unlike),
         "finished": now(),
-        **environment(registry(), accelerator.device, accelerator.num_processes),
+        **describe_environment(registry(), accelerator.device, accelerator.num_processes),
     }
     _print_mapping([line for line in record["mapping"].get("said", []) if line not in planned], accelerator)
     return Scored(
@@ -206,12 +206,14 @@ def _unlike(
     if not plan.info.pictures or (plan.info.synthetic and plan.index.synthetic):  # nothing real is at stake
         return {}
     group, share = (
-        waiting_group(accelerator.num_processes),
+        create_waiting_group(accelerator.num_processes),
         cases[accelerator.process_index :: accelerator.num_processes],
     )
     with progress:
         found = {case.case_id: unlike_training(plan.info, case) for case in progress.track(share, "comparing")}
-    return gathered({name: caution for name, caution in found.items() if caution}, accelerator.num_processes, group)
+    return gather_results(
+        {name: caution for name, caution in found.items() if caution}, accelerator.num_processes, group
+    )
 
 
 def _notes_on(cases: Sequence[Case], rows: Sequence[CaseRow], outputs: Sequence[OutputSpec]) -> Iterator[str]:
@@ -295,7 +297,7 @@ def _directions(metrics: Sequence[Metric | CaseMetric], names: Sequence[str]) ->
     return {metric.name: spec.higher_is_better for metric, spec in zip(metrics, specs, strict=True)}
 
 
-def _default_name(composed: Composed, part: str) -> str:
+def _default_name(composed: ResolvedConfig, part: str) -> str:
     """Return a folder name that distinguishes data sets, and folders of one layout."""
     config = composed.config
     words = []

@@ -10,17 +10,17 @@ from medvid.cohort.index import index_data
 from medvid.evaluation.selection import select_cases, values_by
 from medvid.prediction.cautions import on_rates, on_weights
 from medvid.prediction.loading import Loaded
-from medvid.prediction.studies import other_views, study_notes, use_pooling
+from medvid.prediction.studies import describe_pooling, use_pooling, warn_of_other_views
 from medvid.prediction.videos import compose_for
 from medvid.settings.parsing import parse_overrides
-from medvid_core.config.resolved import Composed
+from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.data.cases import Case, Index
 from medvid_core.data.readers.formats import format_notes
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.evaluation.matching import Matching
 from medvid_core.evaluation.scoring import metric_names
 from medvid_core.inference.calibration import calibration_notes
-from medvid_core.inference.pooling import as_studies
+from medvid_core.inference.pooling import merge_into_studies
 from medvid_core.models.build import describe
 from medvid_core.models.info import SYNTHETIC, ModelInfo
 from medvid_core.plugins import registry
@@ -52,7 +52,7 @@ class EvaluationPlan:
     """
 
     info: ModelInfo
-    composed: Composed
+    composed: ResolvedConfig
     index: Index
     part: str
     matching: Matching | None
@@ -67,7 +67,7 @@ class EvaluationPlan:
 
     def studies(self, videos: Sequence[Case]) -> list[Case]:
         """Return videos as they are scored: one case per study if answers are pooled."""
-        return as_studies(videos, self.info.pooling, self.index.cases)
+        return merge_into_studies(videos, self.info.pooling, self.index.cases)
 
 
 def check_settings(settings: Sequence[str]) -> None:
@@ -91,7 +91,7 @@ def plan_evaluation(
     outputs = matching.outputs if matching else info.outputs
     otherwise = "none" if composed.config.study.pool == "none" else "auto"
     pooling = use_pooling(loaded.model, matching.cases if matching else index.cases, settings, otherwise)
-    studies = as_studies(chosen.cases, pooling, index.cases)
+    studies = merge_into_studies(chosen.cases, pooling, index.cases)
     if not studies:
         raise DataError(f"No {chosen.part} video has one of study.views={list(pooling['views'])}. Name more views.")
     return EvaluationPlan(
@@ -102,7 +102,7 @@ def plan_evaluation(
         matching=matching,
         outputs=outputs,
         metrics=matching.metrics if matching else metric_names(composed.config.metrics, outputs, index.cases),
-        cases=[case.only(outputs) for case in chosen.cases],
+        cases=[case.restrict_to(outputs) for case in chosen.cases],
         columns={
             column: dict(zip((s.case_id for s in studies), values_by(column, studies, chosen.parts), strict=True))
             for column in by
@@ -115,8 +115,8 @@ def plan_evaluation(
             *index.notes,
             *chosen.notes,
             *format_notes(chosen.cases, info.black_out),
-            *study_notes(chosen.cases, pooling),
-            *other_views(info.pooling, studies),
+            *describe_pooling(chosen.cases, pooling),
+            *warn_of_other_views(info.pooling, studies),
             *calibration_notes(describe(loaded.model)),
             *on_rates(info, chosen.cases),
             *on_weights(info, composed.original),
@@ -124,7 +124,7 @@ def plan_evaluation(
     )
 
 
-def _compose(loaded: Loaded, data: str | None, settings: Sequence[str]) -> Composed:
+def _compose(loaded: Loaded, data: str | None, settings: Sequence[str]) -> ResolvedConfig:
     """Return the settings of the run, overridden by those given now."""
     info, config_file = describe(loaded.model), StoredRun.of_model(loaded.file).config_file
     if config_file is None and data is None:
@@ -136,7 +136,7 @@ def _compose(loaded: Loaded, data: str | None, settings: Sequence[str]) -> Compo
     return compose_for(info, data, (*own, *sample, *settings), config_file)
 
 
-def _match(outputs: Sequence[OutputSpec], index: Index, composed: Composed, own: bool) -> Matching | None:
+def _match(outputs: Sequence[OutputSpec], index: Index, composed: ResolvedConfig, own: bool) -> Matching | None:
     """Ask the plugins how to compare a model with data; None: as they are. ``own``: whether it was trained with them.
 
     Raises:

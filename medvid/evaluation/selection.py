@@ -9,12 +9,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from medvid.cohort.drawn import SCORE_THEM, mask_notes, scores_drawn_only
-from medvid.cohort.index import look_at
+from medvid.cohort.index import scan_contents
 from medvid.cohort.memory import Memory
 from medvid.cohort.splits import PARTS, fixes_parts, split_cases
 from medvid.prediction.loading import Loaded, parts_of
 from medvid.settings.parsing import parse_overrides, read_config_file
-from medvid_core.config.resolved import Composed
+from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.data.cases import Case, Index
 from medvid_core.errors import ConfigError, DataError, did_you_mean, few
 from medvid_core.models.build import describe
@@ -100,7 +100,7 @@ class _Known:
 
 
 def select_cases(
-    composed: Composed, loaded: Loaded, index: Index, split: str | None, settings: Sequence[str]
+    composed: ResolvedConfig, loaded: Loaded, index: Index, split: str | None, settings: Sequence[str]
 ) -> Selection:
     """Choose the cases to score: of the run's own data the test part; of other data all, or their test cases.
 
@@ -161,10 +161,10 @@ def _to_score(cases: list[Case], drawn_only: bool, notes: list[str]) -> list[Cas
         raise DataError(
             f"None of these {len(cases)} case(s) has a drawn mask. Choose another --split, or {SCORE_THEM}."
         )
-    return [case.drawn() for case in cases if not case.only_model_labelled]
+    return [case.drop_model_labels() for case in cases if not case.only_model_labelled]
 
 
-def _known(composed: Composed, loaded: Loaded, cases: Sequence[Case]) -> _Known:
+def _known(composed: ResolvedConfig, loaded: Loaded, cases: Sequence[Case]) -> _Known:
     """Ask the runs of a model what they know of cases."""
     run = StoredRun.of_model(loaded.file)
     runs = [StoredRun(each) for each in loaded.runs] or [run]
@@ -186,7 +186,7 @@ def _known(composed: Composed, loaded: Loaded, cases: Sequence[Case]) -> _Known:
     return _Known(recorded, names, memories, known, at_home, notes)
 
 
-def _is_same_place(composed: Composed, run: StoredRun) -> bool:
+def _is_same_place(composed: ResolvedConfig, run: StoredRun) -> bool:
     """Whether a run names the same data set at the same place."""
     if run.config_file is None:
         return False
@@ -212,7 +212,9 @@ def _of_the_run(known: _Known, cases: Sequence[Case], split: str | None, notes: 
     return part, found
 
 
-def _of_others(composed: Composed, index: Index, split: str | None, settings: Sequence[str]) -> tuple[str, list[Case]]:
+def _of_others(
+    composed: ResolvedConfig, index: Index, split: str | None, settings: Sequence[str]
+) -> tuple[str, list[Case]]:
     """Return the part to score, and its cases, of data that a model was not trained with.
 
     The part is the one that models trained on these data hold out.
@@ -223,7 +225,7 @@ def _of_others(composed: Composed, index: Index, split: str | None, settings: Se
     division = config if asked else dataclasses.replace(config, file=None, fold=None)  # of the data trained on
     if part == "all":
         return part, list(cases)
-    contents = {} if fixes_parts(cases) else look_at(cases, index.outputs)
+    contents = {} if fixes_parts(cases) else scan_contents(cases, index.outputs)
     return part, split_cases(cases, division, False, index.outputs, contents, composed.config.evaluate.model_labelled)[
         part
     ]

@@ -13,7 +13,7 @@ from accelerate import Accelerator
 from torch import nn
 
 from medvid.cohort.identity import video_fingerprint
-from medvid.cohort.index import require_same_data
+from medvid.cohort.index import check_processes_have_same_data
 from medvid.prediction.videos import Opened
 from medvid.system.folder import alone, from_main, make_folder
 from medvid_core.data.cases import Case
@@ -25,7 +25,7 @@ from medvid_core.io.json import read_json, write_json
 from medvid_core.io.tables import write_paths
 from medvid_core.models.build import describe, weights_hash
 from medvid_core.plugins import registry
-from medvid_core.runtime.processes import gathered, waiting_group
+from medvid_core.runtime.processes import create_waiting_group, gather_results
 from medvid_core.runtime.progress import Progress
 
 MADE = "made.json"
@@ -66,7 +66,7 @@ class CaseFolders:
             DataError: there are other results under the same name: nothing is overwritten, and this is said at once
                 rather than hours later.
         """
-        require_same_data(front, [video for case, _ in self.opened.cases for video in case.videos])
+        check_processes_have_same_data(front, [video for case, _ in self.opened.cases for video in case.videos])
         there = from_main(front, self._there)
         return replace(self.opened, cases=[(case, name) for case, name in self.opened.cases if name not in there])
 
@@ -121,7 +121,7 @@ class CaseFolders:
         make_folder(self.out)
         if opened.paths and front.is_main_process:
             progress.say(write_paths(self.out, opened.paths))
-        group = waiting_group(front.num_processes)
+        group = create_waiting_group(front.num_processes)
         share = opened.cases[front.process_index :: front.num_processes]
         try:
             with progress, in_this_order([case for case, _ in share]):
@@ -139,7 +139,7 @@ class CaseFolders:
             done = f"{len(folders)} of {counted(len(share), 'case')}"
             raise StoppedError(f"Stopped after {done}. The same command goes on from there.") from error
         progress.say(f"wrote    {counted(len(folders), 'case')} to {self.out}")
-        return folders, gathered(failed, front.num_processes, group)
+        return folders, gather_results(failed, front.num_processes, group)
 
     @contextmanager
     def _whole(self, name: str) -> Iterator[Path]:

@@ -20,10 +20,10 @@ from medvid.prediction.case_folders import CaseFolders, made_by
 from medvid.prediction.cautions import on_rates, unlike_training
 from medvid.prediction.loading import Loaded, load, unused_calibrations
 from medvid.prediction.outcome import Prediction, draw_stills, gather_masks
-from medvid.prediction.studies import other_views, study_notes, use_pooling
+from medvid.prediction.studies import describe_pooling, use_pooling, warn_of_other_views
 from medvid.prediction.videos import Opened, open_videos, prepared
 from medvid.settings.datasets import check_words
-from medvid.system.devices import accelerator, choose_backends, one_process
+from medvid.system.devices import choose_backends, create_accelerator, create_local_accelerator
 from medvid.system.header import scan_lines
 from medvid_core.data.batches import collate, to_device
 from medvid_core.data.cases import Batch, Case
@@ -31,7 +31,7 @@ from medvid_core.errors import ConfigError, DataError, report_failed
 from medvid_core.inference.answers import unread_clips, with_truth
 from medvid_core.inference.calibration import Decision, calibrated, calibration_notes, uncalibrated
 from medvid_core.inference.ensemble import Ensemble
-from medvid_core.inference.pooling import as_studies
+from medvid_core.inference.pooling import merge_into_studies
 from medvid_core.inference.prompted import Pointing, Prompts
 from medvid_core.inference.windows import FrameBlock, Windows, predict_case, segment_case, stream_step
 from medvid_core.io.files import safe_names, scratch
@@ -96,7 +96,7 @@ class Predictor:
         """
         if isinstance(progress, str | torch.device):
             raise ConfigError(f"Name the argument: Predictor.load(run, device={str(progress)!r}).")
-        processes = accelerator() if device is None or device == "auto" else one_process(device)
+        processes = create_accelerator() if device is None or device == "auto" else create_local_accelerator(device)
         path = Path(source) if isinstance(source, os.PathLike | str) else None
         given = source if path is None else load(path)
         loaded = given if isinstance(given, Loaded) else None
@@ -141,7 +141,11 @@ class Predictor:
         """
         if isinstance(frames, str) and not frames:  # it would stand for the current folder
             raise DataError("The path is empty. Give frames, or the path of a video.")
-        alone = self if self.accelerator.num_processes == 1 else replace(self, accelerator=one_process(self.device))
+        alone = (
+            self
+            if self.accelerator.num_processes == 1
+            else replace(self, accelerator=create_local_accelerator(self.device))
+        )
         with ExitStack() as stack:
             for module in filter(lambda each: each.training, self.model.modules()):  # its owner went on training it
                 stack.callback(setattr, module, "training", True)
@@ -354,12 +358,15 @@ class Videos:
         videos, trained_so = self.found, self.predictor.info.pooling
         predictor = self.predictor._with(copy.copy(self.predictor.model))  # the caller's model keeps its own pooling
         pooling = use_pooling(predictor.model, videos, settings)
-        notes = (*study_notes(videos, pooling), *other_views(trained_so, as_studies(videos, pooling)))
+        notes = (
+            *describe_pooling(videos, pooling),
+            *warn_of_other_views(trained_so, merge_into_studies(videos, pooling)),
+        )
         if not pooling:
             if trained_so and not any(case.study_id for case in videos):
                 notes += ("one answer per video: for one per study, give a table with the column study_id",)
             return Videos(predictor, self.opened, notes)
-        studies = as_studies([replace(case, recording=video_fingerprint(case)) for case in videos], pooling)
+        studies = merge_into_studies([replace(case, recording=video_fingerprint(case)) for case in videos], pooling)
         named = list(zip(studies, safe_names([study.case_id for study in studies]), strict=True))
         return Videos(predictor, replace(self.opened, cases=named), notes)
 

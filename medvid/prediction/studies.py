@@ -15,7 +15,7 @@ from medvid_core.config.settings import StudyConfig
 from medvid_core.data.cases import Case
 from medvid_core.errors import ConfigError, did_you_mean, few
 from medvid_core.inference.ensemble import Ensemble
-from medvid_core.inference.pooling import USUAL, Pooling, group_by_study, pooling_spec
+from medvid_core.inference.pooling import DEFAULT_POOLING, Pooling, get_pooling_spec, group_by_study
 from medvid_core.models.build import describe
 from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
@@ -37,7 +37,7 @@ def choose_pooling(config: StudyConfig, cases: Sequence[Case], outputs: Sequence
     studies = group_by_study(cases)
     if config.pool == "none" or (not asked and len(studies) == len(cases)):
         return {}
-    if why := _obstacle(list(studies.values()), outputs):
+    if why := _find_obstacle(list(studies.values()), outputs):
         if asked:
             raise ConfigError(f"There cannot be one answer per study: {why}. For one per video, set study.pool=none.")
         return {}
@@ -47,11 +47,11 @@ def choose_pooling(config: StudyConfig, cases: Sequence[Case], outputs: Sequence
             f"No video has one of study.views={list(config.views)}. The data's views: {known}. To use all videos, set "
             "study.views=[]."
         )
-    name = USUAL if config.pool == "auto" else config.pool
-    return {**dataclasses.asdict(config), "pool": registry().name_of("pooling", pooling_spec(name))}
+    name = DEFAULT_POOLING if config.pool == "auto" else config.pool
+    return {**dataclasses.asdict(config), "pool": registry().name_of("pooling", get_pooling_spec(name))}
 
 
-def _obstacle(studies: Sequence[Sequence[Case]], outputs: Sequence[OutputSpec]) -> str:
+def _find_obstacle(studies: Sequence[Sequence[Case]], outputs: Sequence[OutputSpec]) -> str:
     if not any(videos[0].study_id for videos in studies):
         return "the data name no studies (column study_id)"
     for output in outputs:
@@ -63,13 +63,13 @@ def _obstacle(studies: Sequence[Sequence[Case]], outputs: Sequence[OutputSpec]) 
     return ""
 
 
-def choice_notes(config: StudyConfig, cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> list[str]:
+def warn_of_pooling_choice(config: StudyConfig, cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> list[str]:
     """Say what may be a typo: ground truth that keeps studies from being pooled, and views that no video has."""
     if not config.views and not any(case.study_id for case in cases):
         return []
     studies, notes = list(group_by_study(cases).values()), []
     expected = config.pool == "auto" and len(studies) < len(cases)
-    if expected and all(task_of(o).belongs_to == "clip" for o in outputs) and (why := _obstacle(studies, outputs)):
+    if expected and all(task_of(o).belongs_to == "clip" for o in outputs) and (why := _find_obstacle(studies, outputs)):
         notes.append(f"one answer per video, not per study: {why}")
     known = {case.view for case in cases}
     for view in config.views:
@@ -78,7 +78,7 @@ def choice_notes(config: StudyConfig, cases: Sequence[Case], outputs: Sequence[O
     return notes
 
 
-def other_views(trained: Pooling, cases: Sequence[Case]) -> list[str]:
+def warn_of_other_views(trained: Pooling, cases: Sequence[Case]) -> list[str]:
     """Warn if videos or studies are answered from views that a model, whose own pooling is ``trained``, never saw."""
     config = StudyConfig(views=trained.get("views", ()))
     other = [video.case_id for case in cases for video in case.videos if not config.takes(video.view)]
@@ -105,7 +105,7 @@ def use_pooling(model: nn.Module, cases: Sequence[Case], settings: Sequence[str]
     chosen = choose_pooling(
         build_section("medvid_core.config.settings:StudyConfig", "study", values), cases, info.outputs
     )
-    fitted = bool(chosen and pooling_spec(chosen["pool"]).fit)
+    fitted = bool(chosen and get_pooling_spec(chosen["pool"]).fit)
     if fitted and any(chosen[key] != own.get(key) for key in ("pool", "features")):
         raise ConfigError(
             f"study.pool={chosen['pool']} is fitted in training, and this model has no such fit. Add it with: "
@@ -122,7 +122,7 @@ def set_pooling(model: nn.Module, pooling: Pooling) -> None:
     model.medvid = replace(describe(model), pooling=pooling)  # type: ignore[assignment]
 
 
-def study_notes(cases: Sequence[Case], pooling: Pooling) -> list[str]:
+def describe_pooling(cases: Sequence[Case], pooling: Pooling) -> list[str]:
     """Say that studies are counted, and which of them get no answer."""
     if not pooling:
         return []

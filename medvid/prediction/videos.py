@@ -12,14 +12,14 @@ from typing import cast
 import torch
 from accelerate import Accelerator
 
-from medvid.cohort.index import index_data, loose_videos
+from medvid.cohort.index import find_loose_videos, index_data
 from medvid.cohort.notes import case_notes
 from medvid.cohort.preparation import Preparation
 from medvid.prediction.clips import plan_clips
 from medvid.settings.composition import compose
 from medvid.settings.datasets import datasets_for, located
 from medvid.system.header import prepare_lines
-from medvid_core.config.resolved import Composed
+from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.data.cases import Case, Index
 from medvid_core.data.readers.formats import format_notes
 from medvid_core.errors import ConfigError, DataError
@@ -90,7 +90,7 @@ def open_videos(
     return Opened(list(zip(cases, names, strict=True)), index.skipped, windows, preparation, index.paths)
 
 
-def compose_for(info: ModelInfo, data: str | None, settings: Sequence[str], config_file: Path | None) -> Composed:
+def compose_for(info: ModelInfo, data: str | None, settings: Sequence[str], config_file: Path | None) -> ResolvedConfig:
     """Return the settings for a trained model: those of its run, or else its own, overridden by ``settings``."""
     spec = info.spec
     own = info.as_weights(spec) if config_file is None and spec.implies else None
@@ -114,10 +114,10 @@ def find_videos(info: ModelInfo, place: Path | str, settings: Sequence[str], con
     generated = not path.exists() and normalise(path.as_posix()) in registry().names("dataset")
     if not generated and not settings:
         if not (able := datasets_for(registry(), located(place))):
-            return loose_videos(path)
+            return find_loose_videos(path)
         if path.is_dir() and all(spec.sidecars for spec in able):
             with suppress(DataError):  # the data set looks further
-                if (loose := loose_videos(path)).cases:
+                if (loose := find_loose_videos(path)).cases:
                     return loose
     composed = compose_for(info, path.as_posix() if generated else str(located(place)), settings, config_file)
     if composed.dataset.unlabelled:
@@ -126,7 +126,7 @@ def find_videos(info: ModelInfo, place: Path | str, settings: Sequence[str], con
         index: Index = resolve(composed.dataset.unlabelled)(root, config.dataset.config)
     else:
         index = index_data(composed)
-    cases = [replace(case.only(()), targets={}, frame_targets={}, points={}) for case in index.cases]
+    cases = [replace(case.restrict_to(()), targets={}, frame_targets={}, points={}) for case in index.cases]
     return replace(index, cases=tuple(cases))
 
 

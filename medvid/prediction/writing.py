@@ -41,7 +41,7 @@ from medvid_core.models.build import sha256
 from medvid_core.models.info import answers_for
 from medvid_core.plugins import Observers, registry
 from medvid_core.runs.stored import StoredRun
-from medvid_core.runtime.processes import gathered, waiting_group
+from medvid_core.runtime.processes import create_waiting_group, gather_results
 from medvid_core.runtime.progress import Progress
 from medvid_core.specs import WriterSpec, resolve
 from medvid_core.tasks import masks_of
@@ -189,13 +189,13 @@ class _Job:
     def finish(self, out: Path, unread: Mapping[str, str]) -> None:
         """Write what spans all cases, then raise what went wrong on the way."""
         processes = self.predictor.accelerator
-        waiting = waiting_group(processes.num_processes)
+        waiting = create_waiting_group(processes.num_processes)
         if processes.is_main_process and (table := write_list(out)):
             self.predictor.progress.say(f"list     {table}")
         if self.writer and processes.is_main_process:
             self.writer.finish()
         # this waits until all is written: a process that ends with an error ends all
-        self.predictor.say("caution", unlike_lines(gathered(self.unlike, processes.num_processes, waiting)))
+        self.predictor.say("caution", unlike_lines(gather_results(self.unlike, processes.num_processes, waiting)))
         report_failed(unread)
         if self.failed:
             raise self.failed[0]

@@ -1,7 +1,7 @@
 """What other packages may import. Each name is loaded when it is first used."""
 
 from .composition import DEFAULT_DATASET as DEFAULT_DATASET
-from .composition import chosen_model as chosen_model
+from .composition import choose_model as choose_model
 from .composition import compose as compose
 from .composition import compose_data as compose_data
 from .datasets import check_words as check_words

@@ -16,9 +16,9 @@ from typing import Any
 
 from medvid.settings.datasets import choose_dataset, located
 from medvid.settings.layers import Layers, user_layers
-from medvid.settings.parsing import is_complete, read_config_file, with_names
+from medvid.settings.parsing import expand_short_keys, is_complete, read_config_file
 from medvid_core import remedies
-from medvid_core.config.resolved import Composed, format_value, implied, preset_settings
+from medvid_core.config.resolved import ResolvedConfig, derive_settings, format_value, get_preset_settings
 from medvid_core.config.sections import build_section, typed_section
 from medvid_core.config.settings import (
     AUTO_PRESET,
@@ -67,7 +67,7 @@ def _check_keys(layers: Layers, classes: Mapping[str, type]) -> None:
             )
 
 
-def chosen_model(
+def choose_model(
     registry: Registry, model: str | None, overrides: Sequence[str], config_file: Path | None
 ) -> ModelSpec:
     """Return the model that ``--model``, a ``key=value`` word or the file names; see `compose`."""
@@ -82,7 +82,7 @@ def _check_file(file: Path, model: ModelSpec, user: Layers, called_for: Settings
     if not is_complete(file):  # every value in it is meant
         return
     stored = read_config_file(file)
-    before = implied(model, {**stored, "weights": weights})
+    before = derive_settings(model, {**stored, "weights": weights})
     lost = [
         quoted(f"{key}={format_value(value)}")
         for key, value in called_for.items()
@@ -105,7 +105,7 @@ def compose(
     weights: Weights | None = None,
     plan: Plan | None = None,
     command: str = "",
-) -> Composed:
+) -> ResolvedConfig:
     """Merge all layers into one validated configuration.
 
     Args:
@@ -122,37 +122,46 @@ def compose(
         ConfigError: an unknown key, a bad value, or a choice that does not exist.
         PluginError: a name that no plugin offers.
     """
+    # 1. Choose the model, the data set and the preset.
     user = user_layers(overrides, config_file)
-    model_spec = chosen_model(registry, model, overrides, config_file)
-    own = str(with_names(model_spec.recipe).get("dataset.name", DEFAULT_DATASET))
-    dataset_spec, root = choose_dataset(registry, data, user, own)
-    made_with = user.get("dataset.name")
-    if made_with is not None and registry.find("dataset", str(made_with)).spec is not dataset_spec:
-        user.drop("dataset", str(config_file))  # settings of the data set the file was made with
+    model_spec = choose_model(registry, model, overrides, config_file)
+    recipe_dataset = str(expand_short_keys(model_spec.recipe).get("dataset.name", DEFAULT_DATASET))
+    dataset_spec, root = choose_dataset(registry, data, user, recipe_dataset)
+    named_dataset = user.get("dataset.name")
+    if named_dataset is not None and registry.find("dataset", str(named_dataset)).spec is not dataset_spec:
+        user.drop("dataset", str(config_file))  # the file's settings belong to another data set
     usual_preset = FULL_PRESET if data or root or user.get("dataset.name") else DEFAULT_PRESET
     preset = str(user.get("preset") or (usual_preset if plan is None else AUTO_PRESET))
     if preset == AUTO_PRESET and preset not in model_spec.presets and plan is None:
         _check_planned(model_spec, config_file)
-    offered = normalise(own) in registry.names("dataset")
-    on_its_own = offered and registry.find("dataset", own).spec is dataset_spec
+
+    # 2. Collect their defaults.
+    is_installed = normalise(recipe_dataset) in registry.names("dataset")
+    is_recipe_dataset = is_installed and registry.find("dataset", recipe_dataset).spec is dataset_spec
     original = resolve(dataset_spec.origin)(located(root)) if dataset_spec.origin and root else dataset_spec
-    layers = _suggested(model_spec, original, preset, on_its_own)
+    layers = _collect_defaults(model_spec, original, preset, is_recipe_dataset)
+
+    # 3. Add what follows from the model's settings, from the initial weights and from the plan.
     of_weights = weights.settings if weights else {}
     facts = {"dataset.name": dataset_spec.name, "weights": weights is not None, "source": weights and weights.source}
     facts["command"] = command
     planned = {key: value for choice in (plan or Plan()).choices for key, value in choice.settings.items()}
-    follow = implied(model_spec, {**layers.plain(), **of_weights, **planned, **user.plain(), **facts})
-    layers.add(follow, f"settings of {model_spec.name}")
+    derived = derive_settings(model_spec, {**layers.plain(), **of_weights, **planned, **user.plain(), **facts})
+    layers.add(derived, f"settings of {model_spec.name}")
     if weights is not None:
         layers.add(of_weights, f"weights {weights.name}")
     if plan is not None:
         _add_plan(layers, plan, original)
-    if config_file is not None and (follow or of_weights):
-        _check_file(config_file, model_spec, user, {**follow, **of_weights}, weights is not None)
+    if config_file is not None and (derived or of_weights):
+        _check_file(config_file, model_spec, user, {**derived, **of_weights}, weights is not None)
+
+    # 4. Choose the loss and the preprocessor.
     tasks = [task_named(name) for name in model_spec.tasks if name in original.tasks] or [Task()]
-    usual = next((task.loss for task in tasks if task.belongs_to == "pixel"), tasks[0].loss)
-    loss_spec = _choose_loss(registry, layers, user, usual)
+    usual_loss = next((task.loss for task in tasks if task.belongs_to == "pixel"), tasks[0].loss)
+    loss_spec = _choose_loss(registry, layers, user, usual_loss)
     preprocess_config, preprocess_name = _choose_preprocessor(registry, layers, user)
+
+    # 5. Put the user's settings on top, record what was chosen, and validate the result.
     layers.values.update(user.values)
     layers.add({"preset": preset}, user.origin("preset"))
     layers.add({"model.name": registry.name_of("model", model_spec)}, "--model" if model else user.origin("model.name"))
@@ -162,7 +171,7 @@ def compose(
     )
     layers.add({"loss.name": registry.name_of("loss", loss_spec)}, layers.origin("loss.name"))
     layers.add({"preprocess.name": preprocess_name}, layers.origin("preprocess.name"))
-    composed = _finish(layers, model_spec, dataset_spec, loss_spec, preprocess_config)
+    composed = _build_config(layers, model_spec, dataset_spec, loss_spec, preprocess_config)
     return dataclasses.replace(composed, weights=weights, original=original.name, plan=plan)
 
 
@@ -178,7 +187,7 @@ def _add_plan(layers: Layers, plan: Plan, dataset: DatasetSpec) -> None:
     layers.drop("augment")
     layers.drop("clip", f"data set {dataset.name}")
     for choice in plan.choices:
-        settings = with_names(choice.settings)
+        settings = expand_short_keys(choice.settings)
         if "loss.name" in settings:
             layers.drop("loss")
         layers.add(settings, f"plan: {choice.topic}")
@@ -203,27 +212,27 @@ def compose_data(
     return spec, located(root) if root else None, build_section(spec.config, "dataset", own)
 
 
-def _suggested(model: ModelSpec, dataset: DatasetSpec, preset: str, on_its_own: bool) -> Layers:
+def _collect_defaults(model: ModelSpec, dataset: DatasetSpec, preset: str, is_recipe_dataset: bool) -> Layers:
     """Return all settings that the user need not give; later layers override earlier ones.
 
     Args:
         model: the model.
         dataset: the data set.
         preset: the name of the preset.
-        on_its_own: whether the data set is the one that the model's recipe names.
+        is_recipe_dataset: whether the data set is the one that the model's recipe names.
     """
     planned = preset == AUTO_PRESET and model.candidates and preset not in model.presets
-    of_preset = {} if planned else with_names(preset_settings(model, preset))
+    of_preset = {} if planned else expand_short_keys(get_preset_settings(model, preset))
     layers = Layers()
     layers.add(TOP_LEVEL, "default")
     layers.add({"clip.frames": model.clip.frames, "clip.size": model.clip.size}, f"model {model.name}")
-    layers.add(with_names(model.recipe), f"recipe of {model.name}")
+    layers.add(expand_short_keys(model.recipe), f"recipe of {model.name}")
     layers.add(of_preset, f"preset {preset}")
-    if on_its_own:
-        layers.add(with_names(model.embedded), f"{model.name} on {dataset.name}")
+    if is_recipe_dataset:
+        layers.add(expand_short_keys(model.embedded), f"{model.name} on {dataset.name}")
     else:
         layers.drop("dataset")  # the recipe's settings for its own data set do not apply to others
-    layers.add(with_names(dataset.defaults), f"data set {dataset.name}")
+    layers.add(expand_short_keys(dataset.defaults), f"data set {dataset.name}")
     # a preset sizes network and clips together: with a data set's clips, it would be neither small nor full
     layers.add({key: of_preset[key] for key in ("clip.frames", "clip.size") if key in of_preset}, f"preset {preset}")
     return layers
@@ -261,13 +270,13 @@ def _choose_preprocessor(registry: Registry, layers: Layers, user: Layers) -> tu
     return spec.config, registry.name_of("preprocessor", spec)
 
 
-def _finish(
+def _build_config(
     layers: Layers,
     model: ModelSpec,
     dataset: DatasetSpec,
     loss: LossSpec,
     preprocess_config: str,
-) -> Composed:
+) -> ResolvedConfig:
     """Validate all keys and values and build the typed configuration."""
     classes = {
         **SECTIONS,
@@ -288,12 +297,12 @@ def _finish(
             f"preprocess={layers.get('preprocess.name')} changes them. Set clip.fan_crop=none "
             "or preprocess=none."
         )
-    metrics, outputs = _names("metrics", "a metric", layers), _names("outputs", "an output", layers)
+    metrics, outputs = _read_names("metrics", "a metric", layers), _read_names("outputs", "an output", layers)
     check_setting(isinstance(layers.get("cache"), str | None), "cache", layers.get("cache"), "a folder")
     check_setting(len(metrics) > 0, "metrics", list(metrics), "the name of a metric, or a list of names")
     config = RunConfig(
         preset=str(layers.get("preset")),
-        seed=_integer("seed", layers),
+        seed=_read_integer("seed", layers),
         metrics=metrics,
         outputs=outputs,
         data_root=layers.get("dataset.root"),
@@ -305,10 +314,10 @@ def _finish(
         **built,
     )
     origins = {key: layers.origin(key) for key in flatten(config.to_dict())}
-    return Composed(config, origins, model, dataset, loss)
+    return ResolvedConfig(config, origins, model, dataset, loss)
 
 
-def _names(key: str, what: str, layers: Layers) -> tuple[str, ...]:
+def _read_names(key: str, what: str, layers: Layers) -> tuple[str, ...]:
     value = layers.get(key)
     names = (value,) if isinstance(value, str) else value
     named = isinstance(names, list | tuple) and all(isinstance(name, str) for name in names)
@@ -316,7 +325,7 @@ def _names(key: str, what: str, layers: Layers) -> tuple[str, ...]:
     return tuple(names)
 
 
-def _integer(key: str, layers: Layers) -> int:
+def _read_integer(key: str, layers: Layers) -> int:
     value, origin = layers.values[key]
     value = converted(value, int)
     if isinstance(value, bool) or not isinstance(value, int):

@@ -13,7 +13,7 @@ import yaml
 
 from medvid_core import remedies
 from medvid_core.config.settings import CHOSEN, SECTIONS, TOP_LEVEL
-from medvid_core.config.values import BACKSLASHES, SMART_QUOTES, check_text, flatten, with_texts, with_types
+from medvid_core.config.values import BACKSLASHES, SMART_QUOTES, check_text, flatten, map_strings, with_types
 from medvid_core.config.yaml_text import parse_yaml
 from medvid_core.errors import ConfigError
 from medvid_core.runs.stored import StoredRun
@@ -28,14 +28,14 @@ def _refuse_interpolation(settings: Settings, origin: str, marked: Collection[st
         return "" if text in marked or (path and os.path.exists(path[0])) else text
 
     for key, value in settings.items():
-        if "${" in str(with_texts(value, unmarked)):
+        if "${" in str(map_strings(value, unmarked)):
             raise ConfigError(
                 f"{key}={value!r} ({origin}) contains '${{': configurations hold values, not expressions. "
                 "Write the value itself. If it is a name, mark it as text: !!str '${name}'."
             )
 
 
-def with_names(settings: Settings) -> dict[str, Any]:
+def expand_short_keys(settings: Settings) -> dict[str, Any]:
     """``loss=dice`` is short for ``loss.name=dice``, and ``encoder=NAME`` for ``model.encoder=NAME``."""
     long = {"encoder": "model.encoder", **{key: f"{key}.name" for key in CHOSEN}}
     return {long.get(key, key): value for key, value in settings.items()}
@@ -63,14 +63,14 @@ def parse_overrides(overrides: Sequence[str]) -> dict[str, Any]:
             _refuse_interpolation({key: text}, "command line")
             shown = word if len(word) < 200 else f"{word[:200]}…"
             raise ConfigError(
-                f"Check brackets and quotes in {shown!r}: it cannot be read as YAML ({_fault(error)})."
+                f"Check brackets and quotes in {shown!r}: it cannot be read as YAML ({_describe_yaml_error(error)})."
             ) from error
         given = flatten({key: parsed["value"]})
         _refuse_interpolation(given, "command line", marked)
         settings.update(given)
     for key, value in settings.items():
         check_text(key, value, "command line")
-    return with_types(with_names(settings), SECTIONS)
+    return with_types(expand_short_keys(settings), SECTIONS)
 
 
 def read_config_file(path: Path) -> dict[str, Any]:
@@ -80,7 +80,7 @@ def read_config_file(path: Path) -> dict[str, Any]:
         ConfigError: the file is absent, not YAML, not a mapping, or holds an interpolation.
     """
     try:
-        loaded, marked = parse_yaml(_decoded(path.read_bytes()))
+        loaded, marked = parse_yaml(_decode(path.read_bytes()))
     except UnicodeDecodeError as error:
         raise ConfigError(f"Correct {path}: it cannot be read as YAML (wrong encoding; save it as UTF-8).") from error
     except FileNotFoundError as error:
@@ -92,12 +92,14 @@ def read_config_file(path: Path) -> dict[str, Any]:
             raise ConfigError(f"Give a YAML file, such as a run's {StoredRun.CONFIG}: {path} is a folder.") from error
         mark = getattr(error, "context_mark", None) or getattr(error, "problem_mark", None)
         line = f"line {mark.line + 1} of " if mark else ""
-        raise ConfigError(f"Correct {line}{path}: it cannot be read as YAML ({_fault(error)}).") from error
+        raise ConfigError(
+            f"Correct {line}{path}: it cannot be read as YAML ({_describe_yaml_error(error)})."
+        ) from error
     if not isinstance(loaded, dict | None):
         raise ConfigError(f"The configuration file {path} must hold keys and values.")
     settings: dict[str, Any] = {}
     for section, content in (loaded or {}).items():
-        for key, value in with_names(flatten({str(section): content})).items():
+        for key, value in expand_short_keys(flatten({str(section): content})).items():
             if settings.setdefault(key, value) is not value and settings[key] != value:
                 raise ConfigError(f"Remove one: {path} sets {key} twice, to {settings[key]!r} and to {value!r}.")
     _refuse_interpolation(settings, str(path), marked)
@@ -111,12 +113,12 @@ def read_config_file(path: Path) -> dict[str, Any]:
     return with_types(settings, SECTIONS)
 
 
-def _decoded(content: bytes) -> str:
+def _decode(content: bytes) -> str:
     """Return the text of a file in UTF-8 or, as Windows PowerShell writes it, in UTF-16."""
     return content.decode("utf-16" if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig")
 
 
-def _fault(error: Exception) -> str:
+def _describe_yaml_error(error: Exception) -> str:
     """Return what YAML has found wrong, without its excerpts."""
     fault = str(getattr(error, "problem", None) or error).partition("\n")[0]
     if re.search("escape|hexa?decimal", fault):

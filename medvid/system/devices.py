@@ -1,4 +1,4 @@
-"""The processes and devices at hand, and how a model is computed on them."""
+"""Choose the device and start Accelerate on it, and let a model's layers choose their kernels for that device."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from medvid_core.errors import ConfigError, counted
 from medvid_core.runtime.processes import Accelerator, leave_groups
 
 
-def accelerator(precision: str = "no") -> Accelerator:
+def create_accelerator(precision: str = "no") -> Accelerator:
     """Return the Accelerate interface to the available processes: CPU, one GPU, or all that torchrun started.
 
     ``--device`` or ``MEDVID_DEVICE`` may choose. An Apple GPU serves a single process: several would each train
@@ -41,14 +41,14 @@ def accelerator(precision: str = "no") -> Accelerator:
     earlier = PartialState._shared_state.get("device")
     if alone and earlier is not None and (earlier.type != "cpu") != gpu:
         AcceleratorState._reset_state(reset_partial_state=True)
-    front = Accelerator(cpu=not gpu, mixed_precision=precision)
+    accelerator = Accelerator(cpu=not gpu, mixed_precision=precision)
     atexit.unregister(leave_groups)
     atexit.register(leave_groups)
-    return front
+    return accelerator
 
 
-def one_process(device: torch.device | str) -> Accelerator:
-    """Return a stand-in for `accelerator` for a process that works alone; Accelerate's global state stays as it is.
+def create_local_accelerator(device: torch.device | str) -> Accelerator:
+    """Return a stand-in accelerator for a process that works alone. Accelerate's global state stays as it is.
 
     Raises:
         ConfigError: the device is not there.

@@ -43,7 +43,7 @@ _COMMAND: ContextVar[list[str]] = ContextVar("command")
 
 
 @contextmanager
-def recorded_as(words: list[str]) -> Iterator[None]:
+def record_command_as(words: list[str]) -> Iterator[None]:
     """Let a call from Python be recorded as the command line that does the same."""
     token = _COMMAND.set(words)
     try:
@@ -52,7 +52,7 @@ def recorded_as(words: list[str]) -> Iterator[None]:
         _COMMAND.reset(token)
 
 
-def command() -> list[str]:
+def get_command_line() -> list[str]:
     """Return the command line that started this process, or that stands for the present call."""
     if words := _COMMAND.get(None):
         return words
@@ -61,10 +61,10 @@ def command() -> list[str]:
     return ["medvid-run" if as_module else program.name, *sys.argv[1:]]
 
 
-def environment(registry: Registry, device: torch.device, processes: int) -> dict[str, Any]:
+def describe_environment(registry: Registry, device: torch.device, processes: int) -> dict[str, Any]:
     """Return versions, plugins and hardware for the record."""
     return {
-        "versions": {"python": platform.python_version()} | {name: _version(name) for name in LIBRARIES},
+        "versions": {"python": platform.python_version()} | {name: _find_version(name) for name in LIBRARIES},
         "plugins": registry.distributions,
         "plugin_problems": [str(problem) for problem in registry.problems],
         "hardware": {
@@ -80,25 +80,25 @@ def environment(registry: Registry, device: torch.device, processes: int) -> dic
     }
 
 
-def _version(name: str) -> str:
+def _find_version(name: str) -> str:
     try:
         return importlib.metadata.version(name)
     except importlib.metadata.PackageNotFoundError:
         return "absent"
 
 
-def peak_memory_mib(device: torch.device) -> float:
+def measure_peak_mib(device: torch.device) -> float:
     """Return the largest memory held so far, in MiB: of the GPU if there is one, else of this process."""
     if device.type == "cuda":
         return torch.cuda.max_memory_allocated(device) / 2**20
     if device.type == "mps":
         return torch.mps.driver_allocated_memory() / 2**20  # which is not given back by itself
-    return process_peak_mib()
+    return measure_process_peak_mib()
 
 
-def process_peak_mib() -> float:
+def measure_process_peak_mib() -> float:
     """Return the largest memory that this process has held, in MiB."""
-    if kib := linux_kib("/proc/self/status", "VmHWM"):
+    if kib := read_linux_kib("/proc/self/status", "VmHWM"):
         return kib / 2**10
     if sys.platform == "win32":
         import psutil
@@ -110,7 +110,7 @@ def process_peak_mib() -> float:
     return peak / (2**20 if sys.platform == "darwin" else 2**10)  # bytes there, KiB here
 
 
-def linux_kib(path: str, field: str) -> float:
+def read_linux_kib(path: str, field: str) -> float:
     """Return a field of a Linux status table, in KiB; 0 on other systems."""
     try:
         found = re.search(rf"^{field}:\s+(\d+) kB", Path(path).read_text("ascii", errors="replace"), re.MULTILINE)

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from medvid.settings.composition import compose
 from medvid_core.config.outputs import input_of
-from medvid_core.config.resolved import Composed
+from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.batches import collate
 from medvid_core.data.cases import UNLABELLED, Array, Batch, Case, Point, Sample, Source, Target
@@ -275,7 +275,7 @@ class ModelUnderTest:
         return self.provided.spec
 
     @cached_property
-    def composed(self) -> Composed:
+    def composed(self) -> ResolvedConfig:
         """The configuration of a run on the tiny preset."""
         return compose(self.registry, self.provided.full_name, overrides=TINY)
 

@@ -13,9 +13,9 @@ from medvid.cohort.identity import patient_notes
 from medvid.cohort.memory import Memory
 from medvid.cohort.splits import straddles
 from medvid.prediction.cautions import on_weights
-from medvid.prediction.studies import choice_notes
+from medvid.prediction.studies import warn_of_pooling_choice
 from medvid.training.start import Start
-from medvid_core.data.cases import Case, known_each
+from medvid_core.data.cases import Case, have_targets
 from medvid_core.data.readers.formats import format_notes
 from medvid_core.data.sampling import RankBatches, steps_per_epoch
 from medvid_core.errors import few
@@ -37,7 +37,7 @@ def on_training(session: Session, start: Start) -> list[str]:
             f"{len(data.fallen)} case(s) of the given parts cannot be used and are skipped; the parts are otherwise "
             f"unchanged: {few(data.fallen)}"
         )
-    known = zip(data.splits["train"], known_each(data.splits["train"], session.info.outputs), strict=True)
+    known = zip(data.splits["train"], have_targets(data.splits["train"], session.info.outputs), strict=True)
     if bare := [case.case_id for case, knows in known if not knows and case.case_id not in data.absent]:
         learns = session.composed.loss.unlabelled
         what = "are used for training anyway" if learns else "are not used for training"
@@ -45,12 +45,12 @@ def on_training(session: Session, start: Start) -> list[str]:
     if isinstance(session.loss, ChecksTraining):
         notes += session.loss.check_training(session.network, data.splits["train"])
     if anew:
-        notes += _too_short(session.batches, session.composed.config.train.max_steps)
+        notes += _too_short(session.batches, session.config.train.max_steps)
     notes += format_notes(data.index.cases, session.info.black_out)
     if start.weights is not None and start.past is None:
         notes += _learnt_before(StoredRun.of_model(start.weights), data.splits["test"])
-    if session.reported != "test":  # also where the test cases have gone since
-        notes.append(f"no test cases: the result is that of the {session.reported} cases, and too optimistic")
+    if session.reported_split != "test":  # also where the test cases have gone since
+        notes.append(f"no test cases: the result is that of the {session.reported_split} cases, and too optimistic")
     return notes
 
 
@@ -103,8 +103,8 @@ def on_data(session: Session) -> list[str]:
         )
     learns = composed.config.train.max_steps != 0
     large = learns and sum(parameter.numel() for parameter in session.network.parameters()) > LARGE
-    if features := session.clips.of(session.network).features:
-        cached = session.training_clips.features is not None
+    if features := session.clips.adapt_to(session.network).features:
+        cached = session.training_clip_plan.features is not None
         but = "" if cached else "; not those of training clips, unless augment.preset=none"
         session.progress.say(f"{features}{but}")  # not recorded: in the report, it would look like a warning
         if large and cached and not composed.plan and session.accelerator.device.type == "cpu":
@@ -130,7 +130,7 @@ def on_data(session: Session) -> list[str]:
     if not session.data.drawn_only and any(case.model_labelled for part in splits.values() for case in part):
         notes.append(StoredRun.MODEL_LABELLED)
     notes += on_weights(session.info, composed.original)
-    notes += choice_notes(composed.config.study, session.data.index.cases, session.info.outputs)
+    notes += warn_of_pooling_choice(composed.config.study, session.data.index.cases, session.info.outputs)
     if straddles(splits):
         notes.append(StoredRun.STRADDLING)
     file, skipped = composed.config.split.file, session.data.index.skipped

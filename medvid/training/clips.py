@@ -25,12 +25,12 @@ from medvid.settings.composition import compose
 from medvid.system import devices
 from medvid.training.inputs import epoch_items, plan_model, plan_reading
 from medvid_core import plugins
-from medvid_core.config.resolved import Composed
+from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.config.settings import NO_PREPROCESSOR, AugmentConfig, RunConfig
 from medvid_core.config.yaml_text import as_word
 from medvid_core.data.cases import LATEST, Case, Index, Sample
 from medvid_core.data.loader import ClipPlan
-from medvid_core.data.sampling import ClipKey, IntArray, epoch_order, limited
+from medvid_core.data.sampling import ClipKey, IntArray, epoch_order, limit_clips_per_patient
 from medvid_core.data.training_clips import TrainingClips
 from medvid_core.errors import CheckpointError, ConfigError
 from medvid_core.io import checkpoint
@@ -59,7 +59,11 @@ class Clips(Dataset[Sample]):
     def __init__(self, info: ModelInfo, split: str, samples: TrainingClips) -> None:
         self.info, self.split, self.cases, self._samples = info, split, samples.cases, samples
         clip = samples.clips.config
-        self._limit = limited(samples.items, self.cases, clip) if clip.max_numerosity and split == "train" else None
+        self._limit = (
+            limit_clips_per_patient(samples.items, self.cases, clip)
+            if clip.max_numerosity and split == "train"
+            else None
+        )
         self._unknown = _unknown_targets(self.cases, clip.frames)
         self._epoch: Tensor = torch.zeros((), dtype=torch.long).share_memory_()  # type: ignore[no-untyped-call]
         self._order: tuple[int, IntArray] | None = None
@@ -137,7 +141,7 @@ def open_clips(data: str | None, model: _Model, split: str, words: list[str], au
     info = _for_model(plan_model(composed, opened, registry), own)
     plan, preparation = plan_reading(composed, info, opened, registry)
     if preparation is not None:
-        index, found = prepare_index(opened.index, composed, preparation, devices.accelerator(), Progress())
+        index, found = prepare_index(opened.index, composed, preparation, devices.create_accelerator(), Progress())
         opened = open_data(composed, index, found.cases, parts)
         info = _for_model(plan_model(composed, opened, registry), own)
     if not opened.splits[split]:
@@ -146,7 +150,7 @@ def open_clips(data: str | None, model: _Model, split: str, words: list[str], au
 
 
 def _samples(
-    composed: Composed, info: ModelInfo, plan: ClipPlan, cases: Sequence[Case], split: str, augment: bool
+    composed: ResolvedConfig, info: ModelInfo, plan: ClipPlan, cases: Sequence[Case], split: str, augment: bool
 ) -> TrainingClips:
     """Return what loads the clips of a part; held-out videos are covered from end to end."""
     config = composed.config
@@ -176,7 +180,7 @@ def _keep_frames(samples: TrainingClips, config: RunConfig) -> None:
 
 def _configuration(
     data: str | None, model: _Model, words: list[str]
-) -> tuple[Composed, ModelInfo | None, StoredRun | None]:
+) -> tuple[ResolvedConfig, ModelInfo | None, StoredRun | None]:
     """Return the settings for a model's name, a module, a model file or a run; and the model and run if they exist."""
     registry = plugins.registry()
     if isinstance(model, str) and (plugins.normalise(model) in registry.names("model") or not Path(model).exists()):

@@ -10,16 +10,16 @@ from typing import Any, cast
 import torch
 from torch import nn
 
-from medvid.prediction.studies import choose_pooling, set_pooling, study_notes
+from medvid.prediction.studies import choose_pooling, describe_pooling, set_pooling
 from medvid.system.devices import choose_backends
-from medvid.system.environment import peak_memory_mib
+from medvid.system.environment import measure_peak_mib
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
 from medvid_core.evaluation.alarms import alarms_of, need_alarms, own_alarms
 from medvid_core.evaluation.scored import Scored
 from medvid_core.evaluation.scoring import CaseRow
 from medvid_core.evaluation.tables import write_tables
-from medvid_core.inference.pooling import Pooling, count_studies, pooling_spec
+from medvid_core.inference.pooling import Pooling, count_studies, get_pooling_spec
 from medvid_core.io import checkpoint
 from medvid_core.models.build import build_model, describe, save_model
 from medvid_core.runs.stored import StoredRun
@@ -30,8 +30,8 @@ from medvid_core.training.validate import Alarms, score
 
 def finish(session: Session) -> None:
     """Complete the best model, score it and the baselines on held-out cases, and write the results."""
-    run, network, part = session.run, _restore_best(session), session.reported
-    cases = session.studies(part)
+    run, network, part = session.run, _restore_best(session), session.reported_split
+    cases = session.list_cases_to_score(part)
     pooling = _fit_pooling(session)
     _calibrate(session)
     alarms = _alarms(session, network, "alarm thresholds")
@@ -51,7 +51,7 @@ def finish(session: Session) -> None:
         alarm_thresholds=alarms,
         baselines=baselines,
         best={"step": session.state.best_step, "value": session.state.best},
-        peak_memory_mib=round(peak_memory_mib(session.accelerator.device), 1),
+        peak_memory_mib=round(measure_peak_mib(session.accelerator.device), 1),
         seconds=round(session.state.seconds, 2),
     )
     if run.main:
@@ -66,7 +66,7 @@ def _restore_best(session: Session) -> nn.Module:
     best = session.run.directory / StoredRun.BEST
     session.accelerator.wait_for_everyone()
     tensors, header = checkpoint.read(best)
-    network = session.network = session.strategy.whole(session.network)
+    network = session.network = session.strategy.gather_weights(session.network)
     network.load_state_dict(tensors, strict=session.base is None)
     for module in network.eval().modules():
         if callable(getattr(type(module), "after_training", None)):
@@ -98,21 +98,21 @@ def _summarise_pictures(session: Session) -> bool:
 
 def _fit_pooling(session: Session) -> Pooling:
     """Fit the pooling of the trained network, if it needs that, and save it with the model."""
-    config, network = session.composed.config, session.network.eval()
+    config, network = session.config, session.network.eval()
     pooling = choose_pooling(config.study, session.data.index.cases, session.info.outputs)
-    if pooling and (fit := pooling_spec(pooling["pool"]).fit):
+    if pooling and (fit := get_pooling_spec(pooling["pool"]).fit):
         set_pooling(network, {**pooling, "fitted": resolve(fit)(session)})
         _save_model(session)
-    for line in study_notes(session.data.splits[session.reported], pooling):
+    for line in describe_pooling(session.data.splits[session.reported_split], pooling):
         session.note(line)
     return pooling
 
 
 def _calibrate(session: Session) -> None:
     """Calibrate the trained network on the validation cases, if ``train.calibrate`` asks, and save it again."""
-    if not session.composed.config.train.calibrate:
+    if not session.config.train.calibrate:
         return
-    network, cases = session.network, session.studies("val")
+    network, cases = session.network, session.list_cases_to_score("val")
     try:
         rows = score(session, network, cases, "calibration")[0] if cases else []
     except DataError:  # validation has said why
@@ -126,8 +126,8 @@ def _calibrate(session: Session) -> None:
 
 def _alarms(session: Session, model: nn.Module, what: str) -> Alarms:
     """Choose, on the validation cases, the scores above which an alarm is raised; empty if none are needed."""
-    cases, scorer = session.studies("val"), session.scorer
-    if session.reported != "test" or not cases or not need_alarms(scorer.metrics):
+    cases, scorer = session.list_cases_to_score("val"), session.scorer
+    if session.reported_split != "test" or not cases or not need_alarms(scorer.metrics):
         return {}
     try:
         rows, _ = score(session, model, cases, what)
@@ -155,14 +155,14 @@ def _untrained(session: Session) -> nn.Module:
 
 def _baselines(session: Session, cases: Sequence[Case]) -> dict[str, dict[str, float]]:
     """Score what a model must beat: the untrained network, if this run has trained, and the trivial baselines."""
-    torch.manual_seed(session.composed.config.seed)
+    torch.manual_seed(session.config.seed)
     device = session.accelerator.device
     readable = [case for case in session.data.splits["train"] if case.case_id not in session.state.damaged]
     found = {"untrained": _baseline(session, _untrained(session), cases, "untrained")} if session.state.step else {}
     for spec in session.registry.specs(BaselineSpec):
         name = session.registry.name_of("baseline", spec)
         try:
-            built = resolve(spec.build)(readable, cases, session.scorer.outputs, session.composed.config.clip)
+            built = resolve(spec.build)(readable, cases, session.scorer.outputs, session.config.clip)
             if built is not None:
                 found[name] = _baseline(session, built.to(device).eval(), cases, name)
         except Exception as error:  # a failed baseline must not cost the run's result
@@ -191,7 +191,7 @@ def _write_results(session: Session, cases: Sequence[Case], rows: Sequence[CaseR
         scorer=session.scorer,
         metrics=run.record["metrics"],
         progress=session.progress,
-        among=[case for part in session.data.splits for case in session.studies(part)],
+        among=[case for part in session.data.splits for case in session.list_cases_to_score(part)],
         run=run,
     )
     session.observers.notify("medvid_scored", scored=scored)
@@ -202,7 +202,7 @@ def _say_result(session: Session, summary: Mapping[str, float], baselines: Mappi
     name = session.scorer.metrics[0].name
     ours, untrained = summary.get(name, math.nan), baselines.get("untrained", {}).get(name, math.nan)
     others = "".join(f"; {baseline} {values.get(name, math.nan):.4f}" for baseline, values in baselines.items())
-    session.progress.say(f"{session.reported} {name} {ours:.4f}{others}")
+    session.progress.say(f"{session.reported_split} {name} {ours:.4f}{others}")
     if StoredRun.MODEL_LABELLED in session.run.record["notes"]:
         session.progress.say(f"caution  {StoredRun.MODEL_LABELLED}")
     if session.state.step and (ours <= untrained if session.higher_is_better(name) else ours >= untrained):

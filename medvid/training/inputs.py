@@ -9,34 +9,34 @@ from medvid.cohort.preparation import Preparation
 from medvid.media.fan import check_fans
 from medvid.prediction.clips import plan_clips
 from medvid.prediction.studies import choose_pooling
-from medvid_core.config.resolved import Composed
+from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.data.cases import Case
 from medvid_core.data.loader import ClipPlan
 from medvid_core.data.parts import Data
 from medvid_core.data.sampling import ClipItem, training_items
 from medvid_core.data.sharing import collector_paused
 from medvid_core.errors import ConfigError
-from medvid_core.inference.pooling import USUAL, as_studies, pooling_spec
+from medvid_core.inference.pooling import DEFAULT_POOLING, get_pooling_spec, merge_into_studies
 from medvid_core.models.info import ModelInfo, model_info
 from medvid_core.plugins import Registry
 
 
-def plan_model(composed: Composed, data: Data, registry: Registry) -> ModelInfo:
+def plan_model(composed: ResolvedConfig, data: Data, registry: Registry) -> ModelInfo:
     """Describe the model to train. Raises a MedvidError if the settings do not fit the data."""
     info = model_info(composed, registry, data.index.outputs, data.splits["train"])
     pooling = choose_pooling(composed.config.study, data.index.cases, info.outputs)
     for part, cases in data.splits.items():
-        if cases and not as_studies(cases, pooling):
+        if cases and not merge_into_studies(cases, pooling):
             raise ConfigError(f"No {part} video has one of study.views={list(pooling['views'])}. Name more views.")
-    if pooling and pooling_spec(pooling["pool"]).fit:
+    if pooling and get_pooling_spec(pooling["pool"]).fit:
         if not data.splits["val"]:
             raise ConfigError(f"study.pool={pooling['pool']} is fitted on validation studies. Set split.val=0.2.")
-        pooling["pool"] = USUAL  # until it is fitted
+        pooling["pool"] = DEFAULT_POOLING  # until it is fitted
     return dataclasses.replace(info, pooling=pooling, synthetic=data.index.synthetic)
 
 
 def plan_reading(
-    composed: Composed, info: ModelInfo, data: Data, registry: Registry
+    composed: ResolvedConfig, info: ModelInfo, data: Data, registry: Registry
 ) -> tuple[ClipPlan, Preparation | None]:
     """Return how clips are made, with the streams of model and loss, and how videos are prepared first, if at all."""
     config, streams = composed.config, dict.fromkeys((*info.clip.streams, *composed.loss.streams))
@@ -47,7 +47,7 @@ def plan_reading(
 
 @collector_paused()
 def epoch_items(
-    composed: Composed, cases: Sequence[Case], info: ModelInfo, absent: Mapping[str, int]
+    composed: ResolvedConfig, cases: Sequence[Case], info: ModelInfo, absent: Mapping[str, int]
 ) -> list[ClipItem]:
     """Return the clips of an epoch, from the views that are used; ``absent``: as for `training_items`."""
     config = composed.config

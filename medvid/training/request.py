@@ -11,12 +11,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from medvid.cohort.reuse import indexed_once
-from medvid.settings.composition import chosen_model, compose
+from medvid.settings.composition import choose_model, compose
 from medvid.settings.launcher import check_launcher
 from medvid.settings.layers import user_layers
 from medvid.settings.parsing import is_complete
 from medvid_core import plugins
-from medvid_core.config.resolved import Composed, typed_for
+from medvid_core.config.resolved import ResolvedConfig, convert_model_settings
 from medvid_core.config.settings import AUTO_PRESET
 from medvid_core.config.yaml_text import as_word
 from medvid_core.errors import CheckpointError, ConfigError, printable
@@ -55,7 +55,7 @@ class Outset:
 
     def train(
         self,
-        composed: Composed,
+        composed: ResolvedConfig,
         registry: plugins.Registry,
         out: Path | None = None,
         resume: Path | None = None,
@@ -66,7 +66,7 @@ class Outset:
 
         return train(composed, registry, out, resume, expect_processes, self.weights, self.source).directory
 
-    def dry_session(self, composed: Composed, registry: plugins.Registry) -> Session:
+    def dry_session(self, composed: ResolvedConfig, registry: plugins.Registry) -> Session:
         """Return the data and the network that a training would start with, for work outside any run."""
         from medvid.training.setup import build_session
         from medvid.training.start import Start
@@ -186,14 +186,14 @@ class TrainingRequest:
         return bool(self.data or given.get("dataset.root")) and not (architecture or recipe or chosen)
 
     def _model(self) -> ModelSpec:
-        return chosen_model(plugins.registry(), self.model, self.settings, self.config)
+        return choose_model(plugins.registry(), self.model, self.settings, self.config)
 
     def _given(self) -> Settings:
         user = user_layers(self.settings, self.config)
         check_launcher(user.plain(), user.origin)
-        return typed_for(self._model(), user.plain())
+        return convert_model_settings(self._model(), user.plain())
 
-    def _composed(self) -> tuple[Composed, Outset]:
+    def _composed(self) -> tuple[ResolvedConfig, Outset]:
         """Return all settings of the run, and what it starts from."""
         if self.resume is not None:
             return self._resumed(self.resume), Outset()
@@ -201,7 +201,7 @@ class TrainingRequest:
         asked = self.model, self.data, self.settings, self.config
         return compose(plugins.registry(), *asked, outset.listed, outset.plan, command), outset
 
-    def _resumed(self, run: Path) -> Composed:
+    def _resumed(self, run: Path) -> ResolvedConfig:
         """Return the settings of a stopped run, with the few that may change."""
         free = ("cache=", "train.cache_gb=", "train.workers=")
         others = [word for word in self.settings if not word.startswith(free)]

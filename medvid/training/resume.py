@@ -1,4 +1,8 @@
-"""Resume a run on its own cases, in its own order, whatever has happened to the data since."""
+"""Resume a run on its own cases, in its own order, whatever has happened to the data since.
+
+`ResumeState.read` reads what the run recorded. The set-up then calls its methods in the order of `restore_index`,
+`restore_model_info`, `restore_data` and `check_items`. Each restores what it can, and refuses what it cannot.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +15,7 @@ from pathlib import Path
 from medvid.cohort.fingerprints import fingerprint
 from medvid.cohort.memory import SYNTHETIC, Memory
 from medvid.cohort.pseudonyms import key_fingerprint
+from medvid_core._moved import released_names
 from medvid_core.data.cases import Array, Case, Index, Source
 from medvid_core.data.parts import Data
 from medvid_core.data.sampling import ClipItem
@@ -19,22 +24,23 @@ from medvid_core.errors import DataError, few
 from medvid_core.models.info import ModelInfo, outputs_from
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import RANDOM
-from medvid_core.training.checkpoint import begin_with
+from medvid_core.training.checkpoint import suggest_weights_option
 
-_READ_ANEW = "If the files are unchanged, medvid now reads them differently: medvid-run data check says how."
+_READER_CHANGED = "If the files are unchanged, medvid now reads them differently: medvid-run data check says how."
 
 
+@released_names(info="restore_model_info", renamed="restore_ids", as_begun="restore_index", restored="restore_data")
 @dataclass(frozen=True)
 class ResumeState:
     """What a run recorded before it stopped; all empty if it was killed before that.
 
     Attributes:
-        directory: of the run.
-        parts: part → case ids.
+        directory: the folder of the run.
+        parts: the case ids of the training, validation and test parts.
         left_out: ids of cases that could not be used when it began.
         damaged: ids of cases that could not be read since.
         memory: what it remembers of its cases; None for runs older than such records.
-        fingerprint: of what was known of all cases; empty if not recorded.
+        fingerprint: a hash of all cases and their annotation; empty if it was not recorded.
     """
 
     directory: Path
@@ -64,7 +70,7 @@ class ResumeState:
             dataset.get("fingerprint", ""),
         )
 
-    def info(self, info: ModelInfo) -> ModelInfo:
+    def restore_model_info(self, info: ModelInfo) -> ModelInfo:
         """Return the model as described when the run began: numbers stay standardised over the same training cases.
 
         Raises:
@@ -79,18 +85,18 @@ class ResumeState:
             if (mine.name, mine.task, mine.classes) != (now.name, now.task, now.classes):
                 raise DataError(
                     f"{self.directory} predicts {mine.name} ({', '.join(mine.classes)}), but the data now hold "
-                    f"{now.name} ({', '.join(now.classes)}). Restore the data, or start a new run. {_READ_ANEW}"
+                    f"{now.name} ({', '.join(now.classes)}). Restore the data, or start a new run. {_READER_CHANGED}"
                 )
         weights = record.get("weights") or {}
         return dataclasses.replace(info, outputs=outputs, weights={} if weights.get("name") == RANDOM else weights)
 
     @property
-    def _other_key(self) -> bool:
+    def _has_other_key(self) -> bool:
         return self.memory is not None and self.memory.key != SYNTHETIC and self.memory.key != key_fingerprint()
 
-    def renamed(self, index: Index) -> Index:
+    def restore_ids(self, index: Index) -> Index:
         """Give the run's recordings the ids they had when it began, if another key has changed these."""
-        if self.memory is None or not self._other_key:
+        if self.memory is None or not self._has_other_key:
             return index
         former = self.memory.former_ids([*index.cases, *index.unlabelled])
         cases, unlabelled = (
@@ -99,9 +105,9 @@ class ResumeState:
         )
         return dataclasses.replace(index, cases=cases, unlabelled=unlabelled)
 
-    def as_begun(self, index: Index) -> Index:
-        """Return the data with the run's ids, and with all masks as drawn if the run began with them so."""
-        index = self.renamed(index)
+    def restore_index(self, index: Index) -> Index:
+        """Return the index with the run's case ids. Masks count as drawn by people if they did when the run began."""
+        index = self.restore_ids(index)
         if not any(case.model_labelled for case in index.cases):
             return index
         cases = tuple(dataclasses.replace(case, model_labelled=()) for case in index.cases)
@@ -109,7 +115,7 @@ class ResumeState:
         return as_drawn if fingerprint(as_drawn) == self.fingerprint else index
 
     @collector_paused()
-    def restored(self, data: Data) -> tuple[Data, list[str]]:
+    def restore_data(self, data: Data) -> tuple[Data, list[str]]:
         """Return the data with a placeholder for every missing training case, and notes on what has changed.
 
         Nothing is learnt from a placeholder, and the order of all other clips stays the same.
@@ -120,26 +126,26 @@ class ResumeState:
         """
         if not self.parts:
             return data, []
-        there = {case.case_id: case for cases in data.splits.values() for case in cases}
-        gone = [name for names in self.parts.values() for name in names if name not in there]
+        available = {case.case_id: case for cases in data.splits.values() for case in cases}
+        gone = [name for names in self.parts.values() for name in names if name not in available]
         known = self.left_out.union(*self.parts.values())
         present = [case.case_id for case in data.index.cases]
         new = [name for name in present if name not in known]
         if self.memory is None:
             if gone:
                 raise DataError(
-                    f"{len(gone)} case(s) of {self.directory} are gone: {few(gone)}. {anew(self.directory)}"
+                    f"{len(gone)} case(s) of {self.directory} are gone: {few(gone)}. {advise_new_run(self.directory)}"
                 )
             return data, []
-        changed = self.memory.changed(case for case in there.values() if case.case_id not in self.damaged)
-        if changed or not there:
+        changed = self.memory.changed(case for case in available.values() if case.case_id not in self.damaged)
+        if changed or not available:
             what = f"hold other recordings: {few(changed)}" if changed else "are gone"
             raise DataError(
-                f"{len(changed or gone)} of the {len(gone) + len(there)} cases of {self.directory} {what}. "
-                f"{anew(self.directory)}"
+                f"{len(changed or gone)} of the {len(gone) + len(available)} cases of {self.directory} {what}. "
+                f"{advise_new_run(self.directory)}"
             )
         notes = []
-        if self._other_key and any(case.study_uid for case in there.values()):
+        if self._has_other_key and any(case.study_uid for case in available.values()):
             notes.append("the pseudonym key has changed since the run began: it keeps its cases and their parts")
         if gone:
             notes.append(f"{len(gone)} case(s) of the run are gone, and the run continues without them: {few(gone)}")
@@ -157,10 +163,10 @@ class ResumeState:
                     f"the patients of {len(shared)} test case(s) are also in training: {few(shared)}. The result will "
                     "be too optimistic; a new run keeps them apart"
                 )
-        clips = {name: self.memory.cases[name].clips for name in self.parts["train"] if name not in there}
-        groups = {self.memory.cases[name].patient: case.group_id for name, case in there.items()}
+        clips = {name: self.memory.cases[name].clips for name in self.parts["train"] if name not in available}
+        groups = {self.memory.cases[name].patient: case.group_id for name, case in available.items()}
         training = [
-            there[name] if name in there else _absent(name, groups.get(patient, patient))
+            available[name] if name in available else _make_placeholder(name, groups.get(patient, patient))
             for name in self.parts["train"]
             for patient in (self.memory.cases[name].patient,)
         ]
@@ -177,17 +183,18 @@ class ResumeState:
         if other := [name for name, each in remembered.items() if each.clips != found[name]]:
             raise DataError(
                 f"The annotation of {len(other)} case(s) of {self.directory} has changed, and so would their "
-                f"clips: {few(other)}. {anew(self.directory)} {_READ_ANEW}"
+                f"clips: {few(other)}. {advise_new_run(self.directory)} {_READER_CHANGED}"
             )
 
 
-def anew(directory: Path) -> str:
+def advise_new_run(directory: Path) -> str:
     """Return what to do with a run that cannot be resumed."""
-    learnt = begin_with(directory)
-    return f"Restore the data, or start a new run{f' ({learnt} takes over what was learnt)' if learnt else ''}."
+    weights_option = suggest_weights_option(directory)
+    hint = f" ({weights_option} takes over what was learnt)" if weights_option else ""
+    return f"Restore the data, or start a new run{hint}."
 
 
-def _absent(name: str, group: str) -> Case:
+def _make_placeholder(name: str, group: str) -> Case:
     """Return the placeholder for a missing case."""
     source = Source(reader=f"{__name__}:read_absent", options=name)
     return Case(case_id=name, group_id=group, frames=1, streams={"video": source})

@@ -14,20 +14,20 @@ from torch import nn
 
 from medvid.cohort.drawn import count_masks
 from medvid.cohort.fingerprints import fingerprint, recordings
-from medvid.cohort.index import index_data, open_data, require_same_data
+from medvid.cohort.index import check_processes_have_same_data, index_data, open_data
 from medvid.cohort.memory import Memory
 from medvid.cohort.preparation import prepare_index
 from medvid.cohort.pseudonyms import key_fingerprint
 from medvid.media.fan import check_fans
 from medvid.system import devices
-from medvid.system.environment import command, environment, now
+from medvid.system.environment import describe_environment, get_command_line, now
 from medvid.system.nvidia import card_lines
 from medvid.training.advice import on_data, on_training
 from medvid.training.header import header_lines
 from medvid.training.inputs import epoch_items, plan_model, plan_reading
 from medvid.training.pretrained import base_of, initial_network
 from medvid.training.start import Start
-from medvid_core.config.resolved import Composed
+from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.config.settings import RunConfig
 from medvid_core.data.cases import Case
 from medvid_core.data.loader import ClipPlan
@@ -65,7 +65,7 @@ def chosen_trackers(config: RunConfig, registry: Registry) -> dict[str, object]:
     return found
 
 
-def check_data(composed: Composed, plugins: Registry) -> ModelInfo:
+def check_data(composed: ResolvedConfig, plugins: Registry) -> ModelInfo:
     """Return the model for settings and data; refuse early what would otherwise fail hours later.
 
     Raises:
@@ -84,7 +84,7 @@ def open_session(start: Start) -> Session:
     accelerator = session.accelerator
     session.strategy = start.registry.manager.hook.medvid_strategy(session=session) or Strategy(session)
     recorded = None if start.past is None else StoredRun(start.directory).training_record.get("batch_size")
-    size = recorded or session.strategy.batch_size()
+    size = recorded or session.strategy.choose_batch_size()
     session.batches = session.plan_batches(size, accelerator.process_index, accelerator.num_processes)
     session.notes += on_training(session, start)
     # everything that can be refused has been refused by now: a retry with the same --out finds no half-made run
@@ -109,11 +109,11 @@ def build_session(start: Start) -> Session:
     config, registry = start.composed.config, start.registry
     if config.evaluate.map:
         raise ConfigError("evaluate.map has no effect on training. Give it to medvid-run evaluate afterwards.")
-    accelerator = devices.accelerator(config.train.precision)
+    accelerator = devices.create_accelerator(config.train.precision)
     trackers = chosen_trackers(config, registry)
     progress = Progress(enabled=accelerator.is_main_process)
     data, built, prepared = _open(start, accelerator, progress)
-    data, changes = (data, []) if start.past is None else start.past.restored(data)
+    data, changes = (data, []) if start.past is None else start.past.restore_data(data)
     return Session(
         **vars(dataclasses.replace(built, scorer=dataclasses.replace(built.scorer, watch=progress.frames))),
         composed=start.composed,
@@ -133,8 +133,8 @@ def _open(start: Start, accelerator: Accelerator, progress: Progress) -> tuple[D
     """Open the data, build the network, and prepare the videos if it asks for that."""
     composed, parts = start.composed, start.past.parts if start.past is not None else None
     index = index_data(composed)
-    require_same_data(accelerator, index.cases)
-    data = open_data(composed, index if start.past is None else start.past.as_begun(index), recorded=parts)
+    check_processes_have_same_data(accelerator, index.cases)
+    data = open_data(composed, index if start.past is None else start.past.restore_index(index), recorded=parts)
     info = _info(start, data)
     clips, preparation = plan_reading(composed, info, data, start.registry)
     built = _build(start, accelerator, info, clips, data.index.cases)
@@ -160,7 +160,7 @@ def _items(start: Start, data: Data, info: ModelInfo) -> Sequence[ClipItem]:
 def _info(start: Start, data: Data) -> ModelInfo:
     """Describe the model; a resumed run keeps the outputs it began with."""
     info = plan_model(start.composed, data, start.registry)
-    return info if start.past is None else start.past.info(info)
+    return info if start.past is None else start.past.restore_model_info(info)
 
 
 @dataclass(frozen=True)
@@ -239,7 +239,7 @@ def _load_state(session: Session) -> None:
 @collector_paused()
 def _write_start(session: Session, new: bool) -> None:
     """Write configuration, splits and the record, and show the header."""
-    run, config, data = session.run, session.composed.config, session.data
+    run, config, data = session.run, session.config, session.data
     parts = {part: [case.case_id for case in cases] for part, cases in data.splits.items()}
     run.begin(config.to_yaml(), parts, _identities(session), new)
     parameters = list(session.network.parameters())
@@ -258,7 +258,7 @@ def _write_start(session: Session, new: bool) -> None:
             "version": session.info.version,
             "parameters": sum(p.numel() for p in parameters),
             "trained_parameters": sum(p.numel() for p in parameters if p.requires_grad),
-            "trainable": session.composed.config.train.trainable,
+            "trainable": session.config.train.trainable,
         },
         dataset={
             "name": config.dataset.name,
@@ -278,9 +278,9 @@ def _write_start(session: Session, new: bool) -> None:
         scan=session.backend,
         preprocess=session.prepared,
         metrics={metric.name: session.higher_is_better(metric.name) for metric in session.scorer.metrics},
-        **environment(session.registry, session.accelerator.device, session.accelerator.num_processes),
+        **describe_environment(session.registry, session.accelerator.device, session.accelerator.num_processes),
         # a resumed run keeps the command that began it
-        command=run.record.get("command", command()),
+        command=run.record.get("command", get_command_line()),
         plan=run.record.get("plan", session.composed.plan and session.composed.plan.to_dict()),
         origins=run.record.get("origins", session.composed.origins),
         notes=run.record["notes"] if "notes" in run.record else on_data(session),

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from medvid.training.resume import ResumeState
-from medvid_core.config.resolved import Composed
+from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.plugins import Registry
 
 
@@ -15,15 +15,15 @@ class Start:
     """What a run starts from.
 
     Attributes:
-        composed: the configuration.
+        composed: the settings of the run.
         registry: the installed plugins.
-        directory: of the run.
+        directory: the folder of the run.
         past: what the resumed run remembers; None for a new run.
         weights: a model file whose weights training starts from.
-        source: the kind of that file if it was published elsewhere.
+        source: the importer that reads that file; None if it is a model file of medvid.
     """
 
-    composed: Composed
+    composed: ResolvedConfig
     registry: Registry
     directory: Path
     past: ResumeState | None = None

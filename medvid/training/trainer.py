@@ -16,7 +16,7 @@ from medvid.training.pretrained import start_of
 from medvid.training.resume import ResumeState
 from medvid.training.setup import open_session
 from medvid.training.start import Start
-from medvid_core.config.resolved import Composed
+from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.data.sharing import collector_restored
 from medvid_core.errors import CheckpointError, MedvidError, ReportError, StoppedError, quoted, trouble
 from medvid_core.plugins import Registry
@@ -27,7 +27,7 @@ from medvid_core.training.session import Session
 
 @collector_restored()
 def train(
-    composed: Composed,
+    composed: ResolvedConfig,
     registry: Registry,
     out: Path | None = None,
     resume: Path | None = None,
@@ -53,7 +53,7 @@ def train(
         MedvidError: the data, the configuration or a checkpoint cannot be used.
     """
     check_launcher(composed.settings, composed.origins.__getitem__)
-    accelerator = devices.accelerator(composed.config.train.precision)
+    accelerator = devices.create_accelerator(composed.config.train.precision)
     wanted = resume or out or run_folder(composed.model.name, composed.dataset.name)
     with reserved(accelerator, wanted, new=not (resume or out), check=None if resume else refuse_run) as directory:
         devices.check_processes(accelerator.num_processes, expect_processes)
@@ -92,7 +92,7 @@ def _trained(session: Session, weights: Path | None, source: str | None) -> Run:
         run.update(begun_from=start_of(weights, source))
         session.save()  # a run killed before its first checkpoint restarts from these
     cases = [case for part in session.data.splits.values() for case in part]
-    observers.notify("medvid_run_started", run=run, cases=cases, clip=session.composed.config.clip)
+    observers.notify("medvid_run_started", run=run, cases=cases, clip=session.config.clip)
     status = "failed"
     try:
         _train_and_finish(session)
@@ -114,7 +114,7 @@ def _train_and_finish(session: Session) -> None:
     """Go through both phases, each with its own answer to a request to stop."""
     stop = session.stop
     stop.alone = session.accelerator.num_processes == 1
-    stop.sharded = session.composed.config.train.shard and not stop.alone
+    stop.sharded = session.config.train.shard and not stop.alone
     stop.rescue = functools.partial(_rescue, session)
     with stop:
         with session.progress, _saved_if_interrupted(session):

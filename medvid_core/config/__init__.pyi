@@ -1,7 +1,7 @@
 """What other packages may import. Each name is loaded when it is first used."""
 
-from .resolved import Composed as Composed
-from .resolved import implied as implied
+from .resolved import ResolvedConfig as ResolvedConfig
+from .resolved import derive_settings as derive_settings
 from .sections import build_section as build_section
 from .sections import default_settings as default_settings
 from .settings import CHOSEN as CHOSEN

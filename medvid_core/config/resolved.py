@@ -16,8 +16,19 @@ from medvid_core.specs import ClipSpec, DatasetSpec, LossSpec, ModelSpec, Output
 
 
 @dataclass
-class Composed:
-    """A validated configuration, where each value came from, and the specs it names."""
+class ResolvedConfig:
+    """The settings of a run after merging and validation, with the specs that they name.
+
+    Attributes:
+        config: the typed settings.
+        origins: where the value of each dotted key came from, such as ``preset small`` or ``command line``.
+        model: the spec of the chosen model.
+        dataset: the spec of the chosen data set.
+        loss: the spec of the chosen loss.
+        weights: the published weights that the run starts from, if any.
+        original: the name of the data set or, if it is a copy such as shards, of its original.
+        plan: what ``preset=auto`` has chosen, and why; None for any other preset.
+    """
 
     config: RunConfig
     origins: dict[str, str]
@@ -25,7 +36,7 @@ class Composed:
     dataset: DatasetSpec
     loss: LossSpec
     weights: Weights | None = None
-    original: str = ""  # the data set's name; for a copy, that of its original
+    original: str = ""
     plan: Plan | None = None
 
     @property
@@ -59,7 +70,7 @@ def format_value(value: Any) -> str:
     return "null" if value is None else str(value).lower() if isinstance(value, bool) else str(value)
 
 
-def preset_settings(spec: ModelSpec, name: str) -> Settings:
+def get_preset_settings(spec: ModelSpec, name: str) -> Settings:
     """Return the settings of a model's preset; empty for a usual preset that the model leaves out.
 
     Raises:
@@ -72,11 +83,11 @@ def preset_settings(spec: ModelSpec, name: str) -> Settings:
     return spec.presets.get(name, {})
 
 
-def implied(model: ModelSpec, settings: Settings) -> Settings:
+def derive_settings(model: ModelSpec, settings: Settings) -> Settings:
     """Return the defaults that follow from a model's settings."""
-    return resolve(model.implies)(typed_for(model, settings)) if model.implies else {}
+    return resolve(model.implies)(convert_model_settings(model, settings)) if model.implies else {}
 
 
-def typed_for(model: ModelSpec, settings: Settings) -> dict[str, Any]:
+def convert_model_settings(model: ModelSpec, settings: Settings) -> dict[str, Any]:
     """Return settings with those of the model in their types, so that ``model.frozen=no`` is false."""
     return with_types(settings, {"model": resolve(model.config)})

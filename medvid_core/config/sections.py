@@ -14,7 +14,7 @@ from omegaconf.errors import OmegaConfBaseException
 
 from medvid_core import plugins, remedies
 from medvid_core.config.settings import CHOSEN, SECTIONS, TOP_LEVEL, with_lists
-from medvid_core.config.values import converted, flatten, why_not, with_texts
+from medvid_core.config.values import converted, flatten, map_strings, why_not
 from medvid_core.errors import ConfigError, MedvidError, PluginError
 from medvid_core.specs import Settings, resolve
 
@@ -34,9 +34,9 @@ def _checked(node: Any, key: str, value: Any) -> Any:
         hidden[placeholder := f"<text {len(hidden)}>"] = text
         return placeholder
 
-    OmegaConf.update(node, key, with_texts(value, hide))
+    OmegaConf.update(node, key, map_strings(value, hide))
     plain = typing.cast("dict[str, Any]", OmegaConf.to_container(node))[key]
-    return with_texts(plain, lambda text: hidden.get(text, text)) if hidden else plain
+    return map_strings(plain, lambda text: hidden.get(text, text)) if hidden else plain
 
 
 def typed_section(config_class: type[C], section: str, values: Mapping[str, tuple[Any, str]]) -> C:

@@ -13,7 +13,7 @@ from .cases import Sample as Sample
 from .cases import Source as Source
 from .cases import Stamps as Stamps
 from .cases import Target as Target
-from .cases import same_scale as same_scale
+from .cases import is_same_scale as is_same_scale
 from .geometry import crop_box as crop_box
 from .geometry import resize_affine as resize_affine
 from .geometry import to_source as to_source

@@ -64,7 +64,7 @@ def _table(mean: tuple[float, ...], std: tuple[float, ...], device: torch.device
     return send(table, device), send([0, 256, 512], device, torch.int32).view(3, 1, 1)
 
 
-def expanded(batch: Batch, spec: ClipSpec, padding: str) -> Batch:
+def expand_batch(batch: Batch, spec: ClipSpec, padding: str) -> Batch:
     """Return a batch of compact samples (see `load_sample`) as models get it, on the device where it is."""
     found = batch.copy()
     if batch["video"].dtype == torch.uint8:
@@ -119,7 +119,7 @@ def _moved(value: Any, device: torch.device) -> Any:
     return [_moved(item, device) for item in value] if isinstance(value, list) else value
 
 
-def without(batch: Batch, cases: Container[str]) -> Batch | None:
+def drop_clips(batch: Batch, cases: Container[str]) -> Batch | None:
     """Return a training batch without unreadable clips and without those of the given cases; None if none is left.
 
     If there is nothing to remove, the batch itself is returned.

@@ -1,4 +1,11 @@
-"""The data contract: what an index holds (`Index`, `Case`, `Source`) and what the loader makes of it (`Batch`)."""
+"""What a data set gives medvid, and what a model gets from it.
+
+- A data set returns an `Index`, which lists one `Case` for each video.
+- A case holds the video's labels. For each of its *streams* (the video itself, its masks, and perhaps others, such as
+  optical flow), a `Source` says where the frames are. No pixels are read yet.
+- The loader cuts a *clip*, a short run of frames, out of a case and turns it into a `Sample`. A model and its loss get
+  several samples, stacked into a `Batch`.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypedDict
 
 import numpy as np
 
+from medvid_core._moved import released_names
 from medvid_core.arrays import Array as Array
 from medvid_core.arrays import Floats, Integers
 from medvid_core.specs import OutputSpec
@@ -21,46 +29,49 @@ UNLABELLED = 255
 """Mask value of pixels without annotation; losses and metrics leave them out."""
 
 LATEST = 8
-"""Number of earlier measurements that a model is given."""
+"""The number of measurements from earlier visits that a batch holds under ``history``."""
 
 Sample = dict[str, Any]
-"""One clip: as a `Batch`, without the leading axis B, and text instead of lists of text."""
+"""One clip. It has the entries of a `Batch`, without the leading axis B."""
 
 
 class Batch(TypedDict, total=False):
-    """Some clips, as a model and a loss get them: B clips, T frames, C channels, H × W pixels.
+    """What a model and a loss get: B clips of T frames, with C channels and H × W pixels.
 
-    Other streams that a model names in `ClipSpec.streams` are entries of the same dict, float, shaped by `Source.kind`:
-    images [B,T,3,H,W] and masks [B,T,1,H,W], both from 0 to 1; vectors [B,T,2,H,W]; points [B,T,K,2], x and y as
-    fractions of the clip's width and height, NaN where unknown or outside; numbers in any shape.
+    Most models need only ``video``. Most losses need ``mask`` with ``mask_labelled``, or ``targets`` with
+    ``targets_present``.
+
+    Other streams that a model names in `ClipSpec.streams` are further entries, as floats whose shape depends on
+    `Source.kind`. Images are [B,T,3,H,W] and masks [B,T,1,H,W], both from 0 to 1. Vectors are [B,T,2,H,W]. Points are
+    [B,T,K,2], with x and y as fractions of the clip's width and height, and NaN where unknown or outside. Numbers have
+    any shape.
 
     Attributes:
-        video: float [B,T,C,H,W], normalised as the model's `ClipSpec` says.
-        frame_real: bool [B,T]; false for padding frames (see ``clip.padding``).
-        mask: long [B,T,H,W], class of each pixel; 255 = unlabelled.
-        mask_labelled: bool [B,T]; false if a frame has no annotation.
-        targets: name → tensor [B,…], e.g. ``ejection_fraction``; 0 if unknown.
-        targets_present: name → bool tensor [B]; false if unknown.
-        frame_targets: name → float [B,T], a value for each frame, e.g. ``phase``; 0 if unknown. For points [B,T,K,2]: x
-            and y as fractions of the clip's width and height, from its top left corner.
-        frame_targets_present: name → bool, shaped like the targets; false if the value is unknown or the frame is not
-            real.
-        history: name → float [B,8,2], the latest numbers measured before the visit whose number is to be forecast, the
-            newest first, and how many days before; NaN where there are fewer. Empty without `Case.history`.
-        affine: float [B,3,3], source pixel (x, y, 1) → model pixel, pixel centres at integers: crop and resizing, no
-            augmentation.
-        source_size: long [B,2], height and width of the source in pixels.
-        frame_index: long [B,T], frame numbers in the source; for prepared videos, in the original recording.
-        case_id: names of the cases.
-        group_id: their patients.
+        video: the frames, float [B,T,C,H,W], normalised as the model's `ClipSpec` says.
+        frame_real: bool [B,T]; false for frames that pad a clip past the end of its video (see ``clip.padding``).
+        mask: the class of each pixel, long [B,T,H,W]; 255 where it is unlabelled.
+        mask_labelled: bool [B,T]; false for frames without a mask, and for padding.
+        targets: the labels of whole videos by name, such as ``ejection_fraction``, each [B,…]; 0 if unknown.
+        targets_present: for each of ``targets``, bool [B]; false if it is unknown.
+        frame_targets: the labels of single frames by name, such as ``phase``, each float [B,T]; 0 if unknown. Points
+            are [B,T,K,2], with x and y as fractions of the clip's width and height, from its top left corner.
+        frame_targets_present: for each of ``frame_targets``, bool of the same shape; false if unknown or padding.
+        history: to forecast a number, its values at the last eight visits, by name, each float [B,8,2]. A row holds the
+            value and how many days earlier it was measured; the newest is first, and missing ones are NaN.
+        affine: float [B,3,3], which maps a pixel (x, y, 1) of the video to the clip, with pixel centres at integers. It
+            describes cropping and resizing, but not augmentation.
+        source_size: the height and width of the video in pixels, long [B,2].
+        frame_index: the number of each frame in the original recording, long [B,T].
+        case_id: the id of each clip's case.
+        group_id: the id of each clip's patient.
         fps: frames per second, float [B]; NaN if unknown.
-        time_s: float64 [B,T], when each frame was taken, in seconds from an arbitrary start; with a `Case.history`,
-            from the visit to be forecast, so below 0. NaN if unknown. Apple's GPU has no float64, so there the tensor
-            stays on the CPU. Subtract first, then move: ``gaps.to(features)``.
-        spacing: float [B,2], mm per source pixel (row, column); NaN if unknown.
-        prompts: what the user points at, for models that take it; see `medvid_core.inference.prompted.Pointing`.
-        features: cached features of a frozen encoder, float [B,…]; see `medvid_core.data.loader.ClipPlan.of`.
-        problem: in training, why a clip could not be read; such clips never reach a model.
+        time_s: when each frame was taken, float64 [B,T], in seconds from an arbitrary start; NaN if unknown. With a
+            `Case.history`, they count from the visit to be forecast, and are negative. Apple's GPU has no float64, so
+            there the tensor stays on the CPU: subtract first, and then move the result with ``gaps.to(features)``.
+        spacing: mm per pixel of the video (row, column), float [B,2]; NaN if unknown.
+        prompts: the objects that the user has marked; see `medvid_core.inference.prompted.Pointing`.
+        features: the cached features of a frozen encoder, float [B,…]; see `medvid_core.data.loader.ClipPlan.adapt_to`.
+        problem: in training, why a clip could not be read, or an empty text. No model learns from such a clip.
     """
 
     video: Tensor
@@ -87,29 +98,29 @@ class Batch(TypedDict, total=False):
 
 @dataclass(frozen=True, kw_only=True)
 class Source:
-    """Where the frames of one stream are.
+    """Where the frames of one stream are, and how to read them.
 
     Attributes:
-        reader: ``frames`` (one file per frame), a format whose files hold a whole clip (``video``, ``dicom``, ``nifti``
-            or a plugin's), or ``"module:attribute"`` of a function ``(source, frame_indices) -> array`` [T,H,W] or
-            [T,H,W,3], uint8.
+        reader: ``frames`` for one image file per frame; or a format whose files hold a whole video (``video``,
+            ``dicom``, ``nifti`` or a plugin's); or ``"module:attribute"`` of your own function
+            ``(source, frame_indices) -> array``, which returns uint8 [T,H,W] or [T,H,W,3].
         paths: the files; empty for generated data. For ``frames``, ``""`` marks a frame without a file.
-        values: for masks, the raw pixel value of each class, in class order; anything else but ``ignore`` is an error.
-        nonzero: for masks, every non-zero raw value means class 1.
-        ignore: for masks, the raw pixel value that means unlabelled; -1 for none.
-        configured: for masks, whether these values come from the settings ``dataset.mask_…``; if so, error messages
-            name the settings.
-        options: extra for the reader, plain data and hashable: see `medvid_core.data.hashes.plain`.
-        kind: how cropping, resizing and augmentation change a stream other than ``video`` and ``mask``: as an
-            ``image``; as a ``mask`` (the covered fraction of each pixel; no photometric changes); as a ``vector``
-            (optical flow in pixels: mirroring negates dx, resizing rescales both); as ``points`` (such as joints: x and
-            y in pixels of the video, with 0 at the centre of the first pixel; NaN where unknown); or not at all, as
-            ``numbers``, such as age, sex or an ECG. Readers return float32 [T,2,H,W] for vectors and [T,K,2] for
-            points, an array of the same shape for every case for numbers, and uint8 as above for the others. Numbers
-            given in ``options`` need no reader.
-        as_recorded: keep the burned-in text that the format would black out. Core sets it for the input of a model with
-            ``clip.black_out=false``; a reader that reads other sources passes it on.
-        url: where a reader without ``paths`` finds its data. It counts in no hash: ``options`` must tell the content.
+        values: for masks, the pixel value that stands for each class in the files, in the order of the classes. Any
+            other value, apart from ``ignore``, is an error.
+        nonzero: for masks, whether every pixel value but 0 means class 1.
+        ignore: for masks, the pixel value that means unlabelled; -1 if there is none.
+        configured: for masks, whether these values come from the settings ``dataset.mask_…``. Error messages then name
+            those settings.
+        options: anything else that your reader needs, as plain and hashable data; see `medvid_core.data.hashes.plain`.
+        kind: what a stream other than ``video`` and ``mask`` holds, which decides how it is cropped, resized and
+            augmented. An ``image`` is treated like the video. A ``mask`` holds the covered fraction of each pixel, and
+            gets no changes of brightness. A ``vector`` is optical flow in pixels, float32 [T,2,H,W]: mirroring negates
+            dx, and resizing rescales both. ``points``, such as joints, are float32 [T,K,2], with x and y in pixels of
+            the video, 0 at the centre of the first pixel, and NaN where unknown. ``numbers``, such as age or an ECG,
+            are left as they are. They have the same shape for every case, and need no reader if ``options`` holds them.
+        as_recorded: whether to keep the burned-in text that the format would black out. medvid sets it for a model with
+            ``clip.black_out=false``. A reader that reads other sources must pass it on.
+        url: where a reader without ``paths`` finds its data. Hashes ignore it, so ``options`` must identify the data.
     """
 
     reader: str
@@ -127,10 +138,10 @@ class Source:
 Target = float | int | tuple[float, ...]
 Point = tuple[float, float]
 Region = tuple[int, int, int, int, float, float]
-"""A part of the picture: top, left, bottom and right edge in pixels, then mm per pixel (row, column); 0 for none."""
+"""A rectangle of the frame: top, left, bottom and right in pixels, then mm per pixel (row, column), 0 if unknown."""
 
 
-def same_scale(one: Sequence[float], other: Sequence[float]) -> bool:
+def is_same_scale(one: Sequence[float], other: Sequence[float]) -> bool:
     """Whether two sizes of a pixel agree, apart from rounding."""
     return bool(np.allclose(one, other, rtol=0.02, atol=0))
 
@@ -139,12 +150,12 @@ Reader = Callable[[Source, Sequence[int]], Array]
 
 
 class Stamps(tuple[float, ...]):
-    """Frame times that are a part of the recording, and so do not count in the fingerprint of a data set.
+    """The time stamps that a video file stores for its frames; empty if the frames are evenly spaced.
 
-    They are empty if the frames are evenly spaced.
+    Unlike other values of `Case.times_s`, they belong to the recording, so a data set's fingerprint leaves them out.
 
     Attributes:
-        header_fps: the rate that the header states, whatever the times say.
+        header_fps: the frame rate that the file's header states, whatever the time stamps say.
     """
 
     header_fps: float | None
@@ -156,41 +167,50 @@ class Stamps(tuple[float, ...]):
         return stamps
 
 
+@released_names(drawn="drop_model_labels", knows="has_target", only="restrict_to", taken="select_frames")
 @dataclass(frozen=True, kw_only=True)
 class Case:
-    """One video with everything known about it: a row of a data set's index.
+    """One video with everything that is known about it. Only the first four fields are required.
 
     Attributes:
-        case_id: unique within the data set.
-        group_id: the patient; cases of one group never straddle a split.
-        frames: number of frames.
-        streams: stream name (``video``, ``mask``, …) → source.
-        labelled: indices of the frames that carry a mask; None for all.
-        model_labelled: those of them whose mask a model made. Training learns from them; scores rest on `drawn`.
-        split: ``train``, ``val`` or ``test`` if the data set fixes it.
-        fps: frames per second; None where unknown.
-        spacing: mm per pixel (row, column); None where unknown.
-        pixel_aspect: width over height of a pixel, if the file declares oblong ones; known even without ``spacing``.
-        regions: if the scale holds only for parts of the picture, these; ``spacing`` is None if they differ. To
-            measure, ask `spacing_at`.
-        modality: DICOM's code, such as ``US`` or ``MR``; empty where unknown.
-        shows: the view that the file itself names, or an ultrasound mode such as ``M-mode``; empty where unknown.
-        targets: name → value, e.g. ``{"ejection_fraction": 57.2}``; a class or grade is its index, several labels or
-            numbers are a tuple.
-        frame_targets: name → the value of every frame, NaN where unknown; a class is its index, an anomaly 0 or 1.
-        times_s: when each frame was taken, in seconds, if frames are not evenly spaced.
-        header_timing: in a copy or a join of videos, its `stated_timing`.
-        points: name → frame → (x, y) of each point in pixels of the recording, with 0 at the centre of the first pixel;
-            NaN where unknown. Frames without any are left out.
-        history: name of a target → (time, value) at earlier visits, oldest first; the target itself is then the value
-            at ``visit_time``. All these times are in seconds from the same start as ``times_s``.
-        source_frames: if frames were left out, the number of each frame in the original recording; empty: the same.
-        study_uid: pseudonym of the DICOM study the video is from; one study has one patient. Empty where unknown.
-        recording: fingerprint of the video's content, see `medvid.cohort.identity`; only copies bring their own.
-        public_name: names a recording that several public data sets hold in different files: the same in all of them.
-        clips: if the case stands for a study with one answer, its videos; its own streams are those of the first.
+        case_id: a name that is unique within the data set.
+        group_id: the patient. All cases of a patient go to the same split.
+        frames: the number of frames.
+        streams: the source of each stream, under ``video``, ``mask`` and any further names.
+        labelled: the numbers of the frames that have a mask; None if all have one.
+        model_labelled: those of them whose mask a model made. Training learns from them, but by default they are not
+            scored.
+        split: ``train``, ``val`` or ``test`` if the data set fixes it; None to let medvid split the patients.
+        study_id: the examination that the video belongs to. The videos of a study can be given one answer together.
+        stratum: a category, such as the histological type, that stratified splits balance.
+        fps: frames per second; None if unknown.
+        spacing: mm per pixel (row, column); None if unknown.
+        pixel_aspect: the width of a pixel over its height, if the file declares it, even without ``spacing``.
+        regions: the rectangles of the frame for which a scale is known, if it does not hold everywhere. If their scales
+            differ, ``spacing`` is None. To measure something, ask `spacing_at`.
+        modality: DICOM's code, such as ``US`` or ``MR``; empty if unknown.
+        shows: the view that the file itself names, or an ultrasound mode such as ``M-mode``; empty if unknown.
+        view: the view that the data set names, such as ``A4C``. The setting ``study.views`` selects videos by it.
+        visit_time: when the patient's visit took place, as text. With a ``history``, it is a number of seconds.
+        targets: the labels of the whole video by name, such as ``{"ejection_fraction": 57.2}``. A class or a grade is
+            given by its index, and several labels or numbers as a tuple.
+        frame_targets: labels with a value for every frame, by name; NaN where unknown. A class is given by its index,
+            and an anomaly as 0 or 1.
+        points: landmarks, as name → frame number → (x, y) of each point. They are in pixels of the video, with 0 at the
+            centre of the first pixel, and NaN where unknown. Frames without any are left out.
+        times_s: when each frame was taken, in seconds. It is needed only if the frames are not evenly spaced.
+        header_timing: for a copy of a video, or several joined, the `stated_timing` of the original.
+        history: a target's values at earlier visits, as name → pairs of time and value, the oldest first. The target
+            itself is then the value at ``visit_time``. All these times are seconds from the same start as ``times_s``.
+        metadata: further columns that describe the case, such as the hospital. Results can be broken down by them.
+        source_frames: if frames were left out, the number of each remaining one in the original recording.
+        study_uid: the pseudonym of the video's DICOM study, which belongs to one patient; empty if unknown.
+        recording: a fingerprint of the video's content. medvid computes it (`medvid.cohort.identity`); only a data set
+            of copies sets it.
+        public_name: a name that is the same in all public data sets that hold this recording, in whatever files.
+        clips: if the case stands for a whole study, the cases of its videos. Its own streams are those of the first.
         notes: what its files leave unknown or contradict, and what was done about it. Commands print each distinct text
-            once, with the cases it applies to, so a text names no file and no number that differs between cases.
+            once, with the cases it applies to, so a text must name no file and no number that differs between cases.
     """
 
     case_id: str
@@ -263,7 +283,7 @@ class Case:
         inside = np.clip(np.minimum(high, regions[:, 2:4]) - np.maximum(low, regions[:, :2]), 0, None)
         shares = np.prod(inside / (high - low), axis=1)
         row, column = regions[shares.argmax(), 4:].tolist()
-        alike = all(same_scale((row, column), scale) for scale in regions[shares > 0.02, 4:])
+        alike = all(is_same_scale((row, column), scale) for scale in regions[shares > 0.02, 4:])
         return (row, column) if row and alike and shares.sum() >= 0.8 else None
 
     @property
@@ -275,12 +295,12 @@ class Case:
         """Whether this frame carries a mask."""
         return "mask" in self.streams and (self.labelled is None or frame in self.labelled)
 
-    def drawn(self) -> Case:
-        """Return the case with only the masks that people drew: its model-labelled frames are unlabelled."""
+    def drop_model_labels(self) -> Case:
+        """Return the case with only the masks that people drew. Its model-labelled frames become unlabelled."""
         if not self.model_labelled:
             return self
         frames = range(self.frames) if self.labelled is None else self.labelled
-        return altered(self, labelled=tuple(sorted(set(frames) - set(self.model_labelled))), model_labelled=())
+        return replace_fields(self, labelled=tuple(sorted(set(frames) - set(self.model_labelled))), model_labelled=())
 
     @property
     def only_model_labelled(self) -> bool:
@@ -304,17 +324,17 @@ class Case:
             found[frame] = points
         return found
 
-    def knows(self, output: OutputSpec) -> bool:
-        """Whether the case has annotation that this output can be trained on or compared with."""
+    def has_target(self, output: OutputSpec) -> bool:
+        """Whether the case has annotation on which this output can be trained or scored."""
         return task_of(output).is_known(self, output)
 
-    def taken(self, frames: Sequence[int], times_s: Sequence[float], streams: Mapping[str, Source]) -> Case:
-        """Return the case as a new video of some of its frames.
+    def select_frames(self, frames: Sequence[int], times_s: Sequence[float], streams: Mapping[str, Source]) -> Case:
+        """Return the case of a new video that consists of some of this one's frames.
 
         Args:
-            frames: which, in order.
-            times_s: when each of these was taken, in seconds; ignored if neither rate nor times are known.
-            streams: those of the new video; of this case's other streams, only numbers are kept.
+            frames: the numbers of the frames to keep, in order.
+            times_s: when each of these was taken, in seconds. It is ignored if the case has neither a rate nor times.
+            streams: the streams of the new video. Of this case's other streams, only plain numbers are kept.
         """
         timed = self.fps is not None or bool(self.times_s)
         duration = times_s[-1] - times_s[0] if timed else 0.0
@@ -335,13 +355,13 @@ class Case:
             source_frames=tuple(self.source_frames[f] if self.source_frames else f for f in frames),
         )
 
-    def only(self, outputs: Sequence[OutputSpec]) -> Case:
-        """Return the case with only what these outputs need: masks are not read to predict a class."""
-        return self if masks_of(outputs) is not None else without_mask(self)
+    def restrict_to(self, outputs: Sequence[OutputSpec]) -> Case:
+        """Return the case without its masks unless one of these outputs needs them, so that they are not read."""
+        return self if masks_of(outputs) is not None else drop_masks(self)
 
 
-def known_each(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> list[bool]:
-    """Return for each case whether it `Case.knows` any of the outputs."""
+def have_targets(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> list[bool]:
+    """Return for each case whether it has a target for any of the outputs."""
     known = [False] * len(cases)
     for output in outputs:
         is_known = task_of(output).is_known
@@ -349,17 +369,17 @@ def known_each(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> list[boo
     return known
 
 
-def without_mask(case: Case) -> Case:
+def drop_masks(case: Case) -> Case:
     """Return a case as if none of its frames had a mask."""
     if "mask" not in case.streams and case.labelled is None:
         return case
     streams = dict(case.streams)
     streams.pop("mask", None)
-    return altered(case, streams=streams, labelled=None, model_labelled=())
+    return replace_fields(case, streams=streams, labelled=None, model_labelled=())
 
 
-def altered(case: Case, **changes: Any) -> Case:
-    """Return what ``dataclasses.replace`` does, in a tenth of its time."""
+def replace_fields(case: Case, **changes: Any) -> Case:
+    """Return a copy of a case with some fields changed, like ``dataclasses.replace`` but ten times as fast."""
     if type(case) is not Case:
         return replace(case, **changes)
     fields, made = vars(case) | changes, object.__new__(Case)
@@ -370,19 +390,19 @@ def altered(case: Case, **changes: Any) -> Case:
 
 @dataclass(frozen=True, kw_only=True)
 class Index:
-    """All cases of a data set and what there is to predict.
+    """All cases of a data set, and what there is to predict.
 
     Attributes:
         cases: every usable case.
-        outputs: what a model trained on this data predicts.
-        unlabelled: videos without annotation; core asks the data set for them if a loss learns from them.
-        skipped: cases left out, with the reason: shown in the run header.
-        notes: what else the user should know about the data, one line each: also shown in the run header. Here and in
-            a case, a note makes ``data check`` doubt the data unless it is a `medvid.cohort.notes.Remark`.
-        paths: id → path of the cases, skipped ones too, that are named by a pseudonym and that no table of the user's
-            lists. They are written to ``paths.csv`` and nowhere else.
-        synthetic: whether the videos are generated and show no real patient. Reports say so, and runs need no
-            pseudonym key.
+        outputs: what a model predicts when it is trained on these data.
+        unlabelled: the videos without annotation. medvid fills this in if the loss learns from them.
+        skipped: the cases that were left out, as case id → reason. A run shows them when it starts.
+        notes: what else the user should know about the data, one line each; a run shows these too. ``data check`` takes
+            a note, here or in a case, as a reason for doubt unless it is a `medvid.cohort.notes.Remark`.
+        paths: the path of each case, skipped or not, whose id is a pseudonym that none of the user's tables lists. They
+            are written to ``paths.csv`` and nowhere else.
+        synthetic: whether the videos are generated and show no real patient. Reports say so, and runs need no pseudonym
+            key.
     """
 
     cases: tuple[Case, ...]

@@ -1,4 +1,20 @@
-"""Read a clip of a case as a sample: crop, resize, augment and normalise it together with its annotation."""
+"""Turn some frames of a video into a sample, the dict of tensors that a network receives.
+
+`load_sample` is the outline:
+
+1. Decode the frames and their masks, and crop and resize them.
+2. Augment them, in training.
+3. Normalise the pixels.
+4. Attach the targets, and what else is known about the clip.
+
+Training, evaluation and prediction all come through here, with the settings in a `ClipPlan`. `Batch`, in
+`medvid_core.data.cases`, lists the entries of the result.
+
+Two arrays of the clip's length T say which frames are meant. ``indices`` holds their numbers in the video. ``real`` is
+false where the clip reaches past an end of the video: those frames are padding, and repeat the nearest real one.
+
+torchvision and `transforms` are imported inside functions: that takes seconds, and a run first says what it will do.
+"""
 
 from __future__ import annotations
 
@@ -11,54 +27,251 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from medvid_core._moved import released_names
 from medvid_core.arrays import Bools, Integers
 from medvid_core.config.settings import AugmentConfig, ClipConfig
 from medvid_core.data import geometry
 from medvid_core.data.box import Box
 from medvid_core.data.cases import LATEST, UNLABELLED, Array, Case, Sample
-from medvid_core.data.readers import each_image, image_size, portions, read_masks, read_numbers, read_stream
+from medvid_core.data.extra_streams import read_extra_streams, scale_stream
+from medvid_core.data.readers import each_image, image_size, portions, read_masks, read_numbers
 from medvid_core.data.sampling import window
 from medvid_core.data.streams import Step
-from medvid_core.errors import DataError, PluginError
+from medvid_core.errors import PluginError
 from medvid_core.plugins import registry
 from medvid_core.specs import ClipSpec
 
 if TYPE_CHECKING:
-    from torchvision import tv_tensors
     from torchvision.transforms import v2
 
 
+def load_sample(
+    case: Case,
+    indices: Integers,
+    real: Bools,
+    clips: ClipPlan,
+    augment: tuple[Augmentation, int] | None = None,
+    masks: bool = True,
+    compact: bool = False,
+) -> Sample:
+    """Read one clip as a sample.
+
+    Args:
+        case: the video with its labels.
+        indices: the number of each of the clip's frames in the video, [T].
+        real: false for frames that are padding, [T].
+        clips: how frames become the network's input.
+        augment: the augmentation and the seed of its random choices; None for no augmentation.
+        masks: whether to read the masks. Without them, every pixel is unlabelled.
+        compact: leave video and mask as uint8 where possible, which takes a fifth of the memory. The caller then
+            finishes step 3 with `medvid_core.data.batches.expand_batch`, on the device.
+
+    Raises:
+        DataError: a file cannot be read; the message names it.
+    """
+    if clips.pixels:
+        augmentation, seed = augment or (Augmentation(changes=None, pad=0), 0)
+        compact = compact and not clips.steps
+        clip = _decode(case if masks else replace(case, labelled=()), indices, real, clips)
+        if augmentation.changes is not None:
+            _augment(clip, augmentation.changes, seed)
+        _normalise(clip, clips.spec, compact_video=compact and not augmentation.pad, compact_mask=compact)
+        if augmentation.pad:  # this augmentation comes last, because it fills in what is 0 after normalisation
+            _shift(clip, augmentation.pad, seed)
+        sample, points = _collect_entries(clip, clips.config)
+    else:  # the network needs only its cached features
+        video = torch.empty(len(indices), clips.spec.channels, 0, 0)
+        sample, points = {"video": video, "frame_real": torch.from_numpy(real)}, {}
+    if clips.features is not None:
+        sample |= clips.features(case, indices, real)
+    sample |= _read_covariates(case, indices, clips.spec)
+    sample |= _collect_targets(case, indices, real, points)
+    sample |= _describe_clip(case, indices)
+    for preprocessor in clips.steps:
+        sample = preprocessor(sample)
+    return sample
+
+
+# -- How clips are made ------------------------------------------------------------------------------------------------
+
+
+@released_names(of="adapt_to")
 @dataclass(frozen=True)
-class Augmentation:
-    """The random changes of a clip.
+class ClipPlan:
+    """How the frames of a video become a model's input. It is the same in training, evaluation and prediction.
 
     Attributes:
-        changes: applied to the pixels as read; None for none.
-        pad: see `AugmentConfig`.
+        config: the settings ``clip.…``: length, stride, size, crop and padding.
+        spec: the channels, normalisation and streams that the model expects.
+        steps: preprocessors that add entries to each finished sample, such as optical flow.
+        framing: the model's own way to crop and resize frames; None for the usual one.
+        cache: the folder in which features are cached; empty for the user's default folder.
+        features: returns a clip's cached features as entries of its sample, given ``(case, indices, real)``. Its
+            ``str`` says where they are cached. None unless `adapt_to` has set it.
+        pixels: whether frames are read at all. If not, the sample's ``video`` is empty, [T,C,0,0].
+        frame_cache: keeps decoded frames; None if they are decoded whenever they are read.
+    """
+
+    config: ClipConfig
+    spec: ClipSpec
+    steps: Sequence[Step] = ()
+    framing: Framing | None = None
+    cache: str = ""
+    features: Callable[[Case, Array, Array], Sample] | None = None
+    pixels: bool = True
+    frame_cache: FrameCache | None = None
+
+    def adapt_to(self, network: object) -> ClipPlan:
+        """Return the plan with the cached features that a network asks for. It suits only clips without augmentation.
+
+        A network with a frozen encoder may have a method ``cached_clips(plan) -> plan``, which sets `features` and
+        `pixels`. For any other network, the plan stays as it is.
+        """
+        cached_clips = getattr(network, "cached_clips", None)
+        return self if cached_clips is None else cast(ClipPlan, cached_clips(self))
+
+    def window(self, case: Case, start: int = 0) -> tuple[Integers, Bools]:
+        """Return ``indices`` and ``real`` for the clip that begins at the frame ``start``."""
+        return window(start, case.frames, self.config)
+
+    def read(self, case: Case, indices: Integers, real: Bools, masks: bool = True) -> Sample:
+        """Read a clip as a sample, without augmentation; see `load_sample`."""
+        return load_sample(case, indices, real, self, masks=masks)
+
+    def decode(self, case: Case, indices: Integers, real: Bools) -> Decoded:
+        """Read frames and masks from their files, and crop and resize them.
+
+        Raises:
+            DataError: a file cannot be read.
+        """
+        from torchvision import tv_tensors
+
+        from medvid_core.data import transforms
+
+        config, source = self.config, case.streams["video"]
+        videos, masks = [], []
+        # Huge frames are read a few at a time, unless the model's own framing needs the whole clip.
+        for numbers in portions(source, indices.tolist()) if self.framing is None else [indices.tolist()]:
+            if self.framing is None:
+                crop, images = find_crop(case, config), each_image(source, numbers)
+                video, source_size = transforms.resize_each(images, len(numbers), crop, config.size)
+                box = crop or Box(0, 0, *source_size)
+            else:
+                frames, real, box = self.framing(case, indices, real, config)
+                video, source_size = transforms.to_video(frames), image_size(source)
+            if any(map(case.is_labelled, numbers)):
+                mask = box.cut(torch.from_numpy(read_case_masks(case, numbers, source_size)[0]))
+            else:
+                mask = torch.full((len(numbers), 1, 1), UNLABELLED, dtype=torch.uint8)
+            video, mask = transforms.resize(video, tv_tensors.Mask(mask), config.size)
+            videos.append(video.as_subclass(Tensor))
+            masks.append(mask.as_subclass(Tensor))
+        return Decoded(torch.cat(videos).contiguous(), torch.cat(masks).contiguous(), real, box, source_size)
+
+
+class Decoded(NamedTuple):
+    """Frames at the clip's size, before anything random is done to them.
+
+    Attributes:
+        video: RGB, uint8 [T,3,H,W].
+        mask: the class of each pixel, uint8 [T,H,W]; 255 where it is unlabelled.
+        real: false for frames that are padding, [T].
+        box: the rectangle of the video that the clip shows.
+        source_size: the height and width of the video.
+    """
+
+    video: Tensor
+    mask: Tensor
+    real: Bools
+    box: Box
+    source_size: tuple[int, int]
+
+
+class Framing(Protocol):
+    """Reads, crops and resizes frames in the way that a model's published weights expect.
+
+    If a frame comes out the same in whichever clip it is, and ``real`` is returned as given, set the attribute
+    ``by_frame`` to true. A `FrameCache` then keeps single frames instead of whole clips.
+    """
+
+    def __call__(self, case: Case, indices: Array, real: Array, clip: ClipConfig) -> tuple[Array, Array, Box]:
+        """Return RGB frames of ``clip.size`` as uint8 [T,H,W,3], which of them are real, and the rectangle shown."""
+
+
+class FrameCache(Protocol):
+    """Keeps decoded frames. Several threads use it at once, and it is pickled for the loader's workers."""
+
+    def decode(self, plan: ClipPlan, case: Case, indices: Integers, real: Bools) -> Decoded:
+        """Return what `ClipPlan.decode` does, bit for bit."""
+
+    def remark(self) -> str:
+        """Return a message for the user that was not returned before, such as that the cache is full, or ``""``."""
+
+
+@released_names(of="from_config")
+@dataclass(frozen=True)
+class Augmentation:
+    """The random changes of a training clip.
+
+    Attributes:
+        changes: the flips, rotations, changes of brightness and so on; None if there are none.
+        pad: the largest random shift, in pixels, that is applied after normalisation.
     """
 
     changes: v2.Compose | None
     pad: int
 
     @staticmethod
-    def of(config: AugmentConfig) -> Augmentation | None:
-        """Return the changes that the settings ask for; None if all are off."""
+    def from_config(config: AugmentConfig) -> Augmentation | None:
+        """Return the augmentation that the settings ask for, or None if it is switched off."""
         from medvid_core.data import transforms
 
         changes = transforms.augmentation(config)
         return Augmentation(changes, config.pad) if changes is not None or config.pad else None
 
 
-def read_case_masks(case: Case, indices: Sequence[int], size: tuple[int, int]) -> tuple[Array, Bools]:
-    """Return masks uint8 [T,H,W] (255 where nothing is annotated) and which frames are annotated [T]."""
-    labelled = np.array([case.is_labelled(frame) for frame in indices], dtype=bool)
-    if len(indices) and labelled.all():
-        return read_masks(case.streams["mask"], list(indices), size), labelled
-    masks = np.full((len(indices), *size), UNLABELLED, dtype=np.uint8)
-    if labelled.any():
-        frames = [frame for frame, known in zip(indices, labelled, strict=True) if known]
-        masks[labelled] = read_masks(case.streams["mask"], frames, size)
-    return masks, labelled
+# -- 1. Decoding -------------------------------------------------------------------------------------------------------
+
+
+@dataclass
+class _Clip:
+    """Everything that must be cropped, resized and augmented together. The steps below change it in place.
+
+    Attributes:
+        video: the frames, [T,C,H,W].
+        mask: the class of each pixel, [T,H,W].
+        streams: the model's other inputs, such as optical flow or joints.
+        points: the points to be predicted, in pixels of the clip, [T,K,2].
+        labelled: which frames have a mask, [T].
+        decoded: the result of decoding, which says where in the video the clip lies.
+        shift: by how many pixels (x, y) `_shift` has moved the images. It is added to all points at the end.
+    """
+
+    video: Tensor
+    mask: Tensor
+    streams: dict[str, Tensor]
+    points: dict[str, Tensor]
+    labelled: Bools
+    decoded: Decoded
+    shift: tuple[int, int] = (0, 0)
+
+
+def _decode(case: Case, indices: Integers, real: Bools, plan: ClipPlan) -> _Clip:
+    from medvid_core.data import transforms
+
+    config, cache = plan.config, plan.frame_cache
+    if not config.black_out:  # keep the burned-in text, which readers otherwise cover
+        case = replace(case, streams={**case.streams, "video": replace(case.streams["video"], as_recorded=True)})
+    decoded = plan.decode(case, indices, real) if cache is None else cache.decode(plan, case, indices, real)
+    box = decoded.box
+    return _Clip(
+        video=decoded.video,
+        mask=decoded.mask,
+        streams=read_extra_streams(case, indices, config, plan.spec, box, decoded.source_size),
+        points={name: transforms.positions(case.positions(name)[indices], box, config.size) for name in case.points},
+        labelled=np.array([case.is_labelled(frame) for frame in indices.tolist()], dtype=bool),
+        decoded=decoded,
+    )
 
 
 def find_crop(case: Case, clip: ClipConfig) -> Box | None:
@@ -75,308 +288,142 @@ def find_crop(case: Case, clip: ClipConfig) -> Box | None:
     return box
 
 
-class Framing(Protocol):
-    """Reads, crops and resizes frames the way a model's weights expect.
+def read_case_masks(case: Case, indices: Sequence[int], size: tuple[int, int]) -> tuple[Array, Bools]:
+    """Return the masks of some frames, uint8 [T,H,W] with 255 where unlabelled, and which frames have a mask, [T]."""
+    labelled = np.array([case.is_labelled(frame) for frame in indices], dtype=bool)
+    if len(indices) and labelled.all():
+        return read_masks(case.streams["mask"], list(indices), size), labelled
+    masks = np.full((len(indices), *size), UNLABELLED, dtype=np.uint8)
+    if labelled.any():
+        frames = [frame for frame, has_mask in zip(indices, labelled, strict=True) if has_mask]
+        masks[labelled] = read_masks(case.streams["mask"], frames, size)
+    return masks, labelled
 
-    If a frame comes out the same in whichever clip it is, and ``real`` is returned as given, set the attribute
-    ``by_frame`` to true: a `FrameCache` then keeps single frames instead of whole clips.
+
+# -- 2. and 3. Augmenting and normalising ------------------------------------------------------------------------------
+
+
+def _augment(clip: _Clip, changes: v2.Compose, seed: int) -> None:
+    """Apply the same random changes to the video, the mask, the other streams and the points."""
+    from torchvision import tv_tensors
+
+    from medvid_core.data import transforms
+
+    video, mask = tv_tensors.Video(clip.video), tv_tensors.Mask(clip.mask)  # the types tell transforms what each is
+    video, mask, *others = transforms.augment(video, mask, changes, seed, *clip.streams.values(), *clip.points.values())
+    clip.video, clip.mask = video.as_subclass(Tensor), mask.as_subclass(Tensor)
+    clip.streams = dict(zip(clip.streams, others[: len(clip.streams)], strict=True))
+    clip.points = dict(zip(clip.points, others[len(clip.streams) :], strict=True))
+
+
+def _normalise(clip: _Clip, spec: ClipSpec, compact_video: bool, compact_mask: bool) -> None:
+    """Give the video the model's mean and standard deviation, and scale other images to the range 0 to 1."""
+    from medvid_core.data import transforms
+
+    if not (compact_video and clip.video.dtype == torch.uint8 and spec.channels == 3):
+        clip.video = transforms.normalise(clip.video, spec)
+    clip.mask = clip.mask.to(torch.uint8 if compact_mask else torch.long)
+    clip.streams |= {name: scale_stream(clip.streams[name]) for name in _list_image_streams(clip)}
+
+
+def _shift(clip: _Clip, pad: int, seed: int) -> None:
+    """Move the clip by up to ``pad`` pixels, as EchoNet-Dynamic does by padding it and cropping at random."""
+    from medvid_core.data import transforms
+
+    dy, dx = pad - np.random.default_rng(seed).integers(2 * pad, size=2)
+    clip.video, clip.mask = transforms.shift(clip.video, dy, dx, 0), transforms.shift(clip.mask, dy, dx, UNLABELLED)
+    clip.streams |= {name: transforms.shift(clip.streams[name], dy, dx, 0) for name in _list_image_streams(clip)}
+    clip.shift = int(dx), int(dy)
+
+
+def _list_image_streams(clip: _Clip) -> list[str]:
+    """Return the names of the streams that have a value for each pixel. The others hold points."""
+    from medvid_core.data import transforms
+
+    return [name for name, stream in clip.streams.items() if not isinstance(stream, transforms.Positions)]
+
+
+# -- 4. The entries of the sample --------------------------------------------------------------------------------------
+
+
+def _collect_entries(clip: _Clip, config: ClipConfig) -> tuple[Sample, dict[str, Tensor]]:
+    """Return the clip as entries of a sample, and the points to be predicted.
+
+    All points become fractions of the clip's width and height, and NaN in frames that are padding.
     """
+    from medvid_core.data import transforms
 
-    def __call__(self, case: Case, indices: Array, real: Array, clip: ClipConfig) -> tuple[Array, Array, Box]:
-        """Return RGB frames, uint8 [T,H,W,3] of ``clip.size``; which are real [T]; and the part of the source seen."""
+    real = torch.from_numpy(clip.decoded.real)
+    images = {"video": clip.video, **{name: clip.streams[name] for name in _list_image_streams(clip)}}
+    if config.padding == "zero":
+        for image in images.values():
+            image[~real] = 0
 
+    def to_fractions(points: Tensor) -> Tensor:
+        fractions = transforms.fractions(points + points.new_tensor(clip.shift), config.size)
+        return fractions.masked_fill(~real[:, None, None], math.nan)
 
-class Decoded(NamedTuple):
-    """Frames at the clip's size, before anything random is done to them.
-
-    Attributes:
-        video: RGB, uint8 [T,3,H,W].
-        mask: classes, uint8 [T,H,W]; 255 where nothing is annotated.
-        real: false for padding, [T].
-        box: the part of the source that is seen.
-        source_size: height and width of the source.
-    """
-
-    video: Tensor
-    mask: Tensor
-    real: Bools
-    box: Box
-    source_size: tuple[int, int]
-
-
-class FrameCache(Protocol):
-    """Keeps decoded frames. Several threads use it at once, and it is pickled for the loading processes."""
-
-    def decode(self, plan: ClipPlan, case: Case, indices: Integers, real: Bools) -> Decoded:
-        """Return what `ClipPlan.decode` does, bit for bit."""
-
-    def remark(self) -> str:
-        """Return what the user should be told, such as that the cache is full; only once, and otherwise nothing."""
+    sample = {
+        **images,
+        **{name: to_fractions(points) for name, points in clip.streams.items() if name not in images},
+        "frame_real": real,
+        "mask": clip.mask,
+        "mask_labelled": torch.from_numpy(clip.labelled) & real,
+        "affine": geometry.crop_affine(clip.decoded.box, config.size),
+        "source_size": torch.tensor(clip.decoded.source_size),
+    }
+    return sample, {name: to_fractions(points) for name, points in clip.points.items()}
 
 
-@dataclass(frozen=True)
-class ClipPlan:
-    """How a model's clips are made from videos: the same in training, evaluation, prediction and streams.
-
-    Attributes:
-        config: their length, stride, size, crop and padding, and how windows are blended.
-        spec: channels and normalisation that the model expects, and the streams it reads.
-        steps: preprocessors that add streams.
-        framing: the model's own way to crop and resize frames; None: the usual one.
-        cache: folder of cached results; empty: the user's own.
-        features: ``(case, indices, real) -> entries of the sample``; its ``str`` says where they are cached. See `of`.
-        pixels: whether frames are read at all; without them, ``video`` is empty, [T,C,0,0].
-        frame_cache: keeps decoded frames; None: they are decoded whenever they are read.
-    """
-
-    config: ClipConfig
-    spec: ClipSpec
-    steps: Sequence[Step] = ()
-    framing: Framing | None = None
-    cache: str = ""
-    features: Callable[[Case, Array, Array], Sample] | None = None
-    pixels: bool = True
-    frame_cache: FrameCache | None = None
-
-    def of(self, network: object) -> ClipPlan:
-        """Return the plan for one network, for clips without augmentation.
-
-        A network that caches features has a method ``cached_clips(plan) -> plan``, which sets `features` and `pixels`.
-        Its clips are loaded in its own process.
-        """
-        change = getattr(network, "cached_clips", None)
-        return self if change is None else cast(ClipPlan, change(self))
-
-    def window(self, case: Case, start: int = 0) -> tuple[Integers, Bools]:
-        """Return the source frames of the clip that begins at a frame [T], and which of them are no padding [T]."""
-        return window(start, case.frames, self.config)
-
-    def read(self, case: Case, indices: Integers, real: Bools, masks: bool = True) -> Sample:
-        """Read the frames of a `window` as a sample, without augmentation; see `load_sample`."""
-        return load_sample(case, indices, real, self, masks=masks)
-
-    def decode(self, case: Case, indices: Integers, real: Bools) -> Decoded:
-        """Read frames and masks from their files, crop and resize them. Raises DataError if that is not possible."""
-        from torchvision import tv_tensors  # takes seconds; by now a run has said what it does
-
-        from medvid_core.data import transforms
-
-        clip, source = self.config, case.streams["video"]
-        videos, masks = [], []
-        for numbers in portions(source, indices.tolist()) if self.framing is None else [indices.tolist()]:
-            if self.framing is None:
-                fan = find_crop(case, clip)
-                video, source_size = transforms.resize_each(each_image(source, numbers), len(numbers), fan, clip.size)
-                box = fan or Box(0, 0, *source_size)
-            else:
-                images, real, box = self.framing(case, indices, real, clip)
-                video, source_size = transforms.to_video(images), image_size(source)
-            if any(map(case.is_labelled, numbers)):
-                annotation = box.cut(torch.from_numpy(read_case_masks(case, numbers, source_size)[0]))
-            else:
-                annotation = torch.full((len(numbers), 1, 1), UNLABELLED, dtype=torch.uint8)
-            video, mask = transforms.resize(video, tv_tensors.Mask(annotation), clip.size)
-            videos.append(video.as_subclass(Tensor))
-            masks.append(mask.as_subclass(Tensor))
-        return Decoded(torch.cat(videos).contiguous(), torch.cat(masks).contiguous(), real, box, source_size)
+def _read_covariates(case: Case, indices: Integers, spec: ClipSpec) -> Sample:
+    """Return the streams of plain numbers that the model reads, such as the patient's age or an ECG."""
+    names = [name for name in spec.streams if name in case.streams and case.streams[name].kind == "numbers"]
+    return {name: torch.from_numpy(read_numbers(case.streams[name], indices.tolist())) for name in names}
 
 
-def load_sample(
-    case: Case,
-    indices: Integers,
-    real: Bools,
-    clips: ClipPlan,
-    augment: tuple[Augmentation, int] | None = None,
-    masks: bool = True,
-    compact: bool = False,
-) -> Sample:
-    """Read one clip as a sample (see `medvid_core.data.cases`).
-
-    Args:
-        case: the video.
-        indices: source frame of each clip frame, [T].
-        real: false where a clip frame is padding, [T].
-        clips: how the clip is made; the streams that the model reads are included if the case has them.
-        augment: the random changes and the seed to draw them from.
-        masks: whether to read the annotation; without it every pixel is unlabelled.
-        compact: leave video and mask as uint8 where possible, a fifth of the bytes; `batches.expanded` does the rest.
-
-    Raises:
-        DataError: a file cannot be read; the text names it.
-    """
-    if clips.pixels:
-        pictures, points = _read_pictures(case, indices, real, clips, augment, masks, compact and not clips.steps)
-    else:
-        empty = torch.empty(len(indices), clips.spec.channels, 0, 0)
-        pictures, points = {"video": empty, "frame_real": torch.from_numpy(real)}, {}
-    if clips.features is not None:
-        pictures |= clips.features(case, indices, real)
-    values = {name: frame_values(known, indices, real) for name, known in case.frame_targets.items()} | points
-    numbers = [name for name in clips.spec.streams if name in case.streams and case.streams[name].kind == "numbers"]
-    sample: Sample = {
-        **pictures,
-        **{name: torch.from_numpy(read_numbers(case.streams[name], indices.tolist())) for name in numbers},
+def _collect_targets(case: Case, indices: Integers, real: Bools, points: dict[str, Tensor]) -> Sample:
+    """Return the targets of the whole clip and of its frames. An unknown target is 0, and is marked as not present."""
+    of_frames = {name: select_frame_values(values, indices, real) for name, values in case.frame_targets.items()}
+    of_frames |= points
+    return {
         "targets": {name: torch.as_tensor(value) for name, value in case.targets.items()},
         "targets_present": {name: torch.tensor(True) for name in case.targets},
-        "frame_targets": {name: value.nan_to_num(0) for name, value in values.items()},
-        "frame_targets_present": {name: ~value.isnan() for name, value in values.items()},
-        "history": {name: latest(known, float(case.visit_time)) for name, known in case.history.items()},
+        "frame_targets": {name: values.nan_to_num(0) for name, values in of_frames.items()},
+        "frame_targets_present": {name: ~values.isnan() for name, values in of_frames.items()},
+    }
+
+
+def _describe_clip(case: Case, indices: Integers) -> Sample:
+    """Return whose clip this is, when and at what scale it was recorded, and what was measured at earlier visits."""
+    return {
+        "history": {name: pack_history(visits, float(case.visit_time)) for name, visits in case.history.items()},
         "frame_index": torch.from_numpy(np.asarray(case.source_frames)[indices] if case.source_frames else indices),
         "case_id": case.case_id,
         "group_id": case.group_id,
         "fps": torch.tensor(case.fps if case.fps is not None else math.nan, dtype=torch.float32),
-        "time_s": frame_times(case, indices) - (float(case.visit_time) if case.history else 0.0),
+        "time_s": select_frame_times(case, indices) - (float(case.visit_time) if case.history else 0.0),
         "spacing": torch.tensor(case.spacing or (math.nan, math.nan), dtype=torch.float32),
     }
-    for step in clips.steps:
-        sample = step(sample)
-    return sample
 
 
-def _read_pictures(
-    case: Case,
-    indices: Integers,
-    real: Bools,
-    clips: ClipPlan,
-    augment: tuple[Augmentation, int] | None,
-    masks: bool,
-    compact: bool,
-) -> tuple[Sample, dict[str, Tensor]]:
-    """Read everything that is cropped, resized and augmented together.
-
-    Returns:
-        The entries of the sample for the images, masks and other streams; and the points, [T,K,2], as fractions of the
-        clip's width and height, NaN where unknown or padding.
-    """
-    from torchvision import tv_tensors  # takes seconds; by now a run has said what it does
-
-    from medvid_core.data import transforms
-
-    clip = clips.config
-    if not clip.black_out:
-        case = replace(case, streams={**case.streams, "video": replace(case.streams["video"], as_recorded=True)})
-    annotated, cache = case if masks else replace(case, labelled=()), clips.frame_cache
-    decoded = clips.decode(annotated, indices, real) if cache is None else cache.decode(clips, annotated, indices, real)
-    video, mask = tv_tensors.Video(decoded.video), tv_tensors.Mask(decoded.mask)
-    real, box, source_size = decoded.real, decoded.box, decoded.source_size
-    labelled = np.array([annotated.is_labelled(frame) for frame in indices.tolist()], dtype=bool)
-    streams = read_others(case, indices, clip, clips.spec, box, source_size)
-    points = {name: transforms.positions(case.positions(name)[indices], box, clip.size) for name in case.points}
-    shifted = (0, 0)
-    if augment is not None and augment[0].changes is not None:
-        moving = (*streams.values(), *points.values())
-        video, mask, *changed = transforms.augment(video, mask, augment[0].changes, augment[1], *moving)
-        streams = dict(zip(streams, changed[: len(streams)], strict=True))
-        points = dict(zip(points, changed[len(streams) :], strict=True))
-    padded = augment is not None and augment[0].pad  # with what is 0 after normalisation
-    later = compact and video.dtype == torch.uint8 and clips.spec.channels == 3 and not padded
-    pictures = {"video": video.as_subclass(Tensor) if later else transforms.normalise(video, clips.spec)}
-    followed = {name: streams.pop(name) for name in list(streams) if isinstance(streams[name], transforms.Positions)}
-    pictures |= {name: finished_stream(stream) for name, stream in streams.items()}
-    classes = mask.as_subclass(Tensor).to(torch.uint8 if compact else torch.long)
-    if augment is not None and augment[0].pad:
-        # as EchoNet-Dynamic draws it: the corner of the window in [0, 2 pad)
-        dy, dx = augment[0].pad - np.random.default_rng(augment[1]).integers(2 * augment[0].pad, size=2)
-        pictures = {name: transforms.shift(picture, dy, dx, 0) for name, picture in pictures.items()}
-        classes = transforms.shift(classes, dy, dx, UNLABELLED)
-        shifted = (int(dx), int(dy))
-    if clip.padding == "zero":
-        for picture in pictures.values():
-            picture[~torch.from_numpy(real)] = 0
-
-    def fractions(places: Tensor) -> Tensor:
-        """Return points of the clip [T,K,2] as fractions of its size; NaN for padding."""
-        found = transforms.fractions(places + places.new_tensor(shifted), clip.size)
-        return found.masked_fill(~torch.from_numpy(real)[:, None, None], math.nan)
-
-    sample = {
-        **pictures,
-        **{name: fractions(places) for name, places in followed.items()},
-        "frame_real": torch.from_numpy(real),
-        "mask": classes,
-        "mask_labelled": torch.from_numpy(labelled & real),
-        "affine": geometry.crop_affine(box, clip.size),
-        "source_size": torch.tensor(source_size),
-    }
-    return sample, {name: fractions(places) for name, places in points.items()}
-
-
-def read_others(
-    case: Case,
-    indices: Integers,
-    clip: ClipConfig,
-    spec: ClipSpec,
-    box: Box,
-    source_size: tuple[int, int],
-) -> dict[str, tv_tensors.TVTensor]:
-    """Read the picture streams, besides video and annotation, that a model reads and the case has, at the clip's size.
+def pack_history(known: Sequence[tuple[float, float]], next_s: float) -> Tensor:
+    """Return the latest measurements of earlier visits as float [8,2]; see ``history`` in `Batch`.
 
     Args:
-        case: the video.
-        indices: source frame of each clip frame, [T].
-        clip: the size to resize to.
-        spec: names the streams.
-        box: the part to cut out of every frame first.
-        source_size: of the video, (H, W).
-
-    Raises:
-        DataError: a file cannot be read; vectors link neighbouring frames, but the clip skips frames; or a stream's
-            size differs from the video's, so that it cannot be cropped with it.
+        known: the time in seconds and the value of each measurement, the oldest first.
+        next_s: the time of the visit whose value is to be forecast.
     """
-    from medvid_core.data import transforms
-
-    found = {}
-    following = np.append(np.diff(indices) == 1, False)
-    for name in spec.streams:
-        if name in ("video", "mask") or name not in case.streams or case.streams[name].kind == "numbers":
-            continue
-        source = case.streams[name]
-        if source.kind == "vector" and clip.stride != 1:
-            raise DataError(
-                f"The stream {name!r} links each frame to the next, but clip.stride={clip.stride} skips frames. Set "
-                "clip.stride=1, and skip frames where the stream is made instead (preprocess.stride)."
-            )
-        stream = read_stream(source, [int(index) for index in indices])
-        if source.kind == "points":
-            found[name] = transforms.positions(stream, box, clip.size)
-            continue
-        if source.kind == "vector":
-            stream = np.where(following[:, None, None, None], stream, np.float32(0))
-        if box != (0, 0, *source_size):
-            if stream.shape[-2:] != source_size:
-                raise DataError(
-                    f"The stream {name!r} is {stream.shape[-1]}x{stream.shape[-2]} pixels while the video is "
-                    f"{source_size[1]}x{source_size[0]}, so that it cannot be cropped with it. Set clip.fan_crop=none."
-                )
-            stream = np.ascontiguousarray(box.cut(stream))
-        found[name] = transforms.resize_stream(transforms.to_stream(stream, source.kind), clip.size)
-    return found
+    history = torch.full((LATEST, 2), math.nan)
+    for row, (time_s, value) in enumerate(reversed(known[-LATEST:])):
+        history[row] = torch.tensor([value, (next_s - time_s) / 86_400])
+    return history
 
 
-def finished_stream(stream: tv_tensors.TVTensor) -> Tensor:
-    """Return a stream as the model sees it, float; pictures scaled to [0, 1]."""
-    tensor: Tensor = stream.as_subclass(Tensor)
-    return tensor if tensor.is_floating_point() else tensor.float() / 255
-
-
-def latest(known: Sequence[tuple[float, float]], next_s: float) -> Tensor:
-    """Return the latest of some measurements, float [8,2]: see ``history`` of `Batch`.
-
-    Args:
-        known: time in seconds and value of each, the oldest first.
-        next_s: time of the visit to be forecast.
-    """
-    found = torch.full((LATEST, 2), math.nan)
-    for place, (time_s, value) in enumerate(reversed(known[-LATEST:])):
-        found[place] = torch.tensor([value, (next_s - time_s) / 86_400])
-    return found
-
-
-def frame_values(values: Sequence[float], indices: Integers, real: Bools) -> Tensor:
-    """Return the known values of a clip's frames, float [T]; NaN where unknown or padding."""
+def select_frame_values(values: Sequence[float], indices: Integers, real: Bools) -> Tensor:
+    """From one value for each frame of a video, return those of a clip as float [T], with NaN for padding."""
     return torch.from_numpy(np.where(real, np.asarray(values, np.float32)[indices], np.float32(math.nan)))
 
 
-def frame_times(case: Case, indices: Integers) -> Tensor:
+def select_frame_times(case: Case, indices: Integers) -> Tensor:
     """Return when the frames of a clip were taken, in seconds, float64 [T] (they may span years); NaN where unknown."""
     return torch.from_numpy(case.times_of(indices))

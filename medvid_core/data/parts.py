@@ -15,16 +15,16 @@ Splits = dict[str, list[Case]]
 
 @dataclass(frozen=True)
 class Data:
-    """The indexed data set of a run.
+    """The data set of a run, split into training, validation and test.
 
     Attributes:
-        index: all cases as the data set has them.
-        splits: the cases of each part, prepared where they have been.
-        fallen: ids of cases that cannot be used but belong to a part of the resumed run or of the file of folds.
-        notes: what the parts lack, see `medvid.cohort.splits.remarks`.
-        absent: id of each training case of a resumed run that is missing now → its number of clips per epoch.
-        fingerprint: of the index, if it has been computed already.
-        drawn_only: whether scores leave model-labelled masks out; validation and test cases are then without them.
+        index: all cases, as the data set lists them.
+        splits: the cases of each part, after any preprocessing.
+        fallen: the ids of cases that a file of folds names, but that cannot be used.
+        notes: messages for the user, such as which classes a part lacks.
+        absent: the training cases of a resumed run that are missing now, as case id → its number of clips in an epoch.
+        fingerprint: a hash of the index; empty if it has not been computed yet.
+        drawn_only: whether only masks that people drew are scored. Validation and test cases then have no others.
     """
 
     index: Index
@@ -36,13 +36,13 @@ class Data:
     drawn_only: bool = False
 
 
-def classes_of(case: Case, outputs: Sequence[OutputSpec]) -> frozenset[str]:
+def find_classes(case: Case, outputs: Sequence[OutputSpec]) -> frozenset[str]:
     """Return the true classes of a case or of its frames, as ``output: class``; none for masks."""
     return frozenset(
         f"{output.name}: {name}" for output in outputs for name in task_of(output).classes_in(case, output)
     )
 
 
-def all_classes(outputs: Sequence[OutputSpec]) -> list[str]:
+def list_classes(outputs: Sequence[OutputSpec]) -> list[str]:
     """Return every class that a case could hold, as ``output: class``; numbers have none."""
     return [f"{output.name}: {name}" for output in outputs for name in task_of(output).classes(output)]

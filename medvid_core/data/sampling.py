@@ -14,7 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from medvid_core.config.settings import ClipConfig
-from medvid_core.data.cases import Case, known_each
+from medvid_core.data.cases import Case, have_targets
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
@@ -129,7 +129,7 @@ def training_items(
     """
     items: list[ClipItem] = []
     spread = clip.windows > 0 and all(task_of(output).belongs_to == "clip" for output in outputs)
-    for number, (case, known) in enumerate(zip(cases, known_each(cases, outputs), strict=True)):
+    for number, (case, known) in enumerate(zip(cases, have_targets(cases, outputs), strict=True)):
         if case.case_id in absent:
             items += [ClipItem(number, 0)] * absent[case.case_id]
         if not unlabelled and not known:
@@ -204,7 +204,7 @@ class Numerosity:
         return np.concatenate(chosen)
 
 
-def limited(items: Sequence[ClipItem], cases: Sequence[Case], clip: ClipConfig) -> Numerosity:
+def limit_clips_per_patient(items: Sequence[ClipItem], cases: Sequence[Case], clip: ClipConfig) -> Numerosity:
     """Return the clips of an epoch that ``clip.max_numerosity`` allows.
 
     Args:

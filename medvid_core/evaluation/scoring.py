@@ -17,7 +17,7 @@ from medvid_core.config.settings import EvaluateConfig
 from medvid_core.contract import mapping_of
 from medvid_core.data.cases import Case
 from medvid_core.data.loader import ClipPlan
-from medvid_core.data.parts import all_classes, classes_of
+from medvid_core.data.parts import find_classes, list_classes
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.evaluation.masks import FrameScorer
 from medvid_core.evaluation.masks import block_masks as block_masks
@@ -38,7 +38,7 @@ from medvid_core.metrics.base import (
     mean,
 )
 from medvid_core.plugins import Registry
-from medvid_core.runtime.processes import gathered, waiting_group
+from medvid_core.runtime.processes import create_waiting_group, gather_results
 from medvid_core.specs import MetricSpec, ModelSpec, OutputSpec, check_tasks, load_module
 from medvid_core.tasks import masks_of, task_of, without_masks
 
@@ -198,11 +198,11 @@ def score_case(model: nn.Module, case: Case, scorer: Scorer) -> CaseRow:
     row = CaseRow({**_identity(case), "scored_frames": 0})
     if scorer.masks is not None and not isinstance(model, Answers):
         row = score_blocks(case, scorer.segment(model, case), scorer)
-    row.classes = classes_of(case, scorer.outputs) | _classes_in(row, scorer.masks)
+    row.classes = find_classes(case, scorer.outputs) | _classes_in(row, scorer.masks)
     if not scorer.others:
         return row
     row.scored = scorer.predict(model, case)
-    if any(case.knows(output) for output in scorer.others):
+    if any(case.has_target(output) for output in scorer.others):
         row["scored_frames"] = case.frames
     row |= {"fps": row.scored.fps, **case_columns(row.scored, scorer.others)}
     for metric in scorer.metrics:
@@ -222,7 +222,7 @@ def _classes_in(row: CaseRow, masks: OutputSpec | None) -> set[str]:
 def unseen_classes(rows: Sequence[CaseRow], outputs: Sequence[OutputSpec]) -> list[str]:
     """Return the classes that occur in no scored case, as ``output: class``: metrics leave them out."""
     seen = {name for row in rows if row["scored_frames"] for name in row.classes}
-    return [name for name in all_classes(outputs) if name not in seen]
+    return [name for name in list_classes(outputs) if name not in seen]
 
 
 def problems(rows: Sequence[CaseRow]) -> list[str]:
@@ -258,7 +258,7 @@ def score_cases(
     model.eval()
     rank, processes = (front.process_index, front.num_processes) if front else (0, 1)
     kept = {} if kept is None else kept
-    known, group = dict(kept), waiting_group(processes)
+    known, group = dict(kept), create_waiting_group(processes)
     share = [case for case in cases if case.case_id not in known][rank::processes]
     with in_this_order(share):
         for case in track(share):
@@ -267,7 +267,7 @@ def score_cases(
             except DataError as error:  # a corrupt file costs its case, not the run
                 kept[case.case_id] = CaseRow({**_identity(case), "scored_frames": 0, "problem": str(error)})
     model.train(was_training)
-    rows = known | gathered({case.case_id: kept[case.case_id] for case in share}, processes, group)
+    rows = known | gather_results({case.case_id: kept[case.case_id] for case in share}, processes, group)
     ordered = [rows[case.case_id] for case in cases]
     _complete(ordered, cases, scorer.metrics)
     if ordered and not any(row["scored_frames"] for row in ordered):

@@ -5,7 +5,7 @@ from .answers import frame_columns as frame_columns
 from .calibration import Decision as Decision
 from .cutting import WindowBatch as WindowBatch
 from .cutting import Windows as Windows
-from .pooling import as_studies as as_studies
+from .pooling import merge_into_studies as merge_into_studies
 from .results import Predicted as Predicted
 from .results import Request as Request
 from .windows import Answers as Answers

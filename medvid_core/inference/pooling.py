@@ -15,10 +15,10 @@ from medvid_core.specs import PoolingSpec
 Pooling = Mapping[str, Any]
 """The fields of a `StudyConfig`, and what was ``fitted``; empty for one answer per video."""
 
-USUAL = "mean"
+DEFAULT_POOLING = "mean"
 
 
-def pooling_spec(name: str) -> PoolingSpec:
+def get_pooling_spec(name: str) -> PoolingSpec:
     """Return a pooling by name. PluginError: no plugin offers it."""
     return registry().get(PoolingSpec, name)
 
@@ -31,7 +31,7 @@ def group_by_study(cases: Sequence[Case]) -> dict[tuple[str, str], list[Case]]:
     return found
 
 
-def as_studies(cases: Sequence[Case], pooling: Pooling, among: Sequence[Case] = ()) -> list[Case]:
+def merge_into_studies(cases: Sequence[Case], pooling: Pooling, among: Sequence[Case] = ()) -> list[Case]:
     """Return one case per study, with its videos as `Case.clips`; without pooling, the cases as they are.
 
     Copies of a recording count once. A study without any of the chosen views is left out: see `count_studies`.

@@ -17,7 +17,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from medvid_core.contract import Outputs, given
+from medvid_core.contract import Outputs, describe_batch_on_error
 from medvid_core.data.batches import collate, to_device
 from medvid_core.data.cases import Array, Batch, Case
 from medvid_core.data.sampling import window
@@ -29,7 +29,7 @@ from medvid_core.inference.cutting import Windows as Windows
 from medvid_core.inference.cutting import blend_weights as blend_weights
 from medvid_core.inference.enlarging import classes_at_source
 from medvid_core.inference.ensemble import Ensemble
-from medvid_core.inference.pooling import USUAL, pooling_spec
+from medvid_core.inference.pooling import DEFAULT_POOLING, get_pooling_spec
 from medvid_core.inference.prompted import Prompts, tracked, tracks
 from medvid_core.models.build import describe
 from medvid_core.models.info import ModelInfo
@@ -121,7 +121,7 @@ def segment_case(
     if not isinstance(model, Ensemble):
         yield from _segment(model, output, case, windows, prompts)
         return
-    alike = prompts is None and all(windows.clips.of(one) == windows.clips for one in model)
+    alike = prompts is None and all(windows.clips.adapt_to(one) == windows.clips for one in model)
     reads = _shared(windows.batches(case), len(model)) if alike else [None] * len(model)
     each = (_segment(one, output, case, windows, prompts, chunks) for one, chunks in zip(model, reads, strict=True))
     for blocks in zip(*each, strict=True):
@@ -203,8 +203,8 @@ def predict_case(model: nn.Module, outputs: Sequence[OutputSpec], case: Case, wi
         after = calibrated(describe(model), before)
         return before | after | {name + UNCALIBRATED: before[name] for name in after}
     if case.clips:
-        pool = describe(model).pooling["pool"] if hasattr(model, "medvid") else USUAL  # a baseline has none
-        return dict(resolve(pooling_spec(pool).predict)(model, outputs, case, windows))
+        pool = describe(model).pooling["pool"] if hasattr(model, "medvid") else DEFAULT_POOLING  # a baseline has none
+        return dict(resolve(get_pooling_spec(pool).predict)(model, outputs, case, windows))
     of_frames = [output for output in outputs if task_of(output).belongs_to == "frame"]
     windowed = windows.clip.overlap > 0 or windows.clip.blend == "centre"
     state = _initial_state(model) if of_frames and not windowed else None
@@ -261,7 +261,7 @@ def _windowed(model: nn.Module, outputs: Sequence[OutputSpec], case: Case, windo
 
 def _streamed(model: nn.Module, outputs: Sequence[OutputSpec], case: Case, windows: Windows) -> dict[str, Tensor]:
     """Return the frame values of one causal pass, window after window; with a stride, of one pass for each phase."""
-    clip, windows = windows.clip, replace(windows, clips=replace(windows.clips.of(model), pixels=True))
+    clip, windows = windows.clip, replace(windows, clips=replace(windows.clips.adapt_to(model), pixels=True))
     found: dict[str, Tensor] = {}
     state = None
     for (start,), (sample,) in windows.stretches(case):
@@ -295,11 +295,11 @@ def _batches(
     """
     starts = windows.starts(case.frames)
     done, running = 0, list[WindowBatch]()
-    for chunk, samples in chunks or replace(windows, clips=windows.clips.of(model)).batches(case):
+    for chunk, samples in chunks or replace(windows, clips=windows.clips.adapt_to(model)).batches(case):
         stacked = collate(samples)
         finished = [_on_host(each) for each in running]
         batch = to_device(stacked, windows.device)
-        with torch.inference_mode(), given(batch):
+        with torch.inference_mode(), describe_batch_on_error(batch):
             raw = model(batch)
         done += len(chunk)
         running = [WindowBatch(chunk, samples, keep(raw), starts[done] if done < len(starts) else case.frames)]

@@ -6,7 +6,7 @@ import functools
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, NoReturn, cast
 
-from medvid_core.contract import check_arguments, check_parts, handmade
+from medvid_core.contract import check_arguments, check_loss_parts, handmade
 from medvid_core.errors import ConfigError
 from medvid_core.losses.base import Loss
 from medvid_core.specs import OutputSpec
@@ -50,7 +50,7 @@ class PlainLoss:
             batch: what it was given, with the annotation.
         """
         sums, counts = self(outputs, batch), self.counts(batch)
-        parts = check_parts(self._built_as[0], sums, counts)
+        parts = check_loss_parts(self._built_as[0], sums, counts)
         return cast("Tensor", sum(part / counts[name].where(counts[name] > 0, 1) for name, part in parts.items()))
 
     def counts(self, batch: Batch) -> dict[str, Tensor]:

@@ -18,7 +18,7 @@ from torch.nn.modules.module import register_module_parameter_registration_hook
 
 from medvid_core import plugins
 from medvid_core.config.outputs import input_of
-from medvid_core.config.resolved import implied, preset_settings
+from medvid_core.config.resolved import derive_settings, get_preset_settings
 from medvid_core.config.sections import build_section
 from medvid_core.contract import Outputs, call, output_specs, require
 from medvid_core.errors import CheckpointError, ConfigError, DataError, MedvidError, did_you_mean, quoted
@@ -99,10 +99,10 @@ def planned(
     """Describe the model that `create_model` builds, with the settings that go with published ``weights``."""
     provided, spec = plugins.registry().find("model", name), model_spec(name)
     outputs = output_specs(outputs)
-    settings = {**spec.recipe, **preset_settings(spec, preset or "full"), "weights": weights is not None}
+    settings = {**spec.recipe, **get_preset_settings(spec, preset or "full"), "weights": weights is not None}
     settings |= {"preset": preset, "source": weights and weights.source}
     given = {**(weights.settings if weights else {}), **{f"model.{key}": value for key, value in config.items()}}
-    settings |= {**implied(spec, settings | given), **given}
+    settings |= {**derive_settings(spec, settings | given), **given}
     own = {key.removeprefix("model."): value for key, value in settings.items() if key.startswith("model.")}
     return ModelInfo(
         name=provided.full_name,

@@ -11,7 +11,7 @@ import numpy as np
 
 from medvid_core import plugins
 from medvid_core.config.outputs import usable_outputs
-from medvid_core.config.resolved import Composed, implied
+from medvid_core.config.resolved import ResolvedConfig, derive_settings
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case
 from medvid_core.errors import CheckpointError, ConfigError, DataError
@@ -169,7 +169,7 @@ class ModelInfo:
         own = {f"model.{key}": value for key, value in self.config.items()}
         clip = {f"clip.{key}": value for key, value in self.clip_settings.items()}
         clip |= {"clip.mean": self.clip.mean, "clip.std": self.clip.std}
-        follow = implied(spec, own)
+        follow = derive_settings(spec, own)
         return Weights(
             name=self.weights.get("name", name),
             source="",
@@ -253,13 +253,13 @@ def standardise(output: OutputSpec, cases: Sequence[Case]) -> OutputSpec:
     return dataclasses.replace(output, center=tuple(map(float, np.nanmean(values, 0))), scale=scale)
 
 
-def input_spec(composed: Composed) -> ClipSpec:
-    """Return `Composed.input_spec`."""
+def input_spec(composed: ResolvedConfig) -> ClipSpec:
+    """Return `ResolvedConfig.input_spec`."""
     return composed.input_spec
 
 
 def model_info(
-    composed: Composed, registry: Registry, offered: Sequence[OutputSpec], training: Sequence[Case]
+    composed: ResolvedConfig, registry: Registry, offered: Sequence[OutputSpec], training: Sequence[Case]
 ) -> ModelInfo:
     """Describe the model that a configuration and a data set call for.
 

@@ -17,6 +17,8 @@ import torch
 from accelerate.utils import GradientAccumulationPlugin
 from torch import distributed
 
+from medvid_core._moved import released_names
+
 T = TypeVar("T")
 
 PATIENCE = datetime.timedelta(days=7)
@@ -40,6 +42,7 @@ def leave_groups() -> None:
         distributed.destroy_process_group()
 
 
+@released_names(largest="reduce_max", of_everyone="gather_objects")
 class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
     """Accelerate's interface, with patient waiting. It neither accumulates nor compiles: medvid's settings do."""
 
@@ -55,17 +58,17 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
 
     def wait_for_everyone(self) -> None:
         """Return when all processes have come here, however long that takes."""
-        self.largest([0])
+        self.reduce_max([0])
 
-    def largest(self, numbers: Sequence[int]) -> list[int]:
-        """Return, for each place, the largest number that any process has given there. No GPU is waited for."""
+    def reduce_max(self, numbers: Sequence[int]) -> list[int]:
+        """Return the element-wise maximum of some numbers over all processes, without waiting for a GPU."""
         if self.num_processes == 1:
             return list(numbers)
         shared = torch.tensor(numbers, dtype=torch.int64, device="cpu")
         distributed.all_reduce(shared, distributed.ReduceOp.MAX, group=host_group())
         return shared.tolist()
 
-    def of_everyone(self, own: T) -> list[T]:
+    def gather_objects(self, own: T) -> list[T]:
         """Return the object of each process, in the order of their ranks."""
         shares = [own] * self.num_processes
         if self.num_processes > 1:
@@ -73,7 +76,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         return shares
 
 
-def waiting_group(processes: int) -> Any:
+def create_waiting_group(processes: int) -> Any:
     """Return a group of all processes in which one may wait very long for another; None for a single one."""
     if processes == 1:
         return None
@@ -81,8 +84,8 @@ def waiting_group(processes: int) -> Any:
     return distributed.new_group(backend="gloo", timeout=PATIENCE)
 
 
-def gathered(own: Mapping[str, T], processes: int, group: Any) -> dict[str, T]:
-    """Return the results of all processes on each of them, and close their `waiting_group`."""
+def gather_results(own: Mapping[str, T], processes: int, group: Any) -> dict[str, T]:
+    """Return the results of all processes on each of them, and close their `create_waiting_group`."""
     if processes == 1:
         return dict(own)
     shares: list[Any] = [None] * processes

@@ -86,7 +86,7 @@ def load_training(
     return state
 
 
-def begin_with(directory: Path) -> str:
-    """Return the words that let a new run begin with the best weights of another; empty if it has none yet."""
+def suggest_weights_option(directory: Path) -> str:
+    """Return the option ``--weights FILE`` that starts a new run from a run's best weights; empty if there are none."""
     best = directory / StoredRun.BEST
     return f"--weights {quoted(best)}" if best.is_file() else ""

@@ -1,7 +1,16 @@
 """The training loop.
 
-Order, augmentation and dropout are functions of (seed, step), so a killed run resumes bit for bit from its last
-checkpoint, and the result does not depend on the number of loading workers.
+`train_loop` repeats the following until the last step, an early stop or a request to stop:
+
+1. Take the clips of the step from the loader (`medvid_core.data.training_clips`).
+2. Compute the loss and update the weights (`medvid_core.training.step`).
+3. Log the step, validate if that is due (`medvid_core.training.validate`), and save a checkpoint if that is due.
+
+A step's batch holds ``train.batch_size`` clips. It is divided among the processes (one for each GPU), and each process
+divides its share into ``train.accumulate`` micro-batches, whose gradients are added up.
+
+The order of clips, their augmentation and dropout all follow from the seed and the step number. A killed run therefore
+resumes bit for bit from its last checkpoint, and the result does not depend on the number of loader workers.
 """
 
 from __future__ import annotations
@@ -14,10 +23,10 @@ from typing import NoReturn
 import torch
 from torch.utils.data import DataLoader
 
-from medvid_core.data.batches import expanded, to_device
+from medvid_core.data.batches import expand_batch, to_device
 from medvid_core.data.cases import Batch, Sample
-from medvid_core.data.sampling import steps_per_epoch
-from medvid_core.data.training_clips import default_workers, started, training_loader
+from medvid_core.data.sampling import RankBatches, steps_per_epoch
+from medvid_core.data.training_clips import build_loader, choose_worker_count, start_loader
 from medvid_core.errors import MedvidError
 from medvid_core.runtime.estimate import Clock, TimeLeft
 from medvid_core.training.optim import learning_rate
@@ -30,96 +39,99 @@ def train_loop(session: Session) -> None:
     """Train until the last step, an early stop, or a request to stop.
 
     Raises:
-        KeyboardInterrupt: a process was asked to stop.
+        KeyboardInterrupt: a process was asked to stop, by Ctrl-C or SIGTERM. The run can be resumed.
     """
-    if not session.batches.last_step:
-        keep_best(session, session.strategy.whole(session.evaluated))
+    if session.batches.last_step == 0:  # train.max_steps=0: the initial weights are the result
+        keep_best(session, session.strategy.gather_weights(session.scored_network))
         return
-    with _frames_kept(session):
-        _train(session)
+    with _cache_frames(session):
+        _run_steps(session)
 
 
-def _train(session: Session) -> None:
+def _run_steps(session: Session) -> None:
     state, last_step = session.state, session.batches.last_step
-    batches = _Batches(session)
-    if state.validation_due:  # the run was stopped in the middle of it
+    feeder = _BatchFeeder(session)
+    if state.validation_due:  # the run was stopped before it finished a validation
         validate(session)
         session.save()
-    batches.start()
+    feeder.start()
     schedule = _Schedule(session)
     session.model.train()
-    while state.step < last_step and not _out_of_patience(session):
-        lr = schedule.learning_rate()
-        values, stop_requested = train_step(session, batches.next(), lr, session.stop.asked)
-        schedule.log_step(values, lr)
+    while state.step < last_step and not _should_stop_early(session):
+        lr = schedule.compute_learning_rate()
+        micro_batches = feeder.load_next_step()
+        values, stop_requested = train_step(session, micro_batches, lr, session.stop.asked)
+        schedule.finish_step(values, lr)
         schedule.validate_if_due(stop_requested)
         schedule.save_if_due(stop_requested)
         if stop_requested:
             _stop_together(session)
     if state.step < last_step:
-        session.progress.say(f"Early stop: {session.composed.config.train.patience} evaluations without improvement.")
+        session.progress.say(f"Early stop: {session.config.train.patience} evaluations without improvement.")
+
+
+def _should_stop_early(session: Session) -> bool:
+    """Whether the last ``train.patience`` validations brought no improvement. A patience of 0 never stops."""
+    return 0 < session.config.train.patience <= session.state.without_improvement
+
+
+def _stop_together(session: Session) -> NoReturn:
+    """Wait until the checkpoint is written, and then stop: once one process has ended, torchrun ends the others."""
+    with session.stop.writing():
+        session.accelerator.wait_for_everyone()
+    raise KeyboardInterrupt
 
 
 @contextmanager
-def _frames_kept(session: Session) -> Iterator[None]:
-    """Let training and validation keep their decoded frames, if a plugin can do that."""
-    clips, scorer, batches = session.clips, session.scorer, session.batches
+def _cache_frames(session: Session) -> Iterator[None]:
+    """Keep decoded frames from one epoch to the next, if a plugin offers a cache for them."""
+    clip_plan, scorer, batches = session.clips, session.scorer, session.batches
     context = session.registry.manager.hook.medvid_frame_caches(
-        config=session.composed.config,
-        training=session.data.splits["train"] if session.training_clips.pixels else (),
-        validation=session.data.splits["val"] if clips.of(session.network).pixels else (),
+        config=session.config,
+        training=session.data.splits["train"] if session.training_clip_plan.pixels else (),
+        validation=session.data.splits["val"] if clip_plan.adapt_to(session.network).pixels else (),
         epochs=(batches.last_step - session.state.step) / steps_per_epoch(batches.items, batches.batch_size),
         accelerator=session.accelerator,
         say=session.progress.say,
     )
     with context or nullcontext() as caches:
         if caches is not None:
-            session.clips = replace(clips, frame_cache=caches[0])
-            session.scorer = replace(scorer, clips=replace(scorer.clips, frame_cache=caches[1]))
+            training_cache, validation_cache = caches
+            session.clips = replace(clip_plan, frame_cache=training_cache)
+            session.scorer = replace(scorer, clips=replace(scorer.clips, frame_cache=validation_cache))
         try:
             yield
         finally:
-            session.clips, session.scorer = clips, scorer
-
-
-def _out_of_patience(session: Session) -> bool:
-    """Whether the validation result has not improved for ``train.patience`` evaluations."""
-    return 0 < session.composed.config.train.patience <= session.state.without_improvement
-
-
-def _stop_together(session: Session) -> NoReturn:
-    with session.stop.writing():
-        session.accelerator.wait_for_everyone()  # when one process ends, torchrun ends the one that is saving
-    raise KeyboardInterrupt
+            session.clips, session.scorer = clip_plan, scorer
 
 
 class _Schedule:
-    """Counts steps and seconds from now on, and knows what is due: a learning rate, a validation, a checkpoint."""
+    """Counts steps and seconds, and derives the learning rate, the validations and the checkpoints from them."""
 
     def __init__(self, session: Session) -> None:
-        self.session, self.state, self.config = session, session.state, session.composed.config
+        self.session, self.state, self.config = session, session.state, session.config
         self.last_step = session.batches.last_step
-        self.per_epoch = steps_per_epoch(session.batches.items, session.batches.batch_size)
-        self.validate_every = self.per_epoch * self.config.train.evaluate_every
+        self.epoch_steps = steps_per_epoch(session.batches.items, session.batches.batch_size)
+        self.validate_every = self.epoch_steps * self.config.train.evaluate_every
         self.clock, self.resumed_at_s, self.saved_at_s = Clock(), self.state.seconds, self.state.seconds
-        validations = self.validate_every if session.data.splits["val"] else 0
-        self.time_left = TimeLeft(self.last_step, self.state.step, self.per_epoch, validations)
+        validation_interval = self.validate_every if session.data.splits["val"] else 0
+        self.time_left = TimeLeft(self.last_step, self.state.step, self.epoch_steps, validation_interval)
         session.progress.start_training(self.last_step, self.state.step, self.time_left)
 
     @property
-    def at_validation(self) -> bool:
-        """Whether the step just done is followed by a validation."""
+    def is_validation_step(self) -> bool:
+        """Whether the step that has just finished is followed by a validation."""
         return self.state.step % self.validate_every == 0 or self.state.step == self.last_step
 
-    def learning_rate(self) -> float:
-        """Return the rate of the next step."""
+    def compute_learning_rate(self) -> float:
+        """Return the learning rate of the next step."""
         config = self.config
-        return learning_rate(self.state.step, self.last_step, self.per_epoch, config.optimizer, config.schedule)
+        return learning_rate(self.state.step, self.last_step, self.epoch_steps, config.optimizer, config.schedule)
 
-    def log_step(self, values: Mapping[str, float], lr: float) -> None:
-        """Count a step, and give its values to the log, the trackers and the progress bar."""
+    def finish_step(self, values: Mapping[str, float], lr: float) -> None:
+        """Advance the step counter, and pass the step's loss to the log, the observers and the progress bar."""
         session, state = self.session, self.state
-        epoch = state.step // self.per_epoch
+        epoch = state.step // self.epoch_steps
         state.step += 1
         state.seconds = self.resumed_at_s + self.clock.seconds()
         session.run.log(kind="train", step=state.step, epoch=epoch, lr=lr, seconds=round(state.seconds, 3), **values)
@@ -127,75 +139,86 @@ class _Schedule:
         session.progress.trained(state.step, values["loss"])
 
     def validate_if_due(self, stop_requested: bool) -> None:
-        """Validate; after a request to stop, leave that to the resumed run."""
-        self.state.validation_due = self.at_validation
-        if self.at_validation and not stop_requested:
+        """Validate every ``train.evaluate_every`` epochs. After a request to stop, leave that to the resumed run."""
+        self.state.validation_due = self.is_validation_step
+        if self.is_validation_step and not stop_requested:
             with self.time_left.validation():
                 validate(self.session)
 
     def save_if_due(self, stop_requested: bool) -> None:
-        """Save with each validation, before a stop, and every ``train.save_every_s`` seconds."""
+        """Save a checkpoint with each validation, before a stop, and every ``train.save_every_s`` seconds."""
         overdue = self.state.seconds - self.saved_at_s > self.config.train.save_every_s
-        # the strategy comes first: it may consult the other processes, which wait for this one
-        if self.session.strategy.save_now(overdue) or self.at_validation or stop_requested:
+        # The strategy must be asked first, and always: it may consult the other processes, which wait for this one.
+        if self.session.strategy.should_save(overdue) or self.is_validation_step or stop_requested:
             self.session.save()
             self.saved_at_s = self.state.seconds
 
 
-class _Batches:
-    """Gives this process the micro-batches of each step. A request to stop may interrupt the wait for them."""
+class _BatchFeeder:
+    """Runs the loader, and gives this process the micro-batches of each step."""
 
     def __init__(self, session: Session) -> None:
         self.session, self.device = session, session.accelerator.device
-        self.clips = session.training_set()
-        self.clips.compact = not self.clips.clips.steps  # what a preprocessor returns reaches the model as it is
+        self.dataset = session.build_dataset()
+        self.clip_plan = self.dataset.clips
+        # Clips travel as uint8 and are normalised on the device, unless a preprocessor needs them normalised earlier.
+        self.dataset.compact = not self.clip_plan.steps
 
     def start(self) -> None:
-        """Start the loading processes."""
-        workers = self.session.composed.config.train.workers
-        if self.clips.clips.features:  # missing features are computed by the network itself
-            workers = 0
-        elif workers is None:
-            batches, clip = replace(self.session.batches, first_step=self.session.state.step), self.clips.clips.config
-            clips = batches.batch_size // (batches.processes * batches.accumulate)
-            workers = default_workers(self.device, clips * clip.frames * clip.size[0] * clip.size[1], len(batches))
+        """Start the loader at the session's current step."""
+        loader = self._build_loader(self._choose_worker_count(), pin=self.device.type == "cuda")
         with self.session.stop.waiting():
-            self.loading = started(self._loader(workers, pin=self.device.type == "cuda"))
+            self.micro_batches = start_loader(loader)
 
-    def next(self) -> list[Batch]:
-        """Return the micro-batches of the next step, on the device."""
-        plan, loaded = self.clips.clips, self._loaded()
-        return [expanded(batch, plan.spec, plan.config.padding) for batch in loaded] if self.clips.compact else loaded
-
-    def _loaded(self) -> list[Batch]:
-        stop, count = self.session.stop, self.session.composed.config.train.accumulate
-        if (cache := self.clips.clips.frame_cache) and self.session.run.main and (remark := cache.remark()):
+    def load_next_step(self) -> list[Batch]:
+        """Return the micro-batches of the next step, normalised and on the device."""
+        cache = self.clip_plan.frame_cache
+        if cache and self.session.run.main and (remark := cache.remark()):
             self.session.progress.say(f"note     {remark}")
+        micro_batches = self._wait_for_micro_batches()
+        if not self.dataset.compact:
+            return micro_batches
+        return [expand_batch(batch, self.clip_plan.spec, self.clip_plan.config.padding) for batch in micro_batches]
+
+    def _wait_for_micro_batches(self) -> list[Batch]:
+        stop, count = self.session.stop, self.session.config.train.accumulate
         with stop.waiting():
             try:
-                return _take(self.loading, count, self.device)
+                return _take(self.micro_batches, count, self.device)
             except RuntimeError:
                 if stop.alone or not stop.asked:
                     raise
-                # the signal ended the loading processes too, but the other processes expect this step
-                return _take(iter(self._loader(workers=0, pin=False)), count, self.device)
+                # The signal to stop has killed the workers, but the other processes still expect this step.
+                return _take(iter(self._build_loader(workers=0, pin=False)), count, self.device)
 
-    def _loader(self, workers: int, pin: bool) -> DataLoader[Sample]:
-        remaining = replace(self.session.batches, first_step=self.session.state.step)
-        return training_loader(self.clips, remaining, workers, pin=pin)
+    def _choose_worker_count(self) -> int:
+        if self.clip_plan.features:  # the network computes features that are not cached yet, and workers lack it
+            return 0
+        if (configured := self.session.config.train.workers) is not None:
+            return configured
+        batches, clip = self._select_remaining_batches(), self.clip_plan.config
+        micro_batch_size = batches.batch_size // (batches.processes * batches.accumulate)
+        pixels = micro_batch_size * clip.frames * clip.size[0] * clip.size[1]
+        return choose_worker_count(self.device, pixels, len(batches))
+
+    def _build_loader(self, workers: int, pin: bool) -> DataLoader[Sample]:
+        return build_loader(self.dataset, self._select_remaining_batches(), workers, pin=pin)
+
+    def _select_remaining_batches(self) -> RankBatches:
+        return replace(self.session.batches, first_step=self.session.state.step)
 
 
 def _take(micro_batches: Iterator[Batch], count: int, device: torch.device) -> list[Batch]:
-    """Return the next micro-batches.
+    """Take the next ``count`` micro-batches from the loader, and move them to the device.
 
     Raises:
-        MedvidError: nothing can be read any more, or the fault does not lie with the data.
-        RuntimeError: a loading process was killed.
+        MedvidError: no clip can be read any more, or loading failed for a reason other than the data.
+        RuntimeError: a loader worker was killed.
     """
     try:
         return [to_device(next(micro_batches), device) for _ in range(count)]
-    except MedvidError as error:  # an error from a loading process comes wrapped in its traceback
-        wrapped = str(error).rpartition(f"{type(error).__module__}.{type(error).__name__}: ")[2]
-        raise type(error)(wrapped.strip()) from None
-    except (ConnectionError, EOFError) as error:  # it is dying, but PyTorch still sees it alive
+    except MedvidError as error:  # PyTorch puts a worker's traceback into the message; keep the message alone
+        message = str(error).rpartition(f"{type(error).__module__}.{type(error).__name__}: ")[2]
+        raise type(error)(message.strip()) from None
+    except (ConnectionError, EOFError) as error:  # the worker is dying, but PyTorch has not noticed yet
         raise RuntimeError("DataLoader worker ended while it handed over a batch") from error

@@ -1,4 +1,10 @@
-"""What a run starts from, what it works with, and how its processes train one network together."""
+"""What the training loop works with.
+
+- `Session` holds everything that belongs to one training: data, network, loss, optimiser and settings.
+  `medvid.training.setup` builds it.
+- `State` is its progress, which checkpoints store beside the weights.
+- `Strategy` decides how several processes train one network. Plugins may replace it.
+"""
 
 from __future__ import annotations
 
@@ -14,14 +20,16 @@ import torch
 from accelerate.utils import DistributedDataParallelKwargs
 from torch import Tensor, distributed, nn
 
-from medvid_core.config.resolved import Composed
+from medvid_core._moved import released_names
+from medvid_core.config.resolved import ResolvedConfig
+from medvid_core.config.settings import RunConfig
 from medvid_core.data.cases import Case
 from medvid_core.data.loader import Augmentation, ClipPlan
 from medvid_core.data.parts import Data
-from medvid_core.data.sampling import ClipItem, RankBatches, limited, steps_per_epoch
+from medvid_core.data.sampling import ClipItem, RankBatches, limit_clips_per_patient, steps_per_epoch
 from medvid_core.data.training_clips import TrainingClips
 from medvid_core.evaluation.scoring import Scorer, metric_names
-from medvid_core.inference.pooling import as_studies
+from medvid_core.inference.pooling import merge_into_studies
 from medvid_core.losses.base import Loss
 from medvid_core.models.build import Base
 from medvid_core.models.info import ModelInfo
@@ -38,11 +46,17 @@ from medvid_core.weights import ImportReport
 
 @dataclass
 class State:
-    """The plain values of a training checkpoint.
+    """The progress of a training, as a checkpoint stores it.
 
     Attributes:
-        damaged: ids of training cases that could not be read → the reason; they are left out from then on.
-        validation_due: whether the run was stopped between this step and the end of its validation.
+        step: the number of optimiser steps that are finished.
+        best: the best validation score of the first metric so far; NaN before there is one.
+        best_step: the step at which that score was reached.
+        without_improvement: the number of validations since then.
+        seconds: the time spent on training, also before the run was resumed.
+        scaler: the state of the gradient scaler; empty unless the precision is fp16.
+        damaged: the training cases that could not be read, as case id → reason. Training ignores their clips.
+        validation_due: whether the run was stopped before it finished the validation that follows ``step``.
     """
 
     step: int = 0
@@ -55,11 +69,48 @@ class State:
     validation_due: bool = False
 
 
+@released_names(
+    evaluated="scored_network",
+    training_clips="training_clip_plan",
+    training_set="build_dataset",
+    reported="reported_split",
+    studies="list_cases_to_score",
+)
 @dataclass
 class Session:
-    """Everything the loop works with; ``model`` is the ``network`` as the ``strategy`` wrapped it for training."""
+    """Everything that belongs to one training. Each process has a session of its own.
 
-    composed: Composed
+    Attributes:
+        composed: the settings, where each came from, and the specs that they name. `config` is the settings alone.
+        registry: the installed plugins.
+        accelerator: Accelerate's interface to the device and to the other processes.
+        run: writes the run's folder. Only the main process really writes, and ``run.main`` tells whether this is it.
+        data: the cases (videos with their labels), under ``data.splits["train"]``, ``["val"]`` and ``["test"]``.
+        items: the clips of one epoch. Each names a training case and, unless that is random, its first frame.
+        network: the PyTorch module as the plugin built it. A step calls ``model`` instead.
+        info: what the network predicts and how its clips are made, as the model file will record it.
+        clips: the `ClipPlan`, which says how the frames of a video become the network's input.
+        average: the moving average of the network's weights; None unless ``train.ema`` is set.
+        optimizer: the optimiser. Each parameter group has a factor on the learning rate, ``lr_scale``.
+        loss: returns a sum and a count for each of its parts; see `medvid_core.training.step`.
+        scorer: the metrics and window settings with which whole videos are scored.
+        observers: the plugins and experiment trackers that are told about each step.
+        progress: the progress bars and messages on the console.
+        backend: for the record, which kernels the network's layers chose and why; None if they have no choice.
+        base: the file that holds the frozen weights, if model files store only the trained ones.
+        begun: the report on importing the initial weights; None if none were imported.
+        prepared: for the record, how whole videos were preprocessed before training.
+        notes: messages that are collected during set-up, and shown when the run starts.
+        state: the progress so far.
+        stop: handles Ctrl-C and SIGTERM. ``stop.asked`` tells whether one has arrived, and the current step is then
+            finished first. Inside ``stop.waiting()`` no weights change, so the run may be saved and ended at once.
+            Inside ``stop.writing()`` it is given time to finish a file. ``stop.alone`` means there is one process.
+        strategy: how the processes train the network together.
+        batches: which clips this process loads in each step, up to ``batches.last_step``.
+        model: ``network`` as the strategy wrapped it for training, for example in DistributedDataParallel.
+    """
+
+    composed: ResolvedConfig
     registry: Registry
     accelerator: Accelerator
     run: Run
@@ -86,8 +137,13 @@ class Session:
     model: nn.Module = field(init=False)
 
     @property
-    def evaluated(self) -> nn.Module:
-        """The network that is evaluated and kept: the moving average if there is one."""
+    def config(self) -> RunConfig:
+        """The settings. What users write as ``train.epochs`` is ``config.train.epochs``."""
+        return self.composed.config
+
+    @property
+    def scored_network(self) -> nn.Module:
+        """The network that is validated and kept: the moving average if there is one."""
         return self.network if self.average is None else self.average
 
     @cached_property
@@ -96,39 +152,41 @@ class Session:
         return list(self.model.parameters())
 
     @property
-    def training_clips(self) -> ClipPlan:
-        """How training clips are made: features of augmented ones cannot be cached."""
-        return self.clips if Augmentation.of(self.composed.config.augment) else self.clips.of(self.network)
-
-    def training_set(self) -> TrainingClips:
-        """Return the data set from which training loads its clips."""
-        config = self.composed.config
-        return TrainingClips(self.data.splits["train"], self.items, self.training_clips, config.augment, config.seed)
-
-    def plan_batches(self, batch_size: int, rank: int, processes: int) -> RankBatches:
-        """Return the batches of all epochs that one of the processes trains on."""
-        config, items = self.composed.config, self.items
-        numerosity = limited(items, self.data.splits["train"], config.clip) if config.clip.max_numerosity else None
-        clips = len(items if numerosity is None else numerosity)
-        total = config.train.epochs * steps_per_epoch(clips, batch_size)
-        last = total if config.train.max_steps is None else min(total, config.train.max_steps)
-        return RankBatches(
-            config.seed, clips, batch_size, config.train.accumulate, rank, processes, 0, last, numerosity
-        )
+    def training_clip_plan(self) -> ClipPlan:
+        """How training clips are made. The network may ask for cached features only if clips are not augmented."""
+        return self.clips if Augmentation.from_config(self.config.augment) else self.clips.adapt_to(self.network)
 
     @property
-    def reported(self) -> str:
-        """The part whose cases are scored at the end."""
-        return next(part for part in ("test", "val", "train") if self.data.splits[part])
+    def reported_split(self) -> str:
+        """The split that is scored at the end: ``test``, or ``val`` or ``train`` if there is nothing better."""
+        return next(split for split in ("test", "val", "train") if self.data.splits[split])
 
-    def studies(self, part: str) -> list[Case]:
-        """Return the cases of a part as they are scored: one per study if answers are pooled."""
-        there = [case for case in self.data.splits[part] if case.case_id not in self.data.absent]
-        there = [case.drawn() for case in there] if self.data.drawn_only else there
-        return as_studies(there, self.info.pooling, self.data.index.cases)
+    def build_dataset(self) -> TrainingClips:
+        """Return the PyTorch data set of the training clips."""
+        cases = self.data.splits["train"]
+        return TrainingClips(cases, self.items, self.training_clip_plan, self.config.augment, self.config.seed)
+
+    def plan_batches(self, batch_size: int, rank: int, processes: int) -> RankBatches:
+        """Return the micro-batches that the process ``rank`` trains on, from the first step to the last."""
+        config, cases = self.config, self.data.splits["train"]
+        limit = limit_clips_per_patient(self.items, cases, config.clip) if config.clip.max_numerosity else None
+        clips_per_epoch = len(self.items if limit is None else limit)
+        steps = config.train.epochs * steps_per_epoch(clips_per_epoch, batch_size)
+        if config.train.max_steps is not None:
+            steps = min(steps, config.train.max_steps)
+        return RankBatches(
+            config.seed, clips_per_epoch, batch_size, config.train.accumulate, rank, processes, 0, steps, limit
+        )
+
+    def list_cases_to_score(self, part: str) -> list[Case]:
+        """Return the cases of the split named ``part``, with one case for each study if its videos share an answer."""
+        cases = [case for case in self.data.splits[part] if case.case_id not in self.data.absent]
+        if self.data.drawn_only:
+            cases = [case.drop_model_labels() for case in cases]
+        return merge_into_studies(cases, self.info.pooling, self.data.index.cases)
 
     def note(self, line: str) -> None:
-        """Say a line once, and keep it in the record."""
+        """Show a message and keep it in the run's record, unless it is there already."""
         notes = self.run.record["notes"]
         if line not in notes:
             self.progress.say(line)
@@ -144,36 +202,47 @@ class Session:
         self.observers.notify("medvid_checkpoint_saved", run=self.run, path=path)
 
     def higher_is_better(self, metric: str) -> bool:
-        """Whether larger values of a metric are better."""
-        built = [built.name for built in self.scorer.metrics]
-        names = metric_names(self.composed.config.metrics, self.scorer.outputs)
-        return self.registry.get(MetricSpec, dict(zip(built, names, strict=False)).get(metric, metric)).higher_is_better
+        """Whether larger values of a metric are better. ``metric`` is its name in the settings or in the tables."""
+        in_tables = [built.name for built in self.scorer.metrics]
+        in_settings = metric_names(self.config.metrics, self.scorer.outputs)
+        name = dict(zip(in_tables, in_settings, strict=False)).get(metric, metric)
+        return self.registry.get(MetricSpec, name).higher_is_better
 
 
+@released_names(
+    batch_size="choose_batch_size", whole="gather_weights", save_now="should_save", to_save="gather_checkpoint"
+)
 class Strategy:
-    """Data parallelism (DDP): each process holds the whole network. All processes call each method together."""
+    """How several processes train one network: by default, each holds all of it (DistributedDataParallel).
+
+    A plugin may return a subclass from the hook ``medvid_strategy``, for example to shard the weights. All processes
+    call each method together.
+
+    Attributes:
+        unused: the names of the parameters that the model declares to receive no gradient.
+    """
 
     def __init__(self, session: Session) -> None:
-        self.session, self.front = session, session.accelerator
+        self.session, self.front = session, session.accelerator  # `front` is the released name of `accelerator`
         names, patterns = dict(session.network.named_parameters()), session.composed.model.unused_parameters
         self.unused = [name for pattern in patterns for name in fnmatch.filter(names, pattern)]
 
     @cached_property
     def accelerator(self) -> Accelerator:
-        """The processes and their devices. Subclasses in other packages may set this, or its older name ``front``."""
+        """Accelerate's interface to the device and the processes. A subclass may set it."""
         return self.front
 
-    def batch_size(self) -> int:
+    def choose_batch_size(self) -> int:
         """Return the number of clips in a step, over all processes."""
-        return int(self.session.composed.config.train.batch_size)
+        return int(self.session.config.train.batch_size)
 
     def prepare(self) -> nn.Module:
-        """Prepare network and optimiser, after a checkpoint was loaded; return the module that training calls."""
+        """Wrap network and optimiser, once any checkpoint is loaded, and return the module that a step calls."""
         session = self.session
         self.accelerator.ddp_handler = DistributedDataParallelKwargs(find_unused_parameters=bool(self.unused))
         model: nn.Module
         model, session.optimizer = self.accelerator.prepare(session.network, session.optimizer)
-        # prepare() makes the network itself run in mixed precision; only training should, so that scores are float32
+        # Accelerate has made every call of the network use mixed precision. Undo that, so that scoring uses float32.
         self.accelerator.unwrap_model(model, keep_fp32_wrapper=False)
         return model
 
@@ -181,30 +250,25 @@ class Strategy:
         """Add the gradients of one micro-batch."""
         self.accelerator.backward(loss)
 
-    def whole(self, network: nn.Module) -> nn.Module:
-        """Return the network, or its average, for each process to run alone, with the main one's batch statistics."""
+    def gather_weights(self, network: nn.Module) -> nn.Module:
+        """Return a network that each process can run alone, with the main process's batch-norm statistics."""
         for buffer in network.buffers() if self.accelerator.num_processes > 1 else ():
-            shared = buffer.to(self.accelerator.device).contiguous()  # NCCL takes nothing else
+            shared = buffer.to(self.accelerator.device).contiguous()  # NCCL takes only contiguous tensors on the GPU
             distributed.broadcast(shared, src=0)
             if shared is not buffer:
                 buffer.copy_(shared)
         return network
 
-    def save_now(self, due: bool) -> bool:
-        """Return whether to save after this step, given whether it is time by this process's own clock."""
+    def should_save(self, due: bool) -> bool:
+        """Return whether to save after this step. ``due`` says whether it is time by this process's own clock."""
         return due
 
-    def to_save(self) -> tuple[nn.Module, torch.optim.Optimizer, nn.Module | None]:
-        """Return the network, the optimiser and the moving average; in the main process, they must be whole."""
+    def gather_checkpoint(self) -> tuple[nn.Module, torch.optim.Optimizer, nn.Module | None]:
+        """Return the network, the optimiser and the moving average. The main process must get them unsharded."""
         return self.session.network, self.session.optimizer, self.session.average
 
     def save(self, path: Path) -> None:
         """Write the checkpoint from which the run can resume."""
-        network, optimizer, average = self.to_save()
+        network, optimizer, average = self.gather_checkpoint()
         if self.session.run.main:
             checkpoint.save_training(path, network, optimizer, average, vars(self.session.state))
-
-
-def plan_batches(session: Session, batch_size: int, rank: int, processes: int) -> RankBatches:
-    """Call `Session.plan_batches`, for programs that use this name."""
-    return session.plan_batches(batch_size, rank, processes)

@@ -1,4 +1,18 @@
-"""One optimiser step, with the same result for any number of processes and micro-batches."""
+"""One optimiser step.
+
+`train_step` does the following:
+
+1. It drops clips that could not be read, and counts the labels in what remains, over all processes.
+2. It passes each micro-batch forward and backward, so that the gradients add up.
+3. It clips the gradients if asked to, and ends the run if training has diverged.
+4. It updates the weights and their moving average.
+
+A loss has one or more named parts, such as Dice and cross-entropy. For each part it returns a *sum* and a *count*, for
+example the cross-entropy summed over the labelled pixels, and the number of these pixels. The step minimises the total
+of sum / count over the parts, where each count covers the whole batch. Averaging the micro-batches' own means instead
+would make the result depend on how the batch is divided, because clips have different numbers of labels. (Batch
+normalisation, if a network has it, still sees one micro-batch at a time.)
+"""
 
 from __future__ import annotations
 
@@ -6,75 +20,206 @@ import contextlib
 import math
 import zlib
 from collections.abc import Mapping, Sequence
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import torch
 from accelerate.utils import convert_to_fp32
 from torch import Tensor, nn
 
-from medvid_core.contract import check_logits, check_parts, given, mapping_of
-from medvid_core.data.batches import without
+from medvid_core.contract import check_logits, check_loss_parts, describe_batch_on_error, mapping_of
+from medvid_core.data.batches import drop_clips
 from medvid_core.data.cases import Batch
 from medvid_core.errors import DataError, MedvidError, PluginError
 from medvid_core.runtime.kernels import cuda_kernels
 from medvid_core.runtime.transfers import send
-from medvid_core.training.checkpoint import begin_with
+from medvid_core.training.checkpoint import suggest_weights_option
 from medvid_core.training.optim import average_decay, update_average
 from medvid_core.training.session import Session
 
 
-def step_seed(seed: int, step: int, micro: int, rank: int) -> int:
-    """Return the seed of everything random inside the network (dropout, drop path) in one micro-batch."""
-    return int(np.random.SeedSequence([seed, step, micro, rank]).generate_state(1, np.uint64)[0] >> 1)
+class _MicroBatch(NamedTuple):
+    """A micro-batch without its unreadable clips.
+
+    If no clip is left, ``is_usable`` is false and ``batch`` holds the clips as they were loaded. They still pass
+    through the network, with a loss of zero, because the other processes wait for this one's gradients.
+    """
+
+    batch: Batch
+    is_usable: bool
 
 
 def train_step(session: Session, micro_batches: list[Batch], lr: float, stop: bool) -> tuple[dict[str, float], bool]:
-    """Do one optimiser step; return the loss with its parts, and whether any process was asked to stop.
+    """Do one optimiser step. All processes call this together.
 
-    The loss is ``Σ_part sum / count`` with counts over all processes and micro-batches, so that neither
-    accumulation nor the number of processes changes it. (Batch normalisation, where a network has it, sees one
-    process's micro-batch at a time.)
+    Args:
+        session: the network, the loss, the optimiser and the settings.
+        micro_batches: this process's share of the step's clips.
+        lr: the learning rate of this step.
+        stop: whether this process was asked to stop.
+
+    Returns:
+        The values to log (the loss, its parts if it has several, and the gradient norm), and whether any process was
+        asked to stop.
     """
-    config, step = session.composed.config, session.state.step
+    config, step = session.config, session.state.step
     for group in session.optimizer.param_groups:
         group["lr"] = lr * group["lr_scale"]
-    usable, counts, stop_requested = _agree(session, micro_batches, stop)
+    cleaned, counts, stop_requested = _synchronize_batches(session, micro_batches, stop)
     with cuda_kernels(config.train.tf32, config.train.cudnn_benchmark):
-        means = _add_gradients(session, usable, micro_batches, counts)
-    values = _read(session, means, list(counts), _gradient_norm(session))
-    _require_finite(session, values, micro_batches)
+        losses = _accumulate_gradients(session, cleaned, counts)
+    gradient_norm = _clip_gradients(session)
+    values = _collect_logged_values(session, losses, list(counts), gradient_norm)
+    _check_finite(session, values, micro_batches)
     session.optimizer.step()
     session.optimizer.zero_grad()
-    if callable(getattr(type(session.network), "after_step", None)):
+    if callable(getattr(type(session.network), "after_step", None)):  # an optional method; see `ModelSpec.build`
         cast(Any, session.network).after_step(step + 1)
     if session.average is not None:
         update_average(session.average, session.network, average_decay(config.train.ema, step))
     return values, stop_requested
 
 
-def _add_gradients(
-    session: Session, usable: Sequence[Batch | None], loaded: Sequence[Batch], counts: Mapping[str, Tensor]
+# -- 1. Agreeing on the clips and their counts -------------------------------------------------------------------------
+
+
+def _synchronize_batches(
+    session: Session, micro_batches: list[Batch], stop: bool
+) -> tuple[list[_MicroBatch], dict[str, Tensor], bool]:
+    """Let all processes drop the clips of the same damaged cases, and add up their loss counts.
+
+    Returns:
+        The cleaned micro-batches; the count of each part of the loss over the whole batch, at least 1; and whether any
+        process was asked to stop.
+    """
+    accelerator = session.accelerator
+    new_problems = {
+        case_id: problem
+        for batch in micro_batches
+        for case_id, problem in zip(batch["case_id"], batch["problem"], strict=True)
+        if problem and case_id not in session.state.damaged
+    }
+    cleaned = _drop_damaged_clips(session, micro_batches)
+    local_counts = _count_labels(session, cleaned)
+    # A loss may leave out a part for which a batch has no labels, so processes may name different parts. The largest
+    # and smallest checksum of the names tell that in the one cheap exchange that every step needs anyway.
+    checksum = zlib.crc32(repr(sorted(local_counts)).encode())
+    with session.stop.waiting():  # for the slowest process to load its clips
+        any_stop, any_problem, largest, minus_smallest = accelerator.reduce_max(
+            [int(stop), len(new_problems), checksum, -checksum]
+        )
+    if any_problem:
+        _record_damaged_cases(session, new_problems)
+        cleaned = _drop_damaged_clips(session, micro_batches)
+        local_counts = _count_labels(session, cleaned)
+    if any_problem or largest != -minus_smallest:
+        parts = sorted({part for names in accelerator.gather_objects(list(local_counts)) for part in names})
+    else:
+        parts = sorted(local_counts)
+    zero = torch.zeros((), device=accelerator.device)
+    counts = _sum_over_processes(session, torch.stack([local_counts.get(part, zero) for part in parts] or [zero]))
+    return cleaned, dict(zip(parts, counts.clamp(min=1).unbind(), strict=False)), bool(any_stop)
+
+
+def _drop_damaged_clips(session: Session, micro_batches: Sequence[Batch]) -> list[_MicroBatch]:
+    cleaned = []
+    for batch in micro_batches:
+        rest = drop_clips(batch, session.state.damaged)
+        cleaned.append(_MicroBatch(batch, is_usable=False) if rest is None else _MicroBatch(rest, is_usable=True))
+    return cleaned
+
+
+def _count_labels(session: Session, micro_batches: Sequence[_MicroBatch]) -> dict[str, Tensor]:
+    """Return the count of each part of the loss, added up over this process's micro-batches, on the device.
+
+    Raises:
+        PluginError: the loss does not return a dict of single numbers.
+    """
+    total: dict[str, Tensor] = {}
+    method = f"counts(batch) of the loss {session.config.loss.name!r}"
+    expected = "how many each part is averaged over, {'part': tensor []}"
+    for batch, is_usable in micro_batches:
+        for part, returned in mapping_of(session.loss.counts(batch), method, expected).items():
+            count = send(returned, session.accelerator.device, torch.float32)
+            if count.numel() != 1:
+                raise PluginError(f"{method} returned {part!r} as {list(count.shape)}; it must be a scalar.")
+            count = count.reshape(()) if is_usable else count.new_zeros(())
+            total[part] = total[part] + count if part in total else count
+    return total
+
+
+def _record_damaged_cases(session: Session, problems: Mapping[str, str]) -> None:
+    """Record the cases that any process could not read, so that training ignores them from now on.
+
+    Their clips keep their places in the epoch and are dropped after loading, so that the order of the others stays.
+
+    Raises:
+        DataError: no training case is left.
+    """
+    damaged = session.state.damaged
+    of_all_processes = dict(item for found in session.accelerator.gather_objects(problems) for item in found.items())
+    for case_id, problem in sorted(of_all_processes.items()):
+        damaged[case_id] = problem
+        session.note(f"left out {case_id} from step {session.state.step + 1} on: {problem}")
+    session.run.add_damaged(damaged)
+    training_cases = {session.data.splits["train"][item.case].case_id for item in session.items}
+    if training_cases <= damaged.keys():
+        raise DataError(f"No training case can be read. The last error: {problem}")
+
+
+def _sum_over_processes(session: Session, numbers: Tensor) -> Tensor:
+    accelerator = session.accelerator
+    return numbers if accelerator.num_processes == 1 else cast(Tensor, accelerator.reduce(numbers.float(), "sum"))
+
+
+# -- 2. Forward and backward -------------------------------------------------------------------------------------------
+
+
+def _accumulate_gradients(
+    session: Session, micro_batches: Sequence[_MicroBatch], counts: Mapping[str, Tensor]
 ) -> dict[str, Tensor]:
-    """Pass each micro-batch forward and backward; return this process's share of each part of the loss."""
-    accelerator, seed = session.accelerator, session.composed.config.seed
-    sums: dict[str, Tensor] = {}
-    for micro, (batch, whole) in enumerate(zip(usable, loaded, strict=True)):
-        _seed(step_seed(seed, session.state.step, micro, accelerator.process_index), accelerator.device)
-        with contextlib.nullcontext() if micro == len(loaded) - 1 else accelerator.no_sync(session.model):
-            parts = _parts(session, batch, counts) if batch is not None else _nothing(session, whole, counts)
-            means = {name: part / counts[name] for name, part in parts.items()}
-            # processes average their gradients, while the counts already span them all
-            session.strategy.backward(torch.stack(list(means.values())).sum() * accelerator.num_processes)
-        if batch is None:  # not earlier: the backward pass may repeat parts of the forward one
+    """Pass each micro-batch forward and backward, and return this process's share of each part of the loss."""
+    accelerator, step = session.accelerator, session.state.step
+    total: dict[str, Tensor] = {}
+    for number, (batch, is_usable) in enumerate(micro_batches):
+        _set_seed(compute_step_seed(session.config.seed, step, number, accelerator.process_index), accelerator.device)
+        is_last = number == len(micro_batches) - 1  # processes exchange gradients only after the last one
+        with contextlib.nullcontext() if is_last else accelerator.no_sync(session.model):
+            sums = _compute_loss(session, batch, counts) if is_usable else _compute_zero_loss(session, batch, counts)
+            losses = {part: value / counts[part] for part, value in sums.items()}
+            # The gradients of the processes are averaged, but their shares of the loss must add up.
+            session.strategy.backward(torch.stack(list(losses.values())).sum() * accelerator.num_processes)
+        if not is_usable:  # undo `_compute_zero_loss` only now: gradient checkpointing repeats the forward pass
             session.model.train()
-        for name, value in means.items():
-            sums[name] = sums[name] + value.detach() if name in sums else value.detach()
-    return sums
+        for part, value in losses.items():
+            total[part] = total[part] + value.detach() if part in total else value.detach()
+    return total
 
 
-def _seed(seed: int, device: torch.device) -> None:
-    """Seed the host and the device. `torch.manual_seed` also formats a traceback for each kind of GPU not in use."""
+def _compute_loss(session: Session, batch: Batch, counts: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Run the network, and return the sum of each part of the loss. ``counts`` only tells which parts may occur."""
+    with session.accelerator.autocast(), describe_batch_on_error(batch):
+        outputs = convert_to_fp32(session.model(batch))
+    if session.state.step == 0:
+        check_logits(session.info.outputs, outputs)
+    return check_loss_parts(session.config.loss.name, session.loss(outputs, batch), counts)
+
+
+def _compute_zero_loss(session: Session, batch: Batch, counts: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return sums of zero that still lead back to the weights, and leave the statistics of batch normalisation."""
+    for module in session.model.modules():
+        if isinstance(module, nn.modules.batchnorm._BatchNorm):
+            module.eval()
+    return {part: 0 * value for part, value in _compute_loss(session, batch, counts).items()}
+
+
+def compute_step_seed(seed: int, step: int, micro: int, rank: int) -> int:
+    """Return the seed for dropout and the like, for micro-batch number ``micro`` of the process ``rank``."""
+    return int(np.random.SeedSequence([seed, step, micro, rank]).generate_state(1, np.uint64)[0] >> 1)
+
+
+def _set_seed(seed: int, device: torch.device) -> None:
+    """Seed the CPU and the device. `torch.manual_seed` is slow: it formats a traceback for each unused kind of GPU."""
     torch.default_generator.manual_seed(seed)
     if device.type == "cuda":
         torch.cuda.manual_seed_all(seed)
@@ -82,135 +227,48 @@ def _seed(seed: int, device: torch.device) -> None:
         torch.manual_seed(seed)
 
 
-def _gradient_norm(session: Session) -> Tensor:
-    """Return the norm of all gradients, and clip them if ``optimizer.clip_norm`` asks for that."""
-    config, accelerator = session.composed.config, session.accelerator
-    if config.optimizer.clip_norm or config.train.shard:
+# -- 3. Before the update ----------------------------------------------------------------------------------------------
+
+
+def _clip_gradients(session: Session) -> Tensor:
+    """Clip the gradients if ``optimizer.clip_norm`` is set, and return their norm before clipping."""
+    config, accelerator = session.config, session.accelerator
+    if config.optimizer.clip_norm or config.train.shard:  # only this call can find the norm of sharded gradients
         norm = accelerator.clip_grad_norm_(session.parameters, config.optimizer.clip_norm or math.inf)
         return cast(Tensor, norm.full_tensor() if hasattr(norm, "full_tensor") else norm)
     accelerator.unscale_gradients()
     return nn.utils.get_total_norm([weight.grad for weight in session.parameters if weight.grad is not None])
 
 
-def _read(session: Session, means: Mapping[str, Tensor], names: Sequence[str], norm: Tensor) -> dict[str, float]:
-    """Return the loss over all processes, its parts if there are several, and the gradient's norm.
+def _collect_logged_values(
+    session: Session, losses: Mapping[str, Tensor], parts: Sequence[str], gradient_norm: Tensor
+) -> dict[str, float]:
+    """Return the loss over all processes, its parts if there are several, and the gradient norm, as Python numbers.
 
-    This is the one place where a step waits for the GPU.
+    They are read from the device at once, because this is the only place where a step waits for the GPU.
     """
     zero = torch.zeros((), device=session.accelerator.device)
-    shares = torch.stack([means.get(name, zero) for name in names])
-    *summed, length = torch.cat([_summed(session, shares), send(norm, shares.device)[None]]).tolist()
-    found = dict(zip(names, summed, strict=True))
-    totals = {name: found[name] for name in (*means, *(name for name in names if found[name]))}
-    return {"loss": sum(totals.values()), **(totals if len(totals) > 1 else {}), "grad_norm": length}
+    summed = _sum_over_processes(session, torch.stack([losses.get(part, zero) for part in parts]))
+    *numbers, norm = torch.cat([summed, send(gradient_norm, summed.device)[None]]).tolist()
+    by_part = dict(zip(parts, numbers, strict=True))
+    # The parts that this process computed come in the loss's own order, followed by those that only others computed.
+    logged = {part: by_part[part] for part in (*losses, *(part for part in parts if by_part[part]))}
+    return {"loss": sum(logged.values()), **(logged if len(logged) > 1 else {}), "grad_norm": norm}
 
 
-def _summed(session: Session, numbers: Tensor) -> Tensor:
-    """Return the sums over all processes of numbers on the device."""
-    accelerator = session.accelerator
-    return numbers if accelerator.num_processes == 1 else cast(Tensor, accelerator.reduce(numbers.float(), "sum"))
-
-
-def _require_finite(session: Session, values: Mapping[str, float], micro_batches: Sequence[Batch]) -> None:
-    """Refuse to go on if training has diverged. A gradient scaler skips steps with overflowing gradients by itself."""
+def _check_finite(session: Session, values: Mapping[str, float], micro_batches: Sequence[Batch]) -> None:
+    """End the run if training has diverged. With fp16, the gradient scaler itself skips steps that overflow."""
     if not math.isfinite(values["loss"]):
-        what = f"loss is {values['loss']}"
+        symptom = f"loss is {values['loss']}"
     elif not math.isfinite(values["grad_norm"]) and session.accelerator.scaler is None:
-        what = f"norm of the gradient is {values['grad_norm']}"
+        symptom = f"norm of the gradient is {values['grad_norm']}"
     else:
         return
-    config, learnt = session.composed.config, begin_with(session.run.directory)
-    cases = ", ".join(case for batch in micro_batches for case in batch["case_id"])
-    precise = "" if config.train.precision == "no" else ", in float32 (train.precision=no)"
+    config, weights_option = session.config, suggest_weights_option(session.run.directory)
+    cases = ", ".join(case_id for batch in micro_batches for case_id in batch["case_id"])
+    in_float32 = "" if config.train.precision == "no" else ", in float32 (train.precision=no)"
     raise MedvidError(
-        f"The {what} at step {session.state.step + 1} (cases {cases}). Start a new run with a lower "
-        f"optimizer.lr (here {config.optimizer.lr:g}){precise} or with optimizer.clip_norm=1"
-        f"{f'; {learnt} takes over what was learnt' if learnt else ''}."
+        f"The {symptom} at step {session.state.step + 1} (cases {cases}). Start a new run with a lower "
+        f"optimizer.lr (here {config.optimizer.lr:g}){in_float32} or with optimizer.clip_norm=1"
+        f"{f'; {weights_option} takes over what was learnt' if weights_option else ''}."
     )
-
-
-def _parts(session: Session, batch: Batch, counts: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Return the sums of the loss, part by part."""
-    with session.accelerator.autocast(), given(batch):
-        outputs = convert_to_fp32(session.model(batch))
-    if session.state.step == 0:
-        check_logits(session.info.outputs, outputs)
-    return check_parts(session.composed.config.loss.name, session.loss(outputs, batch), counts)
-
-
-def _nothing(session: Session, batch: Batch, counts: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Return zero sums attached to the network for a batch without usable clips: other processes wait for them."""
-    for module in session.model.modules():
-        if isinstance(module, nn.modules.batchnorm._BatchNorm):  # its statistics must not change either
-            module.eval()
-    return {name: 0 * part for name, part in _parts(session, batch, counts).items()}
-
-
-def _agree(
-    session: Session, micro_batches: list[Batch], stop: bool
-) -> tuple[list[Batch | None], dict[str, Tensor], bool]:
-    """Let all processes leave out the clips of the same damaged cases.
-
-    Returns:
-        What is left of each micro-batch, None for nothing; the loss counts over all micro-batches and processes, at
-        least 1; and whether any process was asked to stop.
-    """
-    damaged = session.state.damaged
-    usable = [without(batch, damaged) for batch in micro_batches]
-    found = {
-        name: problem
-        for batch in micro_batches
-        for name, problem in zip(batch["case_id"], batch["problem"], strict=True)
-        if problem and name not in damaged
-    }
-    own = _own_counts(session, usable, micro_batches)
-    accelerator, mark = session.accelerator, zlib.crc32(repr(sorted(own)).encode())
-    with session.stop.waiting():  # for the slowest process to load its clips
-        stopping, unreadable, highest, lowest = accelerator.largest([int(stop), len(found), mark, -mark])
-    if unreadable:
-        _leave_out(session, found)
-        usable = [without(batch, damaged) for batch in micro_batches]
-        own = _own_counts(session, usable, micro_batches)
-    # a loss may name a part only in batches that have labels for it
-    same = highest == -lowest and not unreadable
-    names = sorted(own if same else {name for each in accelerator.of_everyone(list(own)) for name in each})
-    zero = torch.zeros((), device=accelerator.device)
-    counts = _summed(session, torch.stack([own.get(name, zero) for name in names] or [zero])).clamp(min=1)
-    return usable, dict(zip(names, counts.unbind(), strict=False)), bool(stopping)
-
-
-def _own_counts(session: Session, usable: Sequence[Batch | None], loaded: Sequence[Batch]) -> dict[str, Tensor]:
-    """Sum the loss counts over this process's micro-batches, on the device, wherever the loss has made them.
-
-    Raises:
-        PluginError: they are not a dict of single numbers.
-    """
-    total: dict[str, Tensor] = {}
-    whose = f"counts(batch) of the loss {session.composed.config.loss.name!r}"
-    for batch, whole in zip(usable, loaded, strict=True):
-        given = session.loss.counts(whole if batch is None else batch)
-        for name, count in mapping_of(given, whose, "how many each part is averaged over, {'part': tensor []}").items():
-            number = send(count, session.accelerator.device, torch.float32)
-            if number.numel() != 1:
-                raise PluginError(f"{whose} returned {name!r} as {list(number.shape)}; it must be a scalar.")
-            number = number.new_zeros(()) if batch is None else number.reshape(())
-            total[name] = total[name] + number if name in total else number
-    return total
-
-
-def _leave_out(session: Session, found: Mapping[str, str]) -> None:
-    """Stop learning from cases that any process could not read, and record them.
-
-    They keep their places in the order, so that the order of all other clips stays the same.
-
-    Raises:
-        DataError: no training case is left.
-    """
-    shares, damaged = session.accelerator.of_everyone(found), session.state.damaged
-    for name, problem in sorted({name: each for share in shares for name, each in share.items()}.items()):
-        damaged[name] = problem
-        session.note(f"left out {name} from step {session.state.step + 1} on: {problem}")
-    session.run.add_damaged(damaged)
-    used = {session.data.splits["train"][item.case].case_id for item in session.items}
-    if used <= damaged.keys():
-        raise DataError(f"No training case can be read. The last error: {problem}")

@@ -30,7 +30,7 @@ def score(
     final: bool = False,
 ) -> tuple[list[CaseRow], dict[str, float]]:
     """Score cases with alarm thresholds that were chosen on other cases; ``final``: with every metric."""
-    scorer = session.scorer if final else without_further_metrics(session.scorer, session.composed.config.metrics)
+    scorer = session.scorer if final else without_further_metrics(session.scorer, session.config.metrics)
     with session.stop.waiting():
         rows = score_cases(model, cases, scorer, session.accelerator, lambda mine: session.progress.track(mine, what))
     unread = (line for case, row in zip(cases, rows, strict=True) for line in unread_clips(case, row.scored))
@@ -44,7 +44,7 @@ def score(
 
 def validate(session: Session) -> None:
     """Score the validation cases, and keep the weights if they are the best. If interrupted, it stays due."""
-    network = session.strategy.whole(session.evaluated)
+    network = session.strategy.gather_weights(session.scored_network)
     if (summary := _validation_summary(session, network)) is not None:
         _compare_with_best(session, network, summary)
     session.state.validation_due = False
@@ -52,7 +52,7 @@ def validate(session: Session) -> None:
 
 def _validation_summary(session: Session, network: nn.Module) -> dict[str, float] | None:
     """Score and log the validation cases. If there are none to score, keep the last weights in want of better."""
-    state, cases = session.state, session.studies("val")
+    state, cases = session.state, session.list_cases_to_score("val")
     if not cases:
         keep_best(session, network)
         return None

@@ -67,7 +67,7 @@ def test_a_moved_module_is_the_same_object_and_keeps_its_own_name():
 
 def test_a_renamed_name_is_the_same_object():
     for old in OLD:
-        homes = [importlib.import_module(home) for home in _moved._homes(old)]
+        homes = [importlib.import_module(home) for home in (old, *_moved._homes(old))]
         for before, now in (word.split("=") for word in _moved._OLD[old] if "=" in word):
             found = [attrgetter(now)(home) for home in homes if now.partition(".")[0] in vars(home)]
             assert getattr(importlib.import_module(old), before) == found[0], (old, before)
@@ -293,3 +293,24 @@ def test_a_strategy_may_set_its_accelerator_under_the_released_name():
     losses = []
     Own(types.SimpleNamespace(backward=losses.append)).backward(0.5)
     assert losses == [0.5]
+
+
+def test_a_strategy_may_override_a_method_under_either_name():
+    from medvid_core.training import Strategy
+
+    class Mixin:
+        def save_now(self, due):
+            return not super().save_now(due)
+
+    class Released(Mixin, Strategy):
+        def whole(self, network):
+            return "of 0.2.0"
+
+    class Current(Released):
+        def gather_weights(self, network):
+            return f"{super().gather_weights(network)} and later"
+
+    released, current = object.__new__(Released), object.__new__(Current)
+    assert released.gather_weights(None) == "of 0.2.0"
+    assert current.whole(None) == "of 0.2.0 and later"
+    assert current.should_save(True) is False

@@ -33,7 +33,7 @@ def medvid_crop(case, clip):
 """
 WHOLE = """
 import numpy as np
-from medvid.cohort import read_each  # another function of that name
+from medvid.cohort import read_in_parallel  # another function of that name
 
 def size(path):
     return 8, 8

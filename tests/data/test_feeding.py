@@ -12,10 +12,11 @@ from torchvision.transforms import v2
 
 from medvid_core.config.settings import AugmentConfig, ClipConfig
 from medvid_core.data import batches, kernels, transforms, workers
-from medvid_core.data.batches import collate, expanded
+from medvid_core.data.batches import collate, expand_batch
 from medvid_core.data.cases import Case, Source
+from medvid_core.data.handover import pack_for_handover
 from medvid_core.data.loader import Augmentation, ClipPlan, load_sample
-from medvid_core.data.training_clips import default_workers, handed_over
+from medvid_core.data.training_clips import choose_worker_count
 from medvid_core.data.workers import Share
 from medvid_core.specs import ClipSpec
 
@@ -74,7 +75,7 @@ def test_compact_batches_expand_to_the_usual_ones(padding, channels, augment):
     case = Case(case_id="a", group_id="a", frames=5, streams=streams, labelled=(1, 4))
     spec = ClipSpec() if channels == 3 else ClipSpec(channels=1, mean=(0.4,), std=(0.3,))
     plan = ClipPlan(ClipConfig(frames=4, size=(16, 20), padding=padding), spec)
-    drawn = (Augmentation.of(AugmentConfig(**augment)), 1) if augment else None
+    drawn = (Augmentation.from_config(AugmentConfig(**augment)), 1) if augment else None
     usual, compact = (
         collate([load_sample(case, *plan.window(case, start), plan, drawn, compact=small) for start in (0, 3)])
         for small in (False, True)
@@ -82,7 +83,7 @@ def test_compact_batches_expand_to_the_usual_ones(padding, channels, augment):
     assert compact["mask"].dtype == torch.uint8
     assert (compact["video"].dtype == torch.uint8) == (channels == 3 and not augment)
     for name in ("video", "mask"):
-        assert expanded(compact, spec, padding)[name].numpy().tobytes() == usual[name].numpy().tobytes()
+        assert expand_batch(compact, spec, padding)[name].numpy().tobytes() == usual[name].numpy().tobytes()
 
 
 def test_normalising_gives_the_same_bits_on_every_device():
@@ -96,7 +97,7 @@ def test_a_large_batch_is_aligned_and_can_be_handed_over():
     clips = torch.rand(2, 600_000)
     batch = collate([{"video": clip} for clip in clips])
     assert batch["video"].data_ptr() % 64 == 0
-    assert torch.equal(handed_over(batch)["video"], clips)
+    assert torch.equal(pack_for_handover(batch)["video"], clips)
 
 
 @pytest.mark.parametrize(
@@ -114,7 +115,7 @@ def test_a_large_batch_is_aligned_and_can_be_handed_over():
 )
 def test_the_scarcest_resource_decides_on_the_workers(share, steps, expected):
     assert share.workers(2**25, steps) == expected
-    assert default_workers(torch.device("cpu")) == 0
+    assert choose_worker_count(torch.device("cpu")) == 0
 
 
 V2 = {"job/cpu.max": "800000 100000", "job/step/cpu.max": "max 100000", "job/step/memory.max": "max"}

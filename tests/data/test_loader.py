@@ -13,7 +13,7 @@ from medvid_core.data.batches import collate, to_device
 from medvid_core.data.cases import UNLABELLED, Case, Source
 from medvid_core.data.loader import Augmentation, ClipPlan, load_sample
 from medvid_core.data.sampling import ClipKey, RankBatches, training_items, window
-from medvid_core.data.training_clips import TrainingClips, training_loader
+from medvid_core.data.training_clips import TrainingClips, build_loader
 from medvid_core.data.transforms import shift
 from medvid_core.errors import DataError, MedvidError
 from medvid_core.specs import ClipSpec, OutputSpec
@@ -148,7 +148,7 @@ def clips(cases, augment=AUGMENT) -> TrainingClips:
 
 
 def batches(dataset, workers, first=0):
-    return list(training_loader(dataset, RankBatches(5, len(dataset.items), 2, 1, 0, 1, first, 4), workers, False))
+    return list(build_loader(dataset, RankBatches(5, len(dataset.items), 2, 1, 0, 1, first, 4), workers, False))
 
 
 def assert_equal(one, other):

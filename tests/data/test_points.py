@@ -90,7 +90,7 @@ def test_clips_are_cut_where_points_are():
 
 def test_prepared_videos_have_no_points():
     """They are cut out and resized frame by frame."""
-    assert spot(points={"spot": PLACES}).taken([0, 1], [0, 1], {}).points == {}
+    assert spot(points={"spot": PLACES}).select_frames([0, 1], [0, 1], {}).points == {}
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from medvid_core.data.sampling import (
     covering_starts,
     epoch_order,
     last_start,
-    limited,
+    limit_clips_per_patient,
     random_start,
     sample_rng,
     steps_per_epoch,
@@ -228,7 +228,11 @@ def chosen(numerosity, epoch, first=None, processes=1, batch=2) -> list[int]:
 
 def limit(most, numerosity):
     cases, items = patients()
-    return limited(items, cases, ClipConfig(frames=1, max_numerosity=most, numerosity=numerosity)), cases, items
+    return (
+        limit_clips_per_patient(items, cases, ClipConfig(frames=1, max_numerosity=most, numerosity=numerosity)),
+        cases,
+        items,
+    )
 
 
 def by_patient(found, cases, items) -> dict[str, list[int]]:

@@ -191,8 +191,8 @@ def test_frame_numbers_are_those_of_the_recording():
 
 def test_a_part_of_a_case_keeps_what_is_known():
     case = made(labelled=(2, 4, 5), frame_targets={"phase": tuple(map(float, range(8)))}, spacing=(1.0, 1.0))
-    part = case.taken([2, 4, 6], [0.2, 0.4, 0.6], {})
+    part = case.select_frames([2, 4, 6], [0.2, 0.4, 0.6], {})
     assert (part.frames, part.labelled, part.fps, part.source_frames) == (3, (0, 1), 5.0, (2, 4, 6))
     assert part.frame_targets["phase"] == (2, 4, 6)
     assert (part.times_s, part.spacing) == ((0.2, 0.4, 0.6), None)
-    assert part.taken([0, 2], [0.2, 0.6], {}).source_frames == (2, 6)
+    assert part.select_frames([0, 2], [0.2, 0.6], {}).source_frames == (2, 6)

@@ -28,10 +28,12 @@ class Observer:
 
     def __init__(self, patch):
         self.steps, self.in_steps, self.elsewhere, self.summed_on = [], set(), set(), set()
-        self._wrap(patch, loop._Batches, "next", before=self._begin)
-        self._wrap(patch, loop._Schedule, "log_step", after=self._end)
-        if hasattr(step, "_summed"):  # which several processes hand to NCCL; benchmarks also run older checkouts
-            self._wrap(patch, step, "_summed", before=lambda _, numbers: self.summed_on.add(numbers.device.type))
+        self._wrap(patch, loop._BatchFeeder, "load_next_step", before=self._begin)
+        self._wrap(patch, loop._Schedule, "finish_step", after=self._end)
+        # several processes hand these numbers to NCCL
+        self._wrap(
+            patch, step, "_sum_over_processes", before=lambda _, numbers: self.summed_on.add(numbers.device.type)
+        )
 
     @staticmethod
     def _wrap(patch, owner, name, before=None, after=None):

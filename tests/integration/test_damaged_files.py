@@ -239,7 +239,7 @@ def read_prepared(path: Path) -> None:
 def read_data(path: Path) -> None:
     """The data set that a file belongs to: a case may be left out with a word that names the file."""
     from medvid import open_dataset
-    from medvid.cohort.index import damaged_masks, look_at
+    from medvid.cohort.index import find_damaged_masks, scan_contents
     from medvid_core.data.readers import read_images, read_masks
 
     index = open_dataset(path)
@@ -253,7 +253,7 @@ def read_data(path: Path) -> None:
         except DataError as error:
             wrong[case.case_id] = str(error)
     if index.outputs:
-        wrong |= damaged_masks(look_at(index.cases, index.outputs))
+        wrong |= find_damaged_masks(scan_contents(index.cases, index.outputs))
     if wrong:
         raise DataError("; ".join(f"{name}: {why}" for name, why in wrong.items()))
 

@@ -86,8 +86,8 @@ def test_a_rare_structure_is_trained_on_and_tested(medvid, tools, tmp_path, seed
 
 def test_masks_are_read_once_in_a_start(medvid, tools, tmp_path, monkeypatch):
     """A cross-validation divides the cases, checks two folds and trains them: each mask is looked at once."""
-    looked, real = [], contents._look
-    monkeypatch.setattr(contents, "_look", lambda case, names: looked.append(case.case_id) or real(case, names))
+    looked, real = [], contents._scan_masks
+    monkeypatch.setattr(contents, "_scan_masks", lambda case, names: looked.append(case.case_id) or real(case, names))
     words = ("--data", tools, "dataset.classes=[background,grasper,clip]", "--folds", 2, "--resamples", 100)
     medvid("cv", *QUICK, *words, "--out", tmp_path / "cv")
     assert sorted(looked) == [f"clip{number}" for number in range(8)]

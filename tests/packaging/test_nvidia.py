@@ -93,7 +93,7 @@ def test_nothing_is_said_of_a_card_hidden_on_purpose(machine, monkeypatch):
 def test_a_card_without_kernels_is_left_alone_or_refused(machine, monkeypatch, refused):
     machine("GTX 1080, 580.65.06, 6.1", found=(6, 1))
     monkeypatch.setattr(devices, "Accelerator", lambda cpu, mixed_precision: cpu)
-    assert devices.accelerator() is True
+    assert devices.create_accelerator() is True
     assert "--torch-backend cu126" in refused("--model", "unet", "--device", "cuda")
 
 

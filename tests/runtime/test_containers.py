@@ -11,7 +11,7 @@ import sys
 import pytest
 import torch
 
-from medvid_core.data.training_clips import handed_over
+from medvid_core.data.handover import pack_for_handover
 from medvid_core.runtime.stopping import StopRequest
 
 WORDS = ("--model", "unet", "preset=tiny", "dataset.cases=7", "dataset.frames=5", "evaluate.overlays=0")
@@ -26,7 +26,7 @@ def test_what_shared_memory_cannot_hold_goes_through_the_pipe(monkeypatch):
         raise RuntimeError("unable to allocate shared memory(shm): No space left on device (28)")
 
     monkeypatch.setattr(torch.Tensor, "share_memory_", full)
-    found = pickle.loads(pickle.dumps(handed_over(batch)))
+    found = pickle.loads(pickle.dumps(pack_for_handover(batch)))
     assert torch.equal(found["video"], batch["video"])
     assert (found["targets"]["a"], found["case_id"]) == (3, ["a", "b"])
 
@@ -73,15 +73,15 @@ def test_sigterm_ends_a_run_that_waits_for_loading_processes(medvid, capsys, tmp
     """What was learnt is saved, and the run goes on to the same end."""
     from medvid_core.training import loop
 
-    real = loop.training_loader
+    real = loop.build_loader
     words = (*WORDS, "dataset.size=[40,40]", "train.workers=1", "train.epochs=10", "train.max_steps=4")
-    monkeypatch.setattr(loop, "training_loader", lambda clips, batches, _, pin: Hanging(real(clips, batches, 0, pin)))
+    monkeypatch.setattr(loop, "build_loader", lambda clips, batches, _, pin: Hanging(real(clips, batches, 0, pin)))
     run = tmp_path / "run"
     with pytest.raises(SystemExit):
         medvid(*words, "--out", run)
     last = capsys.readouterr().err.splitlines()[-1]
     assert last == f"medvid-run: Stopped at step 2. Resume with: medvid-run train --resume {run}"
-    monkeypatch.setattr(loop, "training_loader", lambda clips, batches, _, pin: real(clips, batches, 0, pin))
+    monkeypatch.setattr(loop, "build_loader", lambda clips, batches, _, pin: real(clips, batches, 0, pin))
     medvid("train", "--resume", run)
     steps = [json.loads(line) for line in (run / "metrics.jsonl").read_text().splitlines()]
     assert [line["step"] for line in steps if line["kind"] == "train"] == [1, 2, 3, 4]

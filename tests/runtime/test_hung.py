@@ -103,8 +103,8 @@ def test_a_thread_can_train(medvid, undisturbed, tmp_path):
 
 @pytest.mark.slow
 def test_one_process_saves_its_step_though_it_is_told_to_shard(medvid, monkeypatch, tmp_path):
-    real = step._parts
-    monkeypatch.setattr(step, "_parts", lambda *given: signal.raise_signal(signal.SIGTERM) or real(*given))
+    real = step._compute_loss
+    monkeypatch.setattr(step, "_compute_loss", lambda *given: signal.raise_signal(signal.SIGTERM) or real(*given))
     with pytest.raises(SystemExit, match="2"):
         medvid(*WORDS, "train.shard=true", "train.evaluate_every=100", "--out", tmp_path / "run")
     assert checkpoint.peek(tmp_path / "run/checkpoints/last.safetensors")["state"]["step"] == 1

@@ -156,7 +156,8 @@ from medvid_standard.losses.segmentation import Weighted
 def watch(name):
     def watched(*given, real=getattr(distributed, name), **named):
         callers = {frame.name for frame in traceback.extract_stack()}
-        assert named.get("group") is not None or callers & {"_summed", "whole"}, f"{name} would go through NCCL"
+        expected = callers & {"_sum_over_processes", "gather_weights"}
+        assert named.get("group") is not None or expected, f"{name} would go through NCCL"
         return real(*given, **named)
     setattr(distributed, name, watched)
 

@@ -190,7 +190,7 @@ def plain_loop(words):
     from medvid_core.data.loader import ClipPlan
     from medvid_core.data.sampling import ClipKey, epoch_order, steps_per_epoch, training_items
     from medvid_core.data.training_clips import TrainingClips
-    from medvid_core.training.step import step_seed
+    from medvid_core.training.step import compute_step_seed
     from medvid_standard.datasets.echo_phantom import index
 
     composed = compose(registry(), "unet", None, words)
@@ -231,7 +231,7 @@ def plain_loop(words):
         counts = {key: sum(loss.counts(batch)[key] for batch in batches).float() for key in loss.counts(batches[0])}
         value = 0.0
         for number, batch in enumerate(batches):
-            torch.manual_seed(step_seed(config.seed, step, number, 0))
+            torch.manual_seed(compute_step_seed(config.seed, step, number, 0))
             parts = [part / counts[key] for key, part in loss(model(batch), batch).items()]
             total = torch.stack(parts).sum()
             total.backward()

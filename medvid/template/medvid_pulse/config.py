@@ -1,11 +1,11 @@
-"""Settings: plain dataclasses whose every field has a default. Nothing here imports torch."""
+"""Settings, which users change with words such as ``model.width=32``. Every field needs a default. Import no torch."""
 
 from dataclasses import dataclass
 
 
 @dataclass
 class NetworkConfig:
-    """The network.
+    """The settings ``model.…``.
 
     Attributes:
         width: feature maps of the hidden layers.
@@ -16,7 +16,7 @@ class NetworkConfig:
 
 @dataclass
 class FocalConfig:
-    """The focal loss.
+    """The settings ``loss.…``.
 
     Attributes:
         gamma: how strongly well-classified pixels are down-weighted; 0 gives the cross-entropy.
@@ -27,11 +27,11 @@ class FocalConfig:
 
 @dataclass
 class DiscsConfig:
-    """The drawn discs.
+    """The settings ``dataset.…``.
 
     Attributes:
-        cases: number of clips.
-        frames: frames per clip.
+        cases: number of videos.
+        frames: frames per video.
         size: height and width in pixels.
     """
 

@@ -1,4 +1,4 @@
-"""A data set is an index: which cases there are, and where their streams come from."""
+"""The data set. It lists one case for each video, and says how to read its frames; medvid cuts the clips."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -9,8 +9,8 @@ from medvid_core import Case, Index, OutputSpec, Source
 from medvid_pulse.config import DiscsConfig
 
 
-def index(root: Path | None, config: DiscsConfig) -> Index:
-    """List the cases. ``root`` is the folder of ``--data FOLDER``; these here are drawn and need none."""
+def list_cases(root: Path | None, config: DiscsConfig) -> Index:
+    """List the cases. ``root`` is the folder of ``--data FOLDER``; these videos are generated, and need none."""
     cases = []
     for number in range(config.cases):
         options = (number, config.size)
@@ -19,13 +19,14 @@ def index(root: Path | None, config: DiscsConfig) -> Index:
             "mask": Source(reader=f"{__name__}:read_mask", options=options, values=(0, 1)),
         }
         name = f"disc-{number:03d}"
+        # `group_id` is the patient. All cases of a patient stay together in training, validation or test.
         cases.append(Case(case_id=name, group_id=name, frames=config.frames, streams=streams))
     outputs = (OutputSpec(name="mask", task="segmentation", classes=("disc",)),)
     return Index(cases=tuple(cases), outputs=outputs)
 
 
 def read_mask(source: Source, frames: Sequence[int]) -> np.ndarray:
-    """Return uint8 [T,H,W]: 1 in the disc."""
+    """Return the masks of some frames as uint8 [T,H,W], with 1 inside the disc."""
     number, size = source.options
     y, x, phase = np.random.default_rng(number).uniform((0.4, 0.4, 0), (0.6, 0.6, 6.28))
     rows, columns = np.mgrid[:size, :size] / size
@@ -34,7 +35,7 @@ def read_mask(source: Source, frames: Sequence[int]) -> np.ndarray:
 
 
 def read_video(source: Source, frames: Sequence[int]) -> np.ndarray:
-    """Return uint8 [T,H,W]: a brighter disc in noise, the same whenever a frame is read."""
+    """Return some frames as uint8 [T,H,W]: a bright disc in noise. A frame must be the same whenever it is read."""
     number, size = source.options
     rngs = [np.random.default_rng((number, frame)) for frame in frames]
     noise = np.stack([rng.normal(90, 30, (size, size)) for rng in rngs])

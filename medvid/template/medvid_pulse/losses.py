@@ -1,4 +1,4 @@
-"""A loss is a sum and a count."""
+"""The loss. It returns a sum and a count instead of a mean, and medvid divides them over the whole batch."""
 
 import torch
 from torch import Tensor
@@ -7,8 +7,8 @@ from medvid_core import Batch, OutputSpec
 from medvid_pulse.config import FocalConfig
 
 
-def labelled(batch: Batch) -> Tensor:
-    """Return the pixels somebody annotated, in frames that are real, bool [B,T,H,W]."""
+def find_labelled_pixels(batch: Batch) -> Tensor:
+    """Return which pixels have a label, bool [B,T,H,W]. Frames that only pad a clip have none."""
     frames = batch["frame_real"] & batch["mask_labelled"]
     return (batch["mask"] != 255) & frames[:, :, None, None]
 
@@ -20,12 +20,12 @@ class FocalLoss:
         self.gamma, self.output_name = config.gamma, output.name
 
     def counts(self, batch: Batch) -> dict[str, Tensor]:
-        """Return what each part is averaged over."""
-        return {"focal": labelled(batch).sum()}
+        """Return the number of pixels that the loss is averaged over. A loss with several parts has a key for each."""
+        return {"focal": find_labelled_pixels(batch).sum()}
 
     def __call__(self, outputs: dict[str, Tensor], batch: Batch) -> dict[str, Tensor]:
-        """Return the sum of each part."""
-        logits, valid = outputs[self.output_name].float(), labelled(batch)
+        """Return the loss summed over these pixels, under the same key as their count."""
+        logits, valid = outputs[self.output_name].float(), find_labelled_pixels(batch)
         if logits.shape[2] == 1:  # sigmoid(z) is the softmax of (0, z)
             logits = torch.cat([torch.zeros_like(logits), logits], 2)
         truth = (batch["mask"] * valid).unsqueeze(2)

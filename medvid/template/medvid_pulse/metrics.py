@@ -1,4 +1,4 @@
-"""A metric gives a value for each frame; by default, these are averaged over each case, then over all cases."""
+"""The metric. It gives a value for each frame, which medvid averages over each video and then over all videos."""
 
 from torch import Tensor
 

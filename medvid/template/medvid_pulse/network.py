@@ -1,4 +1,4 @@
-"""The network."""
+"""The network. It takes a batch, which is a dict of tensors, and returns a dict of outputs."""
 
 from torch import Tensor, nn
 
@@ -7,7 +7,7 @@ from medvid_pulse.config import NetworkConfig
 
 
 class Network(nn.Module):
-    """Maps ``video`` [B,T,3,H,W] to logits [B,T,K,H,W]."""
+    """Maps ``video`` [B,T,3,H,W] to logits [B,T,K,H,W], for B clips of T frames and K classes."""
 
     def __init__(self, config: NetworkConfig, output: OutputSpec) -> None:
         super().__init__()

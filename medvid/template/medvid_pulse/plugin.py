@@ -1,4 +1,7 @@
-"""What this distribution offers. Imports no torch."""
+"""What this plugin offers. medvid finds this module through the entry point in ``pyproject.toml``.
+
+Code is named as ``"module:attribute"`` and imported when it is needed, so this module must not import torch.
+"""
 
 from medvid_core import Card, DatasetSpec, LossSpec, MetricSpec, ModelSpec, hookimpl
 
@@ -14,7 +17,7 @@ def medvid_models() -> list[ModelSpec]:
             build="medvid_pulse.network:build",
             config="medvid_pulse.config:NetworkConfig",
             card=Card(summary="Three convolutions over space and time."),
-            # whatever follows may be left out
+            # The rest is optional. The recipe holds default settings, and a preset overrides some of them.
             presets={
                 "tiny": {"model.width": 8, "clip.frames": 3, "clip.size": (32, 32), "train.batch_size": 2},
                 "small": {"clip.frames": 4, "clip.size": (64, 64), "train.epochs": 20, "train.batch_size": 4},
@@ -35,9 +38,9 @@ def medvid_datasets() -> list[DatasetSpec]:
         DatasetSpec(
             name="pulse-discs",
             tasks=("segmentation",),
-            index="medvid_pulse.datasets:index",
+            index="medvid_pulse.datasets:list_cases",
             config="medvid_pulse.config:DiscsConfig",
-            card=Card(summary="Discs that grow and shrink in noise, drawn on the fly."),
+            card=Card(summary="Discs that grow and shrink in noise, generated on the fly."),
         )
     ]
 

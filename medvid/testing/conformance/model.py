@@ -14,7 +14,7 @@ from torch import Tensor
 from medvid.testing.samples import ModelUnderTest, all_labelled, pick, random_outputs, run, total, with_other_padding
 from medvid.testing.subject import outputs_of, subject_of
 from medvid.testing.worker import RunElsewhere
-from medvid_core.config.resolved import preset_settings
+from medvid_core.config.resolved import get_preset_settings
 from medvid_core.contract import check_logits
 from medvid_core.data.cases import Batch
 from medvid_core.models.build import build_model, describe, load_model, save_model
@@ -214,7 +214,7 @@ def test_overfits_two_clips(model: ModelUnderTest) -> None:
     """Trained on two clips, the recipe's loss falls by half in at most 60 steps of Adam; and outputs are logits."""
     loss = model.loss(_loss_spec(model))
     network, batch = model.build().train(), model.batch(2)
-    lr = float(preset_settings(model.spec, "tiny").get("optimizer.lr", OVERFIT_LR))
+    lr = float(get_preset_settings(model.spec, "tiny").get("optimizer.lr", OVERFIT_LR))
     optimizer = torch.optim.Adam([p for p in network.parameters() if p.requires_grad], lr=lr)
     values: list[float] = []
     for _ in range(OVERFIT_STEPS + 1):

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from medvid.cohort.preparation import Preparation, PreparedCases
-from medvid.system.devices import accelerator
+from medvid.system.devices import create_accelerator
 from medvid.testing.samples import make_sample, make_walk
 from medvid.testing.subject import outputs_of, subject_of
 from medvid.testing.worker import RunElsewhere
@@ -82,7 +82,7 @@ def _prepared(registry: Registry, spec: PreprocessorSpec, walk: Case, folder: Pa
     name = next(entry.full_name for entry in registry.provided["preprocessor"] if entry.spec is spec)
     preparation: Preparation = resolve(spec.prepare)(name, config, spec.provides)
     assert set(preparation.provides) == set(spec.provides), f"{spec.name} promises {spec.provides}"
-    return preparation.prepare([walk], str(folder), accelerator(), Progress(enabled=False))
+    return preparation.prepare([walk], str(folder), create_accelerator(), Progress(enabled=False))
 
 
 def test_prepared_streams_are_of_their_kind(

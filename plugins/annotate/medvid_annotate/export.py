@@ -27,7 +27,7 @@ def export(project: Project, spec: WriterSpec, progress: Progress) -> Path:
     """
     out, outputs = project.out / "export", (project.folder.output(),)
     videos = [video for video in project.videos.values() if "unlabelled" not in project.origins(video.name)]
-    cases = [(replace(video.case.only(()), targets={}, points={}), out / video.name) for video in videos]
+    cases = [(replace(video.case.restrict_to(()), targets={}, points={}), out / video.name) for video in videos]
     provided, size = registry().find("model", MODEL), (project.tracker.image_size,) * 2
     model = ModelInfo(
         name=provided.full_name,

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from medvid.hub import find
-from medvid.system import accelerator
+from medvid.system import create_accelerator
 from medvid_core import create_model, import_weights, load_model
 from medvid_core.errors import CheckpointError, ConfigError
 from medvid_core.models import sha256
@@ -62,7 +62,7 @@ class Tracker:
         """
         with self._lock:
             if self._model is None:
-                self._model = self._build().to(accelerator().device).eval()
+                self._model = self._build().to(create_accelerator().device).eval()
             return self._model
 
     def _build(self) -> Any:

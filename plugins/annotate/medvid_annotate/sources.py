@@ -35,7 +35,7 @@ def read_sources(folder: AnnotatedFolder, index: Index, skipped: dict[str, str])
         names = foreground(output.classes)
         labels, table = _labels(folder, list(names.values())), np.arange(256, dtype=np.uint8)
         table[list(names)] = [labels[name] for name in names.values()]
-        for case in (case.drawn() for case in index.cases if "mask" in case.streams):
+        for case in (case.drop_model_labels() for case in index.cases if "mask" in case.streams):
             frames = range(case.frames) if case.labelled is None else case.labelled
             found[case.case_id] = {frame: partial(_stored, case, frame, table) for frame in frames}
     for name, prompts in folder.read_prompts(index.cases).items():

@@ -80,7 +80,7 @@ def test_sparse_masks_become_a_data_set_that_moves_with_its_videos(data, stand_i
     out = tmp_path / "elsewhere" / "data-annotated"
     case, found = masks(out)
     assert np.array_equal(found, [truth(frame) for frame in range(FRAMES)])
-    assert (case.group_id, case.split, case.drawn().labelled) == ("patient-a", "train", (4,))
+    assert (case.group_id, case.split, case.drop_model_labels().labelled) == ("patient-a", "train", (4,))
     assert medvid_core.open_dataset(out).outputs[0].classes == ("background", "cyst", "vein")
     stand_in.seen.clear()
     main(["annotate", str(out)])
@@ -101,7 +101,7 @@ def test_an_edited_mask_is_kept_and_only_followed_itself(data, stand_in, mode):
     stand_in.seen.clear()
     annotate(data)
     case, found = masks(out)
-    assert case.drawn().labelled == (4, 9)
+    assert case.drop_model_labels().labelled == (4, 9)
     assert np.argwhere(found[9] != truth(9)).tolist() == [[31, 0]]
     assert stand_in.seen == [9, 8, 7, 6, 5, 9, 10, 11]
     assert contents(out / "masks" / "b") == others
@@ -111,7 +111,7 @@ def test_a_mask_copied_from_another_frame_is_a_correction(data, stand_in):
     folder = annotate(data, *SETTINGS) / "masks" / "a"
     shutil.copy(folder / "000008.png", folder / "000009.png")
     case, found = masks(annotate(data))
-    assert case.drawn().labelled == (4, 9)
+    assert case.drop_model_labels().labelled == (4, 9)
     assert np.array_equal(found[9], truth(8))
 
 
@@ -172,7 +172,7 @@ def test_keyframes_of_cvat_count_and_its_interpolation_does_not(tmp_path, stand_
     (tmp_path / "videos" / "a.xml").write_text(cvat(square(3, 5), *between, square(8, 5, outside=1)))
     out = annotate(tmp_path / "videos", "--format", "cvat")
     case, found = masks(out)
-    assert case.drawn().labelled == (3, 8)
+    assert case.drop_model_labels().labelled == (3, 8)
     for frame in range(FRAMES):
         assert np.array_equal(found[frame, :10], truth(frame)[:10] * (frame < 8))
     assert (out / "export" / "a" / "cvat.xml").read_text().count("<mask ") == 8
@@ -272,7 +272,7 @@ def test_an_export_is_corrected_in_the_tool_and_comes_back(tmp_path, stand_in):
     del corrected.attrib["group_id"]
     tree.write(videos / "corrected.xml")
     case, found = masks(annotate(videos))
-    assert case.drawn().labelled == (3, 9)
+    assert case.drop_model_labels().labelled == (3, 9)
     assert np.array_equal(found[9, 1:10], truth(9)[:9])
     for path in videos.glob("*.xml"):
         path.unlink()
@@ -285,7 +285,7 @@ def test_an_export_is_corrected_in_the_tool_and_comes_back(tmp_path, stand_in):
 def test_other_formats_are_written_and_leave_the_data_set_readable(data, stand_in, name):
     out = annotate(data, *SETTINGS, "--format", name)
     assert list((out / "export" / "a").iterdir())
-    assert masks(out)[0].drawn().labelled == (4,)
+    assert masks(out)[0].drop_model_labels().labelled == (4,)
 
 
 def test_an_export_that_was_corrected_in_place_is_kept(data, stand_in):
@@ -297,7 +297,7 @@ def test_an_export_that_was_corrected_in_place_is_kept(data, stand_in):
     annotate(data, "--format", "cvat")
     assert [folder.name for folder in out.glob("export-*")] == ["export-changed-1"]
     assert (out / "export-changed-1" / "a" / "cvat.xml").read_bytes() == corrected != written == path.read_bytes()
-    assert masks(out)[0].drawn().labelled == (4,)
+    assert masks(out)[0].drop_model_labels().labelled == (4,)
 
 
 def test_linked_weights_keep_their_name(tmp_path):

@@ -81,7 +81,7 @@ class OnEncoder(nn.Module):
         return found * real[..., None, None], real
 
     def cached_clips(self, clips: ClipPlan) -> ClipPlan:
-        """Take features from the cache if the encoder is frozen; see `ClipPlan.of`."""
+        """Take features from the cache if the encoder is frozen; see `ClipPlan.adapt_to`."""
         if self.config.tuning != "frozen" or self.config.cache == "none":
             return clips
         return CachedFeatures(self, clips).plan(self.reads_pixels)

@@ -17,7 +17,7 @@ from medvid.training import TrainingRequest
 from medvid_core import plugins
 from medvid_core.data import ClipKey
 from medvid_core.errors import ConfigError, DataError, report_failed
-from medvid_core.runtime import gathered, waiting_group
+from medvid_core.runtime import create_waiting_group, gather_results
 from medvid_core.tasks import task_of
 from medvid_core.training import Session
 from medvid_standard.prepare import CachedFeatures
@@ -47,23 +47,25 @@ def fill_cache(session: Session) -> None:
         ConfigError: the model caches none, or hosts do not share the cache. DataError: some cases cannot be read;
             raised after all others are done.
     """
-    front, progress, config = session.accelerator, session.progress, session.composed.config
-    windows = replace(session.scorer.windows, clips=session.scorer.clips.of(session.network.to(front.device).eval()))
+    front, progress, config = session.accelerator, session.progress, session.config
+    windows = replace(
+        session.scorer.windows, clips=session.scorer.clips.adapt_to(session.network.to(front.device).eval())
+    )
     if not isinstance(features := windows.clips.features, CachedFeatures):
         raise ConfigError(
             f"{config.model.name} caches no features with these settings. That takes probe or segmenter, with "
             "model.tuning=frozen and a model.cache other than none."
         )
     require_shared(front, features.cache.root, "cache=DIR")
-    if session.training_clips.features is None:
+    if session.training_clip_plan.features is None:
         progress.say("note     training clips are left out: they are augmented, unless augment.preset=none")
-    clips = session.training_set()
-    scored = [case for part in dict.fromkeys(("val", session.reported)) for case in session.data.splits[part]]
+    clips = session.build_dataset()
+    scored = [case for part in dict.fromkeys(("val", session.reported_split)) for case in session.data.splits[part]]
     rank, processes = front.process_index, front.num_processes
     whole = {config.clip.windows > 0 and task_of(output).belongs_to == "clip" for output in session.info.outputs}
     passes = [replace(windows, whole_clip=each) for each in whole]
     failed: dict[str, str] = {}
-    group = waiting_group(processes)
+    group = create_waiting_group(processes)
     with progress:
         for keys in progress.track(_own_keys(session), "training cases"):
             failed |= {sample["case_id"]: sample["problem"] for key in keys if (sample := clips[key])["problem"]}
@@ -74,15 +76,15 @@ def fill_cache(session: Session) -> None:
                         pass
             except DataError as error:
                 failed[case.case_id] = str(error)
-    failed = gathered(failed, processes, group)
+    failed = gather_results(failed, processes, group)
     progress.say(f"kept in  {features.cache.root}")
     report_failed(failed)
 
 
 def _own_keys(session: Session) -> list[list[ClipKey]]:
     """Return the clips of all epochs for each training case in this process's share; none if they are not cached."""
-    front, train = session.accelerator, session.composed.config.train
-    if session.training_clips.features is None:
+    front, train = session.accelerator, session.config.train
+    if session.training_clip_plan.features is None:
         return []
     if train.batch_size == "auto":  # not chosen yet: take all clips of all epochs
         train.batch_size, train.accumulate, train.max_steps = 1, 1, None

@@ -74,7 +74,7 @@ def probe(encoder, output=LABEL, **settings):
 def answer(model, case, cache=None, start=0, **changes):
     clip = model.medvid.clip_config(**changes)
     plan, _ = plan_clips(model.medvid, clip, registry(), [case], str(cache))
-    sample = load_sample(case, *window(start, case.frames, clip), plan.of(model) if cache else plan)
+    sample = load_sample(case, *window(start, case.frames, clip), plan.adapt_to(model) if cache else plan)
     return next(iter(model(collate([sample])).values()))
 
 

@@ -18,7 +18,7 @@ from typing import Any
 
 import torch
 
-from medvid.system import accelerator
+from medvid.system import create_accelerator
 from medvid_core import ConfigError, ModelSpec, list_models
 from medvid_core.plugins import registry
 from medvid_core.runtime import end_with_parent
@@ -52,7 +52,7 @@ class Benchmark:
             registry().get(ModelSpec, name)
         self.models = list(models or SYSTEMS)
         self.absent = [] if models else [name for name in SYSTEMS if name not in list_models()]
-        device = accelerator().device
+        device = create_accelerator().device
         self.device = f"cuda:{torch.cuda.current_device()}" if device.type == "cuda" else device.type
         self.preset = preset or ("small" if self.device == "cpu" else "full")
         self.dtypes = ["float32", "bfloat16"] if has_bfloat16(self.device) else ["float32"]

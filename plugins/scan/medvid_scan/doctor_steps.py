@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from medvid import clips, create_loss
 from medvid.settings import compose
-from medvid.system import choose_backends, process_peak_mib
+from medvid.system import choose_backends, measure_process_peak_mib
 from medvid_core import Batch, Loss
 from medvid_core.config import as_word
 from medvid_core.data import collate, to_device
@@ -60,7 +60,7 @@ def step_rows(model: str, preset: str, device: str, dtype: str) -> list[Row]:
             step = functools.partial(_step, network.train(), loss, optimizer, batch, device, dtype)
             reset_peak(device)
             ms = median_ms(step, device)
-            peak, finite = peak_mib(device) or process_peak_mib(), math.isfinite(step())
+            peak, finite = peak_mib(device) or measure_process_peak_mib(), math.isfinite(step())
             break
         except Exception as error:
             if size == 1 or not out_of_memory(error):

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     from accelerate import Accelerator
 
-    from medvid_core.config import ClipConfig, Composed, RunConfig
+    from medvid_core.config import ClipConfig, ResolvedConfig, RunConfig
     from medvid_core.data import Case, FrameCache, Index
     from medvid_core.evaluation import Matching, Scored
     from medvid_core.inference import Predicted
@@ -189,7 +189,7 @@ def medvid_baselines() -> list[BaselineSpec]:
 
 
 @hookimpl(trylast=True)
-def medvid_match(outputs: Sequence[OutputSpec], index: Index, composed: Composed) -> Matching | None:
+def medvid_match(outputs: Sequence[OutputSpec], index: Index, composed: ResolvedConfig) -> Matching | None:
     """Match classes by the vocabulary and by ``evaluate.map``."""
     from medvid_standard.mapping.match import match
 

@@ -37,7 +37,7 @@ def gpus(monkeypatch):
 
 def choose(*words, precision="no"):
     with on_device(parse(["train", *words]).medvid_device):
-        devices.accelerator(precision)
+        devices.create_accelerator(precision)
 
 
 def test_every_command_that_runs_a_network_has_it():
@@ -67,7 +67,7 @@ def test_the_variable_chooses_too_and_the_option_wins(gpus, monkeypatch):
     monkeypatch.setenv("MEDVID_DEVICE", "cpu")
     choose("--device", "cuda")
     assert not told.cpu
-    devices.accelerator()
+    devices.create_accelerator()
     assert told.cpu
 
 
@@ -83,7 +83,7 @@ def test_accelerates_own_switch_still_holds(gpus, monkeypatch):
 
 
 def test_a_later_command_in_the_same_process_changes_device(gpus):
-    devices.accelerator()
+    devices.create_accelerator()
     gpus(int(devices.PartialState().device.type == "cpu"))
     choose()
     assert not devices.PartialState._shared_state

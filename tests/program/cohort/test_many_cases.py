@@ -16,7 +16,7 @@ from medvid.cohort.memory import Memory
 from medvid.cohort.splits import split_cases
 from medvid_core import limits
 from medvid_core.config.settings import SplitConfig
-from medvid_core.data.cases import Case, Index, Source, Stamps, altered
+from medvid_core.data.cases import Case, Index, Source, Stamps, replace_fields
 from medvid_core.data.hashes import hash_of, plain, texts_of
 from medvid_core.errors import DataError
 from medvid_core.io.json import parse_json
@@ -136,8 +136,8 @@ def test_one_fault_among_many_cases_is_found(monkeypatch, change, said):
 def test_an_altered_case_forgets_what_it_had_cached():
     case = Case(case_id="a", group_id="a", frames=4, streams={"mask": Source(reader="frames")}, labelled=(1,))
     assert case.annotated == (1,)
-    assert altered(case, labelled=(2,)) == dataclasses.replace(case, labelled=(2,))
-    assert (altered(case, labelled=(2,)).annotated, case.labelled) == ((2,), (1,))
+    assert replace_fields(case, labelled=(2,)) == dataclasses.replace(case, labelled=(2,))
+    assert (replace_fields(case, labelled=(2,)).annotated, case.labelled) == ((2,), (1,))
 
 
 @pytest.mark.parametrize(("opening", "closing"), [("[1,", "]"), ('{"a":', "}")])
@@ -167,7 +167,7 @@ def test_columns_are_written_as_their_single_values(values):
 def test_a_memory_is_written_as_its_plain_data(monkeypatch, key, count):
     monkeypatch.setattr(Memory, "_new", classmethod(lambda cls, _: cls("ab" * 32, {}, key)))
     some, clips = cases(2, count), {"é3": 2}
-    some[::2] = [altered(case, recording=case.case_id, study_uid="1.2", public_name='"ü') for case in some[::2]]
+    some[::2] = [replace_fields(case, recording=case.case_id, study_uid="1.2", public_name='"ü') for case in some[::2]]
     wanted = json.dumps(Memory.of(some, clips).to_dict())
     monkeypatch.setattr("medvid.cohort.memory._AT_ONCE", 4)
     assert "".join(Memory.json_of(some, clips)) == wanted

@@ -12,7 +12,7 @@ from medvid.cohort.splits import split_cases
 from medvid.training.resume import ResumeState
 from medvid_core import Case, Index, OutputSpec, Source
 from medvid_core.config import SplitConfig
-from medvid_core.data.cases import without_mask
+from medvid_core.data.cases import drop_masks
 from medvid_core.errors import DataError
 from medvid_core.io import write_json
 from medvid_core.runs import StoredRun
@@ -38,10 +38,14 @@ def parts(cases, seed=0, **more):
 
 def test_the_field_follows_the_frames():
     (case,) = cohort(1, 0)
-    assert (case.drawn().labelled, case.drawn().model_labelled, case.drawn().annotated) == ((2,), (), (2,))
-    assert replace(case, labelled=(0, 2), model_labelled=(0,)).drawn().labelled == (2,)
-    assert case.taken([2, 3], [0, 1], STREAMS).model_labelled == (1,)
-    assert without_mask(case).model_labelled == ()
+    assert (
+        case.drop_model_labels().labelled,
+        case.drop_model_labels().model_labelled,
+        case.drop_model_labels().annotated,
+    ) == ((2,), (), (2,))
+    assert replace(case, labelled=(0, 2), model_labelled=(0,)).drop_model_labels().labelled == (2,)
+    assert case.select_frames([2, 3], [0, 1], STREAMS).model_labelled == (1,)
+    assert drop_masks(case).model_labelled == ()
     prints = {fingerprint(Index(cases=(each,), outputs=())) for each in (case, replace(case, model_labelled=()))}
     assert len(prints) == 2
 
@@ -91,7 +95,7 @@ def test_a_run_that_took_them_for_drawn_resumes_so_and_is_joined_with_no_new_one
     then = replace(now, cases=tuple(replace(case, model_labelled=()) for case in now.cases))
     for begun in (then, now):
         past = ResumeState(tmp_path, {}, frozenset(), frozenset(), None, fingerprint(begun))
-        assert past.as_begun(now).cases == begun.cases
+        assert past.restore_index(now).cases == begun.cases
     monkeypatch.setattr(StoredRun, "training_record", {"dataset": {"fingerprint": fingerprint(then)}})
     with pytest.raises(DataError, match=r"model-labelled.*another --out"):
         check_same_data(tmp_path, fingerprint(now), now.cases)

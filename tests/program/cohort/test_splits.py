@@ -7,10 +7,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from medvid.cohort.contents import Content
-from medvid.cohort.splits import recorded_splits, remarks, split_cases, straddles
+from medvid.cohort.splits import describe_missing_classes, restore_splits, split_cases, straddles
 from medvid_core.config.settings import SplitConfig
 from medvid_core.data.cases import Case
-from medvid_core.data.parts import classes_of
+from medvid_core.data.parts import find_classes
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
 
@@ -124,7 +124,7 @@ def test_recorded_parts_hold_when_cases_are_added():
     cases = [case(f"c{n:02}") for n in range(10)]
     recorded = ids(split_cases(cases, SplitConfig()))
     more = [case("b0"), *cases, case("z")]
-    assert ids(recorded_splits(more, recorded)) == recorded
+    assert ids(restore_splits(more, recorded)) == recorded
     assert ids(split_cases(more, SplitConfig())) != recorded
 
 
@@ -174,7 +174,9 @@ def counted(splits) -> dict[str, Counter]:
 
 
 def told(cases, splits, outputs=(DIAGNOSIS,), drawn=True) -> list[str]:
-    return remarks(splits, outputs, {one.case_id: Content(classes_of(one, outputs)) for one in cases}, drawn)
+    return describe_missing_classes(
+        splits, outputs, {one.case_id: Content(find_classes(one, outputs)) for one in cases}, drawn
+    )
 
 
 @settings(deadline=None)

@@ -12,7 +12,7 @@ import pytest
 from medvid.evaluation import cache as kept_rows
 from medvid.evaluation.cache import RowCache
 from medvid.prediction import case_folders
-from medvid.system.devices import accelerator
+from medvid.system.devices import create_accelerator
 from medvid_core.data.cases import Case, Source
 from medvid_core.evaluation import scoring
 from medvid_core.evaluation.scoring import CaseRow
@@ -112,7 +112,7 @@ def test_rows_are_read_as_they_were_written(tmp_path):
     cases = [Case(case_id=name, group_id="g", frames=5, streams=streams) for name in ("é/1", "bad", "torn")]
 
     def kept(**asked):
-        return RowCache(tmp_path, asked, cases, accelerator())
+        return RowCache(tmp_path, asked, cases, create_accelerator())
 
     kept(a=1)["é/1"] = row
     kept(a=1)["bad"] = CaseRow({"case_id": "bad", "problem": "the drive is away"})

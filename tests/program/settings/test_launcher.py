@@ -37,7 +37,7 @@ def test_its_settings_become_ours(launch):
     wanted = {"train.precision": "bf16", "train.compile": True, "train.accumulate": 2, "optimizer.clip_norm": 0.5}
     assert {key: composed.settings[key] for key in wanted} == wanted
     assert {composed.origins[key] for key in wanted} == {"accelerate launch"}
-    accelerator = devices.accelerator()  # or the loss would be divided, and the network compiled, a second time
+    accelerator = devices.create_accelerator()  # or the loss would be divided, and the network compiled, a second time
     assert (accelerator.gradient_accumulation_steps, accelerator.state.dynamo_plugin.backend) == (1, "NO")
 
 

@@ -20,7 +20,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils import _pytree as pytree
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from medvid.system.devices import accelerator, choose_backends
+from medvid.system.devices import choose_backends, create_accelerator
 from medvid.testing.samples import ModelUnderTest, make_sample, random_outputs, total
 from medvid.testing.subject import outputs_of
 from medvid_cnn_mamba.network.encoder import average_pooled
@@ -194,7 +194,7 @@ def test_motion_is_pooled_as_on_the_processor(apple, size):
 
 
 def test_the_gpu_is_used_with_the_portable_scan(apple):
-    assert accelerator().device == MPS
+    assert create_accelerator().device == MPS
     assert choose_backend("auto", "mps").name == "torch"
 
 
@@ -203,7 +203,7 @@ def test_several_processes_share_the_processor(apple, monkeypatch):
     asked = []
     monkeypatch.setenv("WORLD_SIZE", "2")
     monkeypatch.setattr("medvid.system.devices.Accelerator", lambda **words: asked.append(words))
-    accelerator()
+    create_accelerator()
     assert asked == [{"cpu": True, "mixed_precision": "no"}]
 
 

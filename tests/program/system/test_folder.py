@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from medvid.system.devices import accelerator
+from medvid.system.devices import create_accelerator
 from medvid.system.folder import LOCK, alone, reserved
 from medvid_core.errors import DataError
 
@@ -33,7 +33,7 @@ def test_new_folders_are_taken_once(tmp_path):
     """Many begin at the same moment with the same name."""
     context = multiprocessing.get_context("fork")
     start, names = context.Barrier(8), context.Queue()
-    words = (accelerator(), tmp_path / "runs" / "a", start, names)
+    words = (create_accelerator(), tmp_path / "runs" / "a", start, names)
     jobs = [context.Process(target=take_new, args=words) for _ in range(8)]
     for job in jobs:
         job.start()
@@ -48,7 +48,7 @@ def test_a_folder_in_which_nothing_was_written_is_freed(tmp_path):
     for there in (False, True):
         if there:
             (tmp_path / "a").mkdir()
-        with pytest.raises(FileNotFoundError), reserved(accelerator(), tmp_path / "a") as folder:
+        with pytest.raises(FileNotFoundError), reserved(create_accelerator(), tmp_path / "a") as folder:
             (folder / "absent").read_text()
         assert [path.name for path in tmp_path.rglob("*")] == ["a"] * there
 
@@ -58,16 +58,16 @@ def test_a_file_system_without_locks_is_named_and_used(tmp_path, monkeypatch):
         raise OSError(errno.ENOLCK, "No locks available")
 
     monkeypatch.setattr(pytest.importorskip("fcntl"), "flock", refuse)
-    with pytest.warns(UserWarning, match="has no locks"), reserved(accelerator(), tmp_path / "a") as folder:
+    with pytest.warns(UserWarning, match="has no locks"), reserved(create_accelerator(), tmp_path / "a") as folder:
         assert folder == tmp_path / "a"
 
 
 def test_a_folder_that_cannot_be_made(tmp_path):
     (tmp_path / "file").touch()
     with pytest.raises(DataError, match=r"^Choose another --out: .*file is a file; it must be a folder"):
-        reserved(accelerator(), tmp_path / "file").__enter__()
+        reserved(create_accelerator(), tmp_path / "file").__enter__()
     with pytest.raises(DataError, match=r"^Choose another --out: .*cannot be made: Not a directory"):
-        reserved(accelerator(), tmp_path / "file" / "a").__enter__()
+        reserved(create_accelerator(), tmp_path / "file" / "a").__enter__()
 
 
 @pytest.mark.parametrize("command", ["train", "resume", "evaluate", "cv", "compare"])
@@ -81,7 +81,7 @@ def test_a_folder_in_use_is_refused(refused, tiny_run, tmp_path, command):
         "cv": ("cv", *SHORT, "--out", folder),
         "compare": ("compare", tiny_run, "--no-cost", "--out", folder),
     }
-    with reserved(accelerator(), folder):
+    with reserved(create_accelerator(), folder):
         before = sorted(folder.rglob("*"))
         text = refused(*words[command])
         assert text.startswith(in_use(folder))

@@ -237,7 +237,7 @@ class VideoNet(nn.Module):
         self.linear = LinearProbe(self.frames.encoder.width, outputs) if config.linear_probe else None
 
     def cached_clips(self, clips: ClipPlan) -> ClipPlan:
-        """Take the features of a frozen encoder from the cache; see `ClipPlan.of`."""
+        """Take the features of a frozen encoder from the cache; see `ClipPlan.adapt_to`."""
         return self.frames.cached_clips(clips) if self.history is None else clips
 
     def after_step(self, step: int) -> None:
@@ -358,7 +358,7 @@ class ForecastNet(nn.Module):
         self.foresee = nn.Linear(config.width, self.frames.encoder.width)
 
     def cached_clips(self, clips: ClipPlan) -> ClipPlan:
-        """Take features from the cache if ``model.frozen`` asks for it; see `ClipPlan.of`."""
+        """Take features from the cache if ``model.frozen`` asks for it; see `ClipPlan.adapt_to`."""
         return self.frames.cached_clips(clips)
 
     def train(self, mode: bool = True) -> ForecastNet:

@@ -13,7 +13,7 @@ from typing import Any
 import av
 import av.error
 
-from medvid.cohort import loose_videos
+from medvid.cohort import find_loose_videos
 from medvid.media import decoder_limits, stream_of
 from medvid_core.data import Case, clip_suffixes, format_named, image_size
 from medvid_core.errors import DataError
@@ -89,7 +89,7 @@ def checked(file: Path, limits: Limits) -> Case:
         _check_video(file, limits)
     else:
         _check_header(file, reader, limits)
-    found = loose_videos(file)
+    found = find_loose_videos(file)
     _require_one(len(found.cases) + len(found.skipped))
     (case,) = found.cases
     limits.check(case.frames, *image_size(case.streams["video"]))

@@ -93,7 +93,7 @@ def index(root: Path | str | None, config: UnlabelledConfig) -> Index:
     spec, root, settings = compose_data(registry(), None if root is None else str(root), config.read)
     found: Index = resolve(spec.unlabelled or spec.index)(root, settings)
     reserved = {case.group_id for case in found.cases if case.split in ("val", "test")}
-    free = [case.only(()) for case in found.cases if case.group_id not in reserved]
+    free = [case.restrict_to(()) for case in found.cases if case.group_id not in reserved]
     bare = tuple(replace(case, split=None, targets={}, frame_targets={}, points={}) for case in free)
     notes = (f"{len(reserved)} patient(s) of the data's validation and test parts are left out",) if reserved else ()
     return Index(cases=bare, outputs=(OUTPUT,), skipped=found.skipped, notes=notes, synthetic=found.synthetic)

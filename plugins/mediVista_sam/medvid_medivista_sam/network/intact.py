@@ -149,7 +149,7 @@ class IntactSam(MediViSTA):
         return torch.unflatten(torch.cat([image, halfway], 1), 0, video.shape[:2])
 
     def cached_clips(self, clips: ClipPlan) -> ClipPlan:
-        """Take the embedding from the cache if the encoder is frozen; see `ClipPlan.of`."""
+        """Take the embedding from the cache if the encoder is frozen; see `ClipPlan.adapt_to`."""
         encoder = self.image_encoder
         if not self.config.frozen or any(parameter.requires_grad for parameter in encoder.parameters()):
             return clips

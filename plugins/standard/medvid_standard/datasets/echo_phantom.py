@@ -57,7 +57,9 @@ def landmarks(root: Path | None, config: EchoPhantomConfig) -> Index:
         DataError: if a folder was named: there is nothing to read.
     """
     drawn = index(root, config)
-    cases = tuple(replace(case, points={"landmarks": dict(enumerate(_points(case)))}).only(()) for case in drawn.cases)
+    cases = tuple(
+        replace(case, points={"landmarks": dict(enumerate(_points(case)))}).restrict_to(()) for case in drawn.cases
+    )
     return Index(cases=cases, outputs=(OutputSpec(name="landmarks", task="points", classes=LANDMARKS),), synthetic=True)
 
 

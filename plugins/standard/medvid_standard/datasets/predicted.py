@@ -126,7 +126,7 @@ def _case(prediction: _Prediction, video: Case, files: Sequence[Path], masks: Ma
         paths, _ = by_number(files, video.frames, prediction.folder, sparse=True, first=0, remedy="")
     source = masks.source("frames", paths)
     case = replace(
-        video.only(()),
+        video.restrict_to(()),
         case_id=prediction.name,
         group_id=prediction.name if video.group_id == video.case_id else video.group_id,
         targets={},

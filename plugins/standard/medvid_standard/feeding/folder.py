@@ -57,10 +57,10 @@ def frame_caches(
         yield None
         return
 
-    def of_everyone(own: Any) -> list[Any]:
-        return [own] if accelerator is None else accelerator.of_everyone(own)
+    def gather_objects(own: Any) -> list[Any]:
+        return [own] if accelerator is None else accelerator.gather_objects(own)
 
-    first = of_everyone(platform.node()).index(platform.node())
+    first = gather_objects(platform.node()).index(platform.node())
     with ExitStack() as held:
         caches = None
         if accelerator is None or accelerator.process_index == first:
@@ -68,7 +68,7 @@ def frame_caches(
                 caches = _open(config, validation, epochs, held, say)
             except OSError as error:
                 say(f"frames   are decoded in every epoch: {error}. To keep them, choose a disk with cache=DIR")
-        yield of_everyone(caches)[first]
+        yield gather_objects(caches)[first]
 
 
 def _open(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Any
 
-from medvid_core.data import CineInfo, Region, same_scale
+from medvid_core.data import CineInfo, Region, is_same_scale
 from medvid_standard.formats.dicom_elements import SECTORS, STRIPS, element, is_ultrasound, numbers
 from medvid_standard.vocabulary import TERMS, term
 
@@ -42,9 +42,9 @@ def declared(dataset: Dataset) -> dict[str, Any]:
     scales = [part[4:] for part in parts if part[4]]
     if not scales:
         return found
-    if stated and stated != (1, 1) and not any(same_scale(stated, scale) for scale in scales):
+    if stated and stated != (1, 1) and not any(is_same_scale(stated, scale) for scale in scales):
         return found | {"notes": (_CONTRADICTED,)}
-    if not all(same_scale(scales[0], scale) for scale in scales):
+    if not all(is_same_scale(scales[0], scale) for scale in scales):
         return found | {"regions": parts}
     whole = len(parts) == 1 and parts[0][:4] == (0, 0, dataset.Rows, dataset.Columns)
     return found | {"spacing": scales[0], "regions": () if whole else parts}

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
-from medvid_core.config import Composed
+from medvid_core.config import ResolvedConfig
 from medvid_core.data import Case, Index
 from medvid_core.errors import ConfigError, DataError, counted, did_you_mean, few
 from medvid_core.evaluation import CaseRow, build_metrics, metric_names
@@ -25,7 +25,7 @@ _GENERAL = {"mask", "label", "frame_label", "points", "anomaly"}
 """What manifests and folders call their outputs, whatever these hold."""
 
 
-def match(outputs: Sequence[OutputSpec], index: Index, composed: Composed) -> Matched | None:
+def match(outputs: Sequence[OutputSpec], index: Index, composed: ResolvedConfig) -> Matched | None:
     """Match outputs and classes by the vocabulary and by ``evaluate.map``; None if they are the same already.
 
     Args:
@@ -140,7 +140,7 @@ class Matched:
     """A `medvid_core.evaluation.matching.Matching` of some pairs; ``said``: what was done to them."""
 
     def __init__(
-        self, predicted: Sequence[OutputSpec], pairs: Sequence[Pair], composed: Composed, said: Sequence[str]
+        self, predicted: Sequence[OutputSpec], pairs: Sequence[Pair], composed: ResolvedConfig, said: Sequence[str]
     ) -> None:
         self.predicted, self.outputs, self.pairs = tuple(predicted), tuple(pair.output for pair in pairs), pairs
         self._masks = next((pair for pair in pairs if isinstance(pair, Masks)), None)
@@ -148,7 +148,9 @@ class Matched:
         both = [(case, self._case(case)) for case in pairs[0].cases]
         offered = [output for pair in pairs for output in pair.offered]
         lost = {
-            old.case_id for old, new in both if any(map(old.knows, offered)) and not any(map(new.knows, self.outputs))
+            old.case_id
+            for old, new in both
+            if any(map(old.has_target, offered)) and not any(map(new.has_target, self.outputs))
         }
         self.cases: Sequence[Case] = [new for _, new in both if new.case_id not in lost]
         if not self.cases:
@@ -173,7 +175,7 @@ class Matched:
             fields[field] = {name: value for name, value in values.items() if value is not None}
         return replace(case, **fields)
 
-    def _metrics(self, composed: Composed) -> tuple[Sequence[str], list[str]]:
+    def _metrics(self, composed: ResolvedConfig) -> tuple[Sequence[str], list[str]]:
         """Return the metrics, and those of the run that no longer apply; those asked for now must apply."""
 
         def fits(name: str) -> bool:

@@ -29,7 +29,7 @@ import torch
 from torch import Tensor
 
 from medvid_core.arrays import Floats
-from medvid_core.data import Box, Case, same_scale
+from medvid_core.data import Box, Case, is_same_scale
 from medvid_core.metrics import Metric, ScoredFrames, mean
 from medvid_core.specs import OutputSpec
 from medvid_standard.measuring import gate
@@ -88,7 +88,9 @@ class EjectionFraction(Metric):
                 measured[number, side], fault = outline(mask, pixel)
                 if case and case.regions and not fault:
                     own = case.spacing_at(np.argwhere(largest_piece(mask)) * zoom + window[:2])
-                    fits = own and frames.spacing and same_scale((own[0] * zoom[0], own[1] * zoom[1]), frames.spacing)
+                    fits = (
+                        own and frames.spacing and is_same_scale((own[0] * zoom[0], own[1] * zoom[1]), frames.spacing)
+                    )
                     fault = "" if fits else Reason.REGIONS
                 faults[number, side] = _REASONS.index(fault)
             if case and not gate.view_of(case):

@@ -7,8 +7,8 @@ import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
-from medvid.system import accelerator
-from medvid_core.config import implied
+from medvid.system import create_accelerator
+from medvid_core.config import derive_settings
 from medvid_core.errors import CheckpointError, ConfigError, counted
 from medvid_core.plan import Choice, Plan, PlanRequest
 from medvid_core.plugins import registry
@@ -29,9 +29,9 @@ def make_plan(request: PlanRequest) -> Plan:
         MedvidError: the data cannot be read, or the model has no candidate for them.
     """
     config = request.draft.config
-    front = accelerator(config.train.precision)
+    front = create_accelerator(config.train.precision)
     plan = plan_for(request, survey(request.draft, request.folds), Machine.of(front, config.train.minutes))
-    return front.of_everyone(plan)[0]
+    return front.gather_objects(plan)[0]
 
 
 def plan_for(request: PlanRequest, data: Survey, machine: Machine) -> Plan:
@@ -202,7 +202,7 @@ def _foreign(request: PlanRequest, candidate: Candidate) -> Settings:
     if not of_weights and "model.encoder" not in request.given:
         return {}
     chosen = {**candidate.settings, **of_weights, **request.given, "weights": theirs is not None}
-    return {**implied(request.draft.model, chosen), **of_weights}
+    return {**derive_settings(request.draft.model, chosen), **of_weights}
 
 
 def _clips(schedule: Schedule, why_size: str) -> Iterator[Choice]:

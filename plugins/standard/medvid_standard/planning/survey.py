@@ -12,8 +12,8 @@ import numpy as np
 import torch
 from accelerate import Accelerator
 
-from medvid.cohort import fixes_parts, groups_of, index_data, look_at
-from medvid_core.config import Composed
+from medvid.cohort import fixes_parts, groups_of, index_data, scan_contents
+from medvid_core.config import ResolvedConfig
 from medvid_core.data import Case, frame_size
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
@@ -111,12 +111,12 @@ class Machine:
         device = front.device.type if front.device.type in MINUTES else "cuda"
         cores = torch.get_num_threads() * front.num_processes
         own = front.device.type == "cuda" and torch.cuda.is_bf16_supported(including_emulation=False)
-        bf16 = own if front.num_processes == 1 else all(front.of_everyone(own))
+        bf16 = own if front.num_processes == 1 else all(front.gather_objects(own))
         minutes = minutes or MINUTES[device]
         return Machine(device=device, processes=front.num_processes, cores=cores, minutes=minutes, bf16=bf16)
 
 
-def survey(draft: Composed, folds: int = 0) -> Survey:
+def survey(draft: ResolvedConfig, folds: int = 0) -> Survey:
     """Index the data and measure them. Parts are not drawn: the plan needs their shares only.
 
     Args:
@@ -128,7 +128,7 @@ def survey(draft: Composed, folds: int = 0) -> Survey:
     """
     config, index = draft.config, index_data(draft)
     outputs = draft.outputs(index.outputs)
-    cases = [case for case in index.cases if any(map(case.knows, outputs))] or list(index.cases)
+    cases = [case for case in index.cases if any(map(case.has_target, outputs))] or list(index.cases)
     cases.sort(key=lambda case: case.case_id)
     level = next(each for each in ("pixel", "frame", "clip") if each in {task_of(o).belongs_to for o in outputs})
     if any(output.name in case.points for case in cases for output in outputs):
@@ -161,7 +161,7 @@ def survey(draft: Composed, folds: int = 0) -> Survey:
     )
 
 
-def _shares(cases: Sequence[Case], draft: Composed, folds: int) -> tuple[float, float, bool]:
+def _shares(cases: Sequence[Case], draft: ResolvedConfig, folds: int) -> tuple[float, float, bool]:
     """Return the shares of test and validation cases, and whether the latter are given."""
     split = draft.config.split
     if not fixes_parts(cases):
@@ -190,7 +190,7 @@ def _shape(cases: Sequence[Case]) -> tuple[tuple[int, int], float] | None:
 def _smallest(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> float | None:
     if masks_of(outputs) is None:
         return None
-    contents = [content for content in look_at(cases, outputs).values() if content.shares]
+    contents = [content for content in scan_contents(cases, outputs).values() if content.shares]
     shares, presence = (np.array([getattr(each, name) for each in contents]) for name in ("shares", "presence"))
     areas = [np.median(a[p > 0] / p[p > 0]) for a, p in zip(shares.T, presence.T, strict=True) if p.any()]
     return float(min(areas)) if areas else None

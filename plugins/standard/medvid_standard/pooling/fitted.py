@@ -24,7 +24,7 @@ from medvid_core.data import Case
 from medvid_core.errors import DataError
 from medvid_core.inference import Windows
 from medvid_core.models import describe
-from medvid_core.runtime import gathered, waiting_group
+from medvid_core.runtime import create_waiting_group, gather_results
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 from medvid_standard.pooling.bags import Bag, are_shares, pooled, read_bag
@@ -113,12 +113,14 @@ def _read(session: Session, layer: str | None = None) -> list[Labelled]:
         DataError: none can be read.
     """
     front, outputs, found = session.accelerator, session.info.outputs, {}
-    studies = [study for study in session.studies("val") if any(study.knows(output) for output in outputs)]
-    group = waiting_group(front.num_processes)
+    studies = [
+        study for study in session.list_cases_to_score("val") if any(study.has_target(output) for output in outputs)
+    ]
+    group = create_waiting_group(front.num_processes)
     for study in session.progress.track(studies[front.process_index :: front.num_processes], "pooling"):
         with suppress(DataError):  # validation has named it
             found[study.case_id] = read_bag(session.network, outputs, study, session.scorer.windows, layer)
-    found = gathered(found, front.num_processes, group)
+    found = gather_results(found, front.num_processes, group)
     if not found:
         raise DataError(
             "No validation study can be read, so the pooling cannot be fitted. The saved model takes the mean."
@@ -179,7 +181,7 @@ def gated(state: State, inputs: Tensor) -> Tensor:
 
 def fit_attention(session: Session) -> str:
     """Fit the attention."""
-    config = session.composed.config
+    config = session.config
     state = attention_state(_read(session, config.study.features), session.info.outputs, config.seed)
     if not state["w"].any():
         session.note(

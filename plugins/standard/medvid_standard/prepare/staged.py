@@ -19,7 +19,7 @@ from accelerate import Accelerator
 from medvid.cohort import PreparedCases
 from medvid_core.data import Case
 from medvid_core.errors import DataError, MedvidError
-from medvid_core.runtime import Progress, gathered, waiting_group
+from medvid_core.runtime import Progress, create_waiting_group, gather_results
 from medvid_standard.prepare.cache import BusyError, Cache, default_root
 from medvid_standard.prepare.helpers import affordable, helped
 from medvid_standard.prepare.stages import Prepared, Stage, all_ready, prepare_case, wanted
@@ -63,13 +63,13 @@ class Staged:
         root = Path(cache) if cache else default_root()
         require_shared(front, root, "cache=DIR, or --cache DIR")
         Cache(root).sweep()
-        group = waiting_group(front.num_processes)
+        group = create_waiting_group(front.num_processes)
         mine = cases[front.process_index :: front.num_processes]
         # building a network draws at random: later results must not depend on the state of the cache
         with progress, torch.random.fork_rng(devices=[]):
             alone = front.num_processes == 1 and front.device.type == "cpu"
             own = _share(mine, self, root, front.device, progress, alone)
-        found = gathered(own, front.num_processes, group)
+        found = gather_results(own, front.num_processes, group)
         prepared = {case.case_id: got for case in cases if isinstance(got := found[case.case_id], Prepared)}
         skipped = {case.case_id: got for case in cases if isinstance(got := found[case.case_id], str)}
         if not prepared and cases:

@@ -293,4 +293,4 @@ def _after(case: Case, entry: Entry) -> Case:
     frames = entry.content["frames"]
     if frames is None:
         return replace(case, streams={**case.streams, **streams})
-    return case.taken(frames, entry.content["times_s"], streams)
+    return case.select_frames(frames, entry.content["times_s"], streams)

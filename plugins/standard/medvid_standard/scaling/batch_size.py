@@ -35,18 +35,18 @@ def largest_batch(session: Session) -> int:
     Each process doubles its micro-batch while the memory of a trial step suggests that twice as much will fit. The
     limit is a share of all memory, not of what is free, so that the same machine always gives the same answer.
     """
-    accelerator, config = session.accelerator, session.composed.config
+    accelerator, config = session.accelerator, session.config
     parts = accelerator.num_processes * config.train.accumulate
     most = session.plan_batches(parts, 0, 1).items // (FEWEST_STEPS * parts)
     session.progress.say("trying batch sizes")
-    sample = session.training_set()[ClipKey(0, 0, 0)]
+    sample = session.build_dataset()[ClipKey(0, 0, 0)]
     session.network.to(accelerator.device).train()
     room, size = usable_bytes(accelerator.device) - _held_bytes(session), 1
     while 2 * size <= most and (needed := step_bytes(session, sample, 2 * size)) <= room:
         size *= 2
         if 2 * needed > room:  # not tried: on a CPU, the system would kill the process
             break
-    chosen: int = parts * min(accelerator.of_everyone(size))
+    chosen: int = parts * min(accelerator.gather_objects(size))
     why = "not fit into memory" if 2 * chosen <= parts * most else f"leave fewer than {FEWEST_STEPS} steps in an epoch"
     session.notes.append(f"train.batch_size=auto chose {chosen}: twice as much would {why}")
     return chosen
@@ -68,7 +68,7 @@ def usable_bytes(device: torch.device) -> float:
 
 def _held_bytes(session: Session) -> float:
     """Return what a process holds between steps: weights, their average, the optimiser's state, DDP's buckets."""
-    config, weights = session.composed.config, list(session.network.parameters())
+    config, weights = session.config, list(session.network.parameters())
     copies: int = _COPIES.get(config.optimizer.name, 2) + (session.accelerator.num_processes > 1)
     return sum(weight.nbytes * (1 + bool(config.train.ema) + copies * weight.requires_grad) for weight in weights)
 

@@ -12,7 +12,7 @@ def strategy_for(session: Session) -> Strategy | None:
     Raises:
         ConfigError: a setting cannot be used with this model, or on this machine.
     """
-    train = session.composed.config.train
+    train = session.config.train
     if train.shard and session.accelerator.num_processes > 1:
         from medvid_standard.scaling.sharding import Sharded
 

@@ -19,7 +19,7 @@ import psutil
 import torch
 from accelerate import Accelerator
 
-from medvid.system import accelerator, from_main
+from medvid.system import create_accelerator, from_main
 from medvid_core.errors import ConfigError, MedvidError, counted, few, printable, quoted
 from medvid_core.plugins import registry
 from medvid_standard.scaling.watch import Watch
@@ -58,10 +58,10 @@ def together(arguments: Namespace) -> Iterator[None]:
         MedvidError: another process or host was lost.
     """
     address = _choose_network() if several_hosts() else ""
-    front = accelerator()
+    front = create_accelerator()
     asked = {name: str(value) for name, value in vars(arguments).items() if name != "run"}
     versions = {"torch": str(torch.__version__), **registry().distributions}
-    members: list[Member] = front.of_everyone(Member(f"{socket.gethostname()} ({address})", versions | asked))
+    members: list[Member] = front.gather_objects(Member(f"{socket.gethostname()} ({address})", versions | asked))
     if front.is_main_process:
         print(printable(f"runs on  {_spread(members)}"), file=sys.stderr)
     advice = _how_to_go_on(arguments)
@@ -155,7 +155,7 @@ def require_shared(front: Accelerator, folder: Path, option: str) -> None:
     deadline = time.monotonic() + VISIBLE_S
     while not marker.exists() and time.monotonic() < deadline:
         time.sleep(0.2)
-    apart = sorted(set(front.of_everyone("" if marker.exists() else socket.gethostname())) - {""})
+    apart = sorted(set(front.gather_objects("" if marker.exists() else socket.gethostname())) - {""})
     if front.is_main_process:
         marker.unlink()
     if apart:

@@ -47,11 +47,11 @@ class Sharded(Tuned):
             f"the network is sharded over {self.accelerator.num_processes} processes in {len(blocks)} blocks"
         )
 
-    def batch_size(self) -> int:
+    def choose_batch_size(self) -> int:
         """Return the configured batch size; trial steps would need the whole network on one device."""
         if self.train.batch_size == "auto":
             raise ConfigError("train.batch_size=auto cannot measure a sharded network. Give the batch size.")
-        return super().batch_size()
+        return super().choose_batch_size()
 
     def distributed(self) -> nn.Module:
         """Shard the network, its moving average and the optimiser's state."""
@@ -98,20 +98,20 @@ class Sharded(Tuned):
         self.used -= {name for name in self.unused if network.get_parameter(name).grad is None}
         super().backward(loss)
         if self.unused:
-            users = self.accelerator.largest([int(name in self.used) for name in self.unused])
+            users = self.accelerator.reduce_max([int(name in self.used) for name in self.unused])
             for name, used in zip(self.unused, users, strict=True):
                 if not used:
                     network.get_parameter(name).grad = None
 
-    def whole(self, network: nn.Module) -> nn.Module:
+    def gather_weights(self, network: nn.Module) -> nn.Module:
         """Return a whole copy: processes score different numbers of cases, so they cannot exchange weights."""
-        return super().whole(self._assembled(network, self.accelerator.device))
+        return super().gather_weights(self._assembled(network, self.accelerator.device))
 
-    def save_now(self, due: bool) -> bool:
+    def should_save(self, due: bool) -> bool:
         """Save as soon as any process's clock says so: all of them must take part."""
-        return bool(self.accelerator.largest([int(due)])[0])
+        return bool(self.accelerator.reduce_max([int(due)])[0])
 
-    def to_save(self) -> tuple[nn.Module, torch.optim.Optimizer, nn.Module | None]:
+    def gather_checkpoint(self) -> tuple[nn.Module, torch.optim.Optimizer, nn.Module | None]:
         """Gather everything, tensor by tensor, in the main process's CPU memory."""
         session = self.session
         self.accelerator.wait_for_everyone()  # the main process may still be writing the best weights

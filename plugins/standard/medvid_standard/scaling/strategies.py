@@ -20,7 +20,7 @@ class Tuned(Strategy):
 
     def __init__(self, session: Session) -> None:
         super().__init__(session)
-        self.train = session.composed.config.train
+        self.train = session.config.train
         if self.train.compile:
             _require_compiler(self.accelerator.device)
             session.notes.append("the network is compiled for training: the first step may take minutes")
@@ -37,7 +37,7 @@ class Tuned(Strategy):
             ConfigError: training runs none, so that the setting would save nothing.
         """
         spec = self.session.composed.model
-        if self.session.training_clips.features is not None:
+        if self.session.training_clip_plan.features is not None:
             raise ConfigError(f"{setting} saves nothing: only a head is trained, on cached features. Leave it out.")
         found = [module for module in self.session.network.modules() if type(module).__name__ in spec.shard_units]
         if not found:
@@ -47,9 +47,9 @@ class Tuned(Strategy):
             )
         return found
 
-    def batch_size(self) -> int:
+    def choose_batch_size(self) -> int:
         """Return the configured batch size, or for ``auto`` the largest that fits."""
-        return largest_batch(self.session) if self.train.batch_size == "auto" else super().batch_size()
+        return largest_batch(self.session) if self.train.batch_size == "auto" else super().choose_batch_size()
 
     def prepare(self) -> nn.Module:
         """Compile what training calls; evaluation runs the network as it is, like every other command."""

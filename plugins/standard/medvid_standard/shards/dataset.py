@@ -105,7 +105,7 @@ def _listed(root: Path | str | None) -> tuple[Index, dict[str, None]]:
     drawn = head.dataset in _PHANTOMS
     try:
         outputs = tuple(map(OutputSpec.from_dict, head.outputs))
-        take_masks = Content.listed(masks) if (masks := masks_of(outputs)) else None
+        take_masks = Content.build_importer(masks) if (masks := masks_of(outputs)) else None
         for row in _rows(content):
             cases.append(case := case_of(row, url))
             drawn = drawn or row.get("synthetic") is True

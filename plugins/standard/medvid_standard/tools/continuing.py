@@ -12,7 +12,7 @@ from typing import Any
 from medvid.cohort import Memory, key_fingerprint, other_key
 from medvid.cohort import fingerprint as fingerprint_of
 from medvid.settings import compose, read_config_file
-from medvid_core.config import Composed, as_word
+from medvid_core.config import ResolvedConfig, as_word
 from medvid_core.data import Case, Index
 from medvid_core.errors import ConfigError, DataError, few
 from medvid_core.plugins import Registry
@@ -28,7 +28,9 @@ _SUGGESTED = re.compile(
 """Origins of the settings that the user did not give."""
 
 
-def continued(plans: Mapping[Path, Composed], plugins: Registry, say: Callable[[str], None]) -> dict[Path, Composed]:
+def continued(
+    plans: Mapping[Path, ResolvedConfig], plugins: Registry, say: Callable[[str], None]
+) -> dict[Path, ResolvedConfig]:
     """Return the configurations of a model's runs, with the defaults under which the first of them began.
 
     Args:
@@ -62,7 +64,7 @@ def continued(plans: Mapping[Path, Composed], plugins: Registry, say: Callable[[
     return found
 
 
-def as_begun(directory: Path, plugins: Registry, words: Sequence[str]) -> Composed:
+def as_begun(directory: Path, plugins: Registry, words: Sequence[str]) -> ResolvedConfig:
     """Return the configuration of a run, overridden by ``key=value`` words; settings newer than it have no effect."""
     file = directory / StoredRun.CONFIG
     written = read_config_file(file)
@@ -70,13 +72,13 @@ def as_begun(directory: Path, plugins: Registry, words: Sequence[str]) -> Compos
     return compose(plugins, overrides=[*_words(newer), *words], config_file=file)
 
 
-def places(composed: Composed) -> list[str]:
+def places(composed: ResolvedConfig) -> list[str]:
     """Return where the files of a configuration are, as ``key=value`` words."""
     settings = composed.settings
     return _words({key: settings[key] for key in PLACES})
 
 
-def has_moved(directory: Path, composed: Composed) -> bool:
+def has_moved(directory: Path, composed: ResolvedConfig) -> bool:
     """Whether a run has begun, and read its data or their division elsewhere."""
     if not StoredRun(directory).is_run:
         return False

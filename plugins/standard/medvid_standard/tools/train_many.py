@@ -10,7 +10,7 @@ from typing import Any
 from medvid.cohort import fingerprint, open_data
 from medvid.settings import compose, parse_overrides
 from medvid.training import Outset, check_data
-from medvid_core.config import Composed, as_word
+from medvid_core.config import ResolvedConfig, as_word
 from medvid_core.errors import ConfigError, DataError, StoppedError
 from medvid_core.plugins import Registry
 from medvid_core.runs import StoredRun
@@ -77,7 +77,7 @@ def runs_of(out: Path, model: str) -> Path:
 
 def train_or_resume(
     directory: Path,
-    composed: Composed,
+    composed: ResolvedConfig,
     name: str,
     plugins: Registry,
     say: Callable[[str], None],
@@ -124,12 +124,12 @@ def _plans(
     plugins: Registry,
     say: Callable[[str], None],
     outsets: Mapping[str, Outset],
-) -> dict[Path, Composed]:
+) -> dict[Path, ResolvedConfig]:
 
     if seeds < 1:
         raise ConfigError(f"--seeds {seeds} cannot be used: it must be at least 1.")
     start = parse_overrides(settings).get("seed", 0)
-    plans: dict[Path, Composed] = {}
+    plans: dict[Path, ResolvedConfig] = {}
     predicted: dict[str, tuple[OutputSpec, ...]] = {}
     shared = [*settings, *_shared(compose(plugins, models[0], data, settings, plan=outsets[models[0]].plan))]
     for model in models:
@@ -162,7 +162,7 @@ def _plans(
     return plans
 
 
-def _check_moved(directory: Path, composed: Composed) -> None:
+def _check_moved(directory: Path, composed: ResolvedConfig) -> None:
     """Refuse a run whose data, or their division, differ from those at the place that is given now.
 
     Raises:
@@ -179,14 +179,14 @@ def _check_moved(directory: Path, composed: Composed) -> None:
             )
 
 
-def _shared(composed: Composed) -> list[str]:
+def _shared(composed: ResolvedConfig) -> list[str]:
     """Return, as words, the settings that all models must share: the data, their division, and the preset's name."""
     shared, settings = ("dataset", "split", "preset"), composed.settings
     return [as_word(key, settings[key]) for part in shared for key in settings if key.partition(".")[0] == part]
 
 
 def check_settings(
-    directory: Path, composed: Composed, but: Sequence[str] = (), begun_from: Mapping[str, Any] | None = None
+    directory: Path, composed: ResolvedConfig, but: Sequence[str] = (), begun_from: Mapping[str, Any] | None = None
 ) -> None:
     """Refuse a run directory with other settings or other initial weights.
 

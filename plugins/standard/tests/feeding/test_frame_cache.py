@@ -151,7 +151,7 @@ def test_kept_frames_give_the_same_bits(cases, tmp_path, seed):
         )
         plan = ClipPlan(clip, ClipSpec(), framing=(None, corner, changes)[seed % 3])
         config = AugmentConfig(**AUGMENT_PRESETS[rng.choice(["none", "heavy"])], pad=int(rng.integers(3)))
-        augment = (drawn, int(rng.integers(99))) if (drawn := Augmentation.of(config)) else None
+        augment = (drawn, int(rng.integers(99))) if (drawn := Augmentation.from_config(config)) else None
         start, masks = int(rng.integers(-2, case.frames)), bool(rng.integers(4))
         for shift in (0, 0, -1):  # decoded, kept, and some of each
             check(cache, case, start + shift, plan, augment=augment, masks=masks)

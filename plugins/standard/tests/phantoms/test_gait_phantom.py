@@ -206,7 +206,7 @@ def test_cases_are_what_the_contract_says():
     assert CLASSES == ("control", "deformity")
     groups = {}
     for case in made.cases:
-        assert case.knows(output)
+        assert case.has_target(output)
         assert (case.frames, case.fps, case.view) == (20, 30.0, "lateral")
         assert case.stratum == CLASSES[case.targets["diagnosis"]]
         groups.setdefault(case.group_id, []).append(case.targets["diagnosis"])

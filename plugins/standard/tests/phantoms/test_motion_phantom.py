@@ -83,7 +83,7 @@ def test_cases_are_what_the_contract_says(question):
         visits = len(case.streams["video"].options.recordings)
         assert case.frames == frames * visits
         assert (visits > 1) == (question == "progression")
-        assert case.knows(output)
+        assert case.has_target(output)
         assert set(case.targets) <= {output.name}
         assert all(len(values) == case.frames for values in case.frame_targets.values())
     case = made.cases[-1]

@@ -11,11 +11,11 @@ import pytest
 import torch
 from PIL import Image
 
-from medvid.prediction.studies import choice_notes, choose_pooling, study_notes
+from medvid.prediction.studies import choose_pooling, describe_pooling, warn_of_pooling_choice
 from medvid.prediction.writing import predict
 from medvid_core import Case, ConfigError, DataError, OutputSpec, load_model
 from medvid_core.config.settings import StudyConfig
-from medvid_core.inference.pooling import as_studies
+from medvid_core.inference.pooling import merge_into_studies
 from medvid_core.io.tables import read_rows
 from medvid_standard.datasets import manifest
 from medvid_standard.pooling import bags, fitted
@@ -64,17 +64,17 @@ def test_a_study_belongs_to_one_patient_and_counts_copies_once():
         video("d", study="t", view="PLAX"),
     ]
     pooling = choose_pooling(StudyConfig(views=("A4C",)), videos, [NUMBER])
-    found = [(study.case_id, len(study.clips), study.targets) for study in as_studies(videos, pooling)]
+    found = [(study.case_id, len(study.clips), study.targets) for study in merge_into_studies(videos, pooling)]
     assert found == [("p/s", 1, {"y": 5.0}), ("q/s", 1, {})]
-    assert as_studies(videos[:1], pooling, videos)[0].case_id == "p/s"
-    assert study_notes(videos, pooling)[1].startswith("1 of 3 studies")
+    assert merge_into_studies(videos[:1], pooling, videos)[0].case_id == "p/s"
+    assert describe_pooling(videos, pooling)[1].startswith("1 of 3 studies")
 
 
 def test_a_classifier_of_views_is_not_pooled():
     videos = [video("a", targets={"y": 0}), video("b", targets={"y": 1})]
     assert choose_pooling(StudyConfig(), videos, [CLASS]) == {}
-    assert "videos of study s differ in y" in choice_notes(StudyConfig(), videos, [CLASS])[0]
-    assert choice_notes(StudyConfig(pool="none"), videos, [CLASS]) == []
+    assert "videos of study s differ in y" in warn_of_pooling_choice(StudyConfig(), videos, [CLASS])[0]
+    assert warn_of_pooling_choice(StudyConfig(pool="none"), videos, [CLASS]) == []
     with pytest.raises(ConfigError, match="videos of study s differ in y"):
         choose_pooling(StudyConfig(pool="mean"), videos, [CLASS])
 

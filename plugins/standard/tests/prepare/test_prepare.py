@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from medvid.cohort.index import open_data
-from medvid.system.devices import accelerator
+from medvid.system.devices import create_accelerator
 from medvid.system.header import prepare_lines
 from medvid_core.config.settings import EvaluateConfig, SplitConfig, TrainConfig
 from medvid_core.data.cases import Case, Index, Source
@@ -44,7 +44,7 @@ def preparation(run) -> Staged:
 
 
 def prepared(cases, run, folder):
-    return preparation(run).prepare(cases, str(folder), accelerator(), Progress(enabled=False))
+    return preparation(run).prepare(cases, str(folder), create_accelerator(), Progress(enabled=False))
 
 
 CASES = [drawn(name, 10 + number) for number, name in enumerate("abcd")]
@@ -147,7 +147,7 @@ def test_other_processors_fill_the_same_cache(tmp_path):
             time.sleep(0.1)
     assert set(done) <= {case.case_id for case in cases}
     assert len(done) >= len(cases) - 2, "each helper may be stopped before it has written its last line"
-    found = many.prepare(cases, str(tmp_path), accelerator(), Progress(enabled=False))
+    found = many.prepare(cases, str(tmp_path), create_accelerator(), Progress(enabled=False))
     assert found.record["from_cache"] == len(cases)
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from medvid.system.environment import command
+from medvid.system.environment import get_command_line
 from medvid_standard.report.html import read_report
 
 SYNTHETIC, DEVICE = "The data are synthetic", "not a medical device"
@@ -44,4 +44,4 @@ def test_a_phantom_stays_synthetic_when_it_is_packed(medvid, tmp_path):
 
 def test_the_command_can_be_typed_again(monkeypatch):
     monkeypatch.setattr("sys.argv", ["site/medvid_core/__main__.py", "--model", "unet"])
-    assert command() == ["medvid-run", "--model", "unet"]
+    assert get_command_line() == ["medvid-run", "--model", "unet"]

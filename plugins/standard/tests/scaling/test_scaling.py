@@ -39,7 +39,7 @@ def session(tmp_path_factory):
 
 
 def one_clip(session):
-    config = session.composed.config
+    config = session.config
     return TrainingClips(session.data.splits["train"], session.items, session.clips, config.augment, 0)[
         ClipKey(0, 0, 0)
     ]

@@ -191,7 +191,7 @@ def requests(monkeypatch):
 
 
 def test_start_reads_no_shard_and_a_clip_only_its_frames(packed, requests, monkeypatch):
-    monkeypatch.setattr("medvid.cohort.contents._SEEN", {})
+    monkeypatch.setattr("medvid.cohort.contents._SCANNED", {})
     data = open_data(compose(registry(), "unet", str(packed)))
     assert {name for name, _, _ in requests} == {layout.HEAD, layout.INDEX}
     original = open_data(compose(registry(), "unet", "echo-phantom", words(ECHO)))

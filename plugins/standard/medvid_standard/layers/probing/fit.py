@@ -14,7 +14,7 @@ from medvid_core.arrays import Floats
 from medvid_core.data import Case
 from medvid_core.errors import DataError, counted
 from medvid_core.inference import predict_case
-from medvid_core.runtime import gathered, waiting_group
+from medvid_core.runtime import create_waiting_group, gather_results
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 from medvid_standard.layers.probing.ridge import Fit, fit_simplest
@@ -71,12 +71,12 @@ def fit_probe(probe: LinearProbe, session: Session) -> None:
 
 def _read(probe: LinearProbe, session: Session, part: str) -> list[Seen]:
     """Run the network over the annotated videos of a part, each process its share."""
-    front, study = session.accelerator, session.composed.config.study
+    front, study = session.accelerator, session.config.study
     lost = session.data.absent.keys() | session.state.damaged.keys()
     cases = [
         case
         for case in session.data.splits[part]
-        if case.case_id not in lost and study.takes(case.view) and any(map(case.knows, probe.outputs))
+        if case.case_id not in lost and study.takes(case.view) and any(map(case.has_target, probe.outputs))
     ]
     windows: list[list[Tensor]] = []
 
@@ -84,7 +84,7 @@ def _read(probe: LinearProbe, session: Session, part: str) -> list[Seen]:
         windows.append([probe.summary(inputs[1]), *(inputs[0][output.name] for output in probe.outputs)])
 
     found: dict[str, list[Floats] | str] = {}
-    group = waiting_group(front.num_processes)
+    group = create_waiting_group(front.num_processes)
     with probe.register_forward_pre_hook(keep):
         for case in session.progress.track(cases[front.process_index :: front.num_processes], "linear probe"):
             windows.clear()
@@ -93,7 +93,7 @@ def _read(probe: LinearProbe, session: Session, part: str) -> list[Seen]:
                 found[case.case_id] = [torch.cat(v).cpu().double().mean(0).numpy() for v in zip(*windows, strict=True)]
             except DataError as error:
                 found[case.case_id] = str(error)
-    found = gathered(found, front.num_processes, group)
+    found = gather_results(found, front.num_processes, group)
     read, names = [], [output.name for output in probe.outputs]
     for case in cases:
         if isinstance(own := found[case.case_id], str):

@@ -32,7 +32,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> None:
     """Run ``board``."""
-    from medvid.system import accelerator, reserved
+    from medvid.system import create_accelerator, reserved
     from medvid_core.runtime import Progress
     from medvid_standard.tools.board.board import write_board
 
@@ -40,7 +40,7 @@ def run(arguments: argparse.Namespace) -> None:
     if missing := [name for name, folder in folders.items() if not folder]:
         raise ConfigError(f"--folder {missing[0]} names no folder. Write it as --folder QUESTION=DIR.")
     chosen = {key: [name for name in getattr(arguments, key).split(",") if name] for key in ("questions", "models")}
-    front = accelerator()
+    front = create_accelerator()
     progress = Progress(front.is_main_process)
     with reserved(front, arguments.out) as out:
         text = write_board(

@@ -10,12 +10,12 @@ from medvid.cohort import (
     Content,
     Remark,
     case_notes,
-    empty_masks,
+    find_loose_videos,
     index_dataset,
-    loose_videos,
     patient_notes,
-    read_each,
+    read_in_parallel,
     try_splitting,
+    warn_of_empty_masks,
 )
 from medvid.settings import compose_data
 from medvid_core.data import Case, Index, image_size, read_case_masks, read_images
@@ -140,7 +140,7 @@ def _check_plain(path: Path, why: str, quick: bool, progress: Progress) -> Findi
         ConfigError: there are no videos either; ``why`` says what data sets read.
     """
     try:
-        index = loose_videos(path)
+        index = find_loose_videos(path)
     except DataError:
         raise ConfigError(why) from None
     seen, problems = _look_at(index, quick, progress)
@@ -151,7 +151,7 @@ def _check_plain(path: Path, why: str, quick: bool, progress: Progress) -> Findi
 
 def _on_empty_masks(seen: Sequence[Seen], config: object) -> list[str]:
     contents = {each.case.case_id: each.content for each in seen}
-    found = empty_masks([each.case for each in seen], contents, config)
+    found = warn_of_empty_masks([each.case for each in seen], contents, config)
     masks = {each.case.case_id: each.case.streams["mask"] for each in seen if each.content.annotated}
     # the outer slices of a stack show nothing, though the same files have objects on others
     stacks = {name: source.paths for name, source in masks.items() if source.reader in (SLICES, NIFTI_FILES, SEGMENTS)}
@@ -185,7 +185,7 @@ def _on_privacy(seen: Sequence[Seen]) -> list[str]:
 
 def _look_at(index: Index, quick: bool, progress: Progress) -> tuple[list[Seen], list[str]]:
     """Look at all cases; return what was seen, and the reason for each one that cannot be used."""
-    looked = read_each(lambda case: _look(case, index.outputs, quick), index.cases)
+    looked = read_in_parallel(lambda case: _look(case, index.outputs, quick), index.cases)
     with progress:
         seen = [each for _, each in zip(progress.track(index.cases, "checking"), looked, strict=True)]
     skipped = [f"{name}: {reason}" for name, reason in index.skipped.items()]
@@ -228,6 +228,6 @@ def _remarks(index: Index, seen: Sequence[Seen]) -> list[str]:
         raise DataError("No case can be used.")
     cases, contents = [each.case for each in seen], {each.case.case_id: each.content for each in seen}
     found = []
-    if bare := [case.case_id for case in cases if not any(case.knows(output) for output in index.outputs)]:
+    if bare := [case.case_id for case in cases if not any(case.has_target(output) for output in index.outputs)]:
         found.append(f"{counted(len(bare), 'case')} without annotation: {few(bare)}")
     return [*found, *try_splitting(cases, index.outputs, contents)]

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from PIL import Image
 
-from medvid.cohort import read_each
+from medvid.cohort import read_in_parallel
 from medvid.prediction import palette
 from medvid.system import now
 from medvid_core.data import UNLABELLED, Case, read_case_masks, read_images
@@ -66,7 +66,7 @@ def balance(found: Findings) -> list[dict[str, str]]:
 def _rows(output: OutputSpec, seen: Sequence[Seen]) -> list[dict[str, str]]:
     task, rows = task_of(output), []
     if task.numeric:
-        cases = [each.case for each in seen if each.case.knows(output)]
+        cases = [each.case for each in seen if each.case.has_target(output)]
         values = task.known_values(cases, output)
         named = f"{np.nanmin(values):g} to {np.nanmax(values):g}" if len(values) else "no value"
         return [_row(output, named, cases)]
@@ -135,7 +135,7 @@ def write_findings(folder: Path, found: Findings) -> Path:
     places = np.linspace(0, len(good) - 1, min(len(good), room)).astype(int) if good and room else ()
     shown = [*bad[:SHOWN], *(good[place] for place in places)]
     by_id = {seen.case.case_id: seen for seen in shown}
-    pictures = read_each(lambda case: _figure(by_id[case.case_id], found.outputs), [seen.case for seen in shown])
+    pictures = read_in_parallel(lambda case: _figure(by_id[case.case_id], found.outputs), [seen.case for seen in shown])
     lead = (
         f"{len(shown)} of {counted(len(found.seen), 'case')}, at a middle frame."
         if len(shown) < len(found.seen)

@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from medvid.cli import add_options
-from medvid.settings import chosen_model
+from medvid.settings import choose_model
 from medvid.training import Outset, TrainingRequest
 from medvid_core import plugins
 from medvid_core.errors import ConfigError
@@ -46,13 +46,13 @@ def run(arguments: argparse.Namespace) -> None:
     models = [name for name in (arguments.models or "").split(",") if name]
     _check(arguments, models, runs, settings)
     load_average = os.getloadavg()[0] if hasattr(os, "getloadavg") else None  # now, before our own work adds load
-    from medvid.system import accelerator, reserved
+    from medvid.system import create_accelerator, reserved
     from medvid_core.runtime import Progress
     from medvid_standard.tools.compare.compare import compare
     from medvid_standard.tools.compare.cost import CostSettings
     from medvid_standard.tools.train_many import train_missing
 
-    front = accelerator()
+    front = create_accelerator()
     progress = Progress(front.is_main_process)
     with reserved(front, arguments.out) as out:
         if models:
@@ -76,7 +76,7 @@ def _outsets(
     from medvid_standard.tools.train_many import runs_of
 
     registry, shared = plugins.registry(), TrainingRequest(data=arguments.data, settings=settings, yes=arguments.yes)
-    specs = {model: chosen_model(registry, model, settings, None) for model in models}
+    specs = {model: choose_model(registry, model, settings, None) for model in models}
     begun = {model: sorted(runs_of(out, registry.name_of("model", specs[model])).glob("seed*")) for model in models}
     if not all(replace(shared, model=model).wants_plan() for model in models):
         return None

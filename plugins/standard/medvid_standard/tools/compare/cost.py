@@ -27,7 +27,7 @@ from torch import nn
 from medvid.cohort import index_data, plan_preparation, streams_at_hand
 from medvid.prediction import Predictor
 from medvid.settings import compose
-from medvid.system import accelerator, linux_kib, process_peak_mib
+from medvid.system import create_accelerator, measure_process_peak_mib, read_linux_kib
 from medvid_core.data import Batch, ClipPlan, Sample, collate, plan_steps, to_device
 from medvid_core.io import parse_json
 from medvid_core.plugins import registry
@@ -215,7 +215,9 @@ def own_sample(directory: Path) -> Sample:
     steps = plan_steps(registry(), spec.streams, streams_at_hand(preparation, cases))
     if preparation is not None:
         config = composed.config
-        prepared = preparation.prepare([case.only(())], config.cache, accelerator(), Progress(enabled=False))
+        prepared = preparation.prepare(
+            [case.restrict_to(())], config.cache, create_accelerator(), Progress(enabled=False)
+        )
         case = prepared.cases[case.case_id]
     clips = ClipPlan(clip, spec, steps)
     sample = clips.read(case, *clips.window(case), masks=False)
@@ -300,7 +302,7 @@ def _free_mib(device: torch.device) -> float:
     """Return the free memory; 0 if unknown."""
     if device.type == "cuda":
         return torch.cuda.mem_get_info(device)[0] / MIB
-    found = [linux_kib("/proc/meminfo", "MemAvailable") / 1024 or _available_mib()]
+    found = [read_linux_kib("/proc/meminfo", "MemAvailable") / 1024 or _available_mib()]
     with contextlib.suppress(OSError, ValueError):  # limits of a container
         group = Path("/sys/fs/cgroup")
         limit, used = (int((group / name).read_text("ascii")) for name in ("memory.max", "memory.current"))
@@ -342,13 +344,13 @@ def print_memory(directory: str, threads: str) -> None:
     device = torch.device("cpu")
     torch.set_num_threads(int(threads))
     batch = collate([own_sample(Path(directory))])
-    base = linux_kib("/proc/self/status", "VmRSS") / 1024 or process_peak_mib()
+    base = read_linux_kib("/proc/self/status", "VmRSS") / 1024 or measure_process_peak_mib()
     run = caller(Predictor.load(directory, device=device).model, batch, device)
     with contextlib.suppress(OSError):  # memory used to read the file does not belong to the model
         Path("/proc/self/clear_refs").write_text("5")
     run()
     run()
-    print(json.dumps([base, process_peak_mib()]))
+    print(json.dumps([base, measure_process_peak_mib()]))
 
 
 def device_name(device: torch.device) -> str:

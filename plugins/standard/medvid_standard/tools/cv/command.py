@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from medvid.cli import add_options
-from medvid.settings import chosen_model, compose_data
+from medvid.settings import choose_model, compose_data
 from medvid.training import Outset, TrainingRequest
 from medvid_core import plugins
 from medvid_core.errors import ConfigError, printable
@@ -58,7 +58,7 @@ def run(arguments: argparse.Namespace) -> None:
         asked = arguments.model, arguments.data, arguments.settings
         print(printable(explain(*asked, registry, arguments.config, outset.listed, outset.plan)))
         return
-    from medvid.system import accelerator
+    from medvid.system import create_accelerator
     from medvid_core.runtime import Progress
     from medvid_standard.tools.cv.write import write_cv
 
@@ -74,7 +74,7 @@ def run(arguments: argparse.Namespace) -> None:
         listed=outset.listed,
         plan=outset.plan,
     )
-    progress = Progress(accelerator().is_main_process)
+    progress = Progress(create_accelerator().is_main_process)
     out, found = cross_validate(
         arguments.model, arguments.data, arguments.settings, arguments.out, registry, options, progress
     )
@@ -96,7 +96,7 @@ def _outset(arguments: argparse.Namespace) -> Outset:
         raise ConfigError("preset=auto brings weights of its own, so it cannot be one of several. Run it by itself.")
     words, out = [*same, *points[0].words], arguments.out
     if out is None and arguments.data:
-        model = chosen_model(plugins.registry(), arguments.model, words, arguments.config)
+        model = choose_model(plugins.registry(), arguments.model, words, arguments.config)
         out = usual_folder(model.name, compose_data(plugins.registry(), arguments.data, words)[0].name)
     runs = [*StoredRun.find(out, "fold*"), *StoredRun.find(out, "grid/*/fold*")] if out else []
     first = replace(TrainingRequest.of(arguments), settings=words)

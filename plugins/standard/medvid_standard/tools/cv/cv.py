@@ -15,10 +15,10 @@ from pathlib import Path
 from typing import Any
 
 from medvid.settings import compose, read_config_file
-from medvid.system import accelerator, reserved
+from medvid.system import create_accelerator, reserved
 from medvid.training import Outset, check_data
 from medvid_core import plugins
-from medvid_core.config import Composed, as_word
+from medvid_core.config import ResolvedConfig, as_word
 from medvid_core.errors import ConfigError, DataError, MedvidError
 from medvid_core.plan import Plan
 from medvid_core.plugins import Registry
@@ -74,7 +74,7 @@ class _Plan:
     """A run to train."""
 
     directory: Path
-    composed: Composed
+    composed: ResolvedConfig
     point: Point
     fold: int
 
@@ -97,7 +97,7 @@ class _Job:
         """The location of the folds, as settings."""
         return [as_word("split.file", str(StoredRun(self.out).folds_file.resolve()))]
 
-    def compose(self, words: Sequence[str]) -> Composed:
+    def compose(self, words: Sequence[str]) -> ResolvedConfig:
         """Return the configuration of a run."""
         file, listed, plan = self.options.config_file, self.options.listed, self.options.plan
         return compose(self.plugins, self.model, self.data, [*words, *self.place], file, listed, plan)
@@ -144,7 +144,7 @@ def cross_validate(
     _check_options(options, first)
     check_alike(points, bases)
     _check_poolings({base.config.study.pool for base in bases}, options.final)
-    with reserved(accelerator(), out or usual_folder(first.model.name, first.dataset.name)) as folder:
+    with reserved(create_accelerator(), out or usual_folder(first.model.name, first.dataset.name)) as folder:
         for begun in StoredRun.find(folder):
             begun.require_resumable()
         divided = agree_on_folds(folder, first, options.folds, plugins, progress)
@@ -173,7 +173,7 @@ def _validated(job: _Job, same: Sequence[str], points: Sequence[Point], used: Se
         job.say(f"chosen   {best.name}: validation {best.metric} {best.validation:.4f}")
     chosen = next(point for point in points if point.name == best.name)
     final = _final(job, [*same, *chosen.words], finished[best.name])
-    if not accelerator().is_main_process:
+    if not create_accelerator().is_main_process:
         return None
     job.say("pooling  the test cases of all folds")
     found = pool(finished[best.name], job.divided, job.out, job.options.resamples)
@@ -202,7 +202,7 @@ def explain(
     return "\n".join(head + composed.explain() for head, composed in zip(heads, bases, strict=True))
 
 
-def _check_options(options: CvOptions, composed: Composed) -> None:
+def _check_options(options: CvOptions, composed: ResolvedConfig) -> None:
     """Refuse options that would be ignored.
 
     Raises:
@@ -243,7 +243,7 @@ def _plans(job: _Job, same: Sequence[str], points: Sequence[Point], used: Sequen
     return plans
 
 
-def _train(job: _Job, directory: Path, composed: Composed, name: str, fold: int | None) -> None:
+def _train(job: _Job, directory: Path, composed: ResolvedConfig, name: str, fold: int | None) -> None:
     """Train a run or resume it.
 
     Raises:
@@ -251,7 +251,7 @@ def _train(job: _Job, directory: Path, composed: Composed, name: str, fold: int 
     """
     weights, source = job.options.weights, job.options.source
     train_or_resume(directory, composed, name, job.plugins, job.say, weights, source)
-    accelerator().wait_for_everyone()  # the record is written by the main process
+    create_accelerator().wait_for_everyone()  # the record is written by the main process
     check_trained(directory, job.divided, fold)
 
 

@@ -12,23 +12,23 @@ from torch import distributed
 from medvid.cohort import (
     Content,
     Folds,
-    damaged_masks,
+    check_processes_have_same_data,
+    find_damaged_masks,
     fingerprint,
     fixes_parts,
     index_data,
-    need_not_be_learnt,
+    list_optional_classes,
     plan_preparation,
     prepare_index,
-    require_same_data,
 )
-from medvid.system import accelerator
-from medvid_core.config import Composed
+from medvid.system import create_accelerator
+from medvid_core.config import ResolvedConfig
 from medvid_core.data import Case, Index
 from medvid_core.errors import ConfigError, DataError, MedvidError
 from medvid_core.io import read_json, write_json
 from medvid_core.plugins import Registry
 from medvid_core.runs import StoredRun
-from medvid_core.runtime import Progress, waiting_group
+from medvid_core.runtime import Progress, create_waiting_group
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, without_masks
 from medvid_standard.tools.continuing import check_same_data
@@ -70,7 +70,9 @@ class Divided:
         ]
 
 
-def agree_on_folds(out: Path, composed: Composed, wanted: int | None, plugins: Registry, progress: Progress) -> Divided:
+def agree_on_folds(
+    out: Path, composed: ResolvedConfig, wanted: int | None, plugins: Registry, progress: Progress
+) -> Divided:
     """Return the folds of the folder, created and written by the main process if there are none yet.
 
     If the model needs prepared videos, cases are prepared first, so that only usable ones are divided.
@@ -86,12 +88,12 @@ def agree_on_folds(out: Path, composed: Composed, wanted: int | None, plugins: R
         DataError: the folds do not divide the data, a class is missing from training cases, or masks were changed after
             models were trained here. ConfigError: they are not the requested folds.
     """
-    front = accelerator()
+    front = create_accelerator()
     index, cases = _open_prepared(composed, plugins, front, progress)
     if front.num_processes == 1:
         return _divided(out, composed, index, cases, wanted, progress)
     answer: list[Divided | MedvidError | None] = [None]
-    group = waiting_group(front.num_processes)
+    group = create_waiting_group(front.num_processes)
     if front.is_main_process:
         try:
             answer[0] = _divided(out, composed, index, cases, wanted, progress)
@@ -107,7 +109,7 @@ def agree_on_folds(out: Path, composed: Composed, wanted: int | None, plugins: R
 
 
 def _divided(
-    out: Path, composed: Composed, index: Index, cases: Sequence[Case], wanted: int | None, progress: Progress
+    out: Path, composed: ResolvedConfig, index: Index, cases: Sequence[Case], wanted: int | None, progress: Progress
 ) -> Divided:
     """Read the folds, or create and write them, for the available cases."""
     config = composed.config
@@ -132,11 +134,11 @@ def _divided(
         known = [contents[case.case_id] for case in folded]
         left_out = [case.case_id for case in index.cases if case.case_id not in contents]
         count = DEFAULT_FOLDS if wanted is None else wanted
-        none_drawn = not any(case.drawn().mask_count for case in cases if case.case_id in contents)
+        none_drawn = not any(case.drop_model_labels().mask_count for case in cases if case.case_id in contents)
         by_model = config.evaluate.model_labelled or none_drawn
         folds = make_folds(folded, outputs, known, count, config.split, held_out, left_out, by_model)
         _write(path, folds)  # even if they are refused: then they can be edited
-    check_classes(folds, contents, str(source), need_not_be_learnt(outputs))
+    check_classes(folds, contents, str(source), list_optional_classes(outputs))
     if source != path:
         _write(path, folds)
     unusable = [case for case in index.cases if case.case_id not in contents]
@@ -181,7 +183,7 @@ def _contents(
     if found != kept:
         out.mkdir(parents=True, exist_ok=True)
         write_json(path, {name: content.to_dict() for name, content in found.items()})
-    damaged = damaged_masks(found)
+    damaged = find_damaged_masks(found)
     return {name: content for name, content in found.items() if name not in damaged}
 
 
@@ -198,14 +200,14 @@ def _check_known(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> None:
     Raises:
         DataError: there is no case, or none with anything to learn.
     """
-    if not any(case.knows(output) for case in cases for output in outputs):
+    if not any(case.has_target(output) for case in cases for output in outputs):
         named = ", ".join(output.name for output in outputs)
         raise DataError(
             f"There is no annotation of {named} in any of the {len(cases)} cases that are not held out. Annotate some."
         )
 
 
-def _check_same(folds: Folds, path: Path, composed: Composed, wanted: int | None) -> None:
+def _check_same(folds: Folds, path: Path, composed: ResolvedConfig, wanted: int | None) -> None:
     """Refuse to continue with folds other than the requested ones.
 
     Raises:
@@ -258,7 +260,7 @@ def check_trained(directory: Path, divided: Divided, fold: int | None) -> None:
 
 
 def _open_prepared(
-    composed: Composed, plugins: Registry, front: Accelerator, progress: Progress
+    composed: ResolvedConfig, plugins: Registry, front: Accelerator, progress: Progress
 ) -> tuple[Index, list[Case]]:
     """Index the data set of a configuration and prepare its videos, so that only what is usable is divided.
 
@@ -270,7 +272,7 @@ def _open_prepared(
         DataError: see `index_data` and `prepare`; or a class has no case left. ConfigError: see `plan_preparation`.
     """
     index = index_data(composed)
-    require_same_data(front, index.cases)
+    check_processes_have_same_data(front, index.cases)
     preparation = plan_preparation(plugins, composed.config.preprocess, composed.input_spec.streams)
     if preparation is None:
         return index, list(index.cases)

@@ -8,7 +8,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from medvid_core.config import Composed
+from medvid_core.config import ResolvedConfig
 from medvid_core.errors import ConfigError
 from medvid_core.io import safe_names
 from medvid_standard import limits
@@ -80,7 +80,7 @@ def points_of(settings: Sequence[str]) -> tuple[list[str], list[Point]]:
     return same, list(map(Point, names, words))
 
 
-def check_alike(points: Sequence[Point], composed: Sequence[Composed]) -> None:
+def check_alike(points: Sequence[Point], composed: Sequence[ResolvedConfig]) -> None:
     """Refuse points that would be scored differently: their values could not be compared.
 
     Args:

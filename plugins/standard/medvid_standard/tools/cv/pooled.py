@@ -19,7 +19,7 @@ import numpy as np
 
 from medvid_core.arrays import Integers
 from medvid_core.evaluation import own_alarms
-from medvid_core.inference import as_studies
+from medvid_core.inference import merge_into_studies
 from medvid_core.metrics import CaseMetric, Metric, ScoredCase, confusion, mean
 from medvid_core.runs import StoredRun
 from medvid_core.specs import RANDOM, OutputSpec
@@ -223,7 +223,9 @@ def pool(runs: Sequence[FinishedRun], divided: Divided, out: Path, resamples: in
     patients, left_out = averaged(pooled.scored, pooled.outputs) if several else ([], {})
     per_patient = _per_patient(pooled, patients, left_out, resamples) if several else {}
     first, held_out = runs[0], set(folds.held_out)
-    folded = as_studies([c for c in divided.cases if c.case_id not in held_out], first.info.pooling, divided.cases)
+    folded = merge_into_studies(
+        [c for c in divided.cases if c.case_id not in held_out], first.info.pooling, divided.cases
+    )
     shortcuts, tested = find_shortcuts(folded, pooled.outputs), [list(run.scored.values()) for run in runs]
     return CrossValidation(
         model=first.info.name,

@@ -17,15 +17,15 @@ from typing import IO, Any
 
 from accelerate import Accelerator
 
-from medvid.cohort import case_notes, changed, identify, index_dataset, loose_videos, video_fingerprint
+from medvid.cohort import case_notes, find_loose_videos, identify, index_dataset, stat_file, video_fingerprint
 from medvid.media.fan import fan_mask
 from medvid.settings import compose_data, located
-from medvid.system import accelerator
+from medvid.system import create_accelerator
 from medvid_core.data import Case, Index, format_notes, hash_of
 from medvid_core.errors import ConfigError, DataError, StoppedError, counted, few
 from medvid_core.io import parse_json
 from medvid_core.plugins import registry
-from medvid_core.runtime import Progress, gathered, waiting_group
+from medvid_core.runtime import Progress, create_waiting_group, gather_results
 from medvid_core.specs import DatasetSpec, resolve
 from medvid_standard.datasets.unlabelled import is_loose
 from medvid_standard.formats.dicom_notes import name_notes
@@ -83,7 +83,7 @@ class Shard:
 
     def videos(self) -> str:
         """Return a hash of the sizes and times of change of the video files: a fingerprint samples only a part."""
-        return hash_of([changed(path) for case in self.cases for path in case.streams["video"].paths])
+        return hash_of([stat_file(path) for case in self.cases for path in case.streams["video"].paths])
 
 
 def pack(data: str, settings: Sequence[str], out: str, per_shard: int, keep_ids: bool = False) -> dict[str, str]:
@@ -103,7 +103,7 @@ def pack(data: str, settings: Sequence[str], out: str, per_shard: int, keep_ids:
         DataError: no case can be read, ids identify patients, or ``out`` holds something else. StoreError: it fails.
         ConfigError: as in `compose_data`; or the processes see different data.
     """
-    front, root = accelerator(), str(located(out))
+    front, root = create_accelerator(), str(located(out))
     progress = Progress(front.is_main_process)
     spec, index = _open(data, settings)
     cases = [_detached(case) for case in (*index.cases, *index.unlabelled)]
@@ -163,7 +163,7 @@ def _reasons(reasons: Mapping[str, str], most: int) -> list[str]:
 
 
 def _of_all(front: Accelerator, own: Mapping[str, Any]) -> dict[str, Any]:
-    return gathered(own, front.num_processes, waiting_group(front.num_processes))
+    return gather_results(own, front.num_processes, create_waiting_group(front.num_processes))
 
 
 def _open(data: str, settings: Sequence[str]) -> tuple[DatasetSpec, Index]:
@@ -172,7 +172,7 @@ def _open(data: str, settings: Sequence[str]) -> tuple[DatasetSpec, Index]:
     A video whose annotation cannot be read is among ``skipped``, and may be among ``unlabelled`` too.
     """
     if is_loose(Path(data), settings):
-        found = identify(loose_videos(Path(data)))
+        found = identify(find_loose_videos(Path(data)))
         return DatasetSpec(name="videos", tasks=(), index=""), replace(found, cases=(), unlabelled=found.cases)
     spec, root, config = compose_data(registry(), data, settings)
     index = index_dataset(spec, root, config, unlabelled=True)
@@ -201,7 +201,7 @@ def _versions(cases: Sequence[Case], describe: Callable[[Case], Mapping[str, Any
 
     def version(case: Case) -> str:
         beside = [path for name, source in case.streams.items() if name != "video" for path in source.paths]
-        return hash_of([describe(case), case.streams, [changed(path) for path in (*beside, fan_mask(case))]])
+        return hash_of([describe(case), case.streams, [stat_file(path) for path in (*beside, fan_mask(case))]])
 
     return {case.case_id: version(case) for case in cases}
 

@@ -5,9 +5,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from medvid.cohort import PreparedCases, index_data, loose_videos, plan_preparation, prepare_index, require_same_data
+from medvid.cohort import (
+    PreparedCases,
+    check_processes_have_same_data,
+    find_loose_videos,
+    index_data,
+    plan_preparation,
+    prepare_index,
+)
 from medvid.settings import DEFAULT_DATASET, compose
-from medvid.system import accelerator
+from medvid.system import create_accelerator
 from medvid_core.data import Index
 from medvid_core.errors import ConfigError
 from medvid_core.plugins import registry
@@ -41,11 +48,11 @@ def prepare_dataset(model: str, data: str | None, settings: Sequence[str], cache
             f"Model {composed.model.name!r} takes videos as they are (preprocess=none): there is nothing to "
             f"prepare. Preprocessors that can be chosen: {', '.join(able) or 'none is installed'}."
         )
-    front = accelerator()
+    front = create_accelerator()
     progress = Progress(front.is_main_process)
     composed.config.cache = cache or composed.config.cache
-    index = loose_videos(loose) if loose else index_data(composed)
-    require_same_data(front, index.cases)
+    index = find_loose_videos(loose) if loose else index_data(composed)
+    check_processes_have_same_data(front, index.cases)
     if loose:
         found = preparation.prepare(index.cases, composed.config.cache, front, progress)
         index = Index(cases=(), outputs=(), skipped={**index.skipped, **found.skipped})

@@ -237,8 +237,8 @@ def test_other_weights_are_refused(refused, validated):
 
 def test_masks_are_looked_at_once(medvid, validated, tmp_path, monkeypatch):
     out = shutil.copytree(validated, tmp_path / "copy")
-    monkeypatch.setattr("medvid.cohort.contents._SEEN", {})
-    monkeypatch.setattr("medvid.cohort.contents._look", None)  # calling it would fail
+    monkeypatch.setattr("medvid.cohort.contents._SCANNED", {})
+    monkeypatch.setattr("medvid.cohort.contents._scan_masks", None)  # calling it would fail
     medvid("cv", *TINY, *SHORT, "--out", out)
     assert (out / "contents.json").read_text() == (validated / "contents.json").read_text()
 
