@@ -17,7 +17,9 @@ HERE = Path(__file__).resolve().parents[1]
 
 def add_option(parser: argparse.ArgumentParser) -> None:
     """Add ``--before``."""
-    parser.add_argument("--before", type=Path, metavar="CHECKOUT", help="an older checkout of medvid to compare with")
+    parser.add_argument(
+        "--before", type=Path, metavar="CHECKOUT", help="an older checkout to compare with, from 0.3.0 on"
+    )
 
 
 def sides(before: Path | None) -> dict[str, Path]:

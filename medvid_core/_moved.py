@@ -293,6 +293,7 @@ MOVED: dict[str, dict[str, str]] = {
         "studies.pooled": "tools.cv.pooled",
         "studies.statistics": "stats.intervals",
         "studies.train_many": "tools.train_many",
+        "tables.headers": "split_unit=split_header",
         "tasks.points": "measuring.points",
         "trackers": "report.trackers",
     },

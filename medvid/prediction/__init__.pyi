@@ -5,5 +5,6 @@ from .clips import plan_clips as plan_clips
 from .colours import foreground as foreground
 from .colours import palette as palette
 from .colours import to_hex as to_hex
+from .loading import combine_initial_weights as combine_initial_weights
 from .predictor import Predictor as Predictor
 from .writing import predict as predict

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -34,10 +35,28 @@ class Loaded:
 
     @property
     def initial_weights(self) -> dict[str, str]:
-        """The weights that the model started from, by name; see `medvid_core.runs.stored.initial_weights`."""
-        imported = checkpoint.peek(self.file).get("imported")
-        record = {"begun_from": imported} if imported else StoredRun.of_model(self.file).training_record
-        return initial_weights(describe(self.model).weights, record)
+        """The name and terms of the weights that the model started from; for an ensemble, those of all its members."""
+        if self.runs and isinstance(self.model, Ensemble):
+            members = zip(self.model, (run / MODEL_FILE for run in self.runs), strict=True)
+            return combine_initial_weights([_read_initial_weights(model, file) for model, file in members])
+        return _read_initial_weights(self.model, self.file)
+
+
+def _read_initial_weights(model: nn.Module, file: Path) -> dict[str, str]:
+    imported = checkpoint.peek(file).get("imported")
+    record = {"begun_from": imported} if imported else StoredRun.of_model(file).training_record
+    return initial_weights(describe(model).weights, record)
+
+
+def combine_initial_weights(members: Sequence[Mapping[str, str]]) -> dict[str, str]:
+    """Describe the initial weights of several models as one entry, whose fields list each distinct value once.
+
+    Each member is described as `medvid_core.runs.stored.initial_weights` does.
+    """
+    separators = {"name": " and ", "datasets": " "}
+    keys = dict.fromkeys(key for member in members for key in member)
+    values = {key: dict.fromkeys(member[key] for member in members if member.get(key)) for key in keys}
+    return {key: separators.get(key, "; ").join(distinct) for key, distinct in values.items()}
 
 
 def load(path: Path | str) -> Loaded:

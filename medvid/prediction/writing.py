@@ -184,6 +184,7 @@ class _Job:
             cautions=found.cautions,
             synthetic=info.synthetic,
             unlike=found.cautions != self.predictor.cautions(),
+            prediction=found,
         )
 
     def finish(self, out: Path, unread: Mapping[str, str]) -> None:

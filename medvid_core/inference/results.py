@@ -34,6 +34,8 @@ class Predicted:
         cautions: why the answers may be wrong, in whole sentences that name no case. Show them with every answer.
         synthetic: whether one of the cautions is that the model was trained on synthetic clips.
         unlike: whether one of them is that the video, or one of the study's, is unlike the training pictures.
+        prediction: the `medvid.Prediction` from which ``predict`` has written these files. It has counted the pixels of
+            the masks, but does not hold them. None if the files come from elsewhere.
     """
 
     folder: Path
@@ -46,6 +48,7 @@ class Predicted:
     cautions: tuple[str, ...] = ()
     synthetic: bool = False
     unlike: bool = False
+    prediction: Any = None
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -117,6 +117,21 @@ def test_models_from_different_initial_weights_are_not_averaged():
         Ensemble(models)
 
 
+def test_an_ensemble_reports_the_initial_weights_and_terms_of_all_members(tmp_path):
+    """The first started at random, the second names its file only in its record, and the third knows its terms."""
+    models = unets(3)
+    published = {"name": "resnet18", "terms": "research only", "trained_on": "ImageNet", "datasets": ""}
+    models[2].medvid = dataclasses.replace(models[2].medvid, weights=published)
+    for number, model in enumerate(models):
+        save_model(model, tmp_path / f"fold{number}" / "model.safetensors")
+    write_json(tmp_path / "fold1" / "run.json", {"format": 2, "status": "done", "begun_from": {"file": "own.pt"}})
+    write_json(tmp_path / "splits.json", {"folds": [{"test": [name], "val": []} for name in "abc"]})
+    write_json(tmp_path / "cv.json", {"runs": ["fold0", "fold1", "fold2"]})
+    assert load(tmp_path).initial_weights == {**published, "name": "random and own.pt and resnet18"}
+    write_json(tmp_path / "cv.json", {"runs": ["fold2", "fold2"]})
+    assert load(tmp_path).initial_weights == published
+
+
 def test_a_folder_of_folds_is_loaded_as_one(tmp_path):
     for number, model in enumerate(unets()):
         save_model(model, tmp_path / f"fold{number}" / "model.safetensors")

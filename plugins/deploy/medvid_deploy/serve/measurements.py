@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 from PIL import Image
 
+from medvid import Prediction
 from medvid.prediction import foreground, palette, to_hex
 from medvid_core.arrays import Array, Floats
 from medvid_core.data import Case
@@ -49,6 +50,21 @@ def blocks(predicted: Predicted) -> Iterator[str]:
 def count_pixels(predicted: Predicted) -> Array:
     """Return how many pixels of each frame have each value, [T,256]."""
     return np.array([Image.fromarray(read_mask(path)).histogram() for path in predicted.masks])
+
+
+def get_prediction(predicted: Predicted) -> Prediction:
+    """Return the prediction that ``predict`` has made. Only for files of another origin is it read from them."""
+    if isinstance(predicted.prediction, Prediction):
+        return predicted.prediction
+    masks = masks_of(predicted.outputs)
+    return Prediction(
+        case=predicted.case,
+        outputs=predicted.outputs,
+        pixels=count_pixels(predicted)[:, : len(masks.mask_classes)] if masks else None,
+        scored=predicted.scored,
+        decisions=predicted.decisions,
+        cautions=predicted.cautions,
+    )
 
 
 def pixel_area(predicted: Predicted) -> tuple[float | None, str]:
@@ -124,7 +140,7 @@ def _course(output: OutputSpec, scored: ScoredCase, case: Case) -> str:
 def _areas(predicted: Predicted, masks: OutputSpec) -> str:
     """Return the area of each class over time, and its extremes in the frames that show the class."""
     case, classes = predicted.case, foreground(masks.classes)
-    pixels, (cm2, unscaled) = count_pixels(predicted), pixel_area(predicted)
+    pixels, (cm2, unscaled) = np.asarray(get_prediction(predicted).pixels), pixel_area(predicted)
     scale, unit, digits = (cm2, "cm²", 1) if cm2 else (1.0, "pixels", 0)
     curves = {name: (pixels[:, value] * scale, _colour(value - 1)) for value, name in classes.items()}
     rows = []

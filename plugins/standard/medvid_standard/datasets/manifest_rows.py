@@ -19,7 +19,7 @@ from medvid_standard.datasets.tables import spelt
 from medvid_standard.quantities import quantity
 from medvid_standard.tables import Table, TableColumn, column_key, is_table, open_table
 from medvid_standard.tables.columns import rows_named
-from medvid_standard.tables.headers import split_unit
+from medvid_standard.tables.headers import split_header
 from medvid_standard.tables.numbers import factor, parse, plain
 from medvid_standard.tables.ranges import checked, note_other_scale
 from medvid_standard.tables.spellings import is_placeholder, listed
@@ -263,7 +263,7 @@ def _numbers(table: Table, name: str, alone: bool) -> dict[int, str]:
 
 def _scales(column: TableColumn, most: int, unit: str) -> dict[int, str]:
     """Frame rates or pixel sizes in ``unit``, as Python reads them and separated by spaces."""
-    stated = split_unit(column.name)[1] or unit
+    stated = split_header(column.name)[1] or unit
     found = {row: _positive(text, most, unit, stated, column.where(row)) for row, text in column.texts.items()}
     note_other_scale(column, {row: values[0] for row, values in found.items() if values})
     return {row: " ".join(map(repr, values)) for row, values in found.items()}

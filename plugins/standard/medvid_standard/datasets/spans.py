@@ -13,7 +13,7 @@ from medvid_core.errors import DataError
 from medvid_standard.tables import Table, TableColumn, column_key, open_table
 from medvid_standard.tables.columns import SHOWN
 from medvid_standard.tables.dates import clock_seconds
-from medvid_standard.tables.headers import split_unit
+from medvid_standard.tables.headers import split_header
 from medvid_standard.tables.numbers import factor, parse, plain
 
 FRAME_COLUMN = ("frame_number", "frame_index", "frame_idx", "frame_id", "frame_no", "frame_nr")
@@ -188,7 +188,7 @@ def _places(columns: list[TableColumn], key: str) -> Iterator[dict[int, Place]]:
     names = [column_key(column.name) for column in columns]
     counted = key == "frame" or all("frame" in name for name in names)
     timed = any(":" in text for text in texts) or any(number.unit for number in written)
-    timed |= any(split_unit(column.name)[1] for column in columns)
+    timed |= any(split_header(column.name)[1] for column in columns)
     timed |= key == "time" or any(re.search("time|(?<!frame)s$|sec$", name) for name in names)
     if not timed and not counted and any(not number.value.is_integer() for number in written):
         timed = True
@@ -201,7 +201,7 @@ def _places(columns: list[TableColumn], key: str) -> Iterator[dict[int, Place]]:
             continue
         if counted and (bare := [row for row, text in rest.texts.items() if text.isdecimal()]):
             raise DataError(f"{column.where(bare[0])}: the column mixes frames and times. Write all in one form.")
-        if name.endswith("ms") and not split_unit(column.name)[1]:
+        if name.endswith("ms") and not split_header(column.name)[1]:
             rest = replace(rest, name=f"{column.name} (ms)")
         yield {**rest.seconds(), **codes}
 

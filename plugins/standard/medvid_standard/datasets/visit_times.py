@@ -10,7 +10,7 @@ from medvid_core.errors import DataError
 from medvid_standard.datasets.tables import whole
 from medvid_standard.tables import TableColumn
 from medvid_standard.tables.dates import readings
-from medvid_standard.tables.headers import split_unit
+from medvid_standard.tables.headers import split_header
 from medvid_standard.tables.numbers import parse
 
 DAY_S = 86_400.0
@@ -78,7 +78,7 @@ def _spans(column: TableColumn) -> dict[int, float]:
     """Read numbers of days, or of the unit that the header or the cells name."""
     values = column.numbers()
     stated = {row: number.unit for row in values if (number := parse(column.texts[row])) and number.unit}
-    header = split_unit(column.name)[1]
+    header = split_header(column.name)[1]
     unit = header or next(iter(stated.values()), "")
     for row, value in values.items():
         if unit and unit not in _SECONDS:

@@ -12,7 +12,7 @@ from pathlib import Path
 from medvid_core.errors import DataError, few
 from medvid_standard.tables.classes import doubtful
 from medvid_standard.tables.dates import clock_seconds, readings
-from medvid_standard.tables.headers import split_unit
+from medvid_standard.tables.headers import split_header
 from medvid_standard.tables.numbers import Written, factor, parse, plain, unit_named, why_not
 from medvid_standard.tables.spellings import id_key, is_gap, is_placeholder, listed, loose_key, spellings
 
@@ -115,7 +115,7 @@ class TableColumn:
 
     def _converted(self, written: Mapping[int, Written], values: dict[int, float], wanted: str) -> dict[int, float]:
         stated = {number.unit: row for row, number in reversed(list(written.items())) if number.unit}
-        header = split_unit(self.name)[1]
+        header = split_header(self.name)[1]
         wanted = wanted or header
         if not wanted and len(stated) > 1:
             first, second = sorted(stated.values())[:2]

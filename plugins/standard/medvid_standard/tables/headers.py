@@ -17,7 +17,7 @@ def column_key(name: str) -> str:
     return name if name.isalnum() else re.sub(r"[\W_]", "", name)
 
 
-def split_unit(name: str) -> tuple[str, str]:
+def split_header(name: str) -> tuple[str, str]:
     """Return a column's name and the unit behind it, if any: ``LVIDd`` and ``mm`` for ``LVIDd (mm)``."""
     found = _UNIT.fullmatch(name) if name.endswith((")", "]", "%")) else None
     unit = unit_named(found[2] or found[3]) if found else ""
@@ -34,7 +34,7 @@ class Header:
         for name in filter(None, names):
             self._lower.setdefault(name.lower(), []).append(name)
             self._keys.setdefault(column_key(name), []).append(name)
-            if (bare := split_unit(name))[1]:
+            if (bare := split_header(name))[1]:
                 self._bare.setdefault(column_key(bare[0]), []).append(name)
 
     def matches(self, names: Sequence[str]) -> list[str]:

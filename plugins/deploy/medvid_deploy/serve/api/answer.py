@@ -11,7 +11,6 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from medvid import Prediction
 from medvid.prediction import foreground
 from medvid_core.data import clip_suffixes, image_size
 from medvid_core.inference import Predicted
@@ -79,15 +78,7 @@ def write_answer(file: Path, info: ModelInfo, predicted: Predicted, notes: Seque
 
 def _answer(info: ModelInfo, predicted: Predicted, notes: Sequence[str]) -> schema.Answer:
     case, masks = predicted.case, masks_of(predicted.outputs)
-    pixels = measurements.count_pixels(predicted)[:, : len(masks.mask_classes)] if masks else None
-    found = Prediction(
-        case=case,
-        outputs=predicted.outputs,
-        pixels=pixels,
-        scored=predicted.scored,
-        decisions=predicted.decisions,
-        cautions=predicted.cautions,
-    )
+    found = measurements.get_prediction(predicted)
     height, width = image_size(case.streams["video"])
     return schema.Answer(
         model=info.name,
@@ -112,7 +103,7 @@ def _answer(info: ModelInfo, predicted: Predicted, notes: Sequence[str]) -> sche
         points={name: values.tolist() for name, values in found.points.items()},
         decisions=[schema.Decision(**asdict(each), positive=each.positive) for each in predicted.decisions],
         measurements=[*_learnt(predicted), *(_of_ventricle(predicted, masks) if masks else ())],
-        areas=_areas(predicted, masks, pixels) if masks else None,
+        areas=_areas(predicted, masks, found.pixels) if masks else None,
         row=_nameless(found.row),
         frame_rows=[_nameless(row) for row in found.frame_rows],
         masks=None,

@@ -17,6 +17,7 @@ from typing import Any
 
 import numpy as np
 
+from medvid.prediction import combine_initial_weights
 from medvid_core.arrays import Integers
 from medvid_core.evaluation import own_alarms
 from medvid_core.inference import merge_into_studies
@@ -231,7 +232,7 @@ def pool(runs: Sequence[FinishedRun], divided: Divided, out: Path, resamples: in
         model=first.info.name,
         version=first.info.version,
         preset=str(first.settings.get("preset", "")),
-        weights=first.stored.initial_weights(first.info.weights)["name"],
+        weights=combine_initial_weights([run.stored.initial_weights(run.info.weights) for run in runs])["name"],
         data={
             "name": first.data.get("name"),
             "synthetic": StoredRun.is_synthetic(first.data),
