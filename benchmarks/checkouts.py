@@ -17,9 +17,7 @@ HERE = Path(__file__).resolve().parents[1]
 
 def add_option(parser: argparse.ArgumentParser) -> None:
     """Add ``--before``."""
-    parser.add_argument(
-        "--before", type=Path, metavar="CHECKOUT", help="an older checkout to compare with, from 0.3.0 on"
-    )
+    parser.add_argument("--before", type=Path, metavar="CHECKOUT", help="a checkout to compare with, later than 0.2.0")
 
 
 def sides(before: Path | None) -> dict[str, Path]:

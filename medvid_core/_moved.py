@@ -69,6 +69,7 @@ MOVED: dict[str, dict[str, str]] = {
         ),
         "config.values": "with_texts=map_strings",
         "contract": "given=describe_batch_on_error check_parts=check_loss_parts",
+        "data._released": "medvid._released",
         "data.batches": "expanded=expand_batch without=drop_clips",
         "data.cases": "altered=replace_fields without_mask=drop_masks known_each=have_targets same_scale=is_same_scale",
         "data.contents": (
@@ -177,6 +178,7 @@ MOVED: dict[str, dict[str, str]] = {
         "plain": "io.json",
         "pseudonyms": "medvid.cohort.pseudonyms",
         "published": "medvid.hub.published",
+        "runs._released": "medvid._released",
         "runs.folder": "medvid.system.folder",
         "runs.header": "medvid.system.header",
         "runtime.device_choice": "medvid.system.device_choice",
@@ -387,10 +389,10 @@ def _forward_names(module: ModuleType) -> None:
 
 
 def forward_exports(package: ModuleType) -> None:
-    """Make a package offer, and list in ``__all__``, those of its exports that have moved or were renamed."""
+    """Make a package offer its former modules, and those of its exports that have moved or were renamed."""
     exports = {
         word.partition("=")[0]: (home, word.rpartition("=")[2])
-        for home, words in EXPORTS[package.__name__].items()
+        for home, words in EXPORTS.get(package.__name__, {}).items()
         for word in words.split()
     }
     own, names = vars(package).get("__getattr__"), sorted([*vars(package).get("__all__", ()), *exports])
@@ -399,11 +401,13 @@ def forward_exports(package: ModuleType) -> None:
         if name in exports:
             home, new = exports[name]
             return getattr(import_module(home), new)
+        if (module := f"{package.__name__}.{name}") in _OLD or module in _OLD_PACKAGES:
+            return import_module(module)  # a program may rely on our own code to have imported it
         if own is None:
             raise AttributeError(f"module {package.__name__!r} has no attribute {name!r}")
         return own(name)
 
-    vars(package).update(__getattr__=find, __dir__=names.copy, __all__=names)
+    vars(package).update(__getattr__=find, **({"__dir__": names.copy, "__all__": names} if exports else {}))
 
 
 def released_names(**renamed: str) -> Callable[[_Class], _Class]:
@@ -433,7 +437,7 @@ def released_names(**renamed: str) -> Callable[[_Class], _Class]:
 
 
 class _Forwarding:
-    """Wraps the loader of a module that still exists, but has lost names."""
+    """Wraps the loader of a module or package that still exists, but has lost names."""
 
     def __init__(self, loader: Any) -> None:
         self._loader = loader
@@ -443,7 +447,7 @@ class _Forwarding:
 
     def exec_module(self, module: ModuleType) -> None:
         self._loader.exec_module(module)
-        if module.__name__ in EXPORTS:
+        if module.__name__ in _OLD_PACKAGES:
             forward_exports(module)
         if module.__name__ in _OLD:
             _forward_names(module)
@@ -459,8 +463,7 @@ class _Finder:
         spec = next(filter(None, (finder.find_spec(name, path) for finder in others)), None)
         if spec is None or spec.origin is None:  # without an origin, it is a folder that an update left behind
             return ModuleSpec(name, self, is_package=name in _OLD_PACKAGES)  # type: ignore[arg-type]
-        if name in _OLD or name in EXPORTS:
-            spec.loader = _Forwarding(spec.loader)  # type: ignore[assignment]
+        spec.loader = _Forwarding(spec.loader)  # type: ignore[assignment]
         return spec
 
     def create_module(self, spec: ModuleSpec) -> None:
@@ -470,9 +473,10 @@ class _Finder:
         old = module.__name__
         if len(_OLD.get(old, ())) == 1 and old not in _OLD_PACKAGES:
             sys.modules[old] = import_module(_homes(old)[0])
-        elif old in EXPORTS:
+            return
+        if old in _OLD_PACKAGES:
             forward_exports(module)
-        elif old in _OLD:
+        if old in _OLD:
             _forward_names(module)
 
 

@@ -1,8 +1,8 @@
 """The hooks through which a plugin takes part in medvid.
 
-A plugin is a module that an entry point in the group ``medvid.plugins`` names. It sets ``MEDVID_PLUGIN_API`` and
-defines any of the functions below, each marked with `hookimpl`. A function may leave out arguments that it does not
-need. Most plugins need only the first of the four kinds of hooks:
+A plugin is a module that an entry point in the group ``medvid.plugins`` names. It sets ``MEDVID_PLUGIN_API`` to the
+lowest version that has all it uses, and defines any of the functions below, each marked with `hookimpl`. A function may
+leave out arguments that it does not need. Most plugins need only the first of the four kinds of hooks:
 
 1. *Providers* return specs (`medvid_core.specs`). If one fails, only its own plugin is affected.
 2. *Deciders* choose how something is done. The plugins are asked in turn, and the first answer that is not None counts.

@@ -103,12 +103,14 @@ class Provided:
         version: its version.
         spec: what it offers.
         formerly: distributions that offered it before; their names occur in model files and configurations.
+        api: the plugin API that its plugin declares.
     """
 
     distribution: str
     version: str
     spec: Spec
     formerly: tuple[str, ...] = ()
+    api: tuple[int, int] = PLUGIN_API
 
     @property
     def full_name(self) -> str:
@@ -291,8 +293,8 @@ def _provide(registry: Registry, module: ModuleType, distribution: str, version:
         except BaseException as error:
             registry.note_problem(distribution, hook, error)
         else:
-            formerly = tuple(getattr(module, "MEDVID_FORMERLY", ()))
-            registry.provided[kind] += [Provided(distribution, version, spec, formerly) for spec in specs]
+            formerly, api = tuple(getattr(module, "MEDVID_FORMERLY", ())), module.MEDVID_PLUGIN_API
+            registry.provided[kind] += [Provided(distribution, version, spec, formerly, api) for spec in specs]
 
 
 def _load_one(registry: Registry, entry_point: importlib.metadata.EntryPoint) -> None:

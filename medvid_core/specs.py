@@ -267,6 +267,9 @@ class ModelSpec:
     - a method ``cached_clips``, to get cached features instead of frames (`medvid_core.data.loader.ClipPlan.adapt_to`);
     - layers with a method ``place``, to choose their kernels for a device (`medvid.system.devices.Placeable`).
 
+    Training sees random clips of each video. To score a video, medvid runs the network over windows that cover it, and
+    averages their probabilities.
+
     If its anomaly score is an error that training minimises on normal videos, it must set ``scores_error = True``.
 
     Attributes:
@@ -290,7 +293,7 @@ class ModelSpec:
             the run starts from any, ``source`` names their importer, ``preset`` is empty unless the user named one, and
             ``command`` is ``train`` for a single new run that no file configures.
         recipe: its default settings for training, such as the loss and the learning rate. The key ``dataset`` names the
-            data set that is used without ``--data``.
+            data set that is used without ``--data``. Without ``loss`` and ``metrics``, the task's usual ones are used.
         embedded: settings that apply only on the data set that the recipe names. They override recipe and preset.
         importers: for each kind of published weights, ``(state: dict[str, Tensor], model) -> ImportReport``, which
             loads them. One named ``encoder`` must also take the encoder from this plugin's own model files.
@@ -384,7 +387,9 @@ class LossSpec:
     Attributes:
         name: what the user types after ``loss=``.
         tasks: the tasks that it can train.
-        build: ``(config, outputs) -> medvid_core.losses.Loss``.
+        build: ``(config, outputs) -> medvid_core.losses.Loss``. That is any object with two methods, which both return
+            a dict of scalar tensors with a key for each part of the loss. ``counts(batch)`` gives the number of labels,
+            which may be 0, and ``__call__(outputs, batch)`` the loss summed over them, attached to the graph.
         config: a reference to the dataclass of its settings, ``loss.…``; see `ModelSpec.config`.
         streams: the streams that it reads besides the annotation and the model's own, such as a covariate.
         unlabelled: whether it also learns from videos without annotation. Training then samples these like all others.

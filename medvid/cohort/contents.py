@@ -264,7 +264,7 @@ def warn_of_empty_masks(cases: Sequence[Case], contents: Mapping[str, Content], 
 
 
 def _find_classes_of_each(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> Iterator[frozenset[str]]:
-    """Yield `classes_of` each case; equal sets are the same object."""
+    """Yield `find_classes` each case; equal sets are the same object."""
     asked = [(output, task) for output in outputs if type(task := task_of(output)).classes_in is not Task.classes_in]
     if not asked:
         return itertools.repeat(frozenset(), len(cases))

@@ -46,7 +46,7 @@ from medvid_core.tasks import masks_of
 
 
 def index_data(composed: ResolvedConfig) -> Index:
-    """Index the data set that a run's settings name, as `index_dataset` does. One command indexes it only once."""
+    """Index the data set that a run's settings name, as `index_dataset` does. Plan and training share the result."""
     config = composed.config
     root = located(config.data_root) if config.data_root else None
     arguments = composed.dataset, root, config.dataset.config, composed.loss.unlabelled

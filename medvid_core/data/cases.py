@@ -51,7 +51,9 @@ class Batch(TypedDict, total=False):
         frame_real: bool [B,T]; false for frames that pad a clip past the end of its video (see ``clip.padding``).
         mask: the class of each pixel, long [B,T,H,W]; 255 where it is unlabelled.
         mask_labelled: bool [B,T]; false for frames without a mask, and for padding.
-        targets: the labels of whole videos by name, such as ``ejection_fraction``, each [B,…]; 0 if unknown.
+        targets: the labels of whole videos, by the name of their output; 0 if unknown. A class or grade is its index,
+            long [B], and a single number is float [B]. A tuple of numbers, or of labels that are 0 or 1, is [B,K]. A
+            name is missing if no clip of the batch has that label.
         targets_present: for each of ``targets``, bool [B]; false if it is unknown.
         frame_targets: the labels of single frames by name, such as ``phase``, each float [B,T]; 0 if unknown. Points
             are [B,T,K,2], with x and y as fractions of the clip's width and height, from its top left corner.
@@ -193,7 +195,7 @@ class Case:
         view: the view that the data set names, such as ``A4C``. The setting ``study.views`` selects videos by it.
         visit_time: when the patient's visit took place, as text. With a ``history``, it is a number of seconds.
         targets: the labels of the whole video by name, such as ``{"ejection_fraction": 57.2}``. A class or a grade is
-            given by its index, and several labels or numbers as a tuple.
+            given by its index. Several numbers, or the 0 or 1 of each label of a multilabel task, are a tuple.
         frame_targets: labels with a value for every frame, by name; NaN where unknown. A class is given by its index,
             and an anomaly as 0 or 1.
         points: landmarks, as name → frame number → (x, y) of each point. They are in pixels of the video, with 0 at the

@@ -11,9 +11,10 @@ Training, evaluation and prediction all come through here, with the settings in 
 `medvid_core.data.cases`, lists the entries of the result.
 
 Two arrays of the clip's length T say which frames are meant. ``indices`` holds their numbers in the video. ``real`` is
-false where the clip reaches past an end of the video: those frames are padding, and repeat the nearest real one.
+false where the clip reaches past an end of the video: those frames are padding. They repeat the nearest real frame
+or, with ``clip.padding=zero``, are 0 after normalisation.
 
-torchvision and `transforms` are imported inside functions: that takes seconds, and a run first says what it will do.
+torchvision and `transforms` take seconds to import, which would delay a run's first message, so functions import them.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ def load_sample(
         case: the video with its labels.
         indices: the number of each of the clip's frames in the video, [T].
         real: false for frames that are padding, [T].
-        clips: how frames become the network's input.
+        clips: the clip plan, which says how frames become the network's input.
         augment: the augmentation and the seed of its random choices; None for no augmentation.
         masks: whether to read the masks. Without them, every pixel is unlabelled.
         compact: leave video and mask as uint8 where possible, which takes a fifth of the memory. The caller then
@@ -71,12 +72,12 @@ def load_sample(
     """
     if clips.pixels:
         augmentation, seed = augment or (Augmentation(changes=None, pad=0), 0)
-        compact = compact and not clips.steps
+        compact = compact and not clips.has_preprocessors
         clip = _decode(case if masks else replace(case, labelled=()), indices, real, clips)
         if augmentation.changes is not None:
             _augment(clip, augmentation.changes, seed)
         _normalise(clip, clips.spec, compact_video=compact and not augmentation.pad, compact_mask=compact)
-        if augmentation.pad:  # this augmentation comes last, because it fills in what is 0 after normalisation
+        if augmentation.pad:  # shift after normalising, so that the uncovered border is 0 in normalised units
             _shift(clip, augmentation.pad, seed)
         sample, points = _collect_entries(clip, clips.config)
     else:  # the network needs only its cached features
@@ -98,7 +99,9 @@ def load_sample(
 @released_names(of="adapt_to")
 @dataclass(frozen=True)
 class ClipPlan:
-    """How the frames of a video become a model's input. It is the same in training, evaluation and prediction.
+    """How the frames of a video become a model's input.
+
+    Cropping, resizing and normalisation are the same in training, evaluation and prediction. Only the caches differ.
 
     Attributes:
         config: the settings ``clip.…``: length, stride, size, crop and padding.
@@ -120,6 +123,11 @@ class ClipPlan:
     features: Callable[[Case, Array, Array], Sample] | None = None
     pixels: bool = True
     frame_cache: FrameCache | None = None
+
+    @property
+    def has_preprocessors(self) -> bool:
+        """Whether preprocessors work on each sample. They need it normalised, so it cannot stay compact."""
+        return bool(self.steps)
 
     def adapt_to(self, network: object) -> ClipPlan:
         """Return the plan with the cached features that a network asks for. It suits only clips without augmentation.
@@ -259,10 +267,13 @@ class _Clip:
 def _decode(case: Case, indices: Integers, real: Bools, plan: ClipPlan) -> _Clip:
     from medvid_core.data import transforms
 
-    config, cache = plan.config, plan.frame_cache
+    config = plan.config
     if not config.black_out:  # keep the burned-in text, which readers otherwise cover
         case = replace(case, streams={**case.streams, "video": replace(case.streams["video"], as_recorded=True)})
-    decoded = plan.decode(case, indices, real) if cache is None else cache.decode(plan, case, indices, real)
+    if plan.frame_cache is None:
+        decoded = plan.decode(case, indices, real)
+    else:
+        decoded = plan.frame_cache.decode(plan, case, indices, real)
     box = decoded.box
     return _Clip(
         video=decoded.video,
@@ -317,7 +328,7 @@ def _augment(clip: _Clip, changes: v2.Compose, seed: int) -> None:
 
 
 def _normalise(clip: _Clip, spec: ClipSpec, compact_video: bool, compact_mask: bool) -> None:
-    """Give the video the model's mean and standard deviation, and scale other images to the range 0 to 1."""
+    """Subtract the model's mean and divide by its std, unless the video stays uint8. Scale other images to [0, 1]."""
     from medvid_core.data import transforms
 
     if not (compact_video and clip.video.dtype == torch.uint8 and spec.channels == 3):
@@ -326,11 +337,11 @@ def _normalise(clip: _Clip, spec: ClipSpec, compact_video: bool, compact_mask: b
     clip.streams |= {name: scale_stream(clip.streams[name]) for name in _list_image_streams(clip)}
 
 
-def _shift(clip: _Clip, pad: int, seed: int) -> None:
-    """Move the clip by up to ``pad`` pixels, as EchoNet-Dynamic does by padding it and cropping at random."""
+def _shift(clip: _Clip, max_shift: int, seed: int) -> None:
+    """Move the clip by up to ``max_shift`` pixels, as EchoNet-Dynamic does by adding a border and cropping."""
     from medvid_core.data import transforms
 
-    dy, dx = pad - np.random.default_rng(seed).integers(2 * pad, size=2)
+    dy, dx = max_shift - np.random.default_rng(seed).integers(2 * max_shift, size=2)
     clip.video, clip.mask = transforms.shift(clip.video, dy, dx, 0), transforms.shift(clip.mask, dy, dx, UNLABELLED)
     clip.streams |= {name: transforms.shift(clip.streams[name], dy, dx, 0) for name in _list_image_streams(clip)}
     clip.shift = int(dx), int(dy)
@@ -382,7 +393,11 @@ def _read_covariates(case: Case, indices: Integers, spec: ClipSpec) -> Sample:
 
 
 def _collect_targets(case: Case, indices: Integers, real: Bools, points: dict[str, Tensor]) -> Sample:
-    """Return the targets of the whole clip and of its frames. An unknown target is 0, and is marked as not present."""
+    """Return the targets of the whole video and of the clip's frames.
+
+    Unknown values of frames become 0 and are marked as not present. Unknown targets of the video are left out here, and
+    `medvid_core.data.batches.collate` fills them in likewise.
+    """
     of_frames = {name: select_frame_values(values, indices, real) for name, values in case.frame_targets.items()}
     of_frames |= points
     return {

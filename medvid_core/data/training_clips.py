@@ -1,9 +1,9 @@
 """The PyTorch data set and loader of training.
 
-The loader's sampler (`RankBatches`) yields keys instead of integers. A `ClipKey` names a clip of the epoch, and its
-place in the training. From a key, `TrainingClips` makes a sample as follows:
+The loader's sampler (`RankBatches`) yields keys instead of integers. A `ClipKey` holds the epoch, the position in that
+epoch, and the item: which of the epoch's clips to load. From a key, `TrainingClips` makes a sample as follows:
 
-1. It seeds a random generator with the run's seed and the key.
+1. It seeds a random generator with the run's seed, the epoch and the position, so each epoch gets new random choices.
 2. It chooses the clip's first frame and the seed of its augmentation.
 3. It lets `medvid_core.data.loader.load_sample` read the frames.
 
@@ -38,19 +38,20 @@ _SUBSTITUTES_TO_TRY = 20
 """Number of other clips to try before concluding that the fault does not lie with a single case."""
 
 _BYTES_PER_PIXEL = 13
-"""Maximum bytes per pixel in a batch of videos and masks: three floats and a class."""
+"""The bytes that a worker is assumed to hold for each pixel of a batch: three float32 channels and a uint8 mask."""
 
 
 class TrainingClips(Dataset[Sample]):
     """The data set of training: it maps a `ClipKey` to a sample.
 
     If a clip cannot be read, a clip of another case fills its place, so that the batch can still be stacked. That
-    sample carries the id of the failed case, and the reason under ``problem``. The training step then drops it.
+    sample carries the id of the failed case, and the reason under ``problem``. The training step drops it, and
+    from then on every clip of that case.
 
     Args:
         cases: the training videos with their labels.
         items: the clips of one epoch.
-        clips: how frames become the network's input.
+        clips: the clip plan, which says how frames become the network's input.
         augment: the settings of augmentation.
         seed: the seed of the run.
         compact: whether to leave videos and masks as uint8. The caller must then apply `expand_batch` to each batch.
@@ -74,7 +75,7 @@ class TrainingClips(Dataset[Sample]):
             return self.load(key) | {"problem": ""}
         except DataError as problem:
             if (substitute := self._load_substitute(key)) is None:
-                raise  # all cases fail, for example because of a setting or a missing drive
+                raise  # the cause is probably general, such as a setting or a missing drive
             return substitute | {"case_id": self.cases[self.items[key.item].case].case_id, "problem": str(problem)}
 
     def load(self, key: ClipKey) -> Sample:
@@ -150,6 +151,6 @@ def start_loader(loader: DataLoader[Sample]) -> Iterator[Batch]:
     if child_ended is None or threading.current_thread() is not threading.main_thread():
         return iter(loader)  # PyTorch sets no handler on Windows, or outside the main thread
     handler = signal.getsignal(child_ended)
-    batches = iter(loader)
+    iterator = iter(loader)
     signal.signal(child_ended, handler or signal.SIG_DFL)
-    return batches
+    return iterator

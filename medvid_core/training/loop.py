@@ -9,8 +9,9 @@
 A step's batch holds ``train.batch_size`` clips. It is divided among the processes (one for each GPU), and each process
 divides its share into ``train.accumulate`` micro-batches, whose gradients are added up.
 
-The order of clips, their augmentation and dropout all follow from the seed and the step number. A killed run therefore
-resumes bit for bit from its last checkpoint, and the result does not depend on the number of loader workers.
+The order of clips, their augmentation and dropout all follow from the seed and the step number. With the same
+processes and deterministic kernels, a killed run therefore resumes bit for bit from its last checkpoint. The result
+never depends on the number of loader workers.
 """
 
 from __future__ import annotations
@@ -76,7 +77,7 @@ def _should_stop_early(session: Session) -> bool:
 
 
 def _stop_together(session: Session) -> NoReturn:
-    """Wait until the checkpoint is written, and then stop: once one process has ended, torchrun ends the others."""
+    """Wait for the main process to finish its checkpoint, because torchrun kills all processes once one has exited."""
     with session.stop.writing():
         session.accelerator.wait_for_everyone()
     raise KeyboardInterrupt
@@ -148,7 +149,7 @@ class _Schedule:
     def save_if_due(self, stop_requested: bool) -> None:
         """Save a checkpoint with each validation, before a stop, and every ``train.save_every_s`` seconds."""
         overdue = self.state.seconds - self.saved_at_s > self.config.train.save_every_s
-        # The strategy must be asked first, and always: it may consult the other processes, which wait for this one.
+        # Keep `should_save` first in the `or`: it may consult the other processes, so every process must call it.
         if self.session.strategy.should_save(overdue) or self.is_validation_step or stop_requested:
             self.session.save()
             self.saved_at_s = self.state.seconds
@@ -162,7 +163,7 @@ class _BatchFeeder:
         self.dataset = session.build_dataset()
         self.clip_plan = self.dataset.clips
         # Clips travel as uint8 and are normalised on the device, unless a preprocessor needs them normalised earlier.
-        self.dataset.compact = not self.clip_plan.steps
+        self.dataset.compact = not self.clip_plan.has_preprocessors
 
     def start(self) -> None:
         """Start the loader at the session's current step."""
@@ -188,17 +189,17 @@ class _BatchFeeder:
             except RuntimeError:
                 if stop.alone or not stop.asked:
                     raise
-                # The signal to stop has killed the workers, but the other processes still expect this step.
+                # The signal has killed the workers too. Load this step anew without them: other processes wait for it.
                 return _take(iter(self._build_loader(workers=0, pin=False)), count, self.device)
 
     def _choose_worker_count(self) -> int:
-        if self.clip_plan.features:  # the network computes features that are not cached yet, and workers lack it
+        if self.clip_plan.features:  # a missing feature must be computed by the network, which workers do not have
             return 0
         if (configured := self.session.config.train.workers) is not None:
             return configured
-        batches, clip = self._select_remaining_batches(), self.clip_plan.config
+        batches, config = self._select_remaining_batches(), self.clip_plan.config
         micro_batch_size = batches.batch_size // (batches.processes * batches.accumulate)
-        pixels = micro_batch_size * clip.frames * clip.size[0] * clip.size[1]
+        pixels = micro_batch_size * config.frames * config.size[0] * config.size[1]
         return choose_worker_count(self.device, pixels, len(batches))
 
     def _build_loader(self, workers: int, pin: bool) -> DataLoader[Sample]:

@@ -92,7 +92,7 @@ class Session:
         clips: the `ClipPlan`, which says how the frames of a video become the network's input.
         average: the moving average of the network's weights; None unless ``train.ema`` is set.
         optimizer: the optimiser. Each parameter group has a factor on the learning rate, ``lr_scale``.
-        loss: returns a sum and a count for each of its parts; see `medvid_core.training.step`.
+        loss: gives a count and a sum for each of its parts; see `medvid_core.training.step`.
         scorer: the metrics and window settings with which whole videos are scored.
         observers: the plugins and experiment trackers that are told about each step.
         progress: the progress bars and messages on the console.
@@ -102,9 +102,10 @@ class Session:
         prepared: for the record, how whole videos were preprocessed before training.
         notes: messages that are collected during set-up, and shown when the run starts.
         state: the progress so far.
-        stop: handles Ctrl-C and SIGTERM. ``stop.asked`` tells whether one has arrived, and the current step is then
-            finished first. Inside ``stop.waiting()`` no weights change, so the run may be saved and ended at once.
-            Inside ``stop.writing()`` it is given time to finish a file. ``stop.alone`` means there is one process.
+        stop: handles Ctrl-C and SIGTERM. ``stop.asked`` tells whether one has arrived; the loop then finishes its step,
+            saves and ends. Code inside ``stop.waiting()`` changes no weights, so a single process (``stop.alone``) is
+            interrupted there at once, and `medvid.training.trainer` saves the last finished step. Code inside
+            ``stop.writing()`` is given time to finish its file.
         strategy: how the processes train the network together.
         batches: which clips this process loads in each step, up to ``batches.last_step``.
         model: ``network`` as the strategy wrapped it for training, for example in DistributedDataParallel.

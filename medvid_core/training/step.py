@@ -4,14 +4,15 @@
 
 1. It drops clips that could not be read, and counts the labels in what remains, over all processes.
 2. It passes each micro-batch forward and backward, so that the gradients add up.
-3. It clips the gradients if asked to, and ends the run if training has diverged.
+3. It limits the norm of the gradients if asked to, and ends the run if training has diverged.
 4. It updates the weights and their moving average.
 
-A loss has one or more named parts, such as Dice and cross-entropy. For each part it returns a *sum* and a *count*, for
-example the cross-entropy summed over the labelled pixels, and the number of these pixels. The step minimises the total
-of sum / count over the parts, where each count covers the whole batch. Averaging the micro-batches' own means instead
-would make the result depend on how the batch is divided, because clips have different numbers of labels. (Batch
-normalisation, if a network has it, still sees one micro-batch at a time.)
+A loss has one or more named parts, such as Dice and cross-entropy. Before the forward pass, ``loss.counts(batch)``
+gives a *count* for each part, such as the number of labelled pixels. After it, ``loss(outputs, batch)`` gives a *sum*,
+such as the cross-entropy summed over these pixels. The step minimises the total of sum / count over the parts, where
+each count covers the whole batch. Averaging the micro-batches' own means instead would make the result depend on how
+the batch is divided, because clips have different numbers of labels. (Batch normalisation, if a network has it, still
+sees one micro-batch at a time.)
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ def train_step(session: Session, micro_batches: list[Batch], lr: float, stop: bo
     cleaned, counts, stop_requested = _synchronize_batches(session, micro_batches, stop)
     with cuda_kernels(config.train.tf32, config.train.cudnn_benchmark):
         losses = _accumulate_gradients(session, cleaned, counts)
-    gradient_norm = _clip_gradients(session)
+    gradient_norm = _limit_gradient_norm(session)
     values = _collect_logged_values(session, losses, list(counts), gradient_norm)
     _check_finite(session, values, micro_batches)
     session.optimizer.step()
@@ -84,7 +85,7 @@ def train_step(session: Session, micro_batches: list[Batch], lr: float, stop: bo
 
 
 def _synchronize_batches(
-    session: Session, micro_batches: list[Batch], stop: bool
+    session: Session, micro_batches: list[Batch], stop_asked_here: bool
 ) -> tuple[list[_MicroBatch], dict[str, Tensor], bool]:
     """Let all processes drop the clips of the same damaged cases, and add up their loss counts.
 
@@ -101,12 +102,13 @@ def _synchronize_batches(
     }
     cleaned = _drop_damaged_clips(session, micro_batches)
     local_counts = _count_labels(session, cleaned)
-    # A loss may leave out a part for which a batch has no labels, so processes may name different parts. The largest
-    # and smallest checksum of the names tell that in the one cheap exchange that every step needs anyway.
+    # A loss may leave out a part for which a batch has no labels, so processes may name different parts. They name the
+    # same ones if their largest and smallest checksum are equal. Since max(-x) gives the smallest, one reduction, which
+    # stays on the CPU, answers all three questions: whether to stop, whether a case failed, and whether parts differ.
     checksum = zlib.crc32(repr(sorted(local_counts)).encode())
     with session.stop.waiting():  # for the slowest process to load its clips
         any_stop, any_problem, largest, minus_smallest = accelerator.reduce_max(
-            [int(stop), len(new_problems), checksum, -checksum]
+            [int(stop_asked_here), len(new_problems), checksum, -checksum]
         )
     if any_problem:
         _record_damaged_cases(session, new_problems)
@@ -187,7 +189,7 @@ def _accumulate_gradients(
         with contextlib.nullcontext() if is_last else accelerator.no_sync(session.model):
             sums = _compute_loss(session, batch, counts) if is_usable else _compute_zero_loss(session, batch, counts)
             losses = {part: value / counts[part] for part, value in sums.items()}
-            # The gradients of the processes are averaged, but their shares of the loss must add up.
+            # The gradients of the processes will be averaged. Multiply by their number to get the sum.
             session.strategy.backward(torch.stack(list(losses.values())).sum() * accelerator.num_processes)
         if not is_usable:  # undo `_compute_zero_loss` only now: gradient checkpointing repeats the forward pass
             session.model.train()
@@ -206,7 +208,10 @@ def _compute_loss(session: Session, batch: Batch, counts: Mapping[str, Tensor]) 
 
 
 def _compute_zero_loss(session: Session, batch: Batch, counts: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Return sums of zero that still lead back to the weights, and leave the statistics of batch normalisation."""
+    """Return sums of zero that are still attached to the graph.
+
+    Batch normalisation is put into eval mode, so that its statistics stay unchanged. The caller restores train mode.
+    """
     for module in session.model.modules():
         if isinstance(module, nn.modules.batchnorm._BatchNorm):
             module.eval()
@@ -230,8 +235,8 @@ def _set_seed(seed: int, device: torch.device) -> None:
 # -- 3. Before the update ----------------------------------------------------------------------------------------------
 
 
-def _clip_gradients(session: Session) -> Tensor:
-    """Clip the gradients if ``optimizer.clip_norm`` is set, and return their norm before clipping."""
+def _limit_gradient_norm(session: Session) -> Tensor:
+    """Return the norm of the gradients, and scale them down if it exceeds ``optimizer.clip_norm`` (0: no limit)."""
     config, accelerator = session.config, session.accelerator
     if config.optimizer.clip_norm or config.train.shard:  # only this call can find the norm of sharded gradients
         norm = accelerator.clip_grad_norm_(session.parameters, config.optimizer.clip_norm or math.inf)
@@ -245,7 +250,7 @@ def _collect_logged_values(
 ) -> dict[str, float]:
     """Return the loss over all processes, its parts if there are several, and the gradient norm, as Python numbers.
 
-    They are read from the device at once, because this is the only place where a step waits for the GPU.
+    They come from the device in one transfer. This is the only place where a step waits for the GPU.
     """
     zero = torch.zeros((), device=session.accelerator.device)
     summed = _sum_over_processes(session, torch.stack([losses.get(part, zero) for part in parts]))

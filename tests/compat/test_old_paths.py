@@ -192,6 +192,11 @@ def test_a_forwarded_name_does_not_hide_a_submodule(tmp_path, monkeypatch):
 # -- Fresh installations -----------------------------------------------------------------------------------------------
 
 
+def test_a_moved_module_is_still_an_attribute_of_its_package():
+    code = "import medvid_core.data.readers\nprint(medvid_core.api.__name__, medvid_core.data.readers.video.__name__)"
+    assert python(code) == ["medvid.api", "medvid.media.video"]
+
+
 def test_old_paths_are_served_without_torch():
     code = "import sys, medvid_core.files, medvid_core.engine; print('torch' in sys.modules)"
     assert python(code) == ["False"]

@@ -106,8 +106,8 @@ def test_masks_are_told_from_the_rest():
 
 def test_the_kernel_compares_no_task_by_name():
     """A task that core has never heard of goes the same way."""
-    code = Path(medvid_core.__file__).parent
-    tests = [*(code / "testing").rglob("*.py")]
+    root = Path(medvid_core.__file__).parents[1]
+    tests = root.glob("medvid/testing/**/*.py")
     comparison = rf'task\w* (?:==|!=|in|not in) [("]+(?:{"|".join(TASKS)})"'
-    for path in {*code.rglob("*.py")}.difference(tests):
+    for path in {*root.glob("medvid/**/*.py"), *root.glob("medvid_core/**/*.py")}.difference(tests):
         assert not re.findall(comparison, path.read_text("utf-8")), path.name

@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+import medvid
 import medvid_core
 import medvid_standard
 from medvid_core.data.cases import Source
@@ -39,7 +40,7 @@ def test_a_reader_may_move_within_its_package():
 
 
 def test_no_two_readers_of_ours_have_one_name():
-    code = [Path(package.__file__).parent for package in (medvid_core, medvid_standard)]
+    code = [Path(package.__file__).parent for package in (medvid, medvid_core, medvid_standard)]
     paths = [path for folder in code for path in folder.rglob("*.py") if "template" not in path.parts]
     found = [re.findall(r'f"\{__name__\}:(\w+)"', path.read_text("utf-8")) for path in paths]
     names = Counter(name for each in found for name in set(each))

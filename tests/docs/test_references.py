@@ -13,7 +13,7 @@ from medvid_core import hookspecs
 
 _LINK = re.compile(r"\]\(([^)\s]+)\)")
 _HEADING = re.compile(r"^#+ (.+?)(?: \{ #(\S+) \})?$", re.MULTILINE)
-_PATH = re.compile(r"(?<![\w/.-])(?:benchmarks|docs|medvid_core|plugins|scripts|tests)/[\w/.*-]*[\w*]")
+_PATH = re.compile(r"(?<![\w/.-])(?:benchmarks|docs|medvid|medvid_core|plugins|scripts|tests)/[\w/.*-]*[\w*]")
 _FROM_AN_INDEX = re.compile(
     r"""(?:pip install|uv add|uv tool install)(?![^`\n]*(?:--find-links| @ ))[^`\n]* ["']?medvid-"""
 )
@@ -44,12 +44,12 @@ def test_links_of_the_benchmark_results_resolve(docs):
 def test_files_and_python_names_exist(docs, text):
     paths = [path for path in _PATH.findall(text.source) if not re.search("VERSION|NAME", path)]
     assert [path for path in paths if not any(docs.root.glob(path))] == []
-    for name in re.findall(r"\bmedvid_(?!pulse)\w+(?:\.\w+)+", text.source):
+    for name in re.findall(r"(?<![\w.-])medvid(?:_(?!pulse)\w+|(?!\.(?:csv|json|plugins)\b))(?:\.\w+)+", text.source):
         pkgutil.resolve_name(name)
 
 
 def test_pages_that_the_code_names_exist(docs):
-    patterns = ("medvid_core/**/*.py", "plugins/**/*.py", "benchmarks/*.py", "benchmarks/results/*.md", ".ci/*")
+    patterns = ("medvid*/**/*.py", "plugins/**/*.py", "benchmarks/*.py", "benchmarks/results/*.md", ".ci/*")
     for path in (path for pattern in patterns for path in docs.root.glob(pattern) if path.is_file()):
         for page in re.findall(r"\bdocs/[\w/-]+\.md", path.read_text("utf-8")):
             assert (docs.root / page).is_file(), f"{path} names {page}"

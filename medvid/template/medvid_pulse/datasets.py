@@ -21,8 +21,10 @@ def list_cases(root: Path | None, config: DiscsConfig) -> Index:
         name = f"disc-{number:03d}"
         # `group_id` is the patient. All cases of a patient stay together in training, validation or test.
         cases.append(Case(case_id=name, group_id=name, frames=config.frames, streams=streams))
+    # To classify instead, give each case `targets={"label": 0}` or 1, and use the output
+    # OutputSpec(name="label", task="classification", classes=("normal", "ill")).
     outputs = (OutputSpec(name="mask", task="segmentation", classes=("disc",)),)
-    return Index(cases=tuple(cases), outputs=outputs)
+    return Index(cases=tuple(cases), outputs=outputs, synthetic=True)  # reports then say that these are no patients
 
 
 def read_mask(source: Source, frames: Sequence[int]) -> np.ndarray:

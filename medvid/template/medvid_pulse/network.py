@@ -27,5 +27,5 @@ class Network(nn.Module):
 
 
 def build(config: NetworkConfig, outputs: tuple[OutputSpec, ...]) -> Network:
-    """Build the network for the outputs that the data set defines."""
+    """Build the network for the output that the data set defines. A data set has at most one segmentation."""
     return Network(config, outputs[0])

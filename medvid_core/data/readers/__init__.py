@@ -21,7 +21,7 @@ from medvid_core import limits
 from medvid_core.data.cases import UNLABELLED, Array, Case, Reader, Source
 from medvid_core.data.readers import frames as frame_files
 from medvid_core.data.readers import masks
-from medvid_core.data.readers.formats import format_named, format_spec
+from medvid_core.data.readers.formats import format_api, format_named, format_spec
 from medvid_core.data.readers.info import stacked
 from medvid_core.errors import DataError
 from medvid_core.specs import resolve
@@ -69,22 +69,17 @@ def each_image(source: Source, frames: Sequence[int]) -> Iterator[tuple[list[int
     if source.reader == "frames":
         _check_range(source, frames)
         return frame_files.read_each(source.paths, frames)
-    read_each = _optional_function(source, "read_each")
+    read_each = _find_optional_function(source, "read_each")
     if read_each and not (source.as_recorded and hasattr(format_named(source.reader), "read_as_recorded")):
         return cast(Iterator[tuple[list[int], Array]], read_each(_only_path(source), frames))
     return (([place], image) for place, image in enumerate(read_images(source, frames)))
 
 
-def _optional_function(source: Source, name: str) -> Callable[..., Any] | None:
-    """Return an optional function of the source's `Format`, or None if there is none.
-
-    A function of that name that the format's module has imported from another package does not count.
-    """
-    if not _is_file(source):
+def _find_optional_function(source: Source, name: str) -> Callable[..., Any] | None:
+    """Return ``read_each`` or ``frame_pixels`` of the source's `Format`, or None if it offers no such function."""
+    if not _is_file(source) or format_api(source.reader) < (2, 4):  # an older module may use the name otherwise
         return None
-    function = getattr(format_named(source.reader), name, None)
-    package = format_spec(source.reader).module.partition(".")[0]
-    return function if getattr(function, "__module__", "").partition(".")[0] == package else None
+    return getattr(format_named(source.reader), name, None)
 
 
 def _at_once(source: Source) -> int:
@@ -93,7 +88,7 @@ def _at_once(source: Source) -> int:
     This matters for videos and images, of which a tiny file may hold huge frames.
     """
     pixels = 1
-    if frame_pixels := _optional_function(source, "frame_pixels"):
+    if frame_pixels := _find_optional_function(source, "frame_pixels"):
         pixels = frame_pixels(_only_path(source))
     elif source.reader == "frames":
         with contextlib.suppress(DataError):  # a damaged first frame need not be among those wanted

@@ -168,7 +168,7 @@ def test_an_ejection_fraction_needs_a_beat(answer, tmp_path_factory, monkeypatch
 
 
 def test_what_unpacks_to_much_is_refused_before_it_is_read(answer, tmp_path, monkeypatch):
-    monkeypatch.setattr("medvid_deploy.serve.clips.loose_videos", lambda path: pytest.fail("It was read."))
+    monkeypatch.setattr("medvid_deploy.serve.clips.find_loose_videos", lambda path: pytest.fail("It was read."))
     large, small = as_nifti(np.zeros((8, 128, 128))), as_nifti(cine())
     deflated = as_dicom(tmp_path, syntax=uid.DeflatedExplicitVRLittleEndian)
     padded = deflated[:144] + b"\2\0\2\1OB\0\0" + (70_000).to_bytes(4, "little") + bytes(70_000) + deflated[144:]
@@ -280,7 +280,7 @@ def test_what_cannot_be_used_gets_a_sentence(answer, tmp_path, tmp_path_factory)
 
 
 def test_a_long_video_is_refused_before_it_is_decoded(answer, monkeypatch):
-    monkeypatch.setattr("medvid_deploy.serve.clips.loose_videos", lambda path: pytest.fail("It was read."))
+    monkeypatch.setattr("medvid_deploy.serve.clips.find_loose_videos", lambda path: pytest.fail("It was read."))
     with pytest.raises(DataError, match="more than 5 frames"):
         answer(finder(), Clip("clip.ts", as_video("mpegts", "mpeg2video", np.zeros((40, 16, 16), np.uint8))), frames=5)
 
