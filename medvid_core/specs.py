@@ -243,6 +243,10 @@ class Candidate:
             none. Such a network is trained without augmentation, on the same clips in every epoch.
         least_steps: it is not chosen if the time budget allows fewer optimiser steps than this.
         least_patients: it is not chosen if there are fewer training patients than this.
+        output_stride: by how much its masks are coarser than its frames, before they are enlarged.
+        patches: the side lengths, in rising order, of the patches that it trains on, instead of whole frames. Such a
+            candidate is chosen only if whole frames would lose the detail of the masks, and ``sides`` has no effect.
+        if_still: further settings that apply if the masks are measured to stand still from frame to frame.
     """
 
     summary: str
@@ -255,6 +259,9 @@ class Candidate:
     encoder_cost: float = 0.0
     least_steps: int = 500
     least_patients: int = 0
+    output_stride: int = 1
+    patches: tuple[int, ...] = ()
+    if_still: Settings = field(default_factory=dict)
 
 
 @dataclass(frozen=True, kw_only=True)

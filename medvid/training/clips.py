@@ -156,6 +156,7 @@ def _samples(
     config = composed.config
     if split != "train":
         composed = replace(composed, config=replace(config, clip=replace(config.clip, sampling="all")))
+        plan = replace(plan, config=replace(plan.config, patch=()))
     items = epoch_items(composed, cases, info, {})
     samples = TrainingClips(cases, items, plan, config.augment if augment else AugmentConfig(), config.seed)
     _keep_frames(samples, composed.config)

@@ -19,11 +19,13 @@ from medvid_core.errors import ConfigError
 from medvid_core.inference.pooling import DEFAULT_POOLING, get_pooling_spec, merge_into_studies
 from medvid_core.models.info import ModelInfo, model_info
 from medvid_core.plugins import Registry
+from medvid_core.tasks import without_masks
 
 
 def plan_model(composed: ResolvedConfig, data: Data, registry: Registry) -> ModelInfo:
     """Describe the model to train. Raises a MedvidError if the settings do not fit the data."""
     info = model_info(composed, registry, data.index.outputs, data.splits["train"])
+    _check_patch(composed, info)
     pooling = choose_pooling(composed.config.study, data.index.cases, info.outputs)
     for part, cases in data.splits.items():
         if cases and not merge_into_studies(cases, pooling):
@@ -33,6 +35,20 @@ def plan_model(composed: ResolvedConfig, data: Data, registry: Registry) -> Mode
             raise ConfigError(f"study.pool={pooling['pool']} is fitted on validation studies. Set split.val=0.2.")
         pooling["pool"] = DEFAULT_POOLING  # until it is fitted
     return dataclasses.replace(info, pooling=pooling, synthetic=data.index.synthetic)
+
+
+def _check_patch(composed: ResolvedConfig, info: ModelInfo) -> None:
+    """Refuse ``clip.patch`` if a patch would lose a label, or if the network cannot take it."""
+    patch, spec = composed.config.clip.patch, composed.model
+    if not patch:
+        return
+    setting, remedy = f"clip.patch={list(patch)}", "Set clip.patch=[] to train on whole frames"
+    if others := [output.name for output in without_masks(info.outputs)]:
+        raise ConfigError(f"{setting} is only for masks: a patch may not show {', '.join(others)}. {remedy}.")
+    if info.clip.fixed_size:
+        raise ConfigError(f"{setting} does not fit model {spec.name!r}, which takes frames of one size. {remedy}.")
+    if any(side % spec.clip.multiple for side in patch):
+        raise ConfigError(f"{setting} does not fit model {spec.name!r}: give multiples of {spec.clip.multiple}.")
 
 
 def plan_reading(

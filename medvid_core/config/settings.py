@@ -69,6 +69,8 @@ class ClipConfig:
             every epoch.
         windows: the most windows, evenly spread, on which a video is scored for answers about the whole of it; ``all``
             then trains such answers on the same windows. 0: as many as hold every frame, at every phase of the stride.
+        patch: height and width of the random parts of the frames that training sees; empty: whole frames. It makes a
+            large ``size`` affordable for segmentation. Validation and prediction always see whole frames.
     """
 
     frames: int = 5
@@ -86,6 +88,7 @@ class ClipConfig:
     max_numerosity: int = 0
     numerosity: str = "equispaced"
     windows: int = 0
+    patch: tuple[int, ...] = ()
 
     def __post_init__(self) -> None:
         check_setting(len(self.mean) == len(self.std), "clip.mean", self.mean, "as many numbers as clip.std")
@@ -93,6 +96,8 @@ class ClipConfig:
         check_setting(all(value > 0 for value in self.std), "clip.std", self.std, "above 0")
         check_setting(self.frames >= 1, "clip.frames", self.frames, "at least 1")
         check_setting(len(self.size) == 2 and min(self.size) >= 1, "clip.size", self.size, "two positive integers")
+        fits = len(self.patch) == 2 and all(0 < a <= b for a, b in zip(self.patch, self.size, strict=True))
+        check_setting(fits or not self.patch, "clip.patch", self.patch, f"a height and a width up to {list(self.size)}")
         pixels = self.frames * self.size[0] * self.size[1]
         check_setting(pixels <= MOST_PIXELS, "clip.frames · clip.size", pixels, f"at most {MOST_PIXELS} pixels")
         check_setting(self.stride >= 1, "clip.stride", self.stride, "at least 1")

@@ -61,7 +61,7 @@ class Batch(TypedDict, total=False):
         history: to forecast a number, its values at the last eight visits, by name, each float [B,8,2]. A row holds the
             value and how many days earlier it was measured; the newest is first, and missing ones are NaN.
         affine: float [B,3,3], which maps a pixel (x, y, 1) of the video to the clip, with pixel centres at integers. It
-            describes cropping and resizing, but not augmentation.
+            describes cropping and resizing, but not augmentation or ``clip.patch``.
         source_size: the height and width of the video in pixels, long [B,2].
         frame_index: the number of each frame in the original recording, long [B,T].
         case_id: the id of each clip's case.

@@ -3,7 +3,7 @@
 `load_sample` is the outline:
 
 1. Decode the frames and their masks, and crop and resize them.
-2. Augment them, in training.
+2. Augment them, in training. With ``clip.patch``, that includes cutting out a random part of the frames.
 3. Normalise the pixels.
 4. Attach the targets, and what else is known about the clip.
 
@@ -222,7 +222,7 @@ class Augmentation:
     """The random changes of a training clip.
 
     Attributes:
-        changes: the flips, rotations, changes of brightness and so on; None if there are none.
+        changes: the choice of a patch, flips, rotations, changes of brightness and so on; None for none.
         pad: the largest random shift, in pixels, that is applied after normalisation.
     """
 
@@ -230,11 +230,13 @@ class Augmentation:
     pad: int
 
     @staticmethod
-    def from_config(config: AugmentConfig) -> Augmentation | None:
-        """Return the augmentation that the settings ask for, or None if it is switched off."""
-        from medvid_core.data import transforms
+    def from_config(config: AugmentConfig, patch: tuple[int, ...] = ()) -> Augmentation | None:
+        """Return the augmentation that ``augment.…`` and ``clip.patch`` ask for, or None if there is none."""
+        from medvid_core.data import patches, transforms
 
         changes = transforms.augmentation(config)
+        if patch:
+            changes = patches.RandomPatch(patch, changes)
         return Augmentation(changes, config.pad) if changes is not None or config.pad else None
 
 
@@ -371,7 +373,7 @@ def _collect_entries(clip: _Clip, config: ClipConfig) -> tuple[Sample, dict[str,
             image[~real] = 0
 
     def to_fractions(points: Tensor) -> Tensor:
-        fractions = transforms.fractions(points + points.new_tensor(clip.shift), config.size)
+        fractions = transforms.fractions(points + points.new_tensor(clip.shift), clip.video.shape[-2:])
         return fractions.masked_fill(~real[:, None, None], math.nan)
 
     sample = {

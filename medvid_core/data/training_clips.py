@@ -68,7 +68,7 @@ class TrainingClips(Dataset[Sample]):
     ) -> None:
         self.cases, self.items = SharedList(cases), SharedList(items)  # one copy in memory serves all workers
         self.clips, self.seed, self.compact = clips, seed, compact
-        self.augmentation = Augmentation.from_config(augment)
+        self.augmentation = Augmentation.from_config(augment, clips.config.patch)
 
     def __getitem__(self, key: ClipKey) -> Sample:
         try:

@@ -159,7 +159,7 @@ class ModelInfo:
 
     def clip_config(self, like: ClipConfig | None = None, **changes: Any) -> ClipConfig:
         """Return the settings under which the model's clips are made; all others as in ``like``, or by default."""
-        return dataclasses.replace(like or ClipConfig(), **{**self.clip_settings, **changes})
+        return dataclasses.replace(like or ClipConfig(), **{**self.clip_settings, "patch": (), **changes})
 
     def as_weights(self, spec: ModelSpec, name: str = "") -> Weights:
         """Describe the model, whose spec is ``spec``, as weights to start from: its origin and its settings.

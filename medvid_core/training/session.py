@@ -155,7 +155,8 @@ class Session:
     @property
     def training_clip_plan(self) -> ClipPlan:
         """How training clips are made. The network may ask for cached features only if clips are not augmented."""
-        return self.clips if Augmentation.from_config(self.config.augment) else self.clips.adapt_to(self.network)
+        is_augmented = Augmentation.from_config(self.config.augment, self.config.clip.patch)
+        return self.clips if is_augmented else self.clips.adapt_to(self.network)
 
     @property
     def reported_split(self) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from medvid_core.specs import Candidate, Settings, Weights
-from medvid_standard.unet import LARGE, RANDOM, SMALL, USUAL
+from medvid_standard.unet import LARGE, ON_PATCHES, RANDOM, SMALL, USUAL
 from medvid_standard.unet import WEIGHTS as TIMM_WEIGHTS
 
 _SEGFORMER = "nvidia/segformer-b3-finetuned-ade-512-512"
@@ -38,7 +38,13 @@ def _with_mamba(base: Candidate, layers: Settings, frames: int, cost: float) -> 
     return replace(base, summary=summary, settings=settings, frames=frames, cost=base.cost + cost)
 
 
+def _for_thin_structures(base: Candidate) -> Candidate:
+    layers = {**_LIGHT, "model.mamba_depths": (0, 0, 0, 1), "model.mamba_start": "identity"}
+    return replace(_with_mamba(base, layers, frames=8, cost=0.7), if_still={"model.clip_maximum": True})
+
+
 CANDIDATES = (
     *(_with_mamba(base, {"model.mamba_depths": (1, 1, 1, 1)}, frames=5, cost=1.8) for base in (LARGE, USUAL)),
     *(_with_mamba(base, _LIGHT, frames=3, cost=0.5) for base in (SMALL, RANDOM)),
+    *map(_for_thin_structures, ON_PATCHES),
 )

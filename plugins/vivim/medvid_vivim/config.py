@@ -66,9 +66,17 @@ class VivimConfig:
         encoder: a timm network with a feature pyramid, such as ``resnet18``, in place of SegFormer; empty: SegFormer.
             The Mamba layers then follow its four coarsest levels, and the decoder is U-Net's, with ``decoder_width``
             channels (None: 32) at a quarter of the frame's size. SegFormer's sizes and dropouts have no effect.
-        coarsest: the last level of ``encoder`` reduces the frame by this factor: 32, or 16, which saves a third of the
-            time and suits small frames.
+        coarsest: the last level of ``encoder`` reduces the frame by this factor: 32; 16, which saves a third of the
+            time and suits small frames; or 8, which suits patches.
         standardise: scale each frame to mean 0 and variance 1 before ``encoder``, so that its exposure does not matter.
+        full_resolution: add a level with the size of the frames to ``encoder``, for thin structures. Without it, masks
+            are computed at half that size.
+        local_contrast: subtract from each pixel the mean of the 15 x 15 pixels around it before ``encoder``. It does
+            for thin structures what ``standardise`` does for large ones, and also works with ``clip.patch``.
+        clip_maximum: at every level of ``encoder``, give each pixel the maximum of its features over the clip. This
+            gathers the evidence for structures that stand still but show in only some frames.
+        mamba_start: how the Mamba layers on ``encoder`` begin: ``published``, with random outputs; or ``identity``,
+            with outputs of zero, so that they disturb nothing until they have learnt something.
     """
 
     variant: str = "mit_b3"
@@ -96,12 +104,17 @@ class VivimConfig:
     encoder: str = ""
     coarsest: int = 32
     standardise: bool = False
+    full_resolution: bool = False
+    local_contrast: bool = False
+    clip_maximum: bool = False
+    mamba_start: str = "published"
 
     def __post_init__(self) -> None:
-        if self.coarsest not in (16, 32):
-            raise ConfigError(f"model.coarsest={self.coarsest} must be 16 or 32.")
-        if self.standardise and not self.encoder:
-            raise ConfigError("Name a timm network with model.encoder, or leave model.standardise out: it needs one.")
+        if self.coarsest not in (8, 16, 32):
+            raise ConfigError(f"model.coarsest={self.coarsest} must be 8, 16 or 32.")
+        for name in ("standardise", "full_resolution", "local_contrast", "clip_maximum", "mamba_start"):
+            if not self.encoder and getattr(self, name) != getattr(VivimConfig, name):
+                raise ConfigError(f"Name a timm network with model.encoder, or leave model.{name} out: it needs one.")
         if self.encoder and (self.edge or self.details):
             raise ConfigError(
                 f"model.encoder={self.encoder} has no edge branch and needs no details. Set model.edge=false and "
@@ -125,7 +138,12 @@ class VivimConfig:
                 raise ConfigError(f"model.{name}={value} must be at least 1.")
         if self.details < 0:
             raise ConfigError(f"model.details={self.details} must be 0 or more.")
-        for name, allowed in (("mamba_drop_path_by", ("layer", "stage")), ("edge_head", ("released", "paper"))):
+        choices = {
+            "mamba_drop_path_by": ("layer", "stage"),
+            "edge_head": ("released", "paper"),
+            "mamba_start": ("published", "identity"),
+        }
+        for name, allowed in choices.items():
             if getattr(self, name) not in allowed:
                 raise ConfigError(f"model.{name}={getattr(self, name)!r} must be {' or '.join(allowed)}.")
         for name in ("encoder_drop_path", "mamba_drop_path", "map_dropout", "decoder_dropout", "channel_dropout"):

@@ -43,6 +43,34 @@ def test_the_mamba_layers_are_what_joins_the_frames(depths, seen):
     assert not video.grad[1].any()
 
 
+def test_mamba_layers_that_start_as_the_identity_change_nothing_and_yet_learn():
+    model, video = vivim("test_resnet", mamba_start="identity").eval(), torch.randn(1, 3, 3, 32, 32)
+    twin = vivim("test_resnet", mamba_depths=(0, 0, 0, 0)).eval()
+    assert not twin.load_state_dict(model.state_dict(), strict=False).missing_keys
+    logits = model({"video": video})["mask"]
+    torch.testing.assert_close(logits, twin({"video": video})["mask"])
+    logits.square().sum().backward()
+    assert all(weight.grad.any() for name, weight in model.named_parameters() if name.endswith("out_proj.weight"))
+
+
+def test_the_maximum_joins_the_frames_of_a_clip_in_any_order():
+    model = vivim("test_resnet", mamba_depths=(0, 0, 0, 0), clip_maximum=True, full_resolution=True).eval()
+    video = torch.randn(2, 3, 3, 32, 32, requires_grad=True)
+    logits = model({"video": video})["mask"]
+    torch.testing.assert_close(model({"video": video.flip(1)})["mask"], logits.flip(1))
+    logits[0, 1].square().sum().backward()
+    assert all(frame.any() for frame in video.grad[0])
+    assert not video.grad[1].any()
+
+
+def test_local_contrast_ignores_brightness_and_is_the_same_inside_a_patch():
+    contrast, frames = vivim("test_resnet", local_contrast=True).encoder.local_contrast, torch.randn(1, 3, 40, 40)
+    torch.testing.assert_close(contrast(frames + 3), contrast(frames))
+    torch.testing.assert_close(
+        contrast(frames[..., 10:30, 10:30])[..., 7:-7, 7:-7], contrast(frames)[..., 17:23, 17:23]
+    )
+
+
 @pytest.mark.parametrize("standardise", [True, False])
 def test_standardised_frames_give_the_same_masks_at_any_exposure(standardise):
     model, video = vivim("test_resnet", standardise=standardise).eval(), torch.randn(1, 2, 3, 32, 32)

@@ -18,6 +18,9 @@ LEAST_LEVELS = 3
 FLAT = 1e-3
 """Added to the variance of a normalised frame, so that the noise of a blank one is not amplified: two grey levels."""
 
+SURROUNDINGS = 15
+"""The side, in pixels, of the square whose mean `LocalContrast` subtracts from each pixel."""
+
 
 class Pyramid(nn.Module):
     """The feature maps of a timm network, from fine to coarse, each narrowed for the `UpPath`.
@@ -29,6 +32,8 @@ class Pyramid(nn.Module):
             times as many.
         coarsest: levels that reduce the frame by more than this factor are left out, with their stages.
         standardise: whether each channel of each frame is first scaled to mean 0 and variance 1.
+        full_resolution: whether to add a finest level with the size of the frames, which timm's networks lack.
+        local_contrast: whether the frames first pass through `LocalContrast`.
 
     Attributes:
         net: timm's network, under timm's parameter names.
@@ -38,7 +43,16 @@ class Pyramid(nn.Module):
         ConfigError: timm has no such network, or it gives no pyramid.
     """
 
-    def __init__(self, name: str, channels: int, width: int, coarsest: int = 32, standardise: bool = False) -> None:
+    def __init__(
+        self,
+        name: str,
+        channels: int,
+        width: int,
+        coarsest: int = 32,
+        standardise: bool = False,
+        full_resolution: bool = False,
+        local_contrast: bool = False,
+    ) -> None:
         import timm  # takes seconds, and networks without such an encoder do not need it
 
         super().__init__()
@@ -47,6 +61,7 @@ class Pyramid(nn.Module):
                 f"model.encoder={name!r}: timm has no such model.{did_you_mean(name, timm.list_models())}"
             )
         self.standardise = nn.InstanceNorm2d(channels, eps=FLAT) if standardise else nn.Identity()
+        self.local_contrast = LocalContrast() if local_contrast else nn.Identity()
         self.net = timm.create_model(name, pretrained=False, in_chans=channels)
         whole = set(self.net.state_dict())
         levels = [level for level in _levels(self.net, channels) if level[2] <= coarsest]
@@ -62,13 +77,30 @@ class Pyramid(nn.Module):
         self.narrow = nn.ModuleList(
             _convolution(inputs, outputs, 1) for (_, inputs, _), outputs in zip(levels, self.widths, strict=True)
         )
+        self.finest = None
+        if full_resolution:
+            self.widths.insert(0, fine := max(1, 3 * width // 8))
+            self.finest = nn.Sequential(_convolution(channels, fine, 3), _convolution(fine, fine, 3))
         self.to(memory_format=torch.channels_last)  # a third less time on a CPU
 
     def forward(self, frames: Tensor) -> list[Tensor]:
         """[M,C,H,W] -> [M,C_i,h_i,w_i] of each level."""
-        frames = self.standardise(frames).contiguous(memory_format=torch.channels_last)
+        frames = self.local_contrast(self.standardise(frames)).contiguous(memory_format=torch.channels_last)
         maps = self.net.forward_intermediates(frames, indices=self.indices, intermediates_only=True)
-        return [narrow(level) for narrow, level in zip(self.narrow, maps, strict=True)]
+        levels = [narrow(level) for narrow, level in zip(self.narrow, maps, strict=True)]
+        return levels if self.finest is None else [self.finest(frames), *levels]
+
+
+class LocalContrast(nn.Module):
+    """Subtracts from each pixel the mean of its surroundings, so that the exposure of a video does not matter.
+
+    Unlike standardising a whole frame, this gives the same values inside a patch as in the frame that it is cut from.
+    """
+
+    def forward(self, frames: Tensor) -> Tensor:
+        """[M,C,H,W] -> [M,C,H,W]."""
+        rows = F.avg_pool2d(frames, (SURROUNDINGS, 1), 1, (SURROUNDINGS // 2, 0), count_include_pad=False)
+        return frames - F.avg_pool2d(rows, (1, SURROUNDINGS), 1, (0, SURROUNDINGS // 2), count_include_pad=False)
 
 
 def _levels(net: nn.Module, channels: int) -> list[tuple[int, int, int]]:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 
 from medvid_core.specs import Candidate, Settings
+from medvid_standard.planning.detail import SCALES
 from medvid_standard.planning.rules import clip_shape, frame_shape
 from medvid_standard.planning.survey import Machine, Survey
 
@@ -33,7 +34,19 @@ AMPLE = 3
 """Larger frames are worth their cost once training has this many times the candidate's ``least_steps``."""
 
 LEAST_AREA = 150
-"""Pixels that the smallest class of the masks should cover in the network's frames."""
+"""Frames that patches are cut from are not shrunk so far that the smallest class covers fewer pixels than this."""
+
+LEAST_CEILING, AMPLE_CEILING = 0.9, 0.95
+"""The Dice that masks keep at a size: below the first it loses much detail, and from the second on little."""
+
+PATCH_S, CACHED_S = 0.004, 0.004
+"""Seconds of one core to cut and augment the patch of a clip; and per million pixels to read its cached frames."""
+
+MOST_CLIP_PIXELS = 2**21
+"""The pixels of the whole frames of a clip. Scoring holds several such clips, and with more it takes over 4 GB."""
+
+PATCHES_PER_BATCH = {"cpu": 12, "gpu": 32}
+"""A patch shows little of its video. With fewer in a batch, the statistics of batch normalisation vary too much."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,6 +61,7 @@ class Schedule:
         val: share of the videos that validates.
         size: height and width of the network's frames.
         most_windows: on how many windows a video is scored at most.
+        patch: height and width of the patches that training sees; empty for whole frames.
     """
 
     data: Survey
@@ -57,6 +71,7 @@ class Schedule:
     val: float
     size: tuple[int, int]
     most_windows: int = MOST_WINDOWS
+    patch: tuple[int, ...] = ()
 
     def _given(self, key: str, otherwise: int) -> int:
         """Return a fixed count, or the plan's own; one that is no count is refused later, with its origin."""
@@ -79,6 +94,20 @@ class Schedule:
         return self._given("clip.stride", clip_shape(self.data, replace(self.candidate, frames=self.frames))[1])
 
     @property
+    def ceiling(self) -> float:
+        """The Dice that the masks keep at the resolution of the network's output; 1 if that was not measured."""
+        if self.data.detail is None or self.data.prepared:
+            return 1.0
+        scale = math.sqrt(math.prod(self.size) / math.prod(self.data.size))
+        return self.data.detail.interpolate_ceiling(scale / self.candidate.output_stride)
+
+    @property
+    def has_context(self) -> bool:
+        """Whether training sees whole frames, or patches that are twice as wide as the thickest structure."""
+        thickness = self.data.detail.thickness * math.sqrt(math.prod(self.size)) if self.data.detail else 0.0
+        return not self.patch or min(self.patch) >= 2 * thickness
+
+    @property
     def windows(self) -> int:
         """Windows that a video of the mean length is scored on."""
         if self.data.level != "clip":
@@ -91,7 +120,8 @@ class Schedule:
         """Clips of a video in an epoch."""
         if self.frozen:
             return min(self.windows, math.ceil(self.data.labelled))
-        usual = 1 if self.data.level == "clip" else min(MOST_PER_CASE, math.ceil(self.data.labelled / self.frames))
+        pieces = self.data.labelled / self.frames * math.prod(self.size) / math.prod(self.patch or self.size)
+        usual = 1 if self.data.level == "clip" else min(MOST_PER_CASE, math.ceil(pieces))
         return self._given("clip.per_case", usual)
 
     @property
@@ -100,6 +130,8 @@ class Schedule:
         on_cpu = self.machine.device == "cpu"
         if self.data.level == "clip":
             clips = 8 if on_cpu and not self.frozen else 16
+        elif self.patch:
+            clips = PATCHES_PER_BATCH["cpu" if on_cpu else "gpu"]
         else:
             clips = max(2, round((4 if self.machine.speed < 4 else 8 if on_cpu else 32) / self.frames))
         parts = self.machine.processes * self._given("train.accumulate", 1)
@@ -131,6 +163,9 @@ class Schedule:
             return self.batch_size * (network + loading / self.machine.processes)
         augmenting = AUGMENT_S * self.frames * math.prod(self.size) / 1e6
         loading = (self._read_s(seek=True) + augmenting) / self.machine.loaders
+        if self.patch:  # a video gives many patches, so nearly all come from the cache of decoded frames
+            network *= math.prod(self.patch) / math.prod(self.size)
+            loading = (PATCH_S + CACHED_S * self.frames * math.prod(self.size) / 1e6) / self.machine.loaders
         return self.batch_size * (network + loading if self.machine.device == "cpu" else max(network, loading))
 
     def _scoring_s(self, share: float) -> float:
@@ -213,6 +248,8 @@ def fitted(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
     """
     data, candidate = draft.data, draft.candidate
     source = f"the videos are {data.size[0]} x {data.size[1]}"
+    if candidate.patches:
+        return _fit_patches(draft, multiple)
     sides = [side for side in candidate.sides if side**2 <= 1.1 * math.prod(data.size)] or candidate.sides[:1]
     sizes = [draft.size] if "clip.size" in draft.fixed else [frame_shape(data, candidate, s, multiple) for s in sides]
     options = [_fewer_windows(replace(draft, size=size)) for size in sizes]
@@ -222,17 +259,35 @@ def fitted(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
     enough_steps = min(AMPLE * candidate.least_steps, options[0].useful_steps, 0.6 * options[0].affordable_steps)
     ample = [each for each in options if each.affordable and each.affordable_steps >= enough_steps]
     best = ample[-1] if ample else options[0]
-    if data.smallest is not None and data.smallest * math.prod(best.size) < LEAST_AREA:
-        larger = [each for each in options[options.index(best) + 1 :] if each.affordable]
-        enough = [each for each in larger if data.smallest * math.prod(each.size) >= LEAST_AREA]
-        if larger:
-            small = f"the smallest class covers only {100 * data.smallest:.2g} % of a frame"
-            return (enough[0] if enough else larger[-1]), f"{source}, and {small}"
+    larger = [each for each in options[options.index(best) + 1 :] if each.affordable]
+    if best.ceiling < LEAST_CEILING and larger:
+        finer = next((each for each in larger if each.ceiling >= LEAST_CEILING), larger[-1])
+        return finer, f"{source}, and at {best.size[0]} x {best.size[1]} their masks keep a Dice of {best.ceiling:.2f}"
     if math.prod(best.size) > 1.2 * math.prod(data.size):
         return best, f"{source}, and this network works on nothing smaller"
     if best is not options[-1]:
         return best, f"{source}, but at a larger size the time budget pays for too few steps"
-    return best, source + ("" if len(sides) < len(candidate.sides) else ", and this network gains little from more")
+    return best, source + ("" if len(sides) < len(candidate.sides) else ", and this network is not made for more")
+
+
+def _fit_patches(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
+    """Choose the smallest frames that keep the masks' detail, and the largest patches that leave ample steps."""
+    data, candidate, step = draft.data, draft.candidate, math.lcm(16, multiple)
+    sizes = [
+        (step * max(1, round(s * data.size[0] / step)), step * max(1, round(s * data.size[1] / step))) for s in SCALES
+    ]
+    sizes = [size for size in sizes if draft.frames * math.prod(size) <= MOST_CLIP_PIXELS] or sizes[:1]
+    framed = [draft] if "clip.size" in draft.fixed else [replace(draft, size=size) for size in sizes]
+    large_enough = [each for each in framed if (data.smallest or 1.0) * math.prod(each.size) >= LEAST_AREA]
+    best = next((each for each in large_enough if each.ceiling >= AMPLE_CEILING), framed[-1])
+    if "clip.patch" not in draft.fixed:
+        patches = [(min(side, best.size[0]), min(side, best.size[1])) for side in candidate.patches]
+        options = [replace(best, patch=patch) for patch in patches]
+        options = [each for each in options if each.has_context] or options[-1:]
+        ample = [each for each in options if each.affordable_steps >= AMPLE * candidate.least_steps]
+        best = ample[-1] if ample else options[0]
+    source = f"the videos are {data.size[0]} x {data.size[1]}"
+    return best, f"{source}, and at this size their masks keep a Dice of {best.ceiling:.2f}"
 
 
 def _fewer_windows(schedule: Schedule) -> Schedule:

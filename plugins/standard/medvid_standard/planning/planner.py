@@ -15,7 +15,7 @@ from medvid_core.plugins import registry
 from medvid_core.specs import Candidate, LossSpec, ModelSpec, PoolingSpec, Settings, resolve
 from medvid_core.tasks import task_of
 from medvid_standard.planning import rules
-from medvid_standard.planning.budget import Schedule, fitted
+from medvid_standard.planning.budget import AMPLE_CEILING, LEAST_CEILING, Schedule, fitted
 from medvid_standard.planning.survey import Machine, Survey, survey
 
 MOST_OVERRUN = 3
@@ -42,11 +42,16 @@ def plan_for(request: PlanRequest, data: Survey, machine: Machine) -> Plan:
         CheckpointError: no weights can be had, and no candidate does without.
     """
     options = [_option(request, data, machine, candidate) for candidate in _suitable(request, data)]
+    on_frames = [each for each in options if not each.schedule.candidate.patches] or options
+    coarse = _ranked(on_frames)[0].schedule
+    options = [each for each in options if _prefers_patches(request, each.schedule, coarse)] or on_frames
     chosen, notes = _first_at_hand(request, _ranked(options))
     schedule, candidate = chosen.schedule, chosen.schedule.candidate
     choices = [
         chosen.validation,
         *_clips(schedule, chosen.why_size),
+        _describe_patches(schedule, coarse) if candidate.patches else None,
+        rules.exploit_stillness(data, candidate),
         rules.augmentation(data, candidate, chosen.patients),
         rules.exposure(chosen.patients) if _standardises(request, schedule) else None,
         rules.class_weights(data) if _weighs_classes(request, candidate) else None,
@@ -56,7 +61,9 @@ def plan_for(request: PlanRequest, data: Survey, machine: Machine) -> Plan:
     made = [_without(choice, schedule.fixed, request.given) for choice in choices if choice is not None]
     network = _network(request, candidate, options[: options.index(chosen)])
     weights = candidate.weights if request.obtain is not None else ""
-    return Plan((network, *made), weights, (*notes, *_on_time(request, chosen, options)))
+    return Plan(
+        (network, *made), weights, (*notes, *_warn_of_lost_detail(schedule), *_on_time(request, chosen, options))
+    )
 
 
 @dataclass(frozen=True)
@@ -79,8 +86,43 @@ def _option(request: PlanRequest, data: Survey, machine: Machine, candidate: Can
     val, validation = rules.validation(data, _needs_validation(request, data), calibrates)
     size = request.draft.config.clip.size if "clip.size" in request.given else fixed.get("clip.size", (1, 1))
     draft = Schedule(data=data, machine=machine, candidate=candidate, fixed=fixed, val=val, size=(size[0], size[1]))
+    draft = replace(draft, patch=request.draft.config.clip.patch)
     schedule, why_size = fitted(draft, request.draft.model.clip.multiple)
     return _Option(schedule, why_size, validation, max(1, round(data.patients * (1 - data.test - val))))
+
+
+def _prefers_patches(request: PlanRequest, schedule: Schedule, on_frames: Schedule) -> bool:
+    """Whether whole frames would lose much of the masks' detail, which this schedule's patches keep."""
+    if not schedule.patch or not schedule.candidate.patches or _replaces_network(request, schedule.candidate):
+        return False
+    gain = schedule.ceiling - on_frames.ceiling
+    return on_frames.ceiling < LEAST_CEILING and gain >= AMPLE_CEILING - LEAST_CEILING and schedule.has_context
+
+
+def _replaces_network(request: PlanRequest, candidate: Candidate) -> bool:
+    """Whether the user's encoder or weights call for another architecture than the candidate's."""
+    theirs = {**_foreign(request, candidate), **{k: v for k, v in request.given.items() if k == "model.encoder"}}
+    return any(theirs.get(key, own) != own for key, own in candidate.settings.items() if key.startswith("model."))
+
+
+def _describe_patches(schedule: Schedule, on_frames: Schedule) -> Choice:
+    height, width = on_frames.size
+    reason = (
+        f"training on whole frames would use {height} x {width}, where the masks keep a Dice of {on_frames.ceiling:.2f}"
+    )
+    size = " x ".join(map(str, schedule.patch))
+    return Choice(
+        "patches", f"{size} pixels in training, and whole frames afterwards: {reason}", {"clip.patch": schedule.patch}
+    )
+
+
+def _warn_of_lost_detail(schedule: Schedule) -> Iterator[str]:
+    if schedule.ceiling < LEAST_CEILING:
+        yield (
+            f"a class is too small or too thin for {schedule.size[0]} x {schedule.size[1]} pixels: at the resolution "
+            f"of this network's output, its masks keep a Dice of {schedule.ceiling:.2f}. Crop the videos to the "
+            "structure, or set a larger clip.size"
+        )
 
 
 def _ranked(options: Sequence[_Option]) -> list[_Option]:
@@ -216,14 +258,29 @@ def _clips(schedule: Schedule, why_size: str) -> Iterator[Choice]:
     settings = {"clip.frames": frames, "clip.stride": schedule.stride, **sampling}
     yield Choice("clips", f"{counted(frames, 'frame')} at stride {schedule.stride}: {why}", settings)
     if data.level == "clip":
-        most = schedule.most_windows
-        why = "that covers the usual video" if schedule.windows < most else "more would add time and little else"
-        yield Choice("scoring", f"at most {counted(most, 'window')} of each video: {why}", {"clip.windows": most})
+        yield _describe_windows(schedule)
+
+
+def _describe_windows(schedule: Schedule) -> Choice:
+    """Say on how many windows a video is scored, and how much of the longest one they leave out."""
+    most, longest = schedule.most_windows, max(schedule.data.longest, schedule.data.length)
+    share = most * schedule.frames * schedule.stride / longest
+    why = "that spans the longest video"
+    if share < 1:
+        why = (
+            f"that spans {math.floor(100 * share)} % of the longest video ({longest:,} frames), and what happens "
+            "between the windows is never seen. If a finding may be brief, set clip.windows=0"
+        )
+    return Choice("scoring", f"at most {counted(most, 'window')} of each video: {why}", {"clip.windows": most})
 
 
 def _standardises(request: PlanRequest, schedule: Schedule) -> bool:
-    """Whether the network has a timm encoder that can standardise its frames."""
-    return bool(schedule.fixed.get("model.encoder")) and _has_setting(request.draft.model, "standardise")
+    """Whether the network has a timm encoder that can standardise its frames, and trains on whole ones."""
+    return (
+        bool(schedule.fixed.get("model.encoder"))
+        and not schedule.patch
+        and _has_setting(request.draft.model, "standardise")
+    )
 
 
 def _has_setting(spec: ModelSpec | LossSpec, name: str) -> bool:

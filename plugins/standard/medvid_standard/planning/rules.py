@@ -32,6 +32,9 @@ SPARSE = 0.25
 FEW_PATIENTS = 50
 """With fewer training patients, augmentation is twice as strong, and frames are standardised."""
 
+STILL = 0.9
+"""If the first and the last mask of a video have at least this Dice, the structures stand still."""
+
 IMBALANCE, MOST_WEIGHT = 1.5, 10.0
 """From this ratio of the largest class to the smallest, classes are weighted; none more than this above another."""
 
@@ -73,7 +76,7 @@ def clip_shape(data: Survey, candidate: Candidate) -> tuple[int, int, str]:
     else:
         wanted, aim = round(fps / FRAMES_PER_S), f"about {FRAMES_PER_S} frames a second differ enough"
     if frames == data.length:
-        return frames, 1, f"{videos}, and a clip holds them all"
+        return frames, 1, f"{videos}, and a clip holds as many"
     if frames == 1:
         return 1, 1, f"{videos}, and this network sees one at a time"
     if data.prepared or not data.even:
@@ -101,7 +104,10 @@ def augmentation(data: Survey, candidate: Candidate, patients: int) -> Choice:
     reason = (
         f"{'strong' if few else 'mild'} changes of position, size and brightness, for {counted(patients, 'patient')}"
     )
-    if any(task_of(output).numeric for output in data.outputs):
+    if candidate.patches:
+        settings = {f"augment.{key}": usual[key] for key in ("brightness", "contrast", "gamma")}
+        reason = "mild changes of brightness; no rotation or zoom, which would blur thin structures"
+    elif any(task_of(output).numeric for output in data.outputs):
         del settings["augment.scale"]
         reason = reason.replace(", size", "") + "; no zoom, since a number may depend on size"
     masks = masks_of(data.outputs)
@@ -117,6 +123,19 @@ def exposure(patients: int) -> Choice | None:
         return None
     reason = f"each frame is standardised: {counted(patients, 'patient')} cannot show the range of brightness"
     return Choice("exposure", reason, {"model.standardise": True})
+
+
+def exploit_stillness(data: Survey, candidate: Candidate) -> Choice | None:
+    """Switch on what a candidate offers for structures that stand still, if the masks show that they do."""
+    if not candidate.if_still or data.detail is None:
+        return None
+    offer = ", ".join(candidate.if_still)
+    if (stillness := data.detail.stillness) is None:
+        return Choice("stillness", f"{offer} stays off: no video has two masks that could show whether structures move")
+    measured = f"the first and last mask of a video have a Dice of {stillness:.2f}"
+    if stillness < STILL:
+        return Choice("stillness", f"{offer} stays off, since the structures move: {measured}")
+    return Choice("stillness", f"{offer} is on, since the structures stand still: {measured}", candidate.if_still)
 
 
 def class_weights(data: Survey) -> Choice | None:

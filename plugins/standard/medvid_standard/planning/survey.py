@@ -6,18 +6,19 @@ import contextlib
 import math
 import statistics
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 import torch
 from accelerate import Accelerator
 
-from medvid.cohort import fixes_parts, groups_of, index_data, scan_contents
+from medvid.cohort import fixes_parts, groups_of, index_data, open_data, scan_contents
 from medvid_core.config import ResolvedConfig
 from medvid_core.data import Case, frame_size
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of
+from medvid_standard.planning.detail import Detail, measure_detail
 
 MEASURED = 32
 """Videos, spread over the data, whose frame size is read."""
@@ -55,6 +56,8 @@ class Survey:
         compressed: whether they are video files, which are decoded from a key frame on.
         smallest: share of the frame that the smallest class of the masks covers where it is present; None: no masks.
         counts: examples of each class, if there is one output of exclusive classes; else empty.
+        detail: what the masks demand of a network; None without masks.
+        longest: frames of the longest video; 0 if unknown.
     """
 
     outputs: tuple[OutputSpec, ...]
@@ -75,6 +78,8 @@ class Survey:
     compressed: bool = False
     smallest: float | None = None
     counts: tuple[int, ...] = ()
+    detail: Detail | None = None
+    longest: int = 0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -117,7 +122,7 @@ class Machine:
 
 
 def survey(draft: ResolvedConfig, folds: int = 0) -> Survey:
-    """Index the data and measure them. Parts are not drawn: the plan needs their shares only.
+    """Index the data and measure them.
 
     Args:
         draft: names the data, the model and the split.
@@ -137,6 +142,7 @@ def survey(draft: ResolvedConfig, folds: int = 0) -> Survey:
     seen = [case for case in cases if case.split != "test"] or cases
     rates = [case.fps for case in seen if case.fps]
     size, aspect = _shape(seen) or (config.clip.size, 1.0)
+    detail = measure_detail(_select_training_cases(draft, seen, folds), size) if masks_of(outputs) else None
     return Survey(
         outputs=outputs,
         level=level,
@@ -158,7 +164,21 @@ def survey(draft: ResolvedConfig, folds: int = 0) -> Survey:
         compressed=seen[0].streams["video"].reader == "video",
         smallest=_smallest(seen, outputs),
         counts=_counts(seen, outputs),
+        detail=detail,
+        longest=max(case.frames for case in seen),
     )
+
+
+def _select_training_cases(draft: ResolvedConfig, cases: Sequence[Case], folds: int) -> Sequence[Case]:
+    """Leave the test cases out. In a cross-validation that is not possible, since each case is tested in one fold."""
+    if folds > 1:
+        return cases
+    config = replace(draft.config, split=replace(draft.config.split, val=0.0))  # this does not change the test cases
+    try:
+        tested = {case.case_id for case in open_data(replace(draft, config=config)).splits["test"]}
+    except DataError:  # no run can start on these data, and training will say why
+        return cases
+    return [case for case in cases if case.case_id not in tested]
 
 
 def _shares(cases: Sequence[Case], draft: ResolvedConfig, folds: int) -> tuple[float, float, bool]:

@@ -1,6 +1,7 @@
 """What other packages may import. Each name is loaded when it is first used."""
 
 from .candidates import LARGE as LARGE
+from .candidates import ON_PATCHES as ON_PATCHES
 from .candidates import RANDOM as RANDOM
 from .candidates import SMALL as SMALL
 from .candidates import USUAL as USUAL

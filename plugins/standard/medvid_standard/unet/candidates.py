@@ -29,6 +29,7 @@ LARGE = Candidate(
     frames=1,
     cost=11.0,
     least_steps=10_000,
+    output_stride=2,
     least_patients=100,
 )
 USUAL = Candidate(
@@ -39,6 +40,7 @@ USUAL = Candidate(
     frames=1,
     cost=5.0,
     least_steps=4000,
+    output_stride=2,
 )
 SMALL = Candidate(
     summary="ResNet-18 pretrained on ImageNet, without its last stage",
@@ -48,7 +50,29 @@ SMALL = Candidate(
     frames=1,
     cost=5.0,
     least_steps=700,
+    output_stride=2,
 )
 RANDOM = replace(SMALL, summary="ResNet-18 with random weights, without its last stage", weights="")
 
-CANDIDATES = (LARGE, USUAL, SMALL, RANDOM)
+FINE = Candidate(
+    summary="the first stages of ResNet-18, pretrained on ImageNet, and a level at full resolution",
+    weights="resnet18",
+    settings={
+        **USUAL.settings,
+        "model.coarsest": 8,
+        "model.full_resolution": True,
+        "model.local_contrast": True,
+        "optimizer.lr": 3e-3,
+    },
+    tasks=("segmentation",),
+    patches=(32, 48, 64, 96, 128),
+    frames=1,
+    cost=3.3,
+    least_steps=400,
+)
+FINE_RANDOM = replace(
+    FINE, summary="the first stages of ResNet-18, with random weights, and a level at full resolution", weights=""
+)
+ON_PATCHES = (FINE, FINE_RANDOM)
+
+CANDIDATES = (LARGE, USUAL, SMALL, RANDOM, *ON_PATCHES)

@@ -23,9 +23,13 @@ class UNetConfig:
         encoder: a timm network with a feature pyramid, such as ``resnet18``, as the way down; empty: residual units.
             The first of ``channels`` is then the decoder's width at a quarter of the image's size; the others,
             ``residual_units`` and ``dropout`` have no effect.
-        coarsest: the last level of ``encoder`` reduces the frame by this factor: 32, or 16, which saves a third of the
-            time and suits small frames.
+        coarsest: the last level of ``encoder`` reduces the frame by this factor: 32; 16, which saves a third of the
+            time and suits small frames; or 8, which suits patches.
         standardise: scale each frame to mean 0 and variance 1 before ``encoder``, so that its exposure does not matter.
+        full_resolution: add a level with the size of the frames to ``encoder``, for thin structures. Without it, masks
+            are computed at half that size.
+        local_contrast: subtract from each pixel the mean of the 15 x 15 pixels around it before ``encoder``. It does
+            for thin structures what ``standardise`` does for large ones, and also works with ``clip.patch``.
     """
 
     in_channels: int = 3
@@ -37,10 +41,14 @@ class UNetConfig:
     encoder: str = ""
     coarsest: int = 32
     standardise: bool = False
+    full_resolution: bool = False
+    local_contrast: bool = False
 
     def __post_init__(self) -> None:
-        check_setting(self.coarsest in (16, 32), "model.coarsest", self.coarsest, "16 or 32")
+        check_setting(self.coarsest in (8, 16, 32), "model.coarsest", self.coarsest, "8, 16 or 32")
         check_setting(not self.encoder or self.time == "none", "model.time", self.time, "none with model.encoder")
-        check_setting(bool(self.encoder) or not self.standardise, "model.standardise", True, "false without an encoder")
+        for name in ("standardise", "full_resolution", "local_contrast"):
+            usable = bool(self.encoder) or not getattr(self, name)
+            check_setting(usable, f"model.{name}", True, "false without an encoder")
         check_setting(self.time in TIME, "model.time", self.time, f"one of {', '.join(TIME)}")
         check_setting(self.neighbours >= 0, "model.neighbours", self.neighbours, "0 or more")

@@ -68,7 +68,13 @@ class PyramidUNet(nn.Module):
         super().__init__()
         self.output_name = output.name
         self.encoder = Pyramid(
-            config.encoder, config.in_channels, config.channels[0], config.coarsest, config.standardise
+            config.encoder,
+            config.in_channels,
+            config.channels[0],
+            config.coarsest,
+            config.standardise,
+            config.full_resolution,
+            config.local_contrast,
         )
         self.decoder = UpPath(self.encoder.widths)
         self.head = nn.Conv2d(self.encoder.widths[0], len(output.classes), 1)

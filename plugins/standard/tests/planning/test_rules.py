@@ -12,6 +12,7 @@ from medvid_core import OutputSpec, plugins
 from medvid_core.errors import CheckpointError
 from medvid_core.plan import Plan, PlanRequest
 from medvid_core.specs import ModelSpec
+from medvid_standard.planning.detail import SCALES, Detail
 from medvid_standard.planning.planner import plan_for
 from medvid_standard.planning.survey import Machine, Survey
 
@@ -65,7 +66,7 @@ def reason(plan, topic):
 def test_a_clip_is_no_longer_than_the_videos():
     plan, config = planned(replace(MASKS, length=2, mean_length=2, labelled=2))
     assert (config.preset, config.clip.frames, config.clip.stride) == ("auto", 2, 1)
-    assert reason(plan, "clips") == "2 frames at stride 1: videos have 2 frames at 30 fps, and a clip holds them all"
+    assert reason(plan, "clips") == "2 frames at stride 1: videos have 2 frames at 30 fps, and a clip holds as many"
 
 
 @pytest.mark.parametrize(("fps", "stride"), [(1.0, 1), (30.0, 2), (60.0, 4)])
@@ -98,11 +99,51 @@ def test_frames_keep_their_proportions_in_millimetres_and_are_not_enlarged():
     assert planned(replace(MASKS, size=(256, 256)), machine=SERVER)[1].clip.size == (256, 256)
 
 
-def test_a_small_structure_gets_larger_frames():
-    data = replace(MASKS, size=(1024, 1024), videos=40, length=6, mean_length=6, labelled=6)
-    plan, config = planned(replace(data, smallest=0.001))
-    assert config.clip.size > planned(data)[1].clip.size
-    assert "the smallest class covers only 0.1 % of a frame" in reason(plan, "size")
+def measured(half_lost_at, thickness=0.01, stillness=None):
+    """Return a survey of large videos whose masks keep a Dice of 0.5 at the given scale."""
+    ceilings = {scale: min(1.0, scale / half_lost_at / 2) for scale in SCALES}
+    detail = Detail(ceilings=ceilings, thickness=thickness, stillness=stillness)
+    return replace(MASKS, size=(512, 512), videos=40, patients=40, length=6, mean_length=6, labelled=6, detail=detail)
+
+
+def test_masks_that_lose_nothing_are_trained_on_whole_frames():
+    plan, config = planned(measured(half_lost_at=0.02))
+    assert (config.clip.patch, config.model.config.full_resolution, plan.notes) == ((), False, ())
+
+
+@pytest.mark.parametrize("model", ["vivim", "unet"])
+def test_thin_structures_are_trained_on_patches_of_the_smallest_frames_that_keep_them(model):
+    plan, config = planned(measured(half_lost_at=0.375), model=model)
+    assert (config.clip.size, config.model.config.full_resolution) == ((384, 384), True)
+    assert 32 <= config.clip.patch[0] == config.clip.patch[1] <= 128
+    assert (config.augment.rotation_deg, config.model.config.standardise) == (0, False)
+    assert reason(plan, "size").endswith("at this size their masks keep a Dice of 1.00")
+    assert "where the masks keep a Dice of 0." in reason(plan, "patches")
+
+
+def test_frames_with_a_tiny_structure_are_not_shrunk():
+    config = planned(replace(measured(half_lost_at=0.375), smallest=20 / 512**2))[1]
+    assert (config.clip.size, len(config.clip.patch)) == ((512, 512), 2)
+
+
+def test_a_structure_that_no_patch_can_hold_gets_larger_whole_frames_and_a_note():
+    plan, config = planned(measured(half_lost_at=0.375, thickness=0.4))
+    assert config.clip.patch == ()
+    assert config.clip.size > planned(measured(half_lost_at=0.02))[1].clip.size
+    assert any("a class is too small or too thin" in note for note in plan.notes)
+
+
+@pytest.mark.parametrize("words", [("model.encoder=''",), ("model.encoder=convnext_tiny",), ("clip.patch=[]",)])
+def test_patches_give_way_to_the_users_settings(words):
+    config = planned(measured(half_lost_at=0.375), "preset=auto", *words, obtain=None)[1]
+    assert (config.clip.patch, config.model.config.full_resolution) == ((), False)
+
+
+@pytest.mark.parametrize(("stillness", "said"), [(0.99, "is on"), (0.6, "the structures move"), (None, "no video has")])
+def test_stillness_is_relied_on_only_where_it_was_measured(stillness, said):
+    plan, config = planned(measured(half_lost_at=0.375, stillness=stillness))
+    assert config.model.config.clip_maximum == (said == "is on")
+    assert said in reason(plan, "stillness")
 
 
 def test_more_time_buys_more():
@@ -165,6 +206,15 @@ def test_unbalanced_classes_count_alike():
 
 def test_a_long_video_is_scored_on_few_windows():
     assert 1 <= planned(replace(CLASSES, mean_length=3000), model="cnn-mamba")[1].clip.windows <= 4
+
+
+@pytest.mark.parametrize(("longest", "warned"), [(48, False), (3000, True)])
+def test_the_plan_says_what_is_never_seen_of_the_longest_video(longest, warned):
+    data = replace(CLASSES, length=48, mean_length=55, longest=longest)
+    plan, config = planned(data, model="cnn-mamba")
+    percent = 100 * config.clip.windows * config.clip.frames * config.clip.stride // longest
+    assert (f"{percent} % of the longest video" in reason(plan, "scoring")) == warned
+    assert ("never seen" in reason(plan, "scoring")) == warned
 
 
 def test_the_users_settings_win_and_the_plan_follows_them():

@@ -5,12 +5,27 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from medvid_core.specs import OutputSpec
 from medvid_standard.layers import Pyramid, UpPath, resized
 from medvid_vivim.config import VivimConfig
-from medvid_vivim.network.mamba import mamba_stages, over_clips
+from medvid_vivim.network.mamba import MambaLayer, mamba_stages, over_clips
+
+
+class ClipMaximum(nn.Module):
+    """Adds to the features of each frame a projection of their maximum over the clip, pixel by pixel."""
+
+    def __init__(self, width: int) -> None:
+        super().__init__()
+        self.projection = nn.Linear(width, width)
+
+    def forward(self, maps: Tensor, frames: int) -> Tensor:
+        """[B*T,C,h,w] -> [B*T,C,h,w]. The channels stay last in memory."""
+        clips = torch.unflatten(maps.permute(0, 2, 3, 1), 0, (-1, frames))
+        gathered: Tensor = clips + self.projection(clips.amax(1, keepdim=True))
+        return gathered.flatten(0, 1).permute(0, 3, 1, 2)
 
 
 class PyramidVivim(nn.Module):
@@ -24,9 +39,21 @@ class PyramidVivim(nn.Module):
         super().__init__()
         self.output_name = output.name
         self.encoder = Pyramid(
-            config.encoder, config.in_channels, config.fused_width, config.coarsest, config.standardise
+            config.encoder,
+            config.in_channels,
+            config.fused_width,
+            config.coarsest,
+            config.standardise,
+            config.full_resolution,
+            config.local_contrast,
         )
         self.stages = mamba_stages(config, self.encoder.widths[-len(config.mamba_depths) :])
+        if config.mamba_start == "identity":
+            for layer in self.stages.modules():
+                if isinstance(layer, MambaLayer):
+                    nn.init.zeros_(layer.mamba.out_proj.weight)
+                    nn.init.zeros_(layer.mlp.fc2.weight)
+        self.maxima = nn.ModuleList(map(ClipMaximum, self.encoder.widths if config.clip_maximum else ()))
         self.decoder = UpPath(self.encoder.widths)
         self.out = nn.Conv2d(self.encoder.widths[0], len(output.classes), 1)
 
@@ -34,6 +61,8 @@ class PyramidVivim(nn.Module):
         """``video`` [B,T,C,H,W] -> logits [B,T,K,H,W]."""
         video: Tensor = batch["video"]
         levels = self.encoder(video.flatten(0, 1))
+        for level, maximum in enumerate(self.maxima):
+            levels[level] = maximum(levels[level], video.shape[1])
         for level, layers in enumerate(self.stages, len(levels) - len(self.stages)):
             levels[level] = over_clips(layers, levels[level], video.shape[1])
         logits = resized(self.out(self.decoder(levels)).contiguous(), video)

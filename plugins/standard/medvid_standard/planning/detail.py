@@ -1,0 +1,98 @@
+"""Measure, on training masks, how much detail a frame size loses and whether the structures stand still."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+from PIL import Image
+from scipy import ndimage
+
+from medvid_core.arrays import Array, Bools
+from medvid_core.data import UNLABELLED, Case, frame_size, read_case_masks
+from medvid_core.errors import DataError
+
+SCALES = (1 / 16, 1 / 8, 3 / 16, 1 / 4, 3 / 8, 1 / 2, 3 / 4, 1.0)
+"""The factors on the side of a frame at which masks are shrunk and enlarged again."""
+
+MOST_VIDEOS, FEWEST_VIDEOS, MOST_PIXELS = 16, 4, 2**23
+"""Two masks are measured in each of up to 16 videos. With large frames there are fewer, to stay near these pixels."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Detail:
+    """What the training masks demand of a network.
+
+    Attributes:
+        ceilings: for each of `SCALES`, the Dice between masks that were shrunk and enlarged again and their originals.
+            It is the mean over the masks, for the class that suffers most.
+        thickness: the diameter of the largest disc that fits into a mask, as a share of the frame's side. It is the
+            median over the masks, for the thickest class.
+        stillness: the Dice between the first and the last mask of a video. It is the median over the videos, for the
+            class that moves most; None if no video has two masks.
+    """
+
+    ceilings: Mapping[float, float]
+    thickness: float
+    stillness: float | None = None
+
+    def interpolate_ceiling(self, scale: float) -> float:
+        """Return the Dice that masks keep at any scale. Networks rarely score higher at that resolution."""
+        scales, ceilings = zip(*sorted(self.ceilings.items()), strict=True)
+        return float(np.interp(scale, (0, *scales), (0, *ceilings)))
+
+
+def measure_detail(cases: Sequence[Case], size: tuple[int, int]) -> Detail | None:
+    """Measure masks of videos that are spread over ``cases``; None if none of these masks shows a structure.
+
+    ``size`` is the usual height and width of their frames.
+    """
+    ceilings, thickness, stillness = (defaultdict[int, list[Array]](list) for _ in range(3))
+    for masks in _read_first_and_last(cases, size):
+        for label in set(np.unique(masks).tolist()) - {0, UNLABELLED}:
+            for shape in (shape for shape in masks == label if shape.any()):
+                ceilings[label].append(np.array([_compute_dice(shape, _shrink_and_enlarge(shape, s)) for s in SCALES]))
+                thickness[label].append(np.array(_measure_thickness(shape)))
+            if len(masks) == 2:
+                stillness[label].append(np.array(_compute_dice(*(masks == label))))
+    if not ceilings:
+        return None
+    worst = np.min([np.mean(values, axis=0) for values in ceilings.values()], axis=0)
+    return Detail(
+        ceilings=dict(zip(SCALES, worst.tolist(), strict=True)),
+        thickness=max(float(np.median(values)) for values in thickness.values()),
+        stillness=min((float(np.median(values)) for values in stillness.values()), default=None),
+    )
+
+
+def _read_first_and_last(cases: Sequence[Case], size: tuple[int, int]) -> Iterator[Array]:
+    """Yield the first and the last mask of some videos, [2,H,W], or [1,H,W] if a video has only one."""
+    labelled = [case for case in cases if case.mask_count]
+    count = min(MOST_VIDEOS, max(FEWEST_VIDEOS, MOST_PIXELS // (2 * math.prod(size))))
+    for case in labelled[:: max(1, math.ceil(len(labelled) / count))]:
+        frames = case.labelled or range(case.frames)
+        with contextlib.suppress(DataError):  # training names the damaged ones
+            yield read_case_masks(case, sorted({min(frames), max(frames)}), frame_size(case))[0]
+
+
+def _shrink_and_enlarge(shape: Bools, scale: float) -> Bools:
+    """Shrink a mask to the share of each pixel that it covers, and enlarge that bilinearly, as networks do logits."""
+    image = Image.fromarray(shape.astype(np.uint8) * 255)
+    small = image.resize(
+        (max(1, round(scale * image.width)), max(1, round(scale * image.height))), Image.Resampling.BOX
+    )
+    return np.asarray(small.resize(image.size, Image.Resampling.BILINEAR)) > 127
+
+
+def _measure_thickness(shape: Bools) -> float:
+    (around,) = ndimage.find_objects(shape.astype(np.uint8))
+    radius = ndimage.distance_transform_edt(np.pad(shape[around], 1)).max()
+    return float(2 * radius / math.sqrt(shape.size))
+
+
+def _compute_dice(one: Bools, other: Bools) -> float:
+    return 2 * np.count_nonzero(one & other) / (np.count_nonzero(one) + np.count_nonzero(other))
