@@ -6,6 +6,7 @@ import difflib
 import itertools
 import os
 import re
+import textwrap
 import typing
 from collections.abc import Collection
 from pathlib import Path
@@ -79,7 +80,8 @@ def for_key(key: str, value: object, known: Collection[str]) -> str:
     section = key.partition(".")[0]
     names = sorted(name.partition(".")[2] for name in known if name.startswith(f"{section}."))
     if 0 < len(names) <= MOST_NAMES:
-        return f"After '{section}.', write one of {', '.join(names)}."
+        listed = textwrap.shorten(", ".join(names), width=100, placeholder=" ... (see --print-config)")
+        return f"After '{section}.', write one of {listed}."
     return "To see all settings, give train --print-config in its place."
 
 
