@@ -73,12 +73,12 @@ def contents(run):
 @pytest.mark.parametrize(
     ("name", "call", "how", "said"),
     [
-        ("started", 1, "deaf", "Stopped at step 0."),
+        ("start_loader", 1, "deaf", "Stopped at step 0."),
         ("_take", 4, "blocked", "Stopped at step 3."),
         ("_take", 4, "deaf", "Stopped at step 3."),
         ("score_cases", 1, "blocked", "Stopped at step"),
         ("score_cases", 1, "deaf", "Stopped at step"),
-        ("_parts", 5, "deaf", "Resume from its last checkpoint"),
+        ("_compute_loss", 5, "deaf", "Resume from its last checkpoint"),
         ("save_model", 1, "slow", "Stopped at step"),
     ],
 )
