@@ -262,7 +262,8 @@ def fitted(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
     larger = [each for each in options[options.index(best) + 1 :] if each.affordable]
     if best.ceiling < LEAST_CEILING and larger:
         finer = next((each for each in larger if each.ceiling >= LEAST_CEILING), larger[-1])
-        return finer, f"{source}, and at {best.size[0]} x {best.size[1]} their masks keep a Dice of {best.ceiling:.2f}"
+        loss = f"the network's output would leave their masks a Dice of {best.ceiling:.2f}"
+        return finer, f"{source}, and at {best.size[0]} x {best.size[1]} {loss}"
     if math.prod(best.size) > 1.2 * math.prod(data.size):
         return best, f"{source}, and this network works on nothing smaller"
     if best is not options[-1]:

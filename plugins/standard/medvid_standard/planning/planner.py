@@ -106,10 +106,8 @@ def _replaces_network(request: PlanRequest, candidate: Candidate) -> bool:
 
 
 def _describe_patches(schedule: Schedule, on_frames: Schedule) -> Choice:
-    height, width = on_frames.size
-    reason = (
-        f"training on whole frames would use {height} x {width}, where the masks keep a Dice of {on_frames.ceiling:.2f}"
-    )
+    coarse = " x ".join(str(side // on_frames.candidate.output_stride) for side in on_frames.size)
+    reason = f"on whole frames, the output would be {coarse}, where the masks keep a Dice of {on_frames.ceiling:.2f}"
     size = " x ".join(map(str, schedule.patch))
     return Choice(
         "patches", f"{size} pixels in training, and whole frames afterwards: {reason}", {"clip.patch": schedule.patch}
