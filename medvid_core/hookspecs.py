@@ -40,9 +40,10 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from accelerate import Accelerator
+    from torch import nn
 
     from medvid_core.config.resolved import ResolvedConfig
-    from medvid_core.config.settings import ClipConfig, RunConfig
+    from medvid_core.config.settings import AugmentConfig, ClipConfig, RunConfig
     from medvid_core.data.box import Box
     from medvid_core.data.cases import Case, Index
     from medvid_core.data.loader import FrameCache
@@ -161,6 +162,15 @@ def medvid_crop(case: Case, clip: ClipConfig) -> Box | None:
     It is asked only if ``clip.fan_crop`` is not ``none``, and medvid itself answers last, with the ultrasound sector.
     It is called for every clip, from any thread or loader worker. The answer may depend only on the case and on
     ``clip.fan_crop``, because reports and caches must find the same rectangle.
+    """
+
+
+@hookspec(firstresult=True)
+def medvid_augmentation(config: AugmentConfig) -> nn.Module | None:
+    """Return the transform of ``config.backend`` for rotation, zoom, shift, brightness, contrast and gamma, or None.
+
+    Like those of torchvision, it maps the video, the mask and any other streams to a tuple of the same. It must draw
+    from PyTorch's generator alone, and it is pickled for the loader's workers.
     """
 
 

@@ -237,6 +237,7 @@ class Candidate:
         weights: the name of its initial weights in the model's card; empty for random weights.
         tasks: the tasks that it is meant for; empty for all of the model's tasks.
         sides: the side lengths, in pixels and in rising order, of the square frames that it can work on.
+            If there are none, it takes the size that keeps the masks' detail, and is chosen only if others lose that.
         frames: the longest clip that is worth giving it.
         cost: the cost of a training step, forward and backward, without ``encoder_cost``.
         encoder_cost: the cost of a frozen encoder whose features are cached, paid once for each frame; 0 if there is
@@ -247,6 +248,14 @@ class Candidate:
         patches: the side lengths, in rising order, of the patches that it trains on, instead of whole frames. Such a
             candidate is chosen only if whole frames would lose the detail of the masks, and ``sides`` has no effect.
         if_still: further settings that apply if the masks are measured to stand still from frame to frame.
+        span_s: the seconds that a clip should span if whole videos have one label. With infinity it reads whole
+            videos, and is chosen exactly if they are long.
+        trained_side: if set, the trained layers read frames of this side beside the frozen encoder, with augmentation.
+            ``cost`` then counts those pixels.
+        encoder_stride: if set, the frozen encoder sees only every n-th frame, and training does not need it.
+        memory: the gigabytes that a training step keeps for its backward pass, per million pixels.
+        inspect: a reference to ``(training cases, settings) -> Choice``, which looks at the videos and chooses further
+            settings of this network.
     """
 
     summary: str
@@ -262,6 +271,11 @@ class Candidate:
     output_stride: int = 1
     patches: tuple[int, ...] = ()
     if_still: Settings = field(default_factory=dict)
+    span_s: float = 2.0
+    trained_side: int = 0
+    encoder_stride: int = 0
+    memory: float = 1.0
+    inspect: str = ""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -272,6 +286,7 @@ class ModelSpec:
 
     - a method ``after_step(step: int)``, which is called after each optimiser step;
     - a method ``cached_clips``, to get cached features instead of frames (`medvid_core.data.loader.ClipPlan.adapt_to`);
+    - a method ``training_clips(plan)``, which returns another `ClipPlan` for training alone, or None;
     - layers with a method ``place``, to choose their kernels for a device (`medvid.system.devices.Placeable`).
 
     Training sees random clips of each video. To score a video, medvid runs the network over windows that cover it, and

@@ -104,7 +104,7 @@ def on_data(session: Session) -> list[str]:
     learns = composed.config.train.max_steps != 0
     large = learns and sum(parameter.numel() for parameter in session.network.parameters()) > LARGE
     if features := session.clips.adapt_to(session.network).features:
-        cached = session.training_clip_plan.features is not None
+        cached = session.training_clip_plan is not session.clips  # else the encoder runs in every step
         but = "" if cached else "; not those of training clips, unless augment.preset=none"
         session.progress.say(f"{features}{but}")  # not recorded: in the report, it would look like a warning
         if large and cached and not composed.plan and session.accelerator.device.type == "cpu":

@@ -13,6 +13,7 @@ from torch import nn
 from medvid.prediction.studies import choose_pooling, describe_pooling, set_pooling
 from medvid.system.devices import choose_backends
 from medvid.system.environment import measure_peak_mib
+from medvid.training.frames_alone import score_frames_alone
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
 from medvid_core.evaluation.alarms import alarms_of, need_alarms, own_alarms
@@ -39,6 +40,7 @@ def finish(session: Session) -> None:
     if remark := own_alarms(session.scorer.metrics, session.scorer.others, alarms, part):
         session.note(remark)
     baselines = _baselines(session, cases)
+    rows_alone = score_frames_alone(session, cases)
     if not session.state.step and not session.info.weights:  # it is the untrained network that has been scored
         baselines = {"untrained": summary, **baselines}
     session.observers.notify(
@@ -56,7 +58,7 @@ def finish(session: Session) -> None:
     )
     if run.main:
         run.log(kind="result", split=part, step=session.state.step, **summary)
-        _write_results(session, cases, rows)
+        _write_results(session, cases, rows, rows_alone)
         _say_result(session, summary, baselines)
     session.accelerator.wait_for_everyone()
 
@@ -177,7 +179,9 @@ def _baseline(session: Session, network: nn.Module, cases: Sequence[Case], name:
     return score(session, network, cases, f"{name} baseline", alarms)[1]
 
 
-def _write_results(session: Session, cases: Sequence[Case], rows: Sequence[CaseRow]) -> None:
+def _write_results(
+    session: Session, cases: Sequence[Case], rows: Sequence[CaseRow], rows_alone: Sequence[CaseRow]
+) -> None:
     """Write the tables, and let plugins write the report."""
     run = session.run
     write_tables(run.directory, rows, session.scorer.outputs)
@@ -193,6 +197,7 @@ def _write_results(session: Session, cases: Sequence[Case], rows: Sequence[CaseR
         progress=session.progress,
         among=[case for part in session.data.splits for case in session.list_cases_to_score(part)],
         run=run,
+        rows_alone=rows_alone,
     )
     session.observers.notify("medvid_scored", scored=scored)
 
@@ -202,7 +207,8 @@ def _say_result(session: Session, summary: Mapping[str, float], baselines: Mappi
     name = session.scorer.metrics[0].name
     ours, untrained = summary.get(name, math.nan), baselines.get("untrained", {}).get(name, math.nan)
     others = "".join(f"; {baseline} {values.get(name, math.nan):.4f}" for baseline, values in baselines.items())
-    session.progress.say(f"{session.reported_split} {name} {ours:.4f}{others}")
+    caveat = f" ({said})" if (said := session.run.record.get("caveat")) else ""
+    session.progress.say(f"{session.reported_split} {name} {ours:.4f}{others}{caveat}")
     if StoredRun.MODEL_LABELLED in session.run.record["notes"]:
         session.progress.say(f"caution  {StoredRun.MODEL_LABELLED}")
     if session.state.step and (ours <= untrained if session.higher_is_better(name) else ours >= untrained):

@@ -5,6 +5,7 @@ from .resolved import derive_settings as derive_settings
 from .sections import build_section as build_section
 from .sections import default_settings as default_settings
 from .settings import CHOSEN as CHOSEN
+from .settings import AugmentConfig as AugmentConfig
 from .settings import ClipConfig as ClipConfig
 from .settings import RunConfig as RunConfig
 from .settings import SplitConfig as SplitConfig

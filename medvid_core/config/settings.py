@@ -181,6 +181,9 @@ class AugmentConfig:
         blur_sigma: smallest and largest standard deviation of the blur, in pixels of the clip.
         noise: standard deviation of Gaussian noise, in units of the image range 1.
         pad: pixels of border, 0 after normalisation, from which a window of the clip's size is cut at random.
+        backend: what computes rotation, zoom, shift, brightness, contrast and gamma. ``opencv`` is several times as
+            fast as ``torchvision``. It rounds differently, repeats the border of a frame where the other fills in
+            black, and takes the mean for the contrast over the whole clip.
     """
 
     preset: str = "custom"
@@ -203,6 +206,7 @@ class AugmentConfig:
     blur_sigma: tuple[float, float] = (0.5, 1.5)
     noise: float = 0.0
     pad: int = 0
+    backend: str = "torchvision"
 
     def __post_init__(self) -> None:
         require_choice("augment.preset", self.preset, ("custom", *AUGMENT_PRESETS))
@@ -431,6 +435,8 @@ class EvaluateConfig:
         prevalence: a share between 0 and 1 at which ``evaluate`` also gives the predictive values of each finding.
         consecutive: whether the cases are a consecutive sample of patients, as needed for decision curves.
         model_labelled: whether masks that a model made are scored like drawn ones. If none is drawn, they always are.
+        frames_alone: after training, at most this many test cases are also scored with each frame shown alone. The
+            report then says whether the model relies on other frames. 0 switches that off.
     """
 
     at: str = "source"
@@ -441,8 +447,10 @@ class EvaluateConfig:
     prevalence: float | None = None
     consecutive: bool = False
     model_labelled: bool = False
+    frames_alone: int = 0
 
     def __post_init__(self) -> None:
+        check_setting(self.frames_alone >= 0, "evaluate.frames_alone", self.frames_alone, "0 or more")
         require_choice("evaluate.at", self.at, ("source", "model"))
         require_choice("evaluate.prompt", self.prompt, ("none", "point", "box", "mask"))
         check_setting(self.batch_size >= 1, "evaluate.batch_size", self.batch_size, "at least 1")

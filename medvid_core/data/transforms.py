@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -24,6 +25,8 @@ from medvid_core.data import kernels
 from medvid_core.data.batches import normalised
 from medvid_core.data.box import Box
 from medvid_core.data.cases import UNLABELLED, Array
+from medvid_core.errors import ConfigError
+from medvid_core.plugins import registry
 from medvid_core.specs import ClipSpec
 
 LUMA = (0.299, 0.587, 0.114)
@@ -291,6 +294,10 @@ def augmentation(config: AugmentConfig) -> v2.Compose | None:
         steps.append(v2.RandomVerticalFlip(config.vertical_flip))
     if config.crop:
         steps.append(CropAndResize(config.crop, config.crop_side))
+    if config.backend != "torchvision":
+        if (step := registry().manager.hook.medvid_augmentation(config=config)) is None:
+            raise ConfigError(f"No plugin offers augment.backend={config.backend}. Set it to torchvision or opencv.")
+        steps, config = [*steps, step], replace(config, affine=0, brightness=0, contrast=0, gamma=0)
     if config.affine and (config.rotation_deg or config.scale or config.translate):
         affine = kernels.RandomAffine(
             degrees=config.rotation_deg,

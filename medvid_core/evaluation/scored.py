@@ -33,6 +33,7 @@ class Scored:
         progress: shows lines and bars.
         among: after training, the cases of all parts, in the form of ``cases``.
         run: after training, the run; ``run.update`` adds to its record.
+        rows_alone: after training, the rows of some of the cases when each frame is shown alone.
     """
 
     folder: Path
@@ -47,6 +48,7 @@ class Scored:
     columns: Mapping[str, Sequence[str]] = field(default_factory=dict)
     among: Sequence[Case] = ()
     run: Run | None = None
+    rows_alone: Sequence[CaseRow] = ()
 
     def write_summary(self) -> None:
         """Write ``record`` as the record of an evaluation."""

@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 from accelerate.utils import DistributedDataParallelKwargs
@@ -154,7 +154,9 @@ class Session:
 
     @property
     def training_clip_plan(self) -> ClipPlan:
-        """How training clips are made. The network may ask for cached features only if clips are not augmented."""
+        """How training clips are made: as the network says, or else with cached features unless they are augmented."""
+        if hasattr(self.network, "training_clips") and (own := cast(Any, self.network).training_clips(self.clips)):
+            return cast(ClipPlan, own)
         is_augmented = Augmentation.from_config(self.config.augment, self.config.clip.patch)
         return self.clips if is_augmented else self.clips.adapt_to(self.network)
 

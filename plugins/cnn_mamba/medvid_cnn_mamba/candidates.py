@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Iterator
 from dataclasses import replace
 
+from medvid_cnn_mamba.config import NO_ENCODER
 from medvid_core.specs import Candidate, Settings
 from medvid_standard.pretrained import DINOV2_S, RESNET18, RESNET50
 
@@ -15,13 +18,23 @@ WEIGHTS = (
     replace(DINOV2_S, source="dinov2", settings=_DINOV2),
 )
 
+CLIP_TASKS = ("classification", "multilabel", "regression", "ordinal")
+FRAME_TASKS = ("frame_classification", "anomaly")
+
 _SHORT_RUN: Settings = {"optimizer.lr": 1e-3, "train.ema": 0.0}
 _FROZEN: Settings = {**_SHORT_RUN, "model.frozen": True, "model.linear_probe": True, "augment.preset": "none"}
+_MOTION: Settings = {**_SHORT_RUN, "optimizer.lr": 3e-3, "model.motion": True, "model.width": 64}
+
+_ENCODERS = (("DINOv2-S", DINOV2_S, (224,), 4.4), ("ResNet-18", RESNET18, (112, 160, 224), 1.6))
+"""The name, weights, frame sizes and cost of each frozen encoder."""
+
+_MOTION_SIDES = ((96, 5000), (64, 500))
+"""The frame sizes of the network for motion, each with the steps that the budget must pay for."""
 
 
 def implies(settings: Settings) -> Settings:
     """Return, for a frozen encoder, a sampling with which every epoch finds the same features."""
-    frozen = str(settings.get("model.frozen")).lower() == "true"
+    frozen = str(settings.get("model.frozen")).lower() == "true" and not settings.get("model.motion_size")
     return {"augment.preset": "none", "clip.sampling": "all"} if frozen else {}
 
 
@@ -36,10 +49,74 @@ def on_encoder(small: Settings) -> tuple[Candidate, ...]:
         cost=4.6,
         least_steps=800,
         least_patients=150,
+        memory=0.45,
     )
+    if not small["model.motion"]:  # the baseline without time
+        return (tuned, *_list_frozen(small), from_scratch({"model.encoder": "test_resnet", **small}, 0.75))
+    tuned = replace(
+        tuned,
+        summary="ResNet-18, fine-tuned, and a network for motion",
+        settings={**tuned.settings, "model.motion_size": 96},
+        span_s=1.0,
+    )
+    alone = Candidate(
+        summary="a network for motion, from random weights",
+        settings={**small, **_MOTION, "model.encoder": NO_ENCODER, "model.motion_size": 64, "train.calibrate": True},
+        sides=(64,),
+        frames=12,
+        span_s=1.0,
+        cost=0.25,
+        least_steps=300,
+        memory=0.1,
+    )
+    return (tuned, *_pair_with_encoders(alone), _for_whole_videos(alone), alone)
+
+
+def _pair_with_encoders(motion: Candidate) -> Iterator[Candidate]:
+    """Yield the network for motion beside each frozen encoder, the best first."""
+    for name, weights, sides, cost in _ENCODERS:
+        own = {key: value for key, value in motion.settings.items() if key not in ("model.encoder", "train.calibrate")}
+        for side, least_steps in _MOTION_SIDES:
+            for_motion = f"a network for motion at {side} pixels"
+            both = replace(
+                motion,
+                summary=f"{name}, frozen, and {for_motion}",
+                settings={**own, "model.frozen": True, "model.motion_size": side},
+                weights=weights.name,
+                sides=sides,
+                encoder_cost=cost,
+                trained_side=side,
+                least_steps=least_steps,
+            )
+            probed = replace(both, settings={**both.settings, "model.linear_probe": True}, tasks=CLIP_TASKS)
+            for stride in (4, 12):
+                yield replace(
+                    probed,
+                    summary=f"a linear probe of {name} on every {stride}th frame, and {for_motion}",
+                    settings={**probed.settings, "model.probe_stride": stride},
+                    encoder_stride=stride,
+                )
+            yield replace(both, tasks=FRAME_TASKS, frames=16)
+            yield _for_whole_videos(probed)
+
+
+def _for_whole_videos(base: Candidate) -> Candidate:
+    return replace(
+        base,
+        summary=f"{base.summary}, over whole videos, with attention to the frames that matter",
+        settings={**base.settings, "model.pooling": "attention"},
+        tasks=CLIP_TASKS,
+        frames=256,
+        span_s=math.inf,
+        least_steps=base.least_steps // 3,
+    )
+
+
+def _list_frozen(small: Settings) -> list[Candidate]:
+    """Return linear probes for the labels of videos, and then layers on frozen features for those of frames."""
     frozen = [
         Candidate(
-            summary=f"{name}, frozen, with a linear probe and temporal layers",
+            summary=f"{name}, frozen",
             settings={**small, **_FROZEN},
             weights=weights.name,
             sides=sides,
@@ -47,27 +124,22 @@ def on_encoder(small: Settings) -> tuple[Candidate, ...]:
             cost=0.03,
             encoder_cost=cost,
             least_steps=300,
-            least_patients=40,
+            memory=0.01,
         )
-        for name, weights, sides, cost in (
-            ("DINOv2-S", DINOV2_S, (224,), 4.4),
-            ("ResNet-18", RESNET18, (112, 160, 224), 1.6),
-        )
+        for name, weights, sides, cost in _ENCODERS
     ]
     linear = [
         replace(
             each,
-            summary=each.summary.replace("and temporal layers", "alone"),
-            settings={**each.settings, "model.motion": False, "train.max_steps": 0},
-            tasks=("classification", "multilabel", "ordinal", "regression"),
+            summary=f"{each.summary}, with a linear probe alone",
+            settings={**each.settings, "train.max_steps": 0},
+            tasks=CLIP_TASKS,
             frames=8,
             least_steps=1,
-            least_patients=0,
         )
         for each in frozen
     ]
-    for_frames = [replace(each, least_patients=0) for each in frozen]  # every frame is an example
-    return (tuned, *frozen, *linear, *for_frames, from_scratch({"model.encoder": "test_resnet", **small}, 0.75))
+    return [*linear, *frozen]
 
 
 def from_scratch(settings: Settings, cost: float) -> Candidate:

@@ -6,13 +6,16 @@ from dataclasses import dataclass, field
 
 from medvid_core.errors import ConfigError
 
+NO_ENCODER = "none"
+"""In place of an encoder's name: the network has only its motion path."""
+
 
 @dataclass
 class VideoNetConfig:
     """Common settings of networks over frames, for any temporal network.
 
     Attributes:
-        encoder: timm image network applied to each frame.
+        encoder: timm image network applied to each frame; ``none`` leaves only the network of ``motion_size``.
         width: features D of a frame in the sequence.
         layers: layers of the temporal network.
         motion: also see the changes since the previous frame.
@@ -29,6 +32,11 @@ class VideoNetConfig:
         linear_probe: after training, solve a linear model of the frozen features for answers about whole clips; the
             temporal network then counts only if validation patients show a gain.
         encoder_size: side of a frame in pixels, for encoders that are built for one size; 0: timm's own.
+        motion_size: if set, the changes are read by a light network that sees each frame beside its change, at this
+            many pixels a side. Beside a frozen encoder, training then reads the frames at this size and may augment
+            them. With a linear probe, validation patients weigh the probe against the network.
+        probe_stride: if set, the frozen encoder sees only every n-th frame of a clip, and only the linear probe reads
+            its features. The temporal network, which could learn few patients by heart from them, does not.
     """
 
     encoder: str = "resnet18"
@@ -45,12 +53,16 @@ class VideoNetConfig:
     frozen: bool = field(default=False, kw_only=True)
     linear_probe: bool = field(default=False, kw_only=True)
     encoder_size: int = field(default=0, kw_only=True)
+    motion_size: int = field(default=0, kw_only=True)
+    probe_stride: int = field(default=0, kw_only=True)
 
     def __post_init__(self) -> None:
+        self._check_paths()
         if self.linear_probe and (self.history or not self.frozen):
             raise ConfigError("model.linear_probe=true needs model.frozen=true and model.history=false.")
-        if self.encoder_size < 0:
-            raise ConfigError(f"model.encoder_size={self.encoder_size} cannot be used: it must be 0 or more.")
+        for name in ("encoder_size", "probe_stride"):
+            if getattr(self, name) < 0:
+                raise ConfigError(f"model.{name}={getattr(self, name)} cannot be used: it must be 0 or more.")
         if self.pooling not in ("mean", "attention"):
             raise ConfigError(f"model.pooling={self.pooling!r} cannot be used: it must be mean or attention.")
         for name in ("width", "layers", "motion_width"):
@@ -59,6 +71,14 @@ class VideoNetConfig:
         for name in ("dropout", "drop_path"):
             if not 0 <= getattr(self, name) < 1:
                 raise ConfigError(f"model.{name}={getattr(self, name)} cannot be used: it must be from 0 to below 1.")
+
+    def _check_paths(self) -> None:
+        if self.motion_size and (self.motion_size < 16 or not self.motion):
+            raise ConfigError(f"model.motion_size={self.motion_size} needs at least 16 pixels, and model.motion=true.")
+        if self.probe_stride and not (self.linear_probe and self.motion_size):
+            raise ConfigError("model.probe_stride needs model.linear_probe=true and a model.motion_size, such as 64.")
+        if self.encoder == NO_ENCODER and (self.frozen or not self.motion_size):
+            raise ConfigError("model.encoder=none needs model.frozen=false and a model.motion_size, such as 64.")
 
 
 @dataclass
@@ -85,6 +105,11 @@ class CNNMambaConfig(VideoNetConfig):
             raise ConfigError(f"model.anomaly={self.anomaly!r} cannot be used: it must be head or forecast.")
         if self.anomaly == "forecast" and self.history:
             raise ConfigError("model.anomaly=forecast scores frames; it cannot use model.history=true.")
+        if self.anomaly == "forecast" and (self.encoder == NO_ENCODER or self.probe_stride):
+            raise ConfigError(
+                "model.anomaly=forecast predicts the encoder's features of every frame. Name a model.encoder, such as "
+                "resnet18, and set model.probe_stride=0."
+            )
         if self.anomaly == "forecast" and self.bidirectional:
             raise ConfigError("model.anomaly=forecast predicts the next frame, so model.bidirectional must be false.")
         if self.state_size < 1:

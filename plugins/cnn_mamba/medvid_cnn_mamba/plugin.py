@@ -8,7 +8,7 @@ from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import Card, ClipSpec, ModelSpec, Settings
 from medvid_standard.pretrained import TIMM
 
-MEDVID_PLUGIN_API = (2, 3)
+MEDVID_PLUGIN_API = (2, 4)
 
 _CLIP_TASKS = ("classification", "multilabel", "regression", "ordinal")
 _TASKS = (*_CLIP_TASKS, "frame_classification", "anomaly")

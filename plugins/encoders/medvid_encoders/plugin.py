@@ -21,7 +21,7 @@ from medvid_core.specs import (
 if TYPE_CHECKING:
     from medvid_core.evaluation import Scored
 
-MEDVID_PLUGIN_API = (2, 3)
+MEDVID_PLUGIN_API = (2, 4)
 
 _CLIP_TASKS = ("classification", "multilabel", "regression", "ordinal")
 _RECONSTRUCTION = ("reconstruction",)

@@ -85,6 +85,10 @@ class MediViSTAConfig:
             augmented; only the convolutional branch then looks across frames (``sam`` only).
         jitter: strength, from 0 (none) to 2, of random rotation, zoom and shift of frames and their features inside the
             network, in training. Unlike ``augment``, it works with cached features (``sam`` only).
+        full_resolution: add a light path that corrects the masks at the frames' own resolution. Without it, they are
+            four times coarser, which loses thin structures (``sam`` only).
+        pixel_attention: in that path, each pixel attends to itself in all frames of the clip. It suits structures that
+            stand still.
     """
 
     wiring: str = "paper"
@@ -102,6 +106,8 @@ class MediViSTAConfig:
     checkpointing: bool = False
     frozen: bool = False
     jitter: float = 0.0
+    full_resolution: bool = False
+    pixel_attention: bool = False
 
     def __post_init__(self) -> None:
         for name, known in (("wiring", WIRINGS), ("variant", tuple(VARIANTS)), ("up_path", UP_PATHS)):
@@ -123,6 +129,8 @@ class MediViSTAConfig:
                 f"model.low_rank={self.low_rank} has no effect with model.frozen=true, which adds nothing to the "
                 "encoder. Leave out one of the two."
             )
+        if self.pixel_attention and not self.full_resolution:
+            raise ConfigError("model.pixel_attention=true needs model.full_resolution=true.")
         self._check_switches()
 
     def _check_switches(self) -> None:
@@ -158,6 +166,8 @@ SWITCHES: Mapping[str, tuple[str, ...]] = MappingProxyType(
         "low_rank": ("fusion", "sam"),
         "frozen": ("sam",),
         "jitter": ("sam",),
+        "full_resolution": ("sam",),
+        "pixel_attention": ("sam",),
     }
 )
 """Ablation switches and the wirings that have them."""

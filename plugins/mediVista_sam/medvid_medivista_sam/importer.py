@@ -59,6 +59,7 @@ ADDED_TO_SAM = (
     "image_encoder.blocks.*.temporal.*",
     "image_encoder.blocks.*.cores.*",
     "pixel_branch.*",
+    "detail.*",
     "mask_decoder.class_*",
     "mask_decoder.refine.*",
 )

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import Candidate, Card, ClipSpec, ModelSpec, Settings, Weights
 
-MEDVID_PLUGIN_API = (2, 3)
+MEDVID_PLUGIN_API = (2, 4)
 
 _SAM = "Kirillov et al., Segment Anything, ICCV 2023"
 
@@ -74,6 +76,20 @@ _FROZEN: Settings = {**_INTACT, "model.frozen": True, "model.jitter": 0.7, "opti
 _BRANCH_PATIENTS = 10
 """The convolutional branch starts from random weights: from a few patients it learns their looks, not the classes."""
 
+_DETAIL: Settings = {"model.full_resolution": True, "model.cross_branch": False, "optimizer.lr": 3e-3}
+
+_FINE = Candidate(
+    summary="SAM ViT-B, its encoder frozen, with a path at full resolution",
+    weights="sam-vit-base",
+    settings={**_FROZEN, **_DETAIL, "model.jitter": 0.0},
+    sides=(),
+    frames=8,
+    cost=2.8,
+    encoder_cost=20.0,
+    least_steps=200,
+    if_still={"model.pixel_attention": True},
+)
+
 _CANDIDATES = (
     Candidate(
         summary="SAM ViT-B with adapters in its encoder",
@@ -89,6 +105,7 @@ _CANDIDATES = (
         frames=4,
         cost=57.0,
         least_steps=1000,
+        output_stride=4,
         least_patients=_BRANCH_PATIENTS,
     ),
     Candidate(
@@ -100,6 +117,7 @@ _CANDIDATES = (
         cost=1.55,
         encoder_cost=12.8,
         least_steps=200,
+        output_stride=4,
         least_patients=_BRANCH_PATIENTS,
     ),
     Candidate(
@@ -111,12 +129,23 @@ _CANDIDATES = (
         cost=0.7,
         encoder_cost=12.8,
         least_steps=100,
+        output_stride=4,
     ),
     Candidate(
         summary="a small network of SAM's design",
         settings={**_INTACT, "model.variant": "tiny", "optimizer.lr_scale": _GENTLY},
         frames=2,
         cost=1.4,
+        output_stride=4,
+    ),
+    _FINE,
+    replace(
+        _FINE,
+        summary="a small network of SAM's design, with a path at full resolution",
+        weights="",
+        settings={**_INTACT, **_DETAIL, "model.variant": "tiny"},
+        cost=3.4,
+        encoder_cost=0.0,
     ),
 )
 
@@ -144,6 +173,7 @@ _ADDED = (
     "prompt_encoder",
     "mask_decoder",
     "pixel_branch",
+    "detail",
 )
 
 TRAINABLE = {

@@ -28,8 +28,9 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from accelerate import Accelerator
+    from torch import nn
 
-    from medvid_core.config import ClipConfig, ResolvedConfig, RunConfig
+    from medvid_core.config import AugmentConfig, ClipConfig, ResolvedConfig, RunConfig
     from medvid_core.data import Case, FrameCache, Index
     from medvid_core.evaluation import Matching, Scored
     from medvid_core.inference import Predicted
@@ -39,7 +40,7 @@ if TYPE_CHECKING:
     from medvid_core.runs import Run
     from medvid_core.training import Session, Strategy
 
-MEDVID_PLUGIN_API = (2, 3)
+MEDVID_PLUGIN_API = (2, 4)
 MEDVID_FORMERLY = ("medvid-core",)
 
 
@@ -225,6 +226,16 @@ def medvid_frame_caches(
     from medvid_standard.feeding.folder import frame_caches
 
     return frame_caches(config, training, validation, epochs, accelerator, say)
+
+
+@hookimpl
+def medvid_augmentation(config: AugmentConfig) -> nn.Module | None:
+    """Offer ``augment.backend=opencv``."""
+    if config.backend != "opencv":
+        return None
+    from medvid_standard.feeding.augment import build_augmentation
+
+    return build_augmentation(config)
 
 
 @hookimpl(trylast=True)

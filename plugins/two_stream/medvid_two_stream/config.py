@@ -33,6 +33,9 @@ TORCHVISION_VIDEO = ("r3d_18", "r2plus1d_18", "mvit_v2_s", "swin3d_t")
 TORCHVISION_IMAGE = ("resnet18", "resnet50")
 """Networks of single frames."""
 
+COMPACT = "compact"
+"""Our own small network for clips, which has no published weights."""
+
 CLIP_TRUNKS = (*SLOW_BLOCKS, *TORCHVISION_VIDEO)
 TRUNKS = (*CLIP_TRUNKS, *TORCHVISION_IMAGE)
 ORIGINAL_TRUNKS = ("slow_r50", "resnet50")
@@ -110,8 +113,8 @@ class TrunkConfig:
         slow = [trunk for trunk in self.chosen if trunk in SLOW_BLOCKS]
         if not slow and (self.width != 64 or self.blocks or self.scratch):
             raise ConfigError(
-                f"model.width, model.blocks and model.scratch apply to slow networks only; {self.trunk} is "
-                "torchvision's without changes. Set model.width=64, model.blocks=[] and model.scratch=false."
+                f"model.width, model.blocks and model.scratch apply to slow networks only; {self.trunk} "
+                "cannot be changed. Set model.width=64, model.blocks=[] and model.scratch=false."
             )
         other = [trunk for trunk in self.chosen if trunk not in ORIGINAL_TRUNKS]
         if self.compat and other:
@@ -135,8 +138,8 @@ class TwoStreamConfig(TrunkConfig):
     """Networks with different inputs from the same clip, and the fusion of their answers.
 
     Attributes:
-        trunk: as in every network here, or ``resnet50``. The answers of a network for single frames are averaged over
-            the clip.
+        trunk: as in every network here; ``resnet50``; or ``compact``, a small network that learns from random weights
+            within minutes. The answers of a network for single frames are averaged over the clip.
         inputs: the input of each stream: ``rgb``, ``masked-rgb`` (the person alone), ``flow``, ``mask``, ``skeleton``
             (the joints alone), or several joined channel by channel: ``[rgb+flow+mask]`` is one stream, fused early.
             One input is a single stream.
@@ -170,7 +173,7 @@ class TwoStreamConfig(TrunkConfig):
     @property
     def trunks(self) -> tuple[str, ...]:
         """Trunks that this kind of network can have."""
-        return TRUNKS
+        return (*TRUNKS, COMPACT)
 
     @property
     def chosen(self) -> tuple[str, ...]:

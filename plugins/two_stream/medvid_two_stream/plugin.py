@@ -8,7 +8,7 @@ from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import Candidate, Card, ClipSpec, LossSpec, ModelSpec, PreprocessorSpec, Settings
 from medvid_standard.pretrained import RESNET18, RESNET50
 
-MEDVID_PLUGIN_API = (2, 3)
+MEDVID_PLUGIN_API = (2, 4)
 
 _PAPER = "Chen et al., Two-stream 3D CNN with optical flow for adult spinal deformity, from videos of gait, 2023"
 _UPSTREAM = "https://github.com/ChenKaiXuSan/Two_Stream_PyTorch"
@@ -63,6 +63,7 @@ _SMALL: Settings = {
 
 _TINY_TRUNK: Settings = {"model.width": 8, "model.blocks": (1, 1, 1, 1), "model.dropout": 0.0}
 _SMALL_TRUNK: Settings = {"model.width": 8, "model.blocks": (1, 1, 1, 1)}
+_PLANNED_TRUNK: Settings = {**_SMALL_TRUNK, "model.dropout": 0.0}
 
 _SMALL_LSTM: Settings = {"model.features": 64, "model.hidden": 64}
 
@@ -90,18 +91,19 @@ _RESNETS = (
 _FRAME_RESNETS = tuple(replace(each, settings={"model.trunk": each.name}) for each in (RESNET18, RESNET50))
 
 _PLANNED: Settings = {
-    "preprocess.person": "none",
     "preprocess.flow": "dis",
     "optimizer.name": "adamw",
     "optimizer.weight_decay": 0.05,
     "schedule.name": "cosine",
     "schedule.warmup": 0.1,
 }
-"""What every plan sets: the videos may show anything, and no network is needed to prepare them."""
+"""What every plan sets. No network is needed to prepare the videos."""
+
+_INSPECT = "medvid_two_stream.preprocess.walker:choose_framing"
 
 
 def _candidates(
-    streams: int, shared: Settings, small: Settings = _SMALL_TRUNK, small_cost: float = 0.4
+    streams: int, shared: Settings, small: Settings = _PLANNED_TRUNK, small_cost: float = 0.4
 ) -> tuple[Candidate, ...]:
     """Return the networks for a GPU, for a CPU, and without a download.
 
@@ -111,30 +113,34 @@ def _candidates(
         small: settings of the network without a download.
         small_cost: its cost.
     """
-    frames = "on whole frames (preprocess.person follows a walker instead)"
     on_cpu = {**_PLANNED, **shared, "preprocess.size": 128}
     return (
         Candidate(
-            summary="ImageNet's ResNet-50 on whole frames",
+            summary="ImageNet's ResNet-50",
             settings={**_PLANNED, **shared, "optimizer.lr": 1e-4},
             weights=RESNET50.name,
             sides=(160, 192, 224),
             frames=16,
             cost=16.0 * streams,
+            memory=2.0 * streams,
+            inspect=_INSPECT,
             least_steps=300,
         ),
         Candidate(
-            summary=f"ImageNet's ResNet-18 {frames}",
+            summary="ImageNet's ResNet-18",
             settings={**on_cpu, "optimizer.lr": 5e-4},
             weights=RESNET18.name,
             sides=(64, 96, 128),
             cost=4.2 * streams,
-            least_steps=100,
+            memory=0.45 * streams,
+            inspect=_INSPECT,
+            least_steps=2500,
         ),
         Candidate(
-            summary=f"a small network from random weights {frames}",
-            settings={**on_cpu, **small, "optimizer.lr": 1e-3},
-            sides=(64, 96, 128),
+            summary="a small network from random weights",
+            settings={**on_cpu, "preprocess.size": 64, "optimizer.lr": 3e-3, **small},
+            sides=(64,),
+            inspect=_INSPECT,
             cost=small_cost * streams,
             least_steps=300,
         ),
@@ -158,7 +164,7 @@ def medvid_models() -> list[ModelSpec]:
             build=f"{network}:build_two_stream",
             config=f"{config}:TwoStreamConfig",
             presets={**_SLOW_PRESETS, "original": _ORIGINAL},
-            candidates=_candidates(2, {}),
+            candidates=_candidates(2, {}, {"model.trunk": "compact", "model.dropout": 0.0}, 0.3),
             clip=_CLIP,
             inherits_clips=False,
             streams=f"{config}:two_stream_needs",
@@ -203,7 +209,7 @@ def medvid_models() -> list[ModelSpec]:
                 "small": {**_SMALL, "model.trunk": "resnet18", **_SMALL_LSTM},
                 "full": {},
             },
-            candidates=_candidates(1, _SMALL_LSTM, {"model.trunk": "resnet18"}, 4.2),
+            candidates=_candidates(1, _SMALL_LSTM, {"model.trunk": "resnet18", "optimizer.lr": 1e-3}, 4.2),
             clip=_CLIP,
             inherits_clips=False,
             streams=f"{config}:single_needs",

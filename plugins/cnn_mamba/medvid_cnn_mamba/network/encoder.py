@@ -9,10 +9,11 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from medvid_cnn_mamba.config import NO_ENCODER
 from medvid_core.errors import ConfigError
 
 
-def _freeze_norms(net: nn.Module) -> None:
+def freeze_norms(net: nn.Module) -> None:
     """Make batch normalisation use its stored statistics and leave them unchanged."""
     for module in net.modules():
         if isinstance(module, nn.modules.batchnorm._BatchNorm):
@@ -36,7 +37,7 @@ class FrameEncoder(nn.Module):
     """A timm image network applied to each frame separately.
 
     Args:
-        name: any model name of timm, e.g. ``convnextv2_atto``.
+        name: any model name of timm, e.g. ``convnextv2_atto``; or `NO_ENCODER`, which has no features.
         channels: of the frames.
         drop_path: probability of skipping a residual branch.
         frozen_norm: keep batch normalisation at its stored statistics: a batch of correlated frames would bias them.
@@ -46,6 +47,8 @@ class FrameEncoder(nn.Module):
     Raises:
         ConfigError: timm has no such model, or the model gives no features.
     """
+
+    net: Any
 
     def __init__(
         self,
@@ -57,7 +60,10 @@ class FrameEncoder(nn.Module):
         frozen: bool = False,
     ) -> None:
         super().__init__()
-        self.name = name
+        self.name, self.frozen_norm, self.frozen = name, frozen_norm, frozen
+        if name == NO_ENCODER:
+            self.net, self.width = nn.Identity(), 0
+            return
         if not timm.is_model(name):
             close = ", ".join(timm.list_models(f"*{name.split('_')[0]}*")[:8])
             raise ConfigError(
@@ -72,7 +78,6 @@ class FrameEncoder(nn.Module):
         self.net.to(memory_format=torch.channels_last)  # a third less time on a CPU
         # the width in front of the classifier, which differs from num_features in some networks (mobilenetv3)
         self.width = int(getattr(self.net, "head_hidden_size", None) or self.net.num_features)
-        self.frozen_norm, self.frozen = frozen_norm, frozen
         if frozen:
             self.requires_grad_(False).eval()
 
@@ -89,7 +94,7 @@ class FrameEncoder(nn.Module):
         """Set the mode; what is frozen stays in evaluation mode."""
         super().train(mode and not self.frozen)
         if self.frozen_norm:
-            _freeze_norms(self.net)
+            freeze_norms(self.net)
         return self
 
     def forward(self, video: Tensor) -> Tensor:
@@ -129,7 +134,7 @@ class MotionBranch(nn.Module):
         """Set the mode; frozen normalisation stays in evaluation mode."""
         super().train(mode)
         if self.frozen_norm:
-            _freeze_norms(self.net)
+            freeze_norms(self.net)
         return self
 
     def forward(self, video: Tensor, before: Tensor | None = None) -> Tensor:

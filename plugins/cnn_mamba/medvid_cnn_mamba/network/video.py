@@ -9,13 +9,12 @@ import torch
 from torch import Tensor, nn
 
 from medvid_cnn_mamba.config import CNNTCNConfig, VideoNetConfig
-from medvid_cnn_mamba.network.encoder import FrameEncoder, MotionBranch, average_pooled
-from medvid_core import on_host
+from medvid_cnn_mamba.network.frames import Frames, FramesState
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 from medvid_standard.layers import Heads, LinearProbe, Pool, PoolState, Refinement, State
-from medvid_standard.prepare import CachedFeatures, ClipPlan
+from medvid_standard.prepare import ClipPlan
 
 Batch = Mapping[str, Any]
 Outputs = dict[str, Tensor]
@@ -116,94 +115,6 @@ def _course(values: Tensor, years: Tensor, real: Tensor) -> tuple[Tensor, Tensor
     return mean, mean + (-slope * middle).clamp(-5, 5)
 
 
-class Frames(nn.Module):
-    """From frames to the tokens of a sequence.
-
-    The sum of three projections: the content of each frame, the changes since the previous one, and the time since
-    then.
-    """
-
-    def __init__(self, config: VideoNetConfig, channels: int) -> None:
-        super().__init__()
-        self.encoder = FrameEncoder(
-            config.encoder, channels, config.drop_path, config.frozen_norm, config.encoder_size, config.frozen
-        )
-        self.motion = MotionBranch(channels, config.motion_width, config.frozen_norm) if config.motion else None
-        self.gap = nn.Linear(1, config.width) if config.time_gaps else None
-        self.project = nn.Sequential(nn.LayerNorm(self.encoder.width), nn.Linear(self.encoder.width, config.width))
-        self.project_motion: nn.Linear | None = None
-        if self.motion is not None:
-            self.project_motion = nn.Linear(self.motion.width, config.width)
-            # a clip's frames are nearly the same: their content starts at zero, or it would drown the changes
-            nn.init.zeros_(cast(nn.Linear, self.project[1]).weight)
-
-    def forward(self, batch: Mapping[str, Any], before: FramesState | None = None) -> tuple[Tensor, Tensor]:
-        """Return tokens [B,T,D] of ``video`` [B,T,C,H,W], and the encoder's features [B,T,E] they are made of.
-
-        Args:
-            batch: the clip.
-            before: the previous frame of a stream.
-        """
-        video = self._pictures(batch)
-        seen = batch["features"][..., : self.encoder.width] if "features" in batch else self.encoder(video)
-        tokens = cast(Tensor, self.project(seen))
-        if self.motion is not None and self.project_motion is not None:
-            tokens = tokens + self.project_motion(self.motion(video, None if before is None else before.frame))
-        if self.gap is not None:
-            tokens = tokens + self.gap(self._gaps(batch["time_s"], before).to(tokens))
-        return tokens, seen
-
-    def cached_clips(self, clips: ClipPlan) -> ClipPlan:
-        """Return a plan whose clips hold the features of a frozen encoder in place of frames."""
-        if not self.encoder.frozen:
-            return clips
-        settings = {"encoder": f"timm {self.encoder.name}", "motion": self.motion is not None}
-        return CachedFeatures(self.encoder, self._cacheable, clips, settings).plan()
-
-    def _cacheable(self, video: Tensor) -> Tensor:
-        """Return the features of frames [B,T,E], followed by the downsized frames that the motion branch reads."""
-        seen: Tensor = self.encoder(video)
-        if self.motion is None:
-            return seen
-        small = average_pooled(video.flatten(0, 1), MotionBranch.SIDE)
-        return torch.cat([seen, small.reshape(*video.shape[:2], -1)], 2)
-
-    def _pictures(self, batch: Mapping[str, Any]) -> Tensor:
-        """Return the frames [B,T,C,H,W]; with cached features, the downsized ones."""
-        if "features" not in batch or self.motion is None:
-            return cast(Tensor, batch["video"])
-        small = batch["features"][..., self.encoder.width :]
-        return torch.unflatten(small, 2, (-1, MotionBranch.SIDE, MotionBranch.SIDE))
-
-    def _gaps(self, times: Tensor, before: FramesState | None) -> Tensor:
-        """Return log(1 + seconds since the previous frame), [B,T,1]; 0 where unknown.
-
-        Raises:
-            DataError: a clip has no times at all.
-        """
-        looked_at = not times.is_meta and not torch.compiler.is_compiling()
-        if looked_at and on_host(times).isnan().all(1).any():
-            raise DataError(
-                "model.time_gaps=true needs the times of frames, but a video has neither time stamps nor a frame "
-                "rate. Train with model.time_gaps=false, or give the frame rate (column fps of a table of videos)."
-            )
-        previous = torch.cat([(times[:, 0] if before is None else before.time)[:, None], times[:, :-1]], 1)
-        return (times - previous).nan_to_num(0).clamp(min=0).log1p()[..., None]
-
-    def remember(self, batch: Mapping[str, Any]) -> FramesState:
-        """Return the information that the frames after this clip need."""
-        video = self._pictures(batch)
-        times = batch["time_s"] if self.gap is not None else video.new_zeros(video.shape[:2])
-        return FramesState(video[:, -1], times[:, -1])
-
-
-class FramesState(NamedTuple):
-    """The last frame [B,C,H,W] and its time [B] in seconds."""
-
-    frame: Tensor
-    time: Tensor
-
-
 class NetState(NamedTuple):
     """The state of a stream; its size does not depend on the number of frames."""
 
@@ -211,6 +122,7 @@ class NetState(NamedTuple):
     sequence: State
     pool: PoolState
     sums: tuple[Tensor, ...] = ()
+    count: int = 0
 
 
 class VideoNet(nn.Module):
@@ -234,11 +146,17 @@ class VideoNet(nn.Module):
         clips = any(task_of(output).belongs_to != "frame" for output in outputs)
         self.pool = Pool(config.width, config.pooling if clips else "mean")
         self.heads = Heads(config.width, outputs, config.dropout)
-        self.linear = LinearProbe(self.frames.encoder.width, outputs) if config.linear_probe else None
+        self.linear: LinearProbe | None = None
+        if config.linear_probe:
+            self.linear = LinearProbe(self.frames.encoder.width, outputs, is_rival=config.motion_size > 0)
 
     def cached_clips(self, clips: ClipPlan) -> ClipPlan:
         """Take the features of a frozen encoder from the cache; see `ClipPlan.adapt_to`."""
         return self.frames.cached_clips(clips) if self.history is None else clips
+
+    def training_clips(self, clips: ClipPlan) -> ClipPlan | None:
+        """Train on small frames if only the frozen encoder needs large ones; see `Frames.training_clips`."""
+        return self.frames.training_clips(clips)
 
     def after_step(self, step: int) -> None:
         """Forget a linear probe that came with the starting weights."""
@@ -248,6 +166,8 @@ class VideoNet(nn.Module):
     @property
     def attribution_layer(self) -> str:
         """The module whose output [B*T,C,h,w] Grad-CAM explains; empty if there is none for all frames in order."""
+        if self.history is None and self.frames.project is None:
+            return "frames.motion.net" if self.linear is None or self.linear.uses_network else ""
         stage = self.frames.encoder.last_stage if self.history is None else ""
         return f"frames.encoder.net.{stage}" if stage else ""
 
@@ -260,7 +180,11 @@ class VideoNet(nn.Module):
         tokens, seen = self.frames(batch)
         features = self.sequence(tokens, real)
         found: Outputs = self.heads(features, self.pool(features, real))
-        return found if self.linear is None else cast(Outputs, self.linear(found, self.linear.sums(seen, real)))
+        if self.linear is None or self.training:
+            return found
+        if stride := self.frames.probe_stride:
+            seen, real = self.frames.encode(batch), real[:, ::stride]
+        return cast(Outputs, self.linear(found, self.linear.sums(seen, real)))
 
     def initial_state(self, batch: int) -> NetState:
         """Return what ``batch`` streams start from.
@@ -272,7 +196,7 @@ class VideoNet(nn.Module):
             raise ConfigError("A network with model.history=true forecasts from whole histories, so it cannot stream.")
         if not hasattr(self.sequence, "initial_state") or getattr(self.sequence, "bidirectional", False):
             raise ConfigError("This network looks ahead in time, so it cannot stream. Use a causal one.")
-        like = next(self.frames.project.parameters())
+        like = next(self.heads.parameters())
         sequence = cast(Any, self.sequence).initial_state(batch)
         return NetState(None, sequence, self.pool.initial_state(batch, like))
 
@@ -293,9 +217,12 @@ class VideoNet(nn.Module):
         pooled, pool = self.pool.step(features, real, state.pool)
         found, sums = self.heads(features, pooled), state.sums
         if self.linear is not None:
+            if stride := self.frames.probe_stride:
+                seen = self.frames.encoder(video)
+                real = real & ((state.count + torch.arange(video.shape[1], device=video.device)) % stride == 0)
             sums = (self.linear.sums(seen, real, *sums),)
             found = self.linear(found, *sums)
-        return found, NetState(self.frames.remember(frames), sequence, pool, sums)
+        return found, NetState(self.frames.remember(frames), sequence, pool, sums, state.count + video.shape[1])
 
 
 class StagedNet(VideoNet):

@@ -16,6 +16,7 @@ from medvid_medivista_sam.config import PATCH, MediViSTAConfig
 from medvid_medivista_sam.network.attention import Clip
 from medvid_medivista_sam.network.branch import PixelBranch, Refinement
 from medvid_medivista_sam.network.decoder import MaskDecoder
+from medvid_medivista_sam.network.detail import DetailPath
 from medvid_medivista_sam.network.encoder import EMBEDDING, SAM_EPS, SamEncoder, normalised
 from medvid_medivista_sam.network.jitter import Jitter
 from medvid_medivista_sam.network.layers import run
@@ -107,6 +108,7 @@ class IntactSam(MediViSTA):
         decoder = IntactDecoder(len(output.classes), config.shape.decoder_mlp, config.cross_branch)
         super().__init__(config, output, encoder, PromptEncoder(EMBEDDING), decoder)
         self.pixel_branch = PixelBranch(config.shape.dim, EMBEDDING, config.temporal) if config.cross_branch else None
+        self.detail = DetailPath(len(output.classes), config.pixel_attention) if config.full_resolution else None
 
     def forward(self, batch: Mapping[str, Any]) -> dict[str, Tensor]:
         """Segment clips, as `MediViSTA.forward`; cached ``features`` stand in for `embed`."""
@@ -131,6 +133,8 @@ class IntactSam(MediViSTA):
         else:
             coarse = self._classes(features)
         fine = _at_frame_size(coarse) if jitter is None else jitter.undone(coarse, video.shape[3:])
+        if self.detail is not None:
+            fine = run(self.detail, self.config.checkpointing, video.flatten(0, 1), fine, clip)
         logits = torch.unflatten(fine, 0, video.shape[:2])
         if any(prompts):
             logits = self._follow(logits, features, prompts, clip)

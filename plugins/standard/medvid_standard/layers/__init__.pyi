@@ -5,6 +5,7 @@ from .heads import Heads as Heads
 from .heads import Pool as Pool
 from .heads import PoolState as PoolState
 from .linear_probe import LinearProbe as LinearProbe
+from .motion import MotionCues as MotionCues
 from .pyramid import Pyramid as Pyramid
 from .pyramid import UpPath as UpPath
 from .pyramid import resized as resized

@@ -44,11 +44,13 @@ class LinearProbe(nn.Module):
     Args:
         width: features D of a frame, from an encoder that has not seen the training labels.
         outputs: of the model.
+        is_rival: whether the network answers by a path of its own, so that either may replace the other. If not, the
+            network can only add to the probe.
     """
 
-    def __init__(self, width: int, outputs: Sequence[OutputSpec]) -> None:
+    def __init__(self, width: int, outputs: Sequence[OutputSpec], is_rival: bool = False) -> None:
         super().__init__()
-        self.width = width
+        self.width, self.is_rival = width, is_rival
         self.outputs = tuple(output for output in outputs if output.task in TASKS)
         self.lines = nn.ModuleList(Line(3 * width, len(task_of(output).labels(output))) for output in self.outputs)
 
@@ -79,6 +81,11 @@ class LinearProbe(nn.Module):
     def fitted(self) -> bool:
         """Whether it holds a fit."""
         return any(bool(cast(Line, line).weight.any()) for line in self.lines)
+
+    @property
+    def uses_network(self) -> bool:
+        """Whether the network counts in any answer."""
+        return not self.outputs or any(bool(cast(Line, line).share) for line in self.lines)
 
     def reset(self) -> None:
         """Forget the fit. A network calls this from ``after_step``: the fit belongs to its earlier weights."""

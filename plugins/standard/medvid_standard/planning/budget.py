@@ -8,7 +8,7 @@ from functools import cached_property
 
 from medvid_core.specs import Candidate, Settings
 from medvid_standard.planning.detail import SCALES
-from medvid_standard.planning.rules import clip_shape, frame_shape
+from medvid_standard.planning.rules import clip_shape, fit_whole_videos, frame_shape, is_for_detail
 from medvid_standard.planning.survey import Machine, Survey
 
 START_S = 45.0
@@ -23,12 +23,30 @@ FRAME_S, DECODE_S, AUGMENT_S, SCORE_S = 0.002, 0.02, 0.1, 0.3
 KEY_FRAME = 30
 """Frames that are decoded in vain to reach a random place in a compressed video."""
 
-MOST_WINDOWS, MOST_VALIDATIONS, MOST_PER_CASE = 4, 5, 16
+PREPARE_S = 0.008
+"""Seconds of one core for a preprocessor to make one frame, with its optical flow."""
+
+ALL_WINDOWS = 1000
+"""So many windows cover any usual video, also one that is longer than those of training."""
+
+MOST_VALIDATIONS, MOST_PER_CASE = 5, 16
 MOST_EPOCHS = {"pixel": 150, "frame": 60, "clip": 60}
-"""More passes over all labels gain nothing, whatever time is left."""
+"""Training ends after so many passes over all labels, whatever time is left."""
 
 ENCODING = 0.75
 """The largest share of the budget that may go into filling the cache of features."""
+
+ENCODING_BESIDE = 0.35
+"""The same if a network for motion is trained beside the frozen encoder."""
+
+ALONE, FRAMES_ALONE = 0.1, 8
+"""The share of the budget for scoring each frame alone, and the frames that then stand for a video with one label."""
+
+FRAMES_PER_BATCH = 512
+"""A batch of whole videos has about this many frames."""
+
+USABLE_MEMORY, FIXED_GB = 0.7, 1.5
+"""The share of a device's memory that a step may fill, and what libraries, weights and the optimiser take of that."""
 
 AMPLE = 3
 """Larger frames are worth their cost once training has this many times the candidate's ``least_steps``."""
@@ -38,6 +56,9 @@ LEAST_AREA = 150
 
 LEAST_CEILING, AMPLE_CEILING = 0.9, 0.95
 """The Dice that masks keep at a size: below the first it loses much detail, and from the second on little."""
+
+CLIP_S = 0.003
+"""Seconds of one core to take a small clip from the cache of decoded frames."""
 
 PATCH_S, CACHED_S = 0.004, 0.004
 """Seconds of one core to cut and augment the patch of a clip; and per million pixels to read its cached frames."""
@@ -70,7 +91,7 @@ class Schedule:
     fixed: Settings
     val: float
     size: tuple[int, int]
-    most_windows: int = MOST_WINDOWS
+    most_windows: int = ALL_WINDOWS
     patch: tuple[int, ...] = ()
 
     def _given(self, key: str, otherwise: int) -> int:
@@ -80,8 +101,28 @@ class Schedule:
 
     @property
     def frozen(self) -> bool:
-        """Whether the encoder's features are cached."""
-        return self.candidate.encoder_cost > 0
+        """Whether training reads nothing but cached features."""
+        return self.candidate.encoder_cost > 0 and not self.candidate.trained_side
+
+    @property
+    def reads_whole_videos(self) -> bool:
+        """Whether a clip is meant to span a whole video."""
+        return math.isinf(self.candidate.span_s)
+
+    @property
+    def has_fixed_clips(self) -> bool:
+        """Whether every epoch sees the same clips, so that it finds their features in the cache."""
+        return self.frozen or (self.reads_whole_videos and self.candidate.encoder_cost > 0)
+
+    @property
+    def training_pixels(self) -> int:
+        """The pixels of a clip in training."""
+        return self.frames * (self.candidate.trained_side**2 or math.prod(self.patch or self.size))
+
+    @property
+    def training_videos(self) -> int:
+        """The videos that are trained on."""
+        return max(1, round(self.data.videos * (1 - self.data.test - self.val)))
 
     @cached_property
     def frames(self) -> int:
@@ -110,7 +151,7 @@ class Schedule:
     @property
     def windows(self) -> int:
         """Windows that a video of the mean length is scored on."""
-        if self.data.level != "clip":
+        if self.data.level != "clip" or self.fixed.get("clip.windows") == 0:
             return math.ceil(self.data.mean_length / self.frames)
         covering = math.ceil(self.data.mean_length / (self.frames * self.stride))
         return min(covering, self._given("clip.windows", self.most_windows))
@@ -118,18 +159,22 @@ class Schedule:
     @property
     def per_case(self) -> int:
         """Clips of a video in an epoch."""
-        if self.frozen:
+        if self.has_fixed_clips:
             return min(self.windows, math.ceil(self.data.labelled))
         pieces = self.data.labelled / self.frames * math.prod(self.size) / math.prod(self.patch or self.size)
-        usual = 1 if self.data.level == "clip" else min(MOST_PER_CASE, math.ceil(pieces))
-        return self._given("clip.per_case", usual)
+        usual = self.windows if self.data.level == "clip" else math.ceil(pieces)
+        return self._given("clip.per_case", min(MOST_PER_CASE, usual))
 
     @property
     def batch_size(self) -> int:
         """Clips of a step: few on a CPU, where more steps gain more than larger ones."""
         on_cpu = self.machine.device == "cpu"
-        if self.data.level == "clip":
+        if self.reads_whole_videos:
+            clips = max(4, FRAMES_PER_BATCH // self.frames)
+        elif self.data.level == "clip" or (self.data.level == "frame" and not self.frozen):
             clips = 8 if on_cpu and not self.frozen else 16
+        elif not self.candidate.sides:  # a whole clip at full resolution is as much as a large batch of patches
+            clips = 1 if on_cpu else 4
         elif self.patch:
             clips = PATCHES_PER_BATCH["cpu" if on_cpu else "gpu"]
         else:
@@ -137,15 +182,48 @@ class Schedule:
         parts = self.machine.processes * self._given("train.accumulate", 1)
         return self._given("train.batch_size", parts * math.ceil(clips / parts))
 
+    def estimate_memory_gb(self, accumulate: int) -> float:
+        """Return the memory of a process that divides its share of the batch into so many micro-batches."""
+        clips = self.batch_size / (self.machine.processes * accumulate)
+        return FIXED_GB + clips * self.training_pixels / 1e6 * self.candidate.memory
+
+    @property
+    def accumulate(self) -> int:
+        """The fewest micro-batches that fit into the device's memory; one for each clip if even that does not."""
+        share, room = max(1, self.batch_size // self.machine.processes), USABLE_MEMORY * self.machine.memory_gb
+        fitting = (n for n in range(1, share) if share % n == 0 and self.estimate_memory_gb(n) <= room)
+        return self._given("train.accumulate", next(fitting, share))
+
+    @property
+    def fits_memory(self) -> bool:
+        """Whether a micro-batch fits into the device's memory."""
+        return self.estimate_memory_gb(self.accumulate) <= USABLE_MEMORY * self.machine.memory_gb
+
     @property
     def epoch_steps(self) -> int:
         """Steps of an epoch."""
-        videos = max(1, round(self.data.videos * (1 - self.data.test - self.val)))
-        return math.ceil(videos * self.per_case / self.batch_size)
+        return math.ceil(self.training_videos * self.per_case / self.batch_size)
 
     def _network_s(self, cost: float) -> float:
         """Return the seconds for one clip at a cost per million pixels."""
         return cost * self.frames * math.prod(self.size) / 1e6 / self.machine.speed
+
+    @property
+    def _training_s(self) -> float:
+        """The seconds of the network for one clip, forward and backward."""
+        return self.candidate.cost * self.training_pixels / 1e6 / self.machine.speed
+
+    @property
+    def _forward_s(self) -> float:
+        """The seconds of the network for one window, without a frozen encoder."""
+        return FORWARD * (self._training_s if self.candidate.trained_side else self._network_s(self.candidate.cost))
+
+    @property
+    def _decoding_s(self) -> float:
+        """The seconds to decode all training videos into the cache of frames; 0 if steps decode their own clips."""
+        seconds = self.training_videos * self.data.mean_length / self.frames * self._read_s(False) / self.stride
+        keeps = self.data.level != "pixel" and not self.frozen and seconds < self.budget_s / 4
+        return seconds / self.machine.loaders if keeps else 0.0
 
     def _read_s(self, seek: bool) -> float:
         """Return the seconds that one core takes to read a clip."""
@@ -157,14 +235,13 @@ class Schedule:
     @property
     def step_s(self) -> float:
         """Seconds of a training step; a GPU computes while the next clips are loaded."""
-        network = self._network_s(self.candidate.cost)
+        network = self._training_s
         if self.frozen:
             loading = self._read_s(seek=True) if self.data.level == "pixel" else FRAME_S
             return self.batch_size * (network + loading / self.machine.processes)
-        augmenting = AUGMENT_S * self.frames * math.prod(self.size) / 1e6
-        loading = (self._read_s(seek=True) + augmenting) / self.machine.loaders
+        reading = CLIP_S if self._decoding_s else self._read_s(seek=True)
+        loading = (reading + AUGMENT_S * self.training_pixels / 1e6) / self.machine.loaders
         if self.patch:  # a video gives many patches, so nearly all come from the cache of decoded frames
-            network *= math.prod(self.patch) / math.prod(self.size)
             loading = (PATCH_S + CACHED_S * self.frames * math.prod(self.size) / 1e6) / self.machine.loaders
         return self.batch_size * (network + loading if self.machine.device == "cpu" else max(network, loading))
 
@@ -173,16 +250,31 @@ class Schedule:
         reading = FRAME_S if self.frozen and self.data.level != "pixel" else self._read_s(seek=False)
         masks = SCORE_S * self.data.labelled * math.prod(self.data.size) / 1e6 if self.data.level == "pixel" else 0.0
         host = (self.windows * reading + masks) / self.machine.processes
-        return share * self.data.videos * (self.windows * self._network_s(FORWARD * self.candidate.cost) + host)
+        return share * self.data.videos * (self.windows * self._forward_s + host)
 
     @property
     def encoding_s(self) -> float:
         """Seconds to fill the cache of features."""
-        if not self.frozen:
+        if not self.candidate.encoder_cost:
             return 0.0
         scored = self.data.test + self.val  # of the other videos, only windows with a label are encoded
-        windows = scored * self.windows + (1 - scored) * self.per_case
-        return self.data.videos * windows * (self._network_s(self.candidate.encoder_cost) + self._read_s(False))
+        windows = scored * self.windows + (1 - scored) * self.per_case if self.frozen else self.windows
+        share = math.ceil(self.frames / (self.candidate.encoder_stride or 1)) / self.frames
+        return self.data.videos * windows * share * (self._network_s(self.candidate.encoder_cost) + self._read_s(False))
+
+    @property
+    def _alone_s(self) -> float:
+        """The seconds to score one video with each frame shown alone."""
+        if self.data.level != "clip":
+            return self._scoring_s(1 / self.data.videos) + FRAME_S * self.data.mean_length
+        network = self._forward_s + self._network_s(self.candidate.encoder_cost)
+        return FRAMES_ALONE * (network / self.frames + FRAME_S) + self.windows * self._read_s(seek=False)
+
+    @property
+    def cases_alone(self) -> int:
+        """How many test cases are also scored with each frame alone: all, as far as their share of the budget goes."""
+        affordable = int(ALONE * self.budget_s / self._alone_s)
+        return affordable if self.frames > 1 and self.data.test and affordable > 1 else 0
 
     @property
     def budget_s(self) -> float:
@@ -197,7 +289,13 @@ class Schedule:
     @property
     def other_s(self) -> float:
         """Seconds of all but the training steps; the test cases are also scored for two baselines."""
-        return START_S + self.encoding_s + self._scoring_s(self.validations * self.val + 2.5 * self.data.test)
+        scored = self.validations * self.val + 2.5 * self.data.test
+        if self.candidate.trained_side and self.data.level == "clip":  # the probe is fitted on whole windows
+            scored += 1 - self.data.test
+        preparing = PREPARE_S * self.data.videos * self.data.mean_length if self.data.prepared else 0.0
+        alone = min(self.cases_alone, self.data.test * self.data.videos) * self._alone_s
+        reading = self.encoding_s + self._decoding_s + preparing / self.machine.processes
+        return START_S + reading + self._scoring_s(scored) + alone
 
     @property
     def affordable_steps(self) -> int:
@@ -208,17 +306,19 @@ class Schedule:
     def needed_minutes(self) -> float:
         """The budget that pays for the steps which the candidate needs."""
         steps_s = self.candidate.least_steps * self.step_s
+        if self.candidate.trained_side:  # there is always a quicker network, without the encoder
+            return max(self.encoding_s / ENCODING_BESIDE, self.other_s + steps_s) / 60
         return max(self.encoding_s / ENCODING, min(self.other_s + steps_s, 3 * steps_s)) / 60
 
     @property
     def useful_steps(self) -> int:
-        """Steps beyond which more gain nothing."""
+        """The steps after which training ends, whatever time is left."""
         return max(self.candidate.least_steps, MOST_EPOCHS[self.data.level] * self.epoch_steps)
 
     @property
     def affordable(self) -> bool:
-        """Whether the budget pays for the candidate's features, and for the steps that it needs."""
-        return self.needed_minutes <= self.machine.minutes
+        """Whether the budget pays for the candidate's features, and for the steps that it needs, within the memory."""
+        return self.needed_minutes <= self.machine.minutes and self.fits_memory
 
     @property
     def epochs(self) -> int:
@@ -248,11 +348,15 @@ def fitted(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
     """
     data, candidate = draft.data, draft.candidate
     source = f"the videos are {data.size[0]} x {data.size[1]}"
-    if candidate.patches:
+    if is_for_detail(candidate):
         return _fit_patches(draft, multiple)
     sides = [side for side in candidate.sides if side**2 <= 1.1 * math.prod(data.size)] or candidate.sides[:1]
     sizes = [draft.size] if "clip.size" in draft.fixed else [frame_shape(data, candidate, s, multiple) for s in sides]
-    options = [_fewer_windows(replace(draft, size=size)) for size in sizes]
+    if draft.reads_whole_videos:
+        draft = _fit_length(replace(draft, size=sizes[0]))
+    options = [replace(draft, size=size) for size in sizes]
+    if not candidate.trained_side:  # rather than skip windows, such a network gives way to a quicker one
+        options = [_fewer_windows(each) for each in options]
     if len(candidate.sides) == 1:
         return options[0], f"this network takes no other; {source}"
     # where decoding takes most of the time, small frames buy hardly any steps
@@ -281,7 +385,7 @@ def _fit_patches(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
     framed = [draft] if "clip.size" in draft.fixed else [replace(draft, size=size) for size in sizes]
     large_enough = [each for each in framed if (data.smallest or 1.0) * math.prod(each.size) >= LEAST_AREA]
     best = next((each for each in large_enough if each.ceiling >= AMPLE_CEILING), framed[-1])
-    if "clip.patch" not in draft.fixed:
+    if candidate.patches and "clip.patch" not in draft.fixed:
         patches = [(min(side, best.size[0]), min(side, best.size[1])) for side in candidate.patches]
         options = [replace(best, patch=patch) for patch in patches]
         options = [each for each in options if each.has_context] or options[-1:]
@@ -291,8 +395,22 @@ def _fit_patches(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
     return best, f"{source}, and at this size their masks keep a Dice of {best.ceiling:.2f}"
 
 
+def _fit_length(draft: Schedule) -> Schedule:
+    """Read whole videos with as many frames as the budget pays for, but with enough to span them."""
+    best, length = draft, max(draft.data.length, draft.data.long_length)
+    while not best.affordable and "clip.frames" not in draft.fixed and best.frames > 1:
+        frames, stride, _ = fit_whole_videos(draft.data, best.frames // 2)
+        if frames * stride < length:
+            break
+        best = replace(best, candidate=replace(best.candidate, frames=frames))
+    return best
+
+
 def _fewer_windows(schedule: Schedule) -> Schedule:
     """Score fewer windows of each video while that takes more than half of the budget."""
-    while schedule.data.level == "clip" and schedule.most_windows > 1 and schedule.other_s > schedule.budget_s / 2:
-        schedule = replace(schedule, most_windows=schedule.most_windows - 1)
-    return schedule
+    fewer = schedule
+    while fewer.data.level == "clip" and fewer.windows > 1 and "clip.windows" not in fewer.fixed:
+        if fewer.other_s <= fewer.budget_s / 2 + START_S:
+            break
+        fewer = replace(fewer, most_windows=fewer.windows * 3 // 4)
+    return fewer

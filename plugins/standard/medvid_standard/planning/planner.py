@@ -41,13 +41,11 @@ def plan_for(request: PlanRequest, data: Survey, machine: Machine) -> Plan:
         ConfigError: the model has no candidate for these tasks.
         CheckpointError: no weights can be had, and no candidate does without.
     """
-    options = [_option(request, data, machine, candidate) for candidate in _suitable(request, data)]
-    on_frames = [each for each in options if not each.schedule.candidate.patches] or options
-    coarse = _ranked(on_frames)[0].schedule
-    options = [each for each in options if _prefers_patches(request, each.schedule, coarse)] or on_frames
+    options, coarse = _list_options(request, data, machine)
     chosen, notes = _first_at_hand(request, _ranked(options))
     schedule, candidate = chosen.schedule, chosen.schedule.candidate
     choices = [
+        resolve(candidate.inspect)(data.training, schedule.fixed) if candidate.inspect else None,
         chosen.validation,
         *_clips(schedule, chosen.why_size),
         _describe_patches(schedule, coarse) if candidate.patches else None,
@@ -56,10 +54,12 @@ def plan_for(request: PlanRequest, data: Survey, machine: Machine) -> Plan:
         rules.exposure(chosen.patients) if _standardises(request, schedule) else None,
         rules.class_weights(data) if _weighs_classes(request, candidate) else None,
         _steps(schedule, patient=request.draft.config.train.patience > 0),
+        _describe_memory(schedule),
+        _describe_frames_alone(schedule),
         *(_on_cuda(machine) if machine.device == "cuda" and schedule.steps else ()),
     ]
     made = [_without(choice, schedule.fixed, request.given) for choice in choices if choice is not None]
-    network = _network(request, candidate, options[: options.index(chosen)])
+    network = _network(request, candidate, "" if notes else _describe_outlook(request, chosen))
     weights = candidate.weights if request.obtain is not None else ""
     return Plan(
         (network, *made), weights, (*notes, *_warn_of_lost_detail(schedule), *_on_time(request, chosen, options))
@@ -80,10 +80,19 @@ class _Option:
         return self.patients >= self.schedule.candidate.least_patients
 
 
+def _list_options(request: PlanRequest, data: Survey, machine: Machine) -> tuple[list[_Option], Schedule]:
+    """Return the options for detail if the usual ones lose that, else the usual ones; and the best of the latter."""
+    options = [_option(request, data, machine, candidate) for candidate in _suitable(request, data)]
+    on_frames = [each for each in options if not rules.is_for_detail(each.schedule.candidate)] or options
+    coarse = _ranked(on_frames)[0].schedule
+    return [each for each in options if _prefers_detail(request, each.schedule, coarse)] or on_frames, coarse
+
+
 def _option(request: PlanRequest, data: Survey, machine: Machine, candidate: Candidate) -> _Option:
     fixed = {**candidate.settings, **_foreign(request, candidate), **request.given}
     calibrates = str(fixed.get("train.calibrate")).lower() == "true"
-    val, validation = rules.validation(data, _needs_validation(request, data), calibrates)
+    weighs = candidate.trained_side > 0 and data.level == "clip"
+    val, validation = rules.validation(data, _needs_validation(request, data), calibrates, weighs)
     size = request.draft.config.clip.size if "clip.size" in request.given else fixed.get("clip.size", (1, 1))
     draft = Schedule(data=data, machine=machine, candidate=candidate, fixed=fixed, val=val, size=(size[0], size[1]))
     draft = replace(draft, patch=request.draft.config.clip.patch)
@@ -91,9 +100,12 @@ def _option(request: PlanRequest, data: Survey, machine: Machine, candidate: Can
     return _Option(schedule, why_size, validation, max(1, round(data.patients * (1 - data.test - val))))
 
 
-def _prefers_patches(request: PlanRequest, schedule: Schedule, on_frames: Schedule) -> bool:
-    """Whether whole frames would lose much of the masks' detail, which this schedule's patches keep."""
-    if not schedule.patch or not schedule.candidate.patches or _replaces_network(request, schedule.candidate):
+def _prefers_detail(request: PlanRequest, schedule: Schedule, on_frames: Schedule) -> bool:
+    """Whether the usual frames would lose much of the masks' detail, which this schedule keeps."""
+    candidate = schedule.candidate
+    if not rules.is_for_detail(candidate) or _replaces_network(request, candidate):
+        return False
+    if candidate.patches and not schedule.patch:  # the user has set clip.patch=[]
         return False
     gain = schedule.ceiling - on_frames.ceiling
     return on_frames.ceiling < LEAST_CEILING and gain >= AMPLE_CEILING - LEAST_CEILING and schedule.has_context
@@ -134,7 +146,9 @@ def _ranked(options: Sequence[_Option]) -> list[_Option]:
     random = [each for each in able if not each.schedule.candidate.weights]
     quickest = min((each.schedule.needed_minutes for each in random), default=0.0)
     most = max(quickest, MOST_OVERRUN * options[0].schedule.machine.minutes)
-    short = [each for each in pretrained if not each.schedule.affordable and each.schedule.needed_minutes <= most]
+    # beside a frozen encoder, the steps are those of a network from random weights, so that one gives way at once
+    short = [each for each in pretrained if not (each.schedule.affordable or each.schedule.candidate.trained_side)]
+    short = [each for each in short if each.schedule.needed_minutes <= most and each.schedule.fits_memory]
     return [
         *(each for each in pretrained if each.schedule.affordable),
         *sorted(short, key=lambda each: each.schedule.needed_minutes),
@@ -158,22 +172,36 @@ def _first_at_hand(request: PlanRequest, ranked: Sequence[_Option]) -> tuple[_Op
     raise next(iter(lacking.values()))
 
 
-def _network(request: PlanRequest, candidate: Candidate, better: Sequence[_Option]) -> Choice:
-    """Name the network, and what kept the plan from a better one."""
+def _network(request: PlanRequest, candidate: Candidate, outlook: str) -> Choice:
+    """Name the network; ``outlook`` says what would lead to another."""
     foreign, given, theirs = _foreign(request, candidate), request.given, request.draft.weights
     own = {key: value for key, value in candidate.settings.items() if key not in foreign}
     if "schedule.warmup_steps" in given:  # the two exclude each other
         own.pop("schedule.warmup", None)
-    reason = candidate.summary
+    reason = candidate.summary + outlook
     encoder = given.get("model.encoder", candidate.settings.get("model.encoder"))
     if (theirs is not None and theirs.name != candidate.weights) or encoder != candidate.settings.get("model.encoder"):
-        reason = f"{theirs.name if theirs else encoder}, with the recipe and the time estimate of: {reason}"
-    elif few := [each.schedule.candidate for each in better if not each.has_patients and each.schedule.affordable]:
-        nearest = min(few, key=lambda each: each.least_patients)
-        reason += f". With {nearest.least_patients} training patients it would be {nearest.summary}"
-    elif slow := [each.schedule for each in better if each.has_patients and not each.schedule.affordable]:
-        reason += f". With more time it would be {min(slow, key=lambda each: each.needed_minutes).candidate.summary}"
+        name = theirs.name if theirs else encoder
+        reason = f"{name}, with the recipe and the time estimate of: {candidate.summary}"
     return _without(Choice("network", reason, {"metrics": ("auto",), **own}), given, given)
+
+
+def _describe_outlook(request: PlanRequest, chosen: _Option) -> str:
+    """Say which other network more patients or more time would bring, by planning for them."""
+    data, machine, own = chosen.schedule.data, chosen.schedule.machine, chosen.schedule.candidate.summary
+
+    def plan_again(data: Survey, machine: Machine) -> Candidate:
+        return _ranked(_list_options(request, data, machine)[0])[0].schedule.candidate
+
+    for least in sorted({each.least_patients for each in _suitable(request, data)}):
+        if (factor := (least + 1) / chosen.patients) > 1 and least > chosen.patients:
+            more = replace(data, patients=math.ceil(factor * data.patients), videos=math.ceil(factor * data.videos))
+            if (other := plan_again(more, machine)).least_patients == least and other.summary != own:
+                return f". With {least} training patients it would be {other.summary}"
+    for minutes in (factor * machine.minutes for factor in (2, 4, 8, 16)):
+        if (other := plan_again(data, replace(machine, minutes=minutes))).summary != own:
+            return f". With train.minutes={minutes:g} it would be {other.summary}"
+    return ""
 
 
 def _on_time(request: PlanRequest, chosen: _Option, options: Sequence[_Option]) -> Iterator[str]:
@@ -184,6 +212,11 @@ def _on_time(request: PlanRequest, chosen: _Option, options: Sequence[_Option]) 
     if not schedule.candidate.weights and pretrained and not any(each.affordable for each in pretrained):
         needed = math.ceil(min(each.needed_minutes for each in pretrained))
         yield f"{budget} is too little for a pretrained network on these data: it needs about train.minutes={needed}"
+    if not schedule.fits_memory and schedule.steps:
+        yield (
+            f"a step needs about {schedule.estimate_memory_gb(schedule.accumulate):.1f} GB, and may not fit into the "
+            "memory. If it fails, set a smaller clip.size or fewer clip.frames"
+        )
     if request.given.keys() & {"train.epochs", "train.max_steps"}:
         return
     if (
@@ -214,6 +247,7 @@ def _suitable(request: PlanRequest, data: Survey) -> Sequence[Candidate]:
     able = [each for each in model.candidates if not each.tasks or tasks <= set(each.tasks)]
     if not able:
         raise ConfigError(f"{model.name} has no plan for {' with '.join(sorted(tasks))}. Set preset=full or small.")
+    able = [each for each in able if math.isinf(each.span_s) == rules.has_long_videos(data)] or able
     if "train.epochs" in given:  # some are fitted without any step
         able = [each for each in able if each.settings.get("train.max_steps") != 0] or able
     card = {weights.name: weights for weights in model.card.weights}
@@ -250,9 +284,9 @@ def _clips(schedule: Schedule, why_size: str) -> Iterator[Choice]:
     height, width = schedule.size
     yield Choice("size", f"{height} x {width} pixels: {why_size}", {"clip.size": schedule.size})
     why = rules.clip_shape(data, replace(schedule.candidate, frames=frames))[2]
-    sampling = (
-        {"clip.sampling": "all"} if schedule.frozen else {"clip.sampling": "random", "clip.per_case": schedule.per_case}
-    )
+    sampling: Settings = {"clip.sampling": "random", "clip.per_case": schedule.per_case}
+    if schedule.has_fixed_clips:
+        sampling = {"clip.sampling": "all"}
     settings = {"clip.frames": frames, "clip.stride": schedule.stride, **sampling}
     yield Choice("clips", f"{counted(frames, 'frame')} at stride {schedule.stride}: {why}", settings)
     if data.level == "clip":
@@ -262,14 +296,40 @@ def _clips(schedule: Schedule, why_size: str) -> Iterator[Choice]:
 def _describe_windows(schedule: Schedule) -> Choice:
     """Say on how many windows a video is scored, and how much of the longest one they leave out."""
     most, longest = schedule.most_windows, max(schedule.data.longest, schedule.data.length)
-    share = most * schedule.frames * schedule.stride / longest
-    why = "that spans the longest video"
-    if share < 1:
-        why = (
-            f"that spans {math.floor(100 * share)} % of the longest video ({longest:,} frames), and what happens "
-            "between the windows is never seen. If a finding may be brief, set clip.windows=0"
+    covering = math.ceil(longest / (schedule.frames * schedule.stride))
+    if most < covering:
+        reason = (
+            f"at most {counted(most, 'window')} of each video, as the time allows: that spans "
+            f"{100 * most * schedule.frames * schedule.stride // longest} % of the longest video ({longest:,} frames), "
+            "and what happens between the windows is never seen. If a finding may be brief, raise train.minutes"
         )
-    return Choice("scoring", f"at most {counted(most, 'window')} of each video: {why}", {"clip.windows": most})
+    else:
+        reason = f"windows cover each video: the longest ({longest:,} frames) takes {covering}"
+        reason += ". Their answers are averaged, so a finding in only one of them counts little" if covering > 1 else ""
+    return Choice("scoring", reason, {"clip.windows": most})
+
+
+def _describe_memory(schedule: Schedule) -> Choice | None:
+    """Divide the batch if it would not fit into the device's memory."""
+    if schedule.accumulate == 1 or not schedule.steps:
+        return None
+    reason = (
+        f"a batch is computed in {schedule.accumulate} parts: whole, it would take about "
+        f"{schedule.estimate_memory_gb(1):.1f} GB of the {schedule.machine.memory_gb:.1f} GB that the plan counts on"
+    )
+    return Choice("memory", reason, {"train.accumulate": schedule.accumulate})
+
+
+def _describe_frames_alone(schedule: Schedule) -> Choice | None:
+    """Score test cases with each frame alone too, as far as a tenth of the budget goes."""
+    if schedule.frames == 1 or not schedule.data.test:
+        return None
+    count = schedule.cases_alone
+    which = "the test cases" if count >= schedule.data.test * schedule.data.videos else f"{count} test cases"
+    reason = f"{which} are also scored with each frame alone, to show whether the model relies on other frames"
+    if not count:
+        reason = "no case is scored with each frame alone: that would take more than a tenth of the budget"
+    return Choice("time", reason, {"evaluate.frames_alone": count})
 
 
 def _standardises(request: PlanRequest, schedule: Schedule) -> bool:
@@ -307,7 +367,7 @@ def _steps(schedule: Schedule, patient: bool) -> Choice:
         settings["train.max_steps"] = steps
     on = counted(machine.cores, "core") if machine.device == "cpu" else counted(machine.processes, "GPU")
     limit = f"the budget is train.minutes={machine.minutes:g}"
-    why = limit if schedule.affordable_steps < schedule.useful_steps else f"more would gain nothing, though {limit}"
+    why = limit if schedule.affordable_steps < schedule.useful_steps else f"plans make no more passes, though {limit}"
     what = f"{counted(epochs, 'epoch')}, about {steps:,} steps of {counted(schedule.batch_size, 'clip')}"
     if not steps:
         what, why = "no training steps", limit

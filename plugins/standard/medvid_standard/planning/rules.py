@@ -17,8 +17,11 @@ LEAST_VALIDATION = 8
 ENOUGH_VALIDATION = 30
 """With a label for every pixel, more patients than this add time and no certainty."""
 
-SPAN_S = 2.0
-"""A clip for an answer about the whole video spans this time: about two heartbeats or two strides."""
+LONG_S = 10.0
+"""A video is long if it lasts more than this: most clips of a second or two would miss a brief finding in it."""
+
+WIDEST_GAP_S = 1.0
+"""A network that reads whole videos gets a frame at least this often, so that a finding of two seconds is in two."""
 
 FRAMES_PER_S = 15
 """Frames that are labelled one by one are taken at about this rate: closer ones are nearly the same picture."""
@@ -30,7 +33,7 @@ SPARSE = 0.25
 """With a smaller share of labelled frames, a clip holds one labelled frame and its two neighbours."""
 
 FEW_PATIENTS = 50
-"""With fewer training patients, augmentation is twice as strong, and frames are standardised."""
+"""With fewer training patients, the augmentation of masks is twice as strong, and frames are standardised."""
 
 STILL = 0.9
 """If the first and the last mask of a video have at least this Dice, the structures stand still."""
@@ -39,19 +42,22 @@ IMBALANCE, MOST_WEIGHT = 1.5, 10.0
 """From this ratio of the largest class to the smallest, classes are weighted; none more than this above another."""
 
 
-def validation(data: Survey, needed: bool, calibrates: bool = False) -> tuple[float, Choice]:
+def validation(data: Survey, needed: bool, calibrates: bool = False, weighs: bool = False) -> tuple[float, Choice]:
     """Return the share of the data that validates, and the choice.
 
     Args:
         data: the survey.
         needed: whether more than a checkpoint depends on it.
         calibrates: whether the run calibrates its probabilities, for which even a few patients are better than none.
+        weighs: whether the network has one path for appearance and one for motion, which these patients weigh.
     """
     patients = round(data.val * data.patients)
     who = counted(patients, "validation patient")
     if data.val_fixed or needed:
         some = f"about {who}" if patients else f"{100 * data.val:.0f} % of the data" if data.val else "none"
         return data.val, Choice("validation", f"{some}, as the data or your settings ask")
+    if weighs and patients:
+        return data.val, Choice("validation", f"about {who} weigh appearance against motion, after both are trained")
     if calibrates and 1 < patients < LEAST_VALIDATION and any(map(has_findings, data.outputs)):
         return data.val, Choice("validation", f"about {who} calibrate the last weights: too few to choose among others")
     if patients < LEAST_VALIDATION:
@@ -64,12 +70,38 @@ def validation(data: Survey, needed: bool, calibrates: bool = False) -> tuple[fl
     return data.val, Choice("validation", f"about {who} choose the checkpoint")
 
 
+def is_for_detail(candidate: Candidate) -> bool:
+    """Whether a candidate is meant for masks whose detail the usual frame sizes would lose."""
+    return bool(candidate.patches) or not candidate.sides
+
+
+def has_long_videos(data: Survey) -> bool:
+    """Whether videos are labelled as a whole, and at least a tenth of them are long."""
+    return data.level == "clip" and data.even and max(data.length, data.long_length) > LONG_S * (data.fps or USUAL_FPS)
+
+
+def fit_whole_videos(data: Survey, most_frames: int) -> tuple[int, int, str]:
+    """Return length and stride of a clip that spans nine in ten videos, if so many frames can, and the reason."""
+    length, fps = max(data.length, data.long_length), data.fps or USUAL_FPS
+    stride = max(1, round(fps / FRAMES_PER_S), min(math.ceil(length / most_frames), int(WIDEST_GAP_S * fps)))
+    frames = min(most_frames, math.ceil(length / stride))
+    span = "a whole video" if frames * stride >= length else f"{frames * stride / fps:.0f} s"
+    reason = (
+        f"nine in ten videos have up to {length:,} frames, and a clip spans {span}. What lasts less than "
+        f"{stride / fps:.2g} s may fall between its frames and is then never seen"
+    )
+    return frames, stride, reason
+
+
 def clip_shape(data: Survey, candidate: Candidate) -> tuple[int, int, str]:
-    """Return length and stride of the clips, and the reason. A clip never outlasts the usual video."""
+    """Return length and stride of the clips, and the reason. A clip outlasts the usual video only to hold long ones."""
+    if data.level == "clip" and math.isinf(candidate.span_s):
+        return fit_whole_videos(data, candidate.frames)
     frames, fps = min(candidate.frames, data.length), data.fps or USUAL_FPS
     videos = f"videos have {counted(data.length, 'frame')}" + (f" at {data.fps:.3g} fps" if data.fps else "")
+    videos += " after preprocessing" if data.prepared else ""
     if data.level == "clip":
-        wanted, aim = round(SPAN_S * fps / frames), f"a clip should span {SPAN_S:g} s"
+        wanted, aim = round(candidate.span_s * fps / frames), f"a clip should span {candidate.span_s:g} s"
     elif data.labelled < SPARSE * data.mean_length:
         frames, wanted = min(frames, 3), round(fps / FRAMES_PER_S)
         aim = f"only {data.labelled:.3g} of them are labelled"
@@ -95,21 +127,22 @@ def frame_shape(data: Survey, candidate: Candidate, side: int, multiple: int) ->
 
 def augmentation(data: Survey, candidate: Candidate, patients: int) -> Choice:
     """Choose random changes that keep every label true, for this number of training patients."""
-    if candidate.encoder_cost:
+    if candidate.encoder_cost and not candidate.trained_side:
         return Choice("augmentation", "none: the frozen encoder's features are computed once")
-    few = patients < FEW_PATIENTS
+    few = patients < FEW_PATIENTS and data.level == "pixel"  # one label a clip teaches too slowly for strong changes
     strength = 2 if few else 1
     usual = {"rotation_deg": 10.0, "scale": 0.12, "translate": 0.05, "brightness": 0.2, "contrast": 0.2, "gamma": 0.2}
-    settings = {f"augment.{key}": strength * value for key, value in usual.items()}
+    settings: dict[str, object] = {f"augment.{key}": strength * value for key, value in usual.items()}
     reason = (
         f"{'strong' if few else 'mild'} changes of position, size and brightness, for {counted(patients, 'patient')}"
     )
-    if candidate.patches:
+    if is_for_detail(candidate):
         settings = {f"augment.{key}": usual[key] for key in ("brightness", "contrast", "gamma")}
         reason = "mild changes of brightness; no rotation or zoom, which would blur thin structures"
     elif any(task_of(output).numeric for output in data.outputs):
         del settings["augment.scale"]
         reason = reason.replace(", size", "") + "; no zoom, since a number may depend on size"
+    settings["augment.backend"] = "opencv"
     masks = masks_of(data.outputs)
     if few and masks and len(data.outputs) == 1 and len(task_of(masks).classes(masks)) == 1:
         settings["augment.horizontal_flip"] = 0.5

@@ -6,15 +6,16 @@ import contextlib
 import math
 import statistics
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 import numpy as np
+import psutil
 import torch
 from accelerate import Accelerator
 
 from medvid.cohort import fixes_parts, groups_of, index_data, open_data, scan_contents
 from medvid_core.config import ResolvedConfig
-from medvid_core.data import Case, frame_size
+from medvid_core.data import Case, Index, frame_size
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of
@@ -31,6 +32,9 @@ SCALING = 0.85
 
 MINUTES = {"cpu": 15.0, "mps": 30.0, "cuda": 120.0}
 """The time budget if ``train.minutes`` gives none."""
+
+SHARED_GB = 8.0
+"""The most memory that a plan counts on unless a GPU has its own: other programs need the rest."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,12 +56,14 @@ class Survey:
         even: whether frames are evenly spaced recordings, not visits, and can be skipped.
         size: height and width in pixels.
         aspect: width over height, in millimetres where the spacing is known.
-        prepared: whether a preprocessor makes other videos of them first.
+        prepared: whether a preprocessor makes other videos of them first. Lengths and rates are then of those.
         compressed: whether they are video files, which are decoded from a key frame on.
         smallest: share of the frame that the smallest class of the masks covers where it is present; None: no masks.
         counts: examples of each class, if there is one output of exclusive classes; else empty.
         detail: what the masks demand of a network; None without masks.
         longest: frames of the longest video; 0 if unknown.
+        long_length: nine in ten videos have no more frames than this; 0 if unknown.
+        training: the cases at which a plan may look; empty if it has no need to.
     """
 
     outputs: tuple[OutputSpec, ...]
@@ -80,6 +86,8 @@ class Survey:
     counts: tuple[int, ...] = ()
     detail: Detail | None = None
     longest: int = 0
+    long_length: int = 0
+    training: Sequence[Case] = field(default=(), repr=False, compare=False)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -92,6 +100,7 @@ class Machine:
         cores: CPU threads of all processes together.
         minutes: the time budget.
         bf16: whether the GPUs of all processes compute in bfloat16 without emulating it.
+        memory_gb: the memory of one process's device.
     """
 
     device: str
@@ -99,6 +108,7 @@ class Machine:
     cores: int
     minutes: float
     bf16: bool = False
+    memory_gb: float = math.inf
 
     @property
     def speed(self) -> float:
@@ -118,7 +128,12 @@ class Machine:
         own = front.device.type == "cuda" and torch.cuda.is_bf16_supported(including_emulation=False)
         bf16 = own if front.num_processes == 1 else all(front.gather_objects(own))
         minutes = minutes or MINUTES[device]
-        return Machine(device=device, processes=front.num_processes, cores=cores, minutes=minutes, bf16=bf16)
+        memory = min(SHARED_GB, psutil.virtual_memory().total / 1e9) / front.num_processes
+        if front.device.type == "cuda":
+            memory = torch.cuda.get_device_properties(front.device).total_memory / 1e9
+        return Machine(
+            device=device, processes=front.num_processes, cores=cores, minutes=minutes, bf16=bf16, memory_gb=memory
+        )
 
 
 def survey(draft: ResolvedConfig, folds: int = 0) -> Survey:
@@ -142,7 +157,10 @@ def survey(draft: ResolvedConfig, folds: int = 0) -> Survey:
     seen = [case for case in cases if case.split != "test"] or cases
     rates = [case.fps for case in seen if case.fps]
     size, aspect = _shape(seen) or (config.clip.size, 1.0)
-    detail = measure_detail(_select_training_cases(draft, seen, folds), size) if masks_of(outputs) else None
+    looks = masks_of(outputs) is not None or any(each.inspect for each in draft.model.candidates)
+    training = _select_training_cases(draft, index, seen, folds) if looks else ()
+    step = getattr(config.preprocess.config, "stride", 1)  # a preprocessor may keep only every n-th frame
+    lengths = sorted(math.ceil(case.frames / step) for case in seen)
     return Survey(
         outputs=outputs,
         level=level,
@@ -151,12 +169,12 @@ def survey(draft: ResolvedConfig, folds: int = 0) -> Survey:
         test=test,
         val=val,
         val_fixed=val_fixed,
-        length=max(1, statistics.median_low(case.frames for case in seen)),
-        mean_length=statistics.fmean(case.frames for case in cases),
+        length=max(1, statistics.median_low(lengths)),
+        mean_length=statistics.fmean(case.frames for case in cases) / step,
         labelled=statistics.fmean(
-            len(case.annotated) if level == "pixel" and case.annotated else case.frames for case in seen
+            len(case.annotated) if level == "pixel" and case.annotated else case.frames / step for case in seen
         ),
-        fps=statistics.median(rates) if rates else None,
+        fps=statistics.median(rates) / step if rates else None,
         even=not any(case.history for case in seen),
         size=size,
         aspect=aspect,
@@ -164,18 +182,20 @@ def survey(draft: ResolvedConfig, folds: int = 0) -> Survey:
         compressed=seen[0].streams["video"].reader == "video",
         smallest=_smallest(seen, outputs),
         counts=_counts(seen, outputs),
-        detail=detail,
-        longest=max(case.frames for case in seen),
+        detail=measure_detail(training, size) if masks_of(outputs) else None,
+        longest=lengths[-1],
+        long_length=lengths[math.ceil(0.9 * len(lengths)) - 1],
+        training=training,
     )
 
 
-def _select_training_cases(draft: ResolvedConfig, cases: Sequence[Case], folds: int) -> Sequence[Case]:
+def _select_training_cases(draft: ResolvedConfig, index: Index, cases: Sequence[Case], folds: int) -> Sequence[Case]:
     """Leave the test cases out. In a cross-validation that is not possible, since each case is tested in one fold."""
     if folds > 1:
         return cases
     config = replace(draft.config, split=replace(draft.config.split, val=0.0))  # this does not change the test cases
     try:
-        tested = {case.case_id for case in open_data(replace(draft, config=config)).splits["test"]}
+        tested = {case.case_id for case in open_data(replace(draft, config=config), index).splits["test"]}
     except DataError:  # no run can start on these data, and training will say why
         return cases
     return [case for case in cases if case.case_id not in tested]

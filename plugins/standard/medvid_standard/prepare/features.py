@@ -44,6 +44,7 @@ class CachedFeatures:
         settings: plain data: whatever else decides the features, such as the encoder's name.
         window: frames that the encoder sees at once; 1 for an image encoder.
         dtype: how features are stored, ``float32`` or ``float16``. If users can choose, it belongs in ``settings`` too.
+        every: if set, only every n-th frame of a clip is encoded, and an entry holds those of one clip.
     """
 
     def __init__(
@@ -54,7 +55,9 @@ class CachedFeatures:
         settings: Mapping[str, Any],
         window: int = 1,
         dtype: str = "float32",
+        every: int = 0,
     ) -> None:
+        self.every = every
         self.encoder, self.encode, self.clips, self.window, self.dtype = encoder, encode, clips, window, dtype
         self.cache = Cache((Path(clips.cache).expanduser() if clips.cache else default_root()) / "features")
         self.settings = hash_of(
@@ -81,6 +84,8 @@ class CachedFeatures:
         Raises:
             DataError: the video cannot be read. CacheError: the cache cannot be written to.
         """
+        if self.every:
+            return {"features": self._joined(case, [(indices[:: self.every], real[:: self.every])])["features"]}
         if (window := self.window) > 1:
             return self._joined(case, list(zip(indices.reshape(-1, window), real.reshape(-1, window), strict=True)))
         stride, shown = self.clips.config.stride, indices[real]

@@ -15,6 +15,7 @@ from medvid_core.runs import Run
 from medvid_core.runtime import Progress
 from medvid_standard.analysis.breakdown import break_down
 from medvid_standard.analysis.calibration import assess
+from medvid_standard.analysis.frames_alone import compare_frames_alone, describe_frames_alone
 from medvid_standard.analysis.measurements import measurements_of
 from medvid_standard.analysis.shortcuts.baselines import column_baselines
 from medvid_standard.analysis.shortcuts.find import find_shortcuts, shortcut_warnings
@@ -78,7 +79,9 @@ def _cautions(scored: Scored) -> dict[str, Any]:
     shortcuts = find_shortcuts(scored.among or scored.cases, outputs)
     baselines = column_baselines(shortcuts, scored)
     warnings = [*shortcut_warnings(shortcuts), *withheld_warnings(rows), *measurement_warnings(measurements)]
+    alone = compare_frames_alone(scored)
     for line in (
+        *([f"time     {describe_frames_alone(alone)}"] if alone else []),
         *(f"measured {line}" for line in measurement_lines(measurements)),
         *(f"warning  {line}" for line in warnings),
         *(f"baseline {name}: {metric} {found[metric]:.4f}" for name, found in baselines.items() if metric in found),
@@ -88,6 +91,7 @@ def _cautions(scored: Scored) -> dict[str, Any]:
         "measurements": [asdict(each) for each in measurements],
         "shortcuts": [asdict(each) for each in shortcuts],
         "warnings": warnings,
+        **({"frames_alone": alone} if alone else {}),
         **({"baselines": {**scored.record.get("baselines", {}), **baselines}} if baselines else {}),
     }
 

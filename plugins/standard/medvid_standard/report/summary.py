@@ -8,6 +8,7 @@ import statistics
 from medvid_core.errors import counted
 from medvid_core.runs import StoredRun
 from medvid_core.tasks import task_of
+from medvid_standard.analysis.frames_alone import TWIN, describe_frames_alone
 from medvid_standard.analysis.withheld import reasons_of
 from medvid_standard.render.text import UNDEFINED, esc, joined, metric_name, number, section, tag, with_deviation
 from medvid_standard.report.rundata import RunData
@@ -34,7 +35,15 @@ def summary_section(run: RunData) -> str:
         return section("Result", tag("p", esc(_no_result(run))))
     figure = tag("div", number(run.result(name)), class_="figure") + tag("p", esc(_what(run)))
     head = tag("div", tag("div", figure) + _bars(run), class_="result")
-    sentences = [_by_model(run), _verdict(run), _spread(run), _trust(run), _small(run)]
+    sentences = [
+        _by_model(run),
+        _caveat(run),
+        _verdict(run),
+        _spread(run),
+        _frames_alone(run),
+        _trust(run),
+        _small(run),
+    ]
     words = tag("div", "".join(tag("p", sentence) for sentence in sentences if sentence), class_="verdict")
     return section("Result", head, words)
 
@@ -151,6 +160,23 @@ def _by_model(run: RunData) -> str:
     """Warn if a model made the masks that were scored."""
     scored = StoredRun.MODEL_LABELLED in (run.record.get("notes") or ())
     return f"{tag('strong', 'Caution:')} {StoredRun.MODEL_LABELLED}." if scored else ""
+
+
+def _caveat(run: RunData) -> str:
+    """Say if the network that gives the model its name takes no part in the answers."""
+    caveat = run.record.get("caveat")
+    return f"{tag('strong', 'Note:')} {esc(caveat)}." if caveat else ""
+
+
+def _frames_alone(run: RunData) -> str:
+    """Say whether the model relies on other frames, and how to find out whether they help."""
+    if not (found := run.record.get("frames_alone")):
+        return ""
+    return (
+        f"{esc(describe_frames_alone(found))} Only a twin that is trained on single frames shows whether other frames "
+        f"help: repeat the run's command with {tag('code', TWIN)}, and give both runs to "
+        f"{tag('code', 'medvid-run compare')}."
+    )
 
 
 def _trust(run: RunData) -> str:

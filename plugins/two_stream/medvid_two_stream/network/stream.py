@@ -50,6 +50,7 @@ class Head(nn.Module):
             size.
         one_logit: two classes from one logit z, as (0, z): softmax is then sigmoid, cross-entropy binary.
         per_frame: do not pool over time; answer for every frame.
+        peak: take the maximum over each frame in place of the mean, which finds a small figure anywhere.
     """
 
     def __init__(
@@ -60,8 +61,10 @@ class Head(nn.Module):
         window: Window | None = None,
         one_logit: bool = False,
         per_frame: bool = False,
+        peak: bool = False,
     ) -> None:
         super().__init__()
+        self.norm_of_peaks = nn.BatchNorm3d(width) if peak else None  # maxima share a large mean, which slows learning
         self.width = width
         self.window = window
         self.one_logit = one_logit and classes == 2
@@ -79,6 +82,8 @@ class Head(nn.Module):
         Raises:
             ConfigError: the maps are smaller than the window.
         """
+        if self.norm_of_peaks is not None:
+            maps = self.norm_of_peaks(maps.amax((3, 4), keepdim=True))
         if self.window is None:
             return maps.mean((3, 4) if self.per_frame else (2, 3, 4), keepdim=True).permute(0, 2, 3, 4, 1)
         if any(have < need for have, need in zip(maps.shape[2:], self.window, strict=True)):

@@ -10,7 +10,8 @@ from torch import Tensor, nn
 from torchvision.models import resnet18, resnet50
 from torchvision.models.video import mvit_v2_s, r2plus1d_18, r3d_18, swin3d_t
 
-from medvid_two_stream.config import SLOW_BLOCKS, TORCHVISION_IMAGE, TrunkConfig, channels_of
+from medvid_two_stream.config import COMPACT, SLOW_BLOCKS, TORCHVISION_IMAGE, TrunkConfig, channels_of
+from medvid_two_stream.network.compact import WIDTH, CompactNet
 from medvid_two_stream.network.slow import SlowResNet, Stem, head_window
 from medvid_two_stream.network.stream import ClipStream, FrameStream, Head, Published, Stream
 
@@ -103,6 +104,8 @@ def make_stream(config: TrunkConfig, trunk: str, name: str, classes: int) -> Str
         classes: K; 0 for features alone.
     """
     channels = channels_of(name)
+    if trunk == COMPACT:
+        return CompactNet(channels, Head(WIDTH, classes, config.dropout, peak=True), name in ("rgb", "masked-rgb"))
     if trunk in SLOW_BLOCKS:
         window = head_window(config.scratch) if config.compat else None
         head = Head(32 * config.width, classes, config.dropout, window, one_logit=config.compat)

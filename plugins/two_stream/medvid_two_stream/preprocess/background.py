@@ -31,6 +31,9 @@ _LIGHT = 0.15  # share of the frame that differs: if larger, and far larger than
 _TOO_MUCH = 0.35  # the same, median over all frames: if larger, the camera moves or the light changes
 _SMALLEST = 0.004  # share of the frame: smaller blobs are not people
 _AS_TALL = 0.6  # share of the taller one's height: two such blobs side by side are two people
+_WIDEST = 0.8  # width over height of a person in full stride: a wider blob may hold a shadow
+_UPRIGHT = 0.5  # share of the fullest column of a blob: columns as full as this belong to a body
+_STRIDE = 0.25  # share of the height by which arms and legs reach beyond those columns
 _CHUNK = 16
 
 
@@ -52,12 +55,10 @@ class Scene:
         numbers = np.unique(np.linspace(0, count - 1, min(count, _SAMPLES)).round().astype(int)).tolist()
         samples = np.concatenate([self.small(numbers[k : k + _CHUNK]) for k in range(0, len(numbers), _CHUNK)])
         self._empty = _blurred(np.median(samples, axis=0).astype(np.uint8))
-        differences = np.stack([np.abs(self._difference(sample)).max(-1) for sample in samples])
-        # from leaves in the wind or a screen: changes that a pixel shows most of the time are no person
-        noise = cv2.GaussianBlur(np.median(differences, axis=0), (9, 9), 0)
-        self._threshold = np.maximum(_LEAST, _NOISES * noise)
-        self._usual = float(np.median([(each > self._threshold).mean() for each in differences]))
-        restless = max(self._usual, float((noise > _LEAST).mean()))
+        self._exposure_varies = False
+        if (restless := self._measure_noise(samples)) > _TOO_MUCH:
+            self._exposure_varies = True  # many cameras adapt it when somebody enters
+            restless = self._measure_noise(samples)
         if restless > _TOO_MUCH:
             raise DataError(
                 f"{100 * restless:.0f} % of the frame differs from the median of the video: the camera moves, the "
@@ -65,6 +66,15 @@ class Scene:
                 "preprocess.person=background and preprocess.mask=background need a camera that stands still. Take a "
                 "detector: preprocess.person=fasterrcnn_resnet50_fpn_v2, preprocess.mask=maskrcnn_resnet50_fpn_v2."
             )
+
+    def _measure_noise(self, samples: Array) -> float:
+        """Set the threshold of each pixel, and return the share of the frame that usually differs from the scene."""
+        differences = np.stack([_largest(self._difference(sample)) for sample in samples])
+        # from leaves in the wind or a screen: changes that a pixel shows most of the time are no person
+        noise = cv2.GaussianBlur(np.median(differences, axis=0), (9, 9), 0)
+        self._threshold = np.maximum(_LEAST, _NOISES * noise)
+        self._usual = float(np.median([(each > self._threshold).mean() for each in differences]))
+        return max(self._usual, float((noise > _LEAST).mean()))
 
     def small(self, numbers: Sequence[int]) -> Array:
         """Return reduced frames, uint8 [T,h,w,3]."""
@@ -78,7 +88,8 @@ class Scene:
 
     def _difference(self, image: Array) -> Floats:
         """Difference from the empty scene, slightly blurred, float [h,w,3]."""
-        return _blurred(image) - self._empty
+        difference = _blurred(image) - self._empty
+        return difference - np.median(difference, axis=(0, 1)) if self._exposure_varies else difference
 
     def foreground(self, image: Array) -> npt.NDArray[np.uint8]:
         """Return a cleaned mask, 0 and 1 [h,w], of the differences from the empty scene in a reduced frame.
@@ -86,9 +97,9 @@ class Scene:
         If far more differs than usual, the light has changed: the part that varies slowly over the frame is subtracted.
         """
         difference = self._difference(image)
-        mask = (np.abs(difference).max(-1) > self._threshold).astype(np.uint8)
+        mask = (_largest(difference) > self._threshold).astype(np.uint8)
         if mask.mean() > max(_LIGHT, 3 * self._usual):
-            mask = (np.abs(difference - _slow(difference)).max(-1) > self._threshold).astype(np.uint8)
+            mask = (_largest(difference - _slow(difference)) > self._threshold).astype(np.uint8)
         reach = max(3, round(0.008 * max(mask.shape))) | 1
         mask = cv2.morphologyEx(mask, cv2.MORPH_OPEN, cv2.getStructuringElement(cv2.MORPH_ELLIPSE, (3, 3)))
         closed = cv2.morphologyEx(mask, cv2.MORPH_CLOSE, cv2.getStructuringElement(cv2.MORPH_ELLIPSE, (reach, reach)))
@@ -105,6 +116,13 @@ class Scene:
         boxes = {tuple(box): box for box in (*blobs, *_joined(blobs, mask.shape[0]))}.values()
         large = [box for box in boxes if (box[2] - box[0]) * (box[3] - box[1]) >= _SMALLEST * mask.size]
         return np.array(large, np.float64).reshape(-1, 4) / self.scale
+
+
+def _largest(difference: Floats) -> Floats:
+    """Return the largest absolute value over the channels of [h,w,3]. NumPy's ``max`` is slow on so short an axis."""
+    red, green, blue = np.abs(difference).transpose(2, 0, 1)
+    largest: Floats = np.maximum(np.maximum(red, green), blue)
+    return largest
 
 
 def _blurred(image: Array) -> Floats:
@@ -124,12 +142,24 @@ def _slow(difference: Floats) -> Floats:
 
 def _blobs(mask: npt.NDArray[np.uint8]) -> list[Boxes]:
     """Return the boxes of connected regions, without specks."""
-    _, _, stats, _ = cv2.connectedComponentsWithStats(mask, connectivity=8)
+    _, labels, stats, _ = cv2.connectedComponentsWithStats(mask, connectivity=8)
     return [
-        np.array([x, y, x + w, y + h], np.float64)
-        for x, y, w, h, area in stats[1:]
+        _cut_off_shadow(labels[y : y + h, x : x + w] == label) + np.array([x, y, x, y])
+        for label, (x, y, w, h, area) in enumerate(stats[1:], 1)
         if area >= 0.1 * _SMALLEST * mask.size
     ]
+
+
+def _cut_off_shadow(blob: npt.NDArray[np.bool_]) -> Boxes:
+    """Return the box of a blob [h,w] without a long shadow: a body fills its columns, and a shadow lies flat."""
+    height, width = blob.shape
+    if width <= _WIDEST * height:
+        return np.array([0, 0, width, height], np.float64)
+    filled = blob.sum(0)
+    body, reach = np.flatnonzero(filled >= _UPRIGHT * filled.max()), round(_STRIDE * height)
+    left, right = max(0, body[0] - reach), min(width, body[-1] + 1 + reach)
+    rows = np.flatnonzero(blob[:, left:right].any(1))
+    return np.array([left, rows[0], right, rows[-1] + 1], np.float64)
 
 
 def _joined(boxes: list[Boxes], height: int) -> list[Boxes]:

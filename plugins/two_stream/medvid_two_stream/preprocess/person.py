@@ -18,7 +18,7 @@ from medvid_two_stream.preprocess.tracks import GAP_S, SHORTEST, choose, fill, l
 from medvid_two_stream.preprocess.weights import Published
 
 _CHUNK = 8  # frames in memory at once
-_USUAL_RATE = 30.0  # frames per second, if the rate is unknown
+USUAL_RATE = 30.0  # frames per second, if the rate is unknown
 _UNEVEN = 0.3  # share of the usual time between frames: a larger deviation means that the rate varies
 _SLOWEST_S = 0.25  # longest time between chosen frames: half a walking step; beyond it the direction is ambiguous
 
@@ -30,8 +30,8 @@ def cut_out(config: GaitConfig, detector: Published | Landmarker, work: Work) ->
         DataError: the frames are too few or too far apart, nobody walks, or (without a detector) the camera moves.
     """
     timed = work.case.fps is not None or bool(work.case.times_s)
-    times_s = work.times_s() if timed else [frame / _USUAL_RATE for frame in range(work.case.frames)]
-    notes = [] if timed else [f"its frame rate is unknown: {_USUAL_RATE:.0f} per second are assumed"]
+    times_s = work.times_s() if timed else [frame / USUAL_RATE for frame in range(work.case.frames)]
+    notes = [] if timed else [f"its frame rate is unknown: {USUAL_RATE:.0f} per second are assumed"]
     grid, step_s, remarks = even_frames(times_s, config.stride)
     notes += remarks
     if config.person == WHOLE:
@@ -97,7 +97,7 @@ def even_frames(times_s: Sequence[float], stride: int) -> tuple[list[int], float
     steps = np.diff(times_s)
     usual = float(np.median(steps)) if len(steps) else 0.0
     if usual <= 0:
-        return list(range(0, len(times_s), stride)), stride / _USUAL_RATE, []
+        return list(range(0, len(times_s), stride)), stride / USUAL_RATE, []
     pauses = np.flatnonzero(steps > max(GAP_S, (1 + _UNEVEN) * usual)) + 1
     stretch = max(np.split(np.arange(len(times_s)), pauses), key=len)
     first, last = int(stretch[0]), int(stretch[-1])

@@ -43,7 +43,7 @@ def stages(config: GaitConfig) -> Sequence[Stage]:
                 "libraries": _libraries(person, av, PIL),
             },
             ready=person.settings,
-            version="2",
+            version="3" if config.person == BACKGROUND else "2",
             details_of=(),
         ),
         Stage(

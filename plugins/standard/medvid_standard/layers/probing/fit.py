@@ -1,4 +1,4 @@
-"""Fit a `LinearProbe` on the training patients, and add the trained network where validation patients show a gain."""
+"""Fit a `LinearProbe` on the training patients, and let validation patients weigh it against the network."""
 
 from __future__ import annotations
 
@@ -18,11 +18,16 @@ from medvid_core.runtime import create_waiting_group, gather_results
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 from medvid_standard.layers.probing.ridge import Fit, fit_simplest
-from medvid_standard.layers.probing.scales import Truth, fit_scales
+from medvid_standard.layers.probing.scales import LEAST, Truth, fit_scales
 
 if TYPE_CHECKING:
     from medvid_core.training import Session
     from medvid_standard.layers.linear_probe import Line, LinearProbe
+
+SHARES = (0.0, 0.25, 0.5, 0.75, 1.0)
+"""The shares of the answer that a rival network may get."""
+
+PROBE_ALONE = "the answers come from a linear probe of the frames' features: the temporal layers are not used"
 
 
 @dataclass(frozen=True)
@@ -52,21 +57,18 @@ def fit_probe(probe: LinearProbe, session: Session) -> None:
     validation = _read(probe, session, "val") if session.state.step else []
     for output, line in zip(probe.outputs, cast("Sequence[Line]", probe.lines), strict=True):
         known = [seen for seen in training if output.name in seen.case.targets]
-        fit, said = _fit(output, known, probe.width)
-        factor, share = 1.0, 0.0
-        if judges := [seen for seen in validation if output.name in seen.case.targets]:
-            factor, share = _blend(output, fit, judges)
-            verdict = f"it counts {share / (factor + share):.0%}" if share else "it is not used"
-            said += f"; the network {'helps' if share else 'is no help'} on the validation patients, so {verdict}"
+        judges = [seen for seen in validation if output.name in seen.case.targets]
+        fit, said, is_useful = _fit(output, known, probe.width)
+        if probe.is_rival and session.state.step:
+            share, verdict = _weigh_paths(output, fit, is_useful, judges)
+            factor = max(LEAST, 1 - share)  # above 0, or the probe would look as if it had not been fitted
         else:
-            why = (
-                "no validation patients can show a gain (split.val)" if session.state.step else "they were not trained"
-            )
-            said += f"; the network's own layers are not used, as {why}"
+            factor, share, verdict = _add_network(output, fit, judges, is_trained=session.state.step > 0)
         line.weight.copy_(torch.tensor(factor * fit.weight))
         line.bias.copy_(torch.tensor(factor * fit.bias))
         line.share.fill_(share)
-        session.note(f"{output.name}: {said}")
+        session.note(f"{output.name}: {said}; {verdict}")
+    session.run.update(caveat="" if probe.uses_network else PROBE_ALONE)
 
 
 def _read(probe: LinearProbe, session: Session, part: str) -> list[Seen]:
@@ -113,8 +115,8 @@ def _truth(output: OutputSpec, videos: Sequence[Seen]) -> Truth:
     return Truth.of(output, true, np.array(patients), balanced=True)
 
 
-def _fit(output: OutputSpec, videos: Sequence[Seen], width: int) -> tuple[Fit, str]:
-    """Return the fit of an output, and what it is in words.
+def _fit(output: OutputSpec, videos: Sequence[Seen], width: int) -> tuple[Fit, str, bool]:
+    """Return the fit of an output, what it is in words, and whether it beats a constant on patients left out.
 
     Raises:
         DataError: fewer than two videos have a value of it.
@@ -137,9 +139,9 @@ def _fit(output: OutputSpec, videos: Sequence[Seen], width: int) -> tuple[Fit, s
     if truth.link == "softmax":
         said += " as if all classes were equally common"
     constant = fit_scales(np.zeros((*truth.values.shape, 1)), truth, intercept=True)
-    if not truth.shows(fit.losses, constant.losses):
+    if not (is_useful := truth.shows(fit.losses, constant.losses)):
         said += ", does no better than a constant on those left out in turn"
-    return fit, said
+    return fit, said, is_useful
 
 
 def _fit_one(x: Floats, width: int, truth: Truth) -> Fit:
@@ -154,10 +156,42 @@ def _fit_one(x: Floats, width: int, truth: Truth) -> Fit:
     return Fit(fit.weight, fit.bias, losses)
 
 
-def _blend(output: OutputSpec, fit: Fit, videos: Sequence[Seen]) -> tuple[float, float]:
-    """Return the factors of probe and network: 1 and 0, unless both do better than the probe at any factor."""
-    truth = _truth(output, videos)
-    linear = np.stack([seen.summary for seen in videos]) @ fit.weight.T + fit.bias
-    scores = np.stack([linear, np.stack([seen.network[output.name] for seen in videos])], 2)
+def _add_network(output: OutputSpec, fit: Fit, judges: Sequence[Seen], is_trained: bool) -> tuple[float, float, str]:
+    """Return the factors of probe and network, and why: 1 and 0, unless both do better than the probe at any factor."""
+    if not judges:
+        why = "no validation patients can show a gain (split.val)" if is_trained else "they were not trained"
+        return 1.0, 0.0, f"the network's own layers are not used, as {why}"
+    truth, scores = _truth(output, judges), _stack_scores(output, fit, judges)
     alone, both = fit_scales(scores[..., :1], truth), fit_scales(scores, truth)
-    return (float(both.factors[0]), float(both.factors[1])) if truth.shows(both.losses, alone.losses) else (1.0, 0.0)
+    if not truth.shows(both.losses, alone.losses):
+        return 1.0, 0.0, "the network is no help on the validation patients, so it is not used"
+    factor, share = both.factors.tolist()
+    return factor, share, f"the network helps on the validation patients, so it counts {share / (factor + share):.0%}"
+
+
+def _weigh_paths(output: OutputSpec, fit: Fit, is_useful: bool, judges: Sequence[Seen]) -> tuple[float, str]:
+    """Return the network's share of the answer, of which the probe gets the rest, and the evidence in words.
+
+    The probe answers alone if it has beaten a constant, and otherwise the network does. Another share must be better by
+    more than a standard error over the validation patients. The measure is the squared error (for classes, the Brier
+    score), because among few patients a single confident mistake would decide the likelihood.
+    """
+    share = 0.0 if is_useful else 1.0
+    evidence = "no validation patients can weigh it against the network for motion (split.val)"
+    if judges:
+        truth, scores = _truth(output, judges), _stack_scores(output, fit, judges)
+        errors = {each: truth.compute_squared_errors(scores @ np.array([1 - each, each])) for each in SHARES}
+        best = min(errors, key=lambda each: errors[each].sum())
+        share = best if truth.shows(errors[best], errors[share]) else share
+        patients = counted(len({seen.case.group_id for seen in judges}), "validation patient")
+        evidence = (
+            f"on {patients}, its squared error is {errors[0.0].mean():.3f}, and that of the network for motion is "
+            f"{errors[1.0].mean():.3f}"
+        )
+    return share, f"{evidence}. Appearance counts {1 - share:.0%} and motion {share:.0%}"
+
+
+def _stack_scores(output: OutputSpec, fit: Fit, videos: Sequence[Seen]) -> Floats:
+    """Return the scores of the probe and of the network, [N,K,2]."""
+    linear = np.stack([seen.summary for seen in videos]) @ fit.weight.T + fit.bias
+    return np.stack([linear, np.stack([seen.network[output.name] for seen in videos])], 2)

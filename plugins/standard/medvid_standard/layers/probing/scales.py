@@ -71,6 +71,14 @@ class Truth:
         counted = known * self.weights[:, None]
         return (loss * counted).sum(1), gradient * counted
 
+    def compute_squared_errors(self, scores: Floats) -> Floats:
+        """Return the weighted squared error of each case [N], of the probabilities or numbers for scores [N,K]."""
+        predicted = scores
+        if self.link != "none":
+            predicted = special.softmax(scores, 1) if self.link == "softmax" else special.expit(scores)
+        errors: Floats = self.weights * np.nansum((predicted - self.values) ** 2, axis=1)
+        return errors
+
     def shows(self, better: Floats, worse: Floats) -> bool:
         """Whether the losses [N] of one model are below another's by more than a standard error over patients."""
         gains = np.bincount(np.unique(self.patients, return_inverse=True)[1], worse - better)

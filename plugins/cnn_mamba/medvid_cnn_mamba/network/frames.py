@@ -1,0 +1,134 @@
+"""From frames to the tokens that the temporal network reads."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any, NamedTuple, cast
+
+import torch
+from torch import Tensor, nn
+
+from medvid_cnn_mamba.config import VideoNetConfig
+from medvid_cnn_mamba.network.encoder import FrameEncoder, MotionBranch, average_pooled
+from medvid_cnn_mamba.network.motion import MotionEncoder
+from medvid_core import on_host
+from medvid_core.errors import DataError
+from medvid_standard.prepare import CachedFeatures, ClipPlan
+
+
+class Frames(nn.Module):
+    """From frames to the tokens of a sequence.
+
+    The sum of three projections: the content of each frame, the changes since the previous one, and the time since
+    then.
+    """
+
+    def __init__(self, config: VideoNetConfig, channels: int) -> None:
+        super().__init__()
+        self.encoder = FrameEncoder(
+            config.encoder, channels, config.drop_path, config.frozen_norm, config.encoder_size, config.frozen
+        )
+        self.motion_size, self.probe_stride = config.motion_size, config.probe_stride
+        self.motion: MotionEncoder | MotionBranch | None = None
+        if config.motion_size:
+            self.motion = MotionEncoder(channels, config.motion_width, config.motion_size, config.frozen_norm)
+        elif config.motion:
+            self.motion = MotionBranch(channels, config.motion_width, config.frozen_norm)
+        self.gap = nn.Linear(1, config.width) if config.time_gaps else None
+        self.project: nn.Sequential | None = None
+        if self.encoder.width and not config.probe_stride:
+            self.project = nn.Sequential(nn.LayerNorm(self.encoder.width), nn.Linear(self.encoder.width, config.width))
+        self.project_motion = None if self.motion is None else nn.Linear(self.motion.width, config.width)
+        if self.project is not None and self.motion is not None:
+            # a clip's frames are nearly the same: their content starts at zero, or it would drown the changes
+            nn.init.zeros_(cast(nn.Linear, self.project[1]).weight)
+
+    def forward(self, batch: Mapping[str, Any], before: FramesState | None = None) -> tuple[Tensor, Tensor]:
+        """Return tokens [B,T,D] of ``video`` [B,T,C,H,W], and the encoder's features that are in them, [B,T,E].
+
+        E is 0 if the temporal network does not read the encoder.
+
+        Args:
+            batch: the clip.
+            before: the previous frame of a stream.
+        """
+        video, parts = self._pictures(batch), []
+        seen = video.new_zeros(*video.shape[:2], 0)
+        if self.project is not None:
+            seen = self.encode(batch)
+            parts.append(self.project(seen))
+        if self.motion is not None and self.project_motion is not None:
+            parts.append(self.project_motion(self.motion(video, None if before is None else before.frame)))
+        if self.gap is not None:
+            parts.append(self.gap(self._gaps(batch["time_s"], before).to(parts[0])))
+        return sum(parts[1:], parts[0]), seen
+
+    def encode(self, batch: Mapping[str, Any]) -> Tensor:
+        """Return the encoder's features of every frame [B,T,E] or, with ``probe_stride``, of every n-th."""
+        if "features" in batch:
+            return cast(Tensor, batch["features"][..., : self.encoder.width])
+        return cast(Tensor, self.encoder(batch["video"][:, :: self.probe_stride or 1]))
+
+    def cached_clips(self, clips: ClipPlan) -> ClipPlan:
+        """Return a plan whose clips hold the features of a frozen encoder, and frames only if they are still needed."""
+        if not self.encoder.frozen:
+            return clips
+        settings = {"encoder": f"timm {self.encoder.name}", "motion": self.motion is not None}
+        if not self.motion_size:
+            return CachedFeatures(self.encoder, self._cacheable, clips, settings).plan()
+        settings["motion"] = False  # the entries hold no downsized frames
+        return CachedFeatures(self.encoder, self.encoder, clips, settings, every=self.probe_stride).plan(pixels=True)
+
+    def training_clips(self, clips: ClipPlan) -> ClipPlan | None:
+        """Return a plan with frames as small as the trained layers read them; None if those need the full size.
+
+        Augmentation then changes these frames. Cached features, if training needs any, are of the unchanged ones.
+        """
+        if not (self.encoder.frozen and self.motion_size):
+            return None
+        clips = clips if self.probe_stride else self.cached_clips(clips)
+        return replace(clips, config=replace(clips.config, size=(self.motion_size, self.motion_size)))
+
+    def _cacheable(self, video: Tensor) -> Tensor:
+        """Return the features of frames [B,T,E], followed by the downsized frames that the motion branch reads."""
+        seen: Tensor = self.encoder(video)
+        if self.motion is None:
+            return seen
+        small = average_pooled(video.flatten(0, 1), MotionBranch.SIDE)
+        return torch.cat([seen, small.reshape(*video.shape[:2], -1)], 2)
+
+    def _pictures(self, batch: Mapping[str, Any]) -> Tensor:
+        """Return the frames [B,T,C,H,W]; if cached features have replaced them, the downsized ones."""
+        if "features" not in batch or not isinstance(self.motion, MotionBranch):
+            return cast(Tensor, batch["video"])
+        small = batch["features"][..., self.encoder.width :]
+        return torch.unflatten(small, 2, (-1, MotionBranch.SIDE, MotionBranch.SIDE))
+
+    def _gaps(self, times: Tensor, before: FramesState | None) -> Tensor:
+        """Return log(1 + seconds since the previous frame), [B,T,1]; 0 where unknown.
+
+        Raises:
+            DataError: a clip has no times at all.
+        """
+        looked_at = not times.is_meta and not torch.compiler.is_compiling()
+        if looked_at and on_host(times).isnan().all(1).any():
+            raise DataError(
+                "model.time_gaps=true needs the times of frames, but a video has neither time stamps nor a frame "
+                "rate. Train with model.time_gaps=false, or give the frame rate (column fps of a table of videos)."
+            )
+        previous = torch.cat([(times[:, 0] if before is None else before.time)[:, None], times[:, :-1]], 1)
+        return (times - previous).nan_to_num(0).clamp(min=0).log1p()[..., None]
+
+    def remember(self, batch: Mapping[str, Any]) -> FramesState:
+        """Return the information that the frames after this clip need."""
+        video = self._pictures(batch)
+        times = batch["time_s"] if self.gap is not None else video.new_zeros(video.shape[:2])
+        return FramesState(video[:, -1], times[:, -1])
+
+
+class FramesState(NamedTuple):
+    """The last frame [B,C,H,W] and its time [B] in seconds."""
+
+    frame: Tensor
+    time: Tensor

@@ -1,0 +1,71 @@
+"""A light convolutional network that learns from small frames and their changes, wherever in the frame they are."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor, nn
+
+from medvid_cnn_mamba.network.encoder import freeze_norms
+from medvid_standard.layers import MotionCues
+
+
+def resize_frames(video: Tensor, side: int) -> Tensor:
+    """Resize frames [...,H,W] to a square, bilinear with antialiasing, as the loader does.
+
+    Two matrix products do it, because not every device and exporter has PyTorch's own antialiasing.
+    """
+    if video.shape[-2:] == (side, side):
+        return video
+    rows, columns = (_compute_weights(length, side, video) for length in video.shape[-2:])
+    return rows @ video @ columns.T
+
+
+def _compute_weights(source: int, target: int, like: Tensor) -> Tensor:
+    """Return how much each source pixel counts in each target pixel, [target,source]."""
+    scale = source / target
+    centres = (torch.arange(target, device=like.device) + 0.5) * scale
+    distances = (torch.arange(source, device=like.device) + 0.5 - centres[:, None]).abs()
+    weights = (1 - distances / max(1.0, scale)).clamp(min=0)
+    return (weights / weights.sum(1, keepdim=True)).to(like)
+
+
+class MotionEncoder(nn.Module):
+    """Features of the `MotionCues` of each frame, followed by the shift of the whole picture.
+
+    Each feature is pooled over the frame by its maximum, which finds a small figure anywhere.
+
+    Args:
+        channels: of the frames.
+        width: channels of the last layers.
+        side: frames are shrunk to a square of this many pixels.
+        frozen_norm: keep batch normalisation at its stored statistics.
+    """
+
+    def __init__(self, channels: int, width: int, side: int, frozen_norm: bool = False) -> None:
+        super().__init__()
+        self.side, self.frozen_norm, self.width = side, frozen_norm, width + 2
+        self.cues = MotionCues()
+        widths, strides = (
+            (channels + MotionCues.ADDED_CHANNELS, max(1, width // 4), max(1, width // 2), width, width),
+            (2, 2, 2, 1),
+        )
+        layers: list[nn.Module] = []
+        for source, target, stride in zip(widths, widths[1:], strides, strict=False):
+            convolution = nn.Conv2d(source, target, 3, stride, padding=1, bias=False)
+            layers += [convolution, nn.BatchNorm2d(target), nn.ReLU(inplace=True)]
+        self.net = nn.Sequential(*layers).to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+        self.norm = nn.BatchNorm1d(width)
+
+    def train(self, mode: bool = True) -> MotionEncoder:
+        """Set the mode; frozen normalisation stays in evaluation mode."""
+        super().train(mode)
+        if self.frozen_norm:
+            freeze_norms(self)
+        return self
+
+    def forward(self, video: Tensor, before: Tensor | None = None) -> Tensor:
+        """Return features [B,T,D] of frames [B,T,C,H,W]; ``before`` is the frame in front of them [B,C,H,W], if any."""
+        before = None if before is None else resize_frames(before, self.side)
+        cues, shift = self.cues(resize_frames(video, self.side), before)
+        maps = self.net(cues.flatten(0, 1).contiguous(memory_format=torch.channels_last))
+        return torch.cat([torch.unflatten(self.norm(maps.amax((2, 3))), 0, video.shape[:2]), shift], 2)

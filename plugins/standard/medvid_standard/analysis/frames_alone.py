@@ -1,0 +1,77 @@
+"""Whether a model relies on other frames: its score beside its score with each frame shown alone."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from medvid_core.errors import counted
+from medvid_core.evaluation import CaseRow, Scored
+from medvid_standard.analysis.contrast import RunsCase, differences_of
+from medvid_standard.render.text import as_float, in_brackets, metric_name, number
+
+RESAMPLES = 500
+"""Resamples of patients, for metrics that exist only for all cases together."""
+
+TWIN = "preset=auto clip.frames=1"
+"""The settings that train the same network on single frames."""
+
+
+def compare_frames_alone(scored: Scored) -> dict[str, Any] | None:
+    """Return both scores in the first metric, and their paired difference; None if there are not both."""
+    usual = {row["case_id"]: row for row in scored.rows if row["scored_frames"]}
+    alone = [row for row in scored.rows_alone if row["scored_frames"] and row["case_id"] in usual]
+    if not alone:
+        return None
+    metric, whole = scored.scorer.metrics[0], [usual[row["case_id"]] for row in alone]
+    differences = differences_of(
+        _as_cases(whole, metric.name), _as_cases(alone, metric.name), [metric], scored.metrics, RESAMPLES
+    )
+    name = metric.name if metric.name in differences else next(iter(differences))
+    difference = differences[name]
+    return {
+        "metric": name,
+        "cases": len(alone),
+        "patients": difference.patients,
+        "whole": _summarise(scored, whole)[name],
+        "alone": _summarise(scored, alone)[name],
+        "difference": difference.difference,
+        "low": difference.low,
+        "high": difference.high,
+        "higher_is_better": scored.metrics[metric.name],
+    }
+
+
+def describe_frames_alone(found: Mapping[str, Any]) -> str:
+    """Put the result of `compare_frames_alone` into words."""
+    whole, alone, difference, low, high = (
+        as_float(found[key]) for key in ("whole", "alone", "difference", "low", "high")
+    )
+    gains, loses = (low > 0, high < 0) if found["higher_is_better"] else (high < 0, low > 0)
+    verdict = "These cases do not show that the model relies on other frames"
+    if gains or loses:
+        verdict = "The model relies on other frames" if gains else "The model does better without the other frames"
+    interval = "too few patients for an interval" if math.isnan(low) else "95 % interval over patients"
+    return (
+        f"{verdict}: on {counted(found['cases'], 'case')}, {metric_name(found['metric'])} is {number(whole)} with them "
+        f"and {number(alone)} with each frame alone, a difference of {in_brackets(difference, low, high)} ({interval})."
+    )
+
+
+def _summarise(scored: Scored, rows: Sequence[CaseRow]) -> dict[str, float]:
+    return replace(scored.scorer, metrics=scored.scorer.metrics[:1]).summarise(rows)
+
+
+def _as_cases(rows: Sequence[CaseRow], metric: str) -> list[RunsCase]:
+    """Return rows in the form in which runs are compared, with the columns of one metric."""
+    return [
+        RunsCase(
+            case_id=row["case_id"],
+            group_id=row["group_id"],
+            rows=({name: as_float(value) for name, value in row.items() if name.split("/")[0] == metric},),
+            scored=(row.scored,),
+        )
+        for row in rows
+    ]
