@@ -19,7 +19,6 @@ WEIGHTS = (
 )
 
 CLIP_TASKS = ("classification", "multilabel", "regression", "ordinal")
-FRAME_TASKS = ("frame_classification", "anomaly")
 
 _SHORT_RUN: Settings = {"optimizer.lr": 1e-3, "train.ema": 0.0}
 _FROZEN: Settings = {**_SHORT_RUN, "model.frozen": True, "model.linear_probe": True, "augment.preset": "none"}
@@ -62,14 +61,15 @@ def on_encoder(small: Settings) -> tuple[Candidate, ...]:
     alone = Candidate(
         summary="a network for motion, from random weights",
         settings={**small, **_MOTION, "model.encoder": NO_ENCODER, "model.motion_size": 64, "train.calibrate": True},
+        tasks=CLIP_TASKS,
         sides=(64,),
         frames=12,
         span_s=1.0,
-        cost=0.25,
+        cost=0.23,
         least_steps=300,
         memory=0.1,
     )
-    return (tuned, *_pair_with_encoders(alone), _for_whole_videos(alone), alone)
+    return (tuned, *_pair_with_encoders(alone), _for_whole_videos(alone), alone, _for_frames(alone))
 
 
 def _pair_with_encoders(motion: Candidate) -> Iterator[Candidate]:
@@ -88,7 +88,7 @@ def _pair_with_encoders(motion: Candidate) -> Iterator[Candidate]:
                 trained_side=side,
                 least_steps=least_steps,
             )
-            probed = replace(both, settings={**both.settings, "model.linear_probe": True}, tasks=CLIP_TASKS)
+            probed = replace(both, settings={**both.settings, "model.linear_probe": True})
             for stride in (4, 12):
                 yield replace(
                     probed,
@@ -96,16 +96,21 @@ def _pair_with_encoders(motion: Candidate) -> Iterator[Candidate]:
                     settings={**probed.settings, "model.probe_stride": stride},
                     encoder_stride=stride,
                 )
-            yield replace(both, tasks=FRAME_TASKS, frames=16)
+            yield _for_frames(both)
             yield _for_whole_videos(probed)
 
 
+def _for_frames(base: Candidate) -> Candidate:
+    """Return a candidate for the labels of frames. Its clips are long enough to show what came before an event."""
+    return replace(base, tasks=(), frames=32)
+
+
 def _for_whole_videos(base: Candidate) -> Candidate:
+    """Return a candidate for long videos. Their frames are taken far apart, so their looks say more than their flow."""
     return replace(
         base,
         summary=f"{base.summary}, over whole videos, with attention to the frames that matter",
-        settings={**base.settings, "model.pooling": "attention"},
-        tasks=CLIP_TASKS,
+        settings={**base.settings, "model.pooling": "attention", "model.frame_gain": 2.0},
         frames=256,
         span_s=math.inf,
         least_steps=base.least_steps // 3,

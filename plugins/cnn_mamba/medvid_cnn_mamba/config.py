@@ -17,7 +17,7 @@ class VideoNetConfig:
     Attributes:
         encoder: timm image network applied to each frame; ``none`` leaves only the network of ``motion_size``.
         width: features D of a frame in the sequence.
-        layers: layers of the temporal network.
+        layers: layers of the temporal network. CNN-Mamba may have 0, to show what its Mamba layers add.
         motion: also see the changes since the previous frame.
         motion_width: number of features of these changes.
         time_gaps: also see the time since the previous frame, for visits years apart.
@@ -32,9 +32,10 @@ class VideoNetConfig:
         linear_probe: after training, solve a linear model of the frozen features for answers about whole clips; the
             temporal network then counts only if validation patients show a gain.
         encoder_size: side of a frame in pixels, for encoders that are built for one size; 0: timm's own.
-        motion_size: if set, the changes are read by a light network that sees each frame beside its change, at this
-            many pixels a side. Beside a frozen encoder, training then reads the frames at this size and may augment
-            them. With a linear probe, validation patients weigh the probe against the network.
+        motion_size: if set, the changes are read by a light network that sees each frame beside its normal flow, at
+            this many pixels a side. Beside a frozen encoder, training then reads the frames at this size and may
+            augment them. With a linear probe, validation patients weigh the probe against the network.
+        frame_gain: how strong the frames themselves are in that network's input, beside their motion.
         probe_stride: if set, the frozen encoder sees only every n-th frame of a clip, and only the linear probe reads
             its features. The temporal network, which could learn few patients by heart from them, does not.
     """
@@ -54,6 +55,7 @@ class VideoNetConfig:
     linear_probe: bool = field(default=False, kw_only=True)
     encoder_size: int = field(default=0, kw_only=True)
     motion_size: int = field(default=0, kw_only=True)
+    frame_gain: float = field(default=0.1, kw_only=True)
     probe_stride: int = field(default=0, kw_only=True)
 
     def __post_init__(self) -> None:
@@ -66,7 +68,7 @@ class VideoNetConfig:
         if self.pooling not in ("mean", "attention"):
             raise ConfigError(f"model.pooling={self.pooling!r} cannot be used: it must be mean or attention.")
         for name in ("width", "layers", "motion_width"):
-            if getattr(self, name) < 1:
+            if getattr(self, name) < 1 and (name, self.layers, type(self)) != ("layers", 0, CNNMambaConfig):
                 raise ConfigError(f"model.{name}={getattr(self, name)} cannot be used: it must be at least 1.")
         for name in ("dropout", "drop_path"):
             if not 0 <= getattr(self, name) < 1:

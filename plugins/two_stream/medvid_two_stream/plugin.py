@@ -164,7 +164,7 @@ def medvid_models() -> list[ModelSpec]:
             build=f"{network}:build_two_stream",
             config=f"{config}:TwoStreamConfig",
             presets={**_SLOW_PRESETS, "original": _ORIGINAL},
-            candidates=_candidates(2, {}, {"model.trunk": "compact", "model.dropout": 0.0}, 0.3),
+            candidates=_candidates(2, {}, {"model.trunk": "compact", "model.dropout": 0.0}, 0.22),
             clip=_CLIP,
             inherits_clips=False,
             streams=f"{config}:two_stream_needs",

@@ -32,7 +32,9 @@ class Frames(nn.Module):
         self.motion_size, self.probe_stride = config.motion_size, config.probe_stride
         self.motion: MotionEncoder | MotionBranch | None = None
         if config.motion_size:
-            self.motion = MotionEncoder(channels, config.motion_width, config.motion_size, config.frozen_norm)
+            self.motion = MotionEncoder(
+                channels, config.motion_width, config.motion_size, config.frame_gain, config.frozen_norm
+            )
         elif config.motion:
             self.motion = MotionBranch(channels, config.motion_width, config.frozen_norm)
         self.gap = nn.Linear(1, config.width) if config.time_gaps else None

@@ -10,7 +10,7 @@ from typing import Any
 from medvid_core.errors import counted
 from medvid_core.evaluation import CaseRow, Scored
 from medvid_standard.analysis.contrast import RunsCase, differences_of
-from medvid_standard.render.text import as_float, in_brackets, metric_name, number
+from medvid_standard.render.text import as_float, metric_name, number
 
 RESAMPLES = 500
 """Resamples of patients, for metrics that exist only for all cases together."""
@@ -53,10 +53,12 @@ def describe_frames_alone(found: Mapping[str, Any]) -> str:
     verdict = "These cases do not show that the model relies on other frames"
     if gains or loses:
         verdict = "The model relies on other frames" if gains else "The model does better without the other frames"
-    interval = "too few patients for an interval" if math.isnan(low) else "95 % interval over patients"
+    interval = (
+        "too few patients for an interval" if math.isnan(low) else f"95 % interval {number(low)} to {number(high)}"
+    )
     return (
         f"{verdict}: on {counted(found['cases'], 'case')}, {metric_name(found['metric'])} is {number(whole)} with them "
-        f"and {number(alone)} with each frame alone, a difference of {in_brackets(difference, low, high)} ({interval})."
+        f"and {number(alone)} with each frame alone, a difference of {number(difference)} ({interval})."
     )
 
 

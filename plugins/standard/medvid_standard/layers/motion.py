@@ -12,8 +12,8 @@ FAINT_EDGE = 0.2
 TEXTURE, LEAST_TEXTURE = 0.02, 0.3
 """The squared gradient of a background's texture, and how much of it a frame needs to show the camera's motion."""
 
-FLOW_GAIN, FRAME_GAIN = 4.0, 0.1
-"""The frames start faint beside the flow. Otherwise a network first learns the looks of its training videos."""
+FLOW_GAIN = 4.0
+"""It gives the flow about the range of a normalised frame."""
 
 
 class MotionCues(nn.Module):
@@ -22,9 +22,17 @@ class MotionCues(nn.Module):
     Normal flow is the motion across an edge, ``-I_t ∇I / |∇I|²`` (Horn and Schunck, 1981). It has the same sign for a
     dark and a bright figure, which the plain change does not. The shift of the whole picture is measured and taken out
     first, so the camera need not stand still. The layer has no weights.
+
+    Args:
+        frame_gain: the factor of the frames. If they are as strong as the flow, a network first learns the looks of its
+            training videos, and finds their motion late.
     """
 
     ADDED_CHANNELS = 3
+
+    def __init__(self, frame_gain: float = 0.1) -> None:
+        super().__init__()
+        self.frame_gain = frame_gain
 
     def forward(self, video: Tensor, before: Tensor | None = None) -> tuple[Tensor, Tensor]:
         """Return the cues [B,T,3+C,H,W] and the shift of the whole picture [B,T,2], x and y.
@@ -46,4 +54,4 @@ class MotionCues(nn.Module):
         shift = (weighted * change).mean((3, 4), keepdim=True) / (texture + LEAST_TEXTURE)
         change = change - (gradient * shift).sum(2, keepdim=True)
         flow = gradient * (-FLOW_GAIN * change / (edges + change * change + FAINT_EDGE))
-        return torch.cat([flow, change, FRAME_GAIN * video], 2), -2 * shift.flatten(2)
+        return torch.cat([flow, change, self.frame_gain * video], 2), -2 * shift.flatten(2)

@@ -11,19 +11,19 @@ from medvid_standard.planning.detail import SCALES
 from medvid_standard.planning.rules import clip_shape, fit_whole_videos, frame_shape, is_for_detail
 from medvid_standard.planning.survey import Machine, Survey
 
-START_S = 45.0
+START_S = 30.0
 """Imports, indexing and the report."""
 
 FORWARD = 0.33
 """Share of a training step's cost that is the forward pass."""
 
-FRAME_S, DECODE_S, AUGMENT_S, SCORE_S = 0.002, 0.02, 0.1, 0.3
+FRAME_S, DECODE_S, AUGMENT_S, SCORE_S = 0.002, 0.02, 0.03, 0.3
 """Seconds of one core: to open a frame; and per million pixels to decode, to augment, and to score masks."""
 
 KEY_FRAME = 30
 """Frames that are decoded in vain to reach a random place in a compressed video."""
 
-PREPARE_S = 0.008
+PREPARE_S = 0.006
 """Seconds of one core for a preprocessor to make one frame, with its optical flow."""
 
 ALL_WINDOWS = 1000
@@ -172,7 +172,7 @@ class Schedule:
         if self.reads_whole_videos:
             clips = max(4, FRAMES_PER_BATCH // self.frames)
         elif self.data.level == "clip" or (self.data.level == "frame" and not self.frozen):
-            clips = 8 if on_cpu and not self.frozen else 16
+            clips = (4 if self.frames > 16 else 8) if on_cpu and not self.frozen else 16
         elif not self.candidate.sides:  # a whole clip at full resolution is as much as a large batch of patches
             clips = 1 if on_cpu else 4
         elif self.patch:
@@ -287,15 +287,19 @@ class Schedule:
         return max(1, min(MOST_VALIDATIONS, int(self.budget_s / 20 / self._scoring_s(self.val)))) if self.val else 0
 
     @property
-    def other_s(self) -> float:
-        """Seconds of all but the training steps; the test cases are also scored for two baselines."""
+    def windows_s(self) -> float:
+        """Seconds to encode and score windows; the test cases are also scored for two baselines."""
         scored = self.validations * self.val + 2.5 * self.data.test
         if self.candidate.trained_side and self.data.level == "clip":  # the probe is fitted on whole windows
             scored += 1 - self.data.test
+        return self.encoding_s + self._scoring_s(scored)
+
+    @property
+    def other_s(self) -> float:
+        """Seconds of all but the training steps."""
         preparing = PREPARE_S * self.data.videos * self.data.mean_length if self.data.prepared else 0.0
         alone = min(self.cases_alone, self.data.test * self.data.videos) * self._alone_s
-        reading = self.encoding_s + self._decoding_s + preparing / self.machine.processes
-        return START_S + reading + self._scoring_s(scored) + alone
+        return START_S + preparing / self.machine.processes + self._decoding_s + self.windows_s + alone
 
     @property
     def affordable_steps(self) -> int:
@@ -410,7 +414,7 @@ def _fewer_windows(schedule: Schedule) -> Schedule:
     """Score fewer windows of each video while that takes more than half of the budget."""
     fewer = schedule
     while fewer.data.level == "clip" and fewer.windows > 1 and "clip.windows" not in fewer.fixed:
-        if fewer.other_s <= fewer.budget_s / 2 + START_S:
+        if fewer.windows_s <= fewer.budget_s / 2:
             break
         fewer = replace(fewer, most_windows=fewer.windows * 3 // 4)
     return fewer

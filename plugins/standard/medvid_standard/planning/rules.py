@@ -57,7 +57,9 @@ def validation(data: Survey, needed: bool, calibrates: bool = False, weighs: boo
         some = f"about {who}" if patients else f"{100 * data.val:.0f} % of the data" if data.val else "none"
         return data.val, Choice("validation", f"{some}, as the data or your settings ask")
     if weighs and patients:
-        return data.val, Choice("validation", f"about {who} weigh appearance against motion, after both are trained")
+        return data.val, Choice(
+            "validation", f"appearance and motion are both trained, and then weighed on about {who}"
+        )
     if calibrates and 1 < patients < LEAST_VALIDATION and any(map(has_findings, data.outputs)):
         return data.val, Choice("validation", f"about {who} calibrate the last weights: too few to choose among others")
     if patients < LEAST_VALIDATION:
