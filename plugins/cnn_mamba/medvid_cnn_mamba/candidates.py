@@ -48,7 +48,7 @@ def on_encoder(small: Settings) -> tuple[Candidate, ...]:
         cost=4.6,
         least_steps=800,
         least_patients=150,
-        memory=0.45,
+        memory=0.65,
     )
     if not small["model.motion"]:  # the baseline without time
         return (tuned, *_list_frozen(small), from_scratch({"model.encoder": "test_resnet", **small}, 0.75))
@@ -129,7 +129,6 @@ def _list_frozen(small: Settings) -> list[Candidate]:
             cost=0.03,
             encoder_cost=cost,
             least_steps=300,
-            memory=0.01,
         )
         for name, weights, sides, cost in _ENCODERS
     ]

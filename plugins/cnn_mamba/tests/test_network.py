@@ -47,7 +47,9 @@ BUILD = {
 def network(config=CNNMambaConfig, outputs=TASKS, **settings_):
     torch.manual_seed(0)
     model = BUILD[config](config(**{**SMALLEST, **settings_}), outputs)
-    if model.frames.motion is not None:  # what is seen begins at zero then: go on as after some training
+    if (
+        model.frames.motion is not None and model.frames.project is not None
+    ):  # what is seen begins at zero then: go on as after some training
         nn.init.normal_(model.frames.project[1].weight, std=0.1)
     return model
 
@@ -60,6 +62,7 @@ CAUSAL = {
     "cnn-mamba": lambda: network(**EVERYTHING),
     "cnn-mamba, plain": lambda: network(state_size=4),
     "cnn-mamba, forecast": lambda: forecaster(motion=True, time_gaps=True),
+    "cnn-mamba, motion alone": lambda: network(encoder="none", motion_size=16, **EVERYTHING),
     "cnn": lambda: network(CNNConfig, **EVERYTHING),
     "cnn-gru": lambda: network(CNNGRUConfig, **EVERYTHING),
 }

@@ -20,6 +20,7 @@ _ADAPTED = Candidate(
     weights=_DINOV2,
     sides=(224,),
     cost=10.0,
+    memory=1.5,
     least_steps=800,
     least_patients=150,
 )
@@ -73,6 +74,7 @@ SEGMENTER = (
         sides=(224,),
         frames=2,
         cost=10.0,
+        memory=1.5,
         least_steps=1000,
     ),
     *_both_sizes(

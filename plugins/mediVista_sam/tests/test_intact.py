@@ -210,3 +210,17 @@ def test_conformance(check, frozen, monkeypatch):
     under_test = ModelUnderTest(registry, registry.find("model", "medivista-sam"), output(3))
     assert under_test.build().config.wiring == "sam"
     getattr(conformance, f"test_{check}")(under_test)
+
+
+@torch.no_grad()
+@pytest.mark.parametrize("attends", [False, True])
+def test_the_path_at_full_resolution_starts_silent_and_reads_other_frames_only_by_attention(attends):
+    torch.manual_seed(0)
+    model = intact(1, frozen=True, cross_branch=False, full_resolution=True, pixel_attention=attends)
+    batch = {"video": torch.rand(1, 3, 1, 32, 32), "frame_real": torch.tensor([[True, True, False]])}
+    assert not model(batch)["mask"].any()
+    model.detail.merge[-1].weight.normal_()
+    first = model(batch)["mask"][0, 0]
+    for frame, matters in ((2, False), (1, attends)):
+        batch["video"][0, frame] = torch.rand(32, 32)
+        assert torch.allclose(model(batch)["mask"][0, 0], first, atol=1e-5) != matters

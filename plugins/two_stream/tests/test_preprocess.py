@@ -27,6 +27,7 @@ from medvid_two_stream.preprocess.mask import belonging, boxes_within, the_one
 from medvid_two_stream.preprocess.person import even_frames, whole
 from medvid_two_stream.preprocess.stages import stages
 from medvid_two_stream.preprocess.tracks import Track, choose, fill, link, on_the_spot
+from medvid_two_stream.preprocess.walker import choose_framing
 from medvid_two_stream.preprocess.weights import Published
 from medvid_two_stream.testing import original_crops
 
@@ -602,3 +603,29 @@ def test_without_a_person_whole_frames_are_kept(count, tmp_path):
     assert not frames[:, :, :32].any()
     assert np.array_equal(frames[:, :, 32:128], read_stream(case_of(path).streams["video"], range(count)))
     assert np.median(read_stream(case.streams["flow"], [0])[0, 0, 32:128]) == pytest.approx(1, abs=0.1)
+
+
+def test_a_long_shadow_does_not_hide_the_walker(tmp_path):
+    pictures = scene()
+    for frame, picture in enumerate(pictures):
+        picture[82:90, : 12 + 2 * frame] //= 4
+    said = details(prepare(case_of(write(tmp_path / "shadow.mp4", pictures)), tmp_path, ("video",)))
+    boxes, frames = np.array(said["boxes"]), np.array(said["frames"])
+    assert frames[-1] >= 36
+    assert (boxes[:, 0] + boxes[:, 2]) / 2 == pytest.approx(20 + 2 * frames, abs=10)
+
+
+def test_a_camera_that_adapts_its_exposure_still_stands_still(tmp_path):
+    pictures = [np.clip(each + 2.0 * (frame - 20), 0, 255).astype(np.uint8) for frame, each in enumerate(scene())]
+    assert len(details(prepare(case_of(write(tmp_path / "dawn.mp4", pictures)), tmp_path, ("video",)))["frames"]) >= 15
+
+
+@pytest.mark.parametrize(
+    ("shown", "person"),
+    [({}, "background"), ({"who": (16, 40)}, "none"), ({"stands": True}, "none"), ({"camera": 3}, "none")],
+    ids=["walker", "car", "nobody moves", "camera pans"],
+)
+def test_the_plan_follows_a_walker_only_if_it_finds_one(tmp_path, shown, person):
+    cases = [case_of(write(tmp_path / "video.mp4", scene(**shown)))]
+    assert choose_framing(cases, {}).settings == {"preprocess.person": person}
+    assert choose_framing(cases, {"preprocess.person": "none"}) is None

@@ -35,7 +35,9 @@ _LIGHT: Settings = {"model.mamba_depths": (0, 0, 1, 1), "model.state_size": 8, "
 def _with_mamba(base: Candidate, layers: Settings, frames: int, cost: float) -> Candidate:
     summary = f"Mamba layers on {base.summary}"
     settings = {**base.settings, "loss": "dice-ce", **layers}
-    return replace(base, summary=summary, settings=settings, frames=frames, cost=base.cost + cost)
+    return replace(
+        base, summary=summary, settings=settings, frames=frames, cost=base.cost + cost, memory=base.memory + cost / 3
+    )
 
 
 def _for_thin_structures(base: Candidate) -> Candidate:

@@ -116,13 +116,12 @@ def _course(values: Tensor, years: Tensor, real: Tensor) -> tuple[Tensor, Tensor
 
 
 class NetState(NamedTuple):
-    """The state of a stream; its size does not depend on the number of frames."""
+    """The state of a stream, whose size does not grow. ``sums`` are the linear probe's, and the number of frames."""
 
     frames: FramesState | None
     sequence: State
     pool: PoolState
     sums: tuple[Tensor, ...] = ()
-    count: int = 0
 
 
 class VideoNet(nn.Module):
@@ -217,12 +216,13 @@ class VideoNet(nn.Module):
         pooled, pool = self.pool.step(features, real, state.pool)
         found, sums = self.heads(features, pooled), state.sums
         if self.linear is not None:
+            earlier, count = sums or (None, real.new_zeros((), dtype=torch.long))
             if stride := self.frames.probe_stride:
                 seen = self.frames.encoder(video)
-                real = real & ((state.count + torch.arange(video.shape[1], device=video.device)) % stride == 0)
-            sums = (self.linear.sums(seen, real, *sums),)
-            found = self.linear(found, *sums)
-        return found, NetState(self.frames.remember(frames), sequence, pool, sums, state.count + video.shape[1])
+                real = real & ((count + torch.arange(video.shape[1], device=video.device)) % stride == 0)
+            sums = (self.linear.sums(seen, real, earlier), count + video.shape[1])
+            found = self.linear(found, sums[0])
+        return found, NetState(self.frames.remember(frames), sequence, pool, sums)
 
 
 class StagedNet(VideoNet):

@@ -74,7 +74,8 @@ def _move(pictures: Array, matrix: Floats, interpolation: int, border: int) -> A
     """Apply one map to all planes of an array [...,H,W]."""
     planes = pictures.reshape(-1, *pictures.shape[-2:])
     moved, size = np.empty(planes.shape, planes.dtype), planes.shape[:0:-1]
-    for first in range(0, len(planes), _PLANES):
+    last = max(0, len(planes) - _PLANES)  # the last group overlaps: a smaller one would be rounded differently
+    for first in (*range(0, last, _PLANES), last):
         picture = cv2.merge(list(planes[first : first + _PLANES]))
         picture = cv2.warpAffine(picture, matrix, size, None, interpolation, border, (UNLABELLED,) * _PLANES)
         cv2.split(picture, list(moved[first : first + _PLANES]))

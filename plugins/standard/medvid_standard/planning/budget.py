@@ -29,6 +29,9 @@ PREPARE_S = 0.006
 ALL_WINDOWS = 1000
 """So many windows cover any usual video, also one that is longer than those of training."""
 
+FEW_WINDOWS = 4
+"""A network with a path for motion is scored on at least this many windows of a video."""
+
 MOST_VALIDATIONS, MOST_PER_CASE = 5, 16
 MOST_EPOCHS = {"pixel": 150, "frame": 60, "clip": 60}
 """Training ends after so many passes over all labels, whatever time is left."""
@@ -184,6 +187,8 @@ class Schedule:
 
     def estimate_memory_gb(self, accumulate: int) -> float:
         """Return the memory of a process that divides its share of the batch into so many micro-batches."""
+        if self.frozen and self.data.level != "pixel":  # a batch holds nothing but a few features of each frame
+            return FIXED_GB
         clips = self.batch_size / (self.machine.processes * accumulate)
         return FIXED_GB + clips * self.training_pixels / 1e6 * self.candidate.memory
 
@@ -359,13 +364,13 @@ def fitted(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
     if draft.reads_whole_videos:
         draft = _fit_length(replace(draft, size=sizes[0]))
     options = [replace(draft, size=size) for size in sizes]
-    if not candidate.trained_side:  # rather than skip windows, such a network gives way to a quicker one
-        options = [_fewer_windows(each) for each in options]
+    options = [_fewer_windows(each) for each in options]
     if len(candidate.sides) == 1:
         return options[0], f"this network takes no other; {source}"
     # where decoding takes most of the time, small frames buy hardly any steps
     enough_steps = min(AMPLE * candidate.least_steps, options[0].useful_steps, 0.6 * options[0].affordable_steps)
     ample = [each for each in options if each.affordable and each.affordable_steps >= enough_steps]
+    ample = [each for each in ample if each.windows == options[0].windows]  # seeing all comes before seeing it large
     best = ample[-1] if ample else options[0]
     larger = [each for each in options[options.index(best) + 1 :] if each.affordable]
     if best.ceiling < LEAST_CEILING and larger:
@@ -412,6 +417,8 @@ def _fit_length(draft: Schedule) -> Schedule:
 
 def _fewer_windows(schedule: Schedule) -> Schedule:
     """Score fewer windows of each video while that takes more than half of the budget."""
+    if schedule.candidate.trained_side:  # below a few windows, a network without an encoder does better
+        return schedule if schedule.affordable else replace(schedule, most_windows=FEW_WINDOWS)
     fewer = schedule
     while fewer.data.level == "clip" and fewer.windows > 1 and "clip.windows" not in fewer.fixed:
         if fewer.windows_s <= fewer.budget_s / 2:

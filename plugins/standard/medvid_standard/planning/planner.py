@@ -15,7 +15,7 @@ from medvid_core.plugins import registry
 from medvid_core.specs import Candidate, LossSpec, ModelSpec, PoolingSpec, Settings, resolve
 from medvid_core.tasks import task_of
 from medvid_standard.planning import rules
-from medvid_standard.planning.budget import AMPLE_CEILING, LEAST_CEILING, Schedule, fitted
+from medvid_standard.planning.budget import ALL_WINDOWS, AMPLE_CEILING, LEAST_CEILING, Schedule, fitted
 from medvid_standard.planning.survey import Machine, Survey, survey
 
 MOST_OVERRUN = 3
@@ -150,10 +150,15 @@ def _ranked(options: Sequence[_Option]) -> list[_Option]:
     short = [each for each in pretrained if not (each.schedule.affordable or each.schedule.candidate.trained_side)]
     short = [each for each in short if each.schedule.needed_minutes <= most and each.schedule.fits_memory]
     return [
-        *(each for each in pretrained if each.schedule.affordable),
+        *sorted((each for each in pretrained if each.schedule.affordable), key=_skips_motion),
         *sorted(short, key=lambda each: each.schedule.needed_minutes),
         *sorted(random, key=lambda each: 0 if each.schedule.affordable else each.schedule.needed_minutes),
     ] or [min(able, key=lambda each: each.schedule.needed_minutes)]
+
+
+def _skips_motion(option: _Option) -> bool:
+    """Whether a network for motion would miss parts of the videos, so that a quicker encoder is the better choice."""
+    return option.schedule.candidate.trained_side > 0 and option.schedule.most_windows < ALL_WINDOWS
 
 
 def _first_at_hand(request: PlanRequest, ranked: Sequence[_Option]) -> tuple[_Option, list[str]]:

@@ -28,6 +28,7 @@ LARGE = Candidate(
     sides=(224, 256, 320, 384),
     frames=1,
     cost=11.0,
+    memory=2.0,
     least_steps=10_000,
     output_stride=2,
     least_patients=100,
@@ -39,6 +40,7 @@ USUAL = Candidate(
     sides=(224, 256, 320),
     frames=1,
     cost=5.0,
+    memory=0.7,
     least_steps=4000,
     output_stride=2,
 )
@@ -49,6 +51,7 @@ SMALL = Candidate(
     sides=(96, 128, 160, 192, 224),
     frames=1,
     cost=5.0,
+    memory=0.7,
     least_steps=700,
     output_stride=2,
 )
@@ -68,6 +71,7 @@ FINE = Candidate(
     patches=(32, 48, 64, 96, 128),
     frames=1,
     cost=3.3,
+    memory=1.1,
     least_steps=400,
 )
 FINE_RANDOM = replace(

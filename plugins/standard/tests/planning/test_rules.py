@@ -1,5 +1,6 @@
 """A plan follows from properties of the data and the machine."""
 
+import re
 from dataclasses import replace
 
 import pytest
@@ -174,8 +175,8 @@ def test_settings_of_the_user_are_not_undone():
     assert planned(replace(MASKS, patients=26), "train.patience=3")[1].train.evaluate_every == 1
     assert planned(MASKS, "schedule.warmup_steps=10")[1].schedule.warmup == 0
     few = replace(CLASSES, patients=30, videos=30)
-    assert planned(few, model="cnn-mamba")[1].train.max_steps == 0
-    assert planned(few, "train.epochs=20", model="cnn-mamba")[1].train.max_steps is None
+    assert planned(few, model="cnn")[1].train.max_steps == 0
+    assert planned(few, "train.epochs=20", model="cnn")[1].train.max_steps is None
 
 
 def test_few_patients_do_not_choose_the_checkpoint():
@@ -204,17 +205,71 @@ def test_unbalanced_classes_count_alike():
     assert planned(CLASSES, model="cnn-mamba", obtain=None)[1].loss.config.class_weights == ()
 
 
-def test_a_long_video_is_scored_on_few_windows():
-    assert 1 <= planned(replace(CLASSES, mean_length=3000), model="cnn-mamba")[1].clip.windows <= 4
+MINUTE = replace(CLASSES, videos=60, patients=60, length=1800, mean_length=1800, longest=1800, long_length=1800)
 
 
-@pytest.mark.parametrize(("longest", "warned"), [(48, False), (3000, True)])
-def test_the_plan_says_what_is_never_seen_of_the_longest_video(longest, warned):
-    data = replace(CLASSES, length=48, mean_length=55, longest=longest)
-    plan, config = planned(data, model="cnn-mamba")
-    percent = 100 * config.clip.windows * config.clip.frames * config.clip.stride // longest
-    assert (f"{percent} % of the longest video" in reason(plan, "scoring")) == warned
+@pytest.mark.parametrize("lacking", [(), ("dinov2-small", "resnet18")])
+@pytest.mark.parametrize("usual", [1800, 90])
+def test_cnn_mamba_reads_long_videos_whole_even_among_short_ones(lacking, usual):
+    plan, config = planned(replace(MINUTE, length=usual), model="cnn-mamba", lacking=lacking)
+    assert config.clip.frames * config.clip.stride >= 1800
+    assert (config.clip.stride <= 30, config.model.config.pooling) == (True, "attention")
+    assert f"less than {config.clip.stride / 30:.2g} s may fall between its frames" in reason(plan, "clips")
+
+
+@pytest.mark.parametrize(("videos", "warned"), [(10, False), (3000, True)])
+def test_windows_cover_the_videos_or_the_plan_says_what_is_never_seen(videos, warned):
+    data = replace(CLASSES, videos=videos, patients=videos, length=200, mean_length=250, longest=3000)
+    plan, config = planned(data, model="probe")
+    percent = 100 * config.clip.windows * config.clip.frames * config.clip.stride // 3000
+    assert (percent < 100, f"{percent} % of the longest video" in reason(plan, "scoring")) == (warned, warned)
     assert ("never seen" in reason(plan, "scoring")) == warned
+
+
+def test_the_time_estimate_counts_windows_at_every_phase():
+    def estimate_minutes(windows):
+        plan, _ = planned(replace(CLASSES, mean_length=300), "train.max_steps=1", windows, model="r2plus1d")
+        return int(re.search(r"about (\d+) min", reason(plan, "schedule"))[1])
+
+    assert estimate_minutes("clip.windows=0") > estimate_minutes("clip.windows=5")
+
+
+@pytest.mark.parametrize("model", ["vivim", "medivista-sam", "cnn-mamba", "two-stream", "probe"])
+def test_the_network_that_more_time_would_bring_is_the_one_that_it_brings(model):
+    data = replace(MASKS if model in ("vivim", "medivista-sam") else CLASSES, length=30, mean_length=30, labelled=30)
+    data = replace(data, videos=2000, patients=140)
+    machine = replace(LAPTOP, minutes=30)
+    own, _, outlook = reason(planned(data, model=model, machine=machine)[0], "network").partition(". With ")
+    if minutes := re.match(r"train.minutes=(\d+) it would be (.*)", outlook):
+        richer = planned(data, model=model, machine=replace(LAPTOP, minutes=int(minutes[1])))[0]
+        assert reason(richer, "network").partition(". With ")[0] == minutes[2] != own
+    else:
+        assert not outlook or outlook.startswith("150 training patients")
+
+
+def test_a_batch_that_would_not_fit_is_accumulated():
+    roomy = replace(SERVER, processes=1, memory_gb=80)
+    plan, config = planned(MASKS, machine=replace(roomy, memory_gb=4))
+    assert (config.train.batch_size, config.train.accumulate) == (planned(MASKS, machine=roomy)[1].train.batch_size, 6)
+    assert "of the 4.0 GB" in reason(plan, "memory")
+    assert planned(MASKS, machine=roomy)[1].train.accumulate == 1
+    assert planned(MASKS, "train.accumulate=2", machine=replace(roomy, memory_gb=4))[1].train.accumulate == 2
+
+
+def test_frames_are_scored_alone_within_a_tenth_of_the_budget():
+    counts = [
+        planned(MASKS, machine=replace(LAPTOP, minutes=minutes))[1].evaluate.frames_alone for minutes in (0.2, 15)
+    ]
+    assert counts[0] == 0 < counts[1] < MASKS.test * MASKS.videos
+    assert planned(MASKS, model="unet")[1].evaluate.frames_alone == 0
+    assert planned(MASKS, "evaluate.frames_alone=0")[1].evaluate.frames_alone == 0
+
+
+@pytest.mark.parametrize(("half_lost_at", "fine"), [(0.02, False), (0.375, True)])
+def test_sam_gets_a_path_at_full_resolution_only_for_thin_structures(half_lost_at, fine):
+    config = planned(measured(half_lost_at, stillness=1.0), model="medivista-sam", machine=SERVER)[1]
+    assert (config.model.config.full_resolution, config.model.config.pixel_attention) == (fine, fine)
+    assert config.clip.patch == ()
 
 
 def test_the_users_settings_win_and_the_plan_follows_them():
@@ -289,8 +344,17 @@ def test_candidates_name_listed_weights_and_one_needs_none(spec):
     assert not spec.candidates[-1].weights
 
 
-@pytest.mark.parametrize("model", ["cnn-mamba", "probe"])
-def test_the_number_of_patients_decides_what_a_classifier_learns(model):
+@pytest.mark.parametrize("patients", [12, 26, 100])
+def test_cnn_mamba_trains_both_paths_for_any_number_of_patients(patients):
+    data = replace(CLASSES, patients=patients, videos=100, length=90, mean_length=90)
+    plan, config = planned(data, model="cnn-mamba")
+    model = config.model.config
+    assert (model.linear_probe, model.probe_stride, model.motion_size, config.split.val) == (True, 4, 64, 0.15)
+    assert "weighed on about" in reason(plan, "validation")
+
+
+def test_the_number_of_patients_decides_what_a_probe_learns():
+    model = "probe"
     few = replace(CLASSES, patients=26, videos=80)
     plan, config = planned(few, model=model)
     assert (config.model.config.linear_probe, config.train.max_steps, config.split.val) == (True, 0, 0)

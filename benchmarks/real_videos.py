@@ -1,0 +1,244 @@
+"""Train the four systems on real videos beside their twins and simple rivals, and write the results.
+
+    python benchmarks/real_videos.py PATIENTS --out runs/videos --publish
+
+PATIENTS holds the folders that `QUESTIONS` names, each with a ``manifest.csv``, and the rivals' scripts. Each question
+has patients who are set aside as its test cases. Every entrant runs with three CPU minutes on one thread, for three
+seeds, and once as the bare command. All that takes about eight hours on two cores. Finished runs are kept, so
+``--only`` and ``--budget`` can divide the work, and ``--table`` shows what there is.
+
+``--only camus``, ``sunnybrook`` and ``lung`` call the scripts of those data, which print tables of their own.
+"""
+
+from __future__ import annotations
+
+import argparse
+import csv
+import json
+import os
+import re
+import shutil
+import statistics
+import subprocess
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import av
+import numpy as np
+from measuring import table
+from real_patients import measured
+from scipy import ndimage
+
+from medvid_standard.analysis.contrast import cases_of, common_metrics, differences_of, values_of
+from medvid_standard.analysis.finished import FinishedRun, read_finished
+from medvid_standard.render.text import in_brackets
+
+ROOT = Path(__file__).parents[1]
+PAGES = (ROOT / "benchmarks" / "results" / "real-videos.md", ROOT / "README.md")
+SEEDS = {"short": 3, "bare": 1}
+MINUTES, RIVAL_S, RESAMPLES = 3, 170, 500
+NOISE, PAN = 5.0, 20.0
+"""The standard deviation of the added noise in grey levels, and the pixels that the camera swings to each side."""
+
+
+@dataclass(frozen=True)
+class Question:
+    """A data set, and who is trained on it.
+
+    Attributes:
+        title: for the table.
+        manifest: its path inside PATIENTS.
+        held: the patients who are set aside.
+        metric: the column of the result.
+        entrants: name → model and settings. A name with a comma is a twin of the entrant before it.
+        rival: a script in PATIENTS that takes a training folder, a test folder and seconds.
+        change: ``noise`` or ``pan``, applied to all videos.
+    """
+
+    title: str
+    manifest: str
+    held: Sequence[str]
+    metric: str
+    entrants: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    rival: str = ""
+    change: str = ""
+
+
+WALKERS = ("p04", "p14", "p18", "p23")
+VESSELS = ("g02", "g04", "g12", "g13", "g30", "g32", "g33", "g37")
+MAMBA = {"cnn-mamba": ("cnn-mamba",)}
+WITH_TWIN = {**MAMBA, "cnn-mamba, without Mamba": ("cnn-mamba", "preset=auto", "model.layers=0")}
+TWO_STREAM = {"two-stream": ("two-stream",)}
+SEGMENTERS = {
+    "vivim": ("vivim",),
+    "vivim, on single frames": ("vivim", "clip.frames=1"),
+    "medivista-sam": ("medivista-sam",),
+}
+BACKWARDS, STEP_BACK = "kth-backwards/manifest.csv", "kth-step-back/manifest.csv"
+
+QUESTIONS = {
+    "dias": Question("DIAS, Dice", "dias-angiography/manifest.csv", VESSELS, "dice", SEGMENTERS, "small_unet.py"),
+    "backwards": Question(
+        "KTH backwards, accuracy", BACKWARDS, WALKERS, "accuracy", WITH_TWIN | TWO_STREAM, "small_3d.py"
+    ),
+    "noise": Question("with noise, encoded again", BACKWARDS, WALKERS, "accuracy", MAMBA | TWO_STREAM, change="noise"),
+    "pan": Question(
+        "with noise and a panning camera", BACKWARDS, WALKERS, "accuracy", MAMBA | TWO_STREAM, change="pan"
+    ),
+    "step-back": Question("KTH step back, F1 of backward frames", STEP_BACK, WALKERS, "frame-f1/backward", WITH_TWIN),
+    "anomaly": Question("as an anomaly, frame AUROC", "kth-step-back/anomaly.csv", WALKERS, "frame-auroc", MAMBA),
+}
+
+OTHER_SCRIPTS = {
+    "camus": ("real_patients.py", "camus-ends", "--hold", "70", "--seeds", "1", "--models", "vivim,medivista-sam"),
+    "sunnybrook": ("real_patients.py", "sunnybrook-ends", "--hold", "8", "--seeds", "1", "dataset.classes=[lv]"),
+    "lung": ("lung_ultrasound.py", "lung-ultrasound", "--seeds", "101"),
+}
+
+
+def write_changed_video(source: Path, target: Path, pans: bool, random: np.random.Generator) -> None:
+    """Add noise to a grey video, swing the camera if asked to, and encode it again."""
+    rate, phase = random.uniform(0.02, 0.07), random.uniform(0, 2 * np.pi)
+    with av.open(str(source)) as reading, av.open(str(target), "w") as writing:
+        size = {"width": reading.streams.video[0].width, "height": reading.streams.video[0].height}
+        stream = writing.add_stream(
+            "libx264", rate=reading.streams.video[0].average_rate, options={"crf": "23"}, **size
+        )
+        for number, frame in enumerate(reading.decode(video=0)):
+            pixels = frame.to_ndarray(format="gray").astype(np.float32)
+            if pans:
+                shift = PAN * np.array([np.sin(2 * phase + number / 11) / 5, np.sin(phase + rate * number)])
+                pixels = ndimage.shift(pixels, shift, order=1, mode="reflect")
+            noisy = np.clip(pixels + random.normal(0, NOISE, pixels.shape), 0, 255).astype(np.uint8)
+            writing.mux(stream.encode(av.VideoFrame.from_ndarray(noisy, format="gray")))
+        writing.mux(stream.encode())
+
+
+def write_data(question: Question, patients: Path, folder: Path) -> None:
+    """Write a manifest with a test part into ``folder``, and one for each part into ``train`` and ``test``."""
+    source, random = (patients / question.manifest).resolve(), np.random.default_rng(0)
+    rows = list(csv.DictReader(source.read_text("utf-8").splitlines()))
+    for part in ("train", "test"):
+        (folder / part).mkdir(parents=True, exist_ok=True)
+    for row in rows:
+        row["split"] = "test" if row["group_id"] in question.held else "train"
+        row |= {key: str(source.parent / row[key]) for key in ("file", "mask") if key in row}
+        if question.change:
+            video = (folder / Path(row["file"]).name).resolve()
+            write_changed_video(Path(row["file"]), video, question.change == "pan", random)
+            row["file"] = str(video)
+    for part in ("train", "test", ""):
+        with open(folder / part / "manifest.csv", "w", newline="", encoding="utf-8") as file:
+            csv.writer(file).writerows([rows[0].keys(), *(row.values() for row in rows if part in ("", row["split"]))])
+
+
+def folder_of(out: Path, key: str, entrant: str, budget: str, seed: int) -> Path:
+    return out / key / f"{re.sub('[, ]+', '-', entrant)}-{budget}-{seed}"
+
+
+def train(words: Sequence[str], data: Path, budget: str, seed: int, folder: Path) -> None:
+    """Train with an empty cache, so that encoding and preparing count, and store what the run has cost."""
+    shutil.rmtree(folder, ignore_errors=True)
+    command = (sys.executable, "-m", "medvid", "--model", *words, "--data", data / "manifest.csv", "--yes")
+    settings = (f"seed={seed}", f"cache={folder / 'cache'}", *[f"train.minutes={MINUTES}"] * (budget == "short"))
+    threads = ("env", "OMP_NUM_THREADS=1") if budget == "short" else ()
+    cost = measured(*threads, *command, *settings, "--out", folder / "run")
+    shutil.rmtree(folder / "cache", ignore_errors=True)
+    (folder / "cost.json").write_text(json.dumps(cost))
+
+
+def run_question(key: str, arguments: argparse.Namespace, budget: str, seed: int) -> None:
+    question, data = QUESTIONS[key], arguments.out / key / "data"
+    if not (data / "manifest.csv").is_file():
+        write_data(question, arguments.patients, data)
+    for entrant, words in question.entrants.items():
+        folder = folder_of(arguments.out, key, entrant, budget, seed)
+        if not (folder / "cost.json").is_file() and re.search(arguments.entrants, entrant):
+            train(words, data, budget, seed, folder)
+    result = arguments.out / key / "rival.txt"
+    if question.rival and budget == "short" and not result.is_file() and re.search(arguments.entrants, question.rival):
+        command = [sys.executable, arguments.patients / question.rival, data / "train", data / "test", str(RIVAL_S)]
+        result.write_bytes(subprocess.check_output(command, env={**os.environ, "OMP_NUM_THREADS": "1"}))
+
+
+def read_runs(out: Path, key: str, entrant: str, budget: str) -> tuple[list[FinishedRun], list[dict[str, float]]]:
+    """Return the finished runs of an entrant, and their costs."""
+    folders = [folder_of(out, key, entrant, budget, seed) for seed in range(SEEDS[budget])]
+    folders = [folder for folder in folders if (folder / "cost.json").is_file()]
+    return [read_finished(each / "run") for each in folders], [
+        json.loads((each / "cost.json").read_text()) for each in folders
+    ]
+
+
+def list_rows(out: Path, key: str, budget: str) -> Iterator[list[str]]:
+    """Yield the entrants of a question that have runs, each with its score and its difference from its twin."""
+    question, before = QUESTIONS[key], None
+    for entrant in question.entrants:
+        runs, costs = read_runs(out, key, entrant, budget)
+        if not runs:
+            before = None
+            continue
+        metrics = [each for each in common_metrics(runs) if each.name == question.metric.split("/")[0]]
+        cases, better = cases_of(runs, metrics), runs[0].record["metrics"]
+        value, behind = values_of(cases, metrics, better, RESAMPLES)[question.metric], ""
+        if "," in entrant and before:
+            gap = differences_of(before, cases, metrics, better, RESAMPLES)[question.metric]
+            behind = in_brackets(gap.difference, gap.low, gap.high)
+        cpu, wall = (f"{statistics.fmean(cost[name] for cost in costs) / 60:.1f}" for name in ("cpu_s", "wall_s"))
+        score, peak = in_brackets(value.value, value.low, value.high), max(cost["peak_gib"] for cost in costs)
+        yield [entrant, str(len(runs)), score, behind, cpu if budget == "short" else wall, f"{peak:.1f}"]
+        before = cases
+    if budget == "short" and (result := out / key / "rival.txt").is_file():
+        yield [f"`{question.rival}`", "1", re.findall(r"\d\.\d+", result.read_text())[0], "", "", ""]
+
+
+def format_tables(out: Path) -> tuple[str, str]:
+    """Return the tables of the results page, and the short one of the README."""
+    tables, headline = [], []
+    for budget, title, time in (("short", "three CPU minutes", "CPU minutes"), ("bare", "bare command", "minutes")):
+        rows = [[QUESTIONS[key].title, *row] for key in QUESTIONS for row in list_rows(out, key, budget)]
+        head = [title, "model", "seeds", "score ↑", "behind the full model by", time, "peak GiB"]
+        tables += [table(head, rows)] if rows else []
+        if budget == "short":
+            plain = {question.title for question in QUESTIONS.values() if not question.change}
+            headline = [[row[0], row[1], row[3]] for row in rows if row[0] in plain and "," not in row[1]]
+    return "\n\n".join(tables), table(["three CPU minutes", "model", "score ↑"], headline)
+
+
+def publish(page: Path, text: str) -> None:
+    """Replace what stands between this script's markers in a page."""
+    begin, end = "<!-- real_videos.py -->", "<!-- end of real_videos.py -->"
+    head, _, rest = page.read_text("utf-8").partition(begin)
+    page.write_text(f"{head}{begin}\n{text}\n{end}{rest.partition(end)[2]}", "utf-8")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("patients", type=Path)
+    parser.add_argument("--out", type=Path, required=True)
+    parser.add_argument("--only", nargs="+", choices=[*QUESTIONS, *OTHER_SCRIPTS], default=[*QUESTIONS, *OTHER_SCRIPTS])
+    parser.add_argument("--budget", nargs="+", choices=SEEDS, default=list(SEEDS))
+    parser.add_argument("--entrants", metavar="PATTERN", default="", help="only those whose names match")
+    parser.add_argument("--seeds", type=int, default=max(SEEDS.values()), help="at most this many")
+    parser.add_argument("--table", action="store_true", help="train nothing; show the runs that are finished")
+    parser.add_argument("--publish", action="store_true", help="write the tables into the results page and the README")
+    arguments = parser.parse_args()
+    for budget in () if arguments.table else arguments.budget:
+        for seed in range(min(arguments.seeds, SEEDS[budget])):
+            for key in arguments.only:
+                if key in QUESTIONS:
+                    run_question(key, arguments, budget, seed)
+                elif budget == "bare":
+                    script, data, *words = OTHER_SCRIPTS[key]
+                    command = [sys.executable, Path(__file__).with_name(script), arguments.patients / data, *words]
+                    subprocess.run([*command, "--out", arguments.out / key], check=True)
+    tables = format_tables(arguments.out)
+    print(tables[0])
+    for page, text in zip(PAGES, tables, strict=True) if arguments.publish else ():
+        publish(page, text)
+
+
+if __name__ == "__main__":
+    main()

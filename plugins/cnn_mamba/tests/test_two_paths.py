@@ -1,0 +1,98 @@
+"""Appearance against motion, and brief findings in long videos, on drawn cells that are unlike any real data."""
+
+import json
+
+import av
+import numpy as np
+import pytest
+import torch
+import torch.nn.functional as F
+
+from medvid import create_model
+from medvid_cnn_mamba.network.motion import resize_frames
+from medvid_core import OutputSpec
+from medvid_core.runs import StoredRun
+
+SIDE = 32
+TWO_PATHS = (
+    *("preset=tiny", "model.layers=1", "model.motion=true", "model.motion_size=16", "model.motion_width=16"),
+    *("model.frozen=true", "model.linear_probe=true", "model.probe_stride=2", "clip.windows=2", "optimizer.lr=3e-3"),
+    *("train.batch_size=8", "train.evaluate_every=99", "split.val=0.25", "evaluate.overlays=0"),
+)
+
+
+def draw_cell(random, frames, speed=0, brightness=220, shown=slice(None)):
+    """Return grey frames in which a cell drifts sideways, and comes in again at the other side."""
+    video = random.integers(40, 60, (frames, SIDE, SIDE), dtype=np.uint8)
+    row, column = random.integers(4, SIDE - 12), random.integers(SIDE)
+    for number in range(frames)[shown]:
+        video[number, row : row + 8, (column + speed * number + np.arange(8)) % SIDE] = brightness
+    return video
+
+
+def write_classes(folder, draw, count=32, fps=25):
+    random = np.random.default_rng(0)
+    for number in range(count):
+        (path := folder / "ab"[number % 2] / f"{number}.mkv").parent.mkdir(parents=True, exist_ok=True)
+        with av.open(str(path), "w") as file:
+            stream = file.add_stream("ffv1", rate=fps, width=SIDE, height=SIDE, pix_fmt="gray")
+            for frame in draw(random, number % 2):
+                file.mux(stream.encode(av.VideoFrame.from_ndarray(frame, format="gray")))
+            file.mux(stream.encode())
+    return folder
+
+
+def train(medvid, tmp_path, draw, *words):
+    data = write_classes(tmp_path / "data", draw)
+    medvid("--model", "cnn-mamba", "--data", data, "--out", tmp_path / "run", f"cache={tmp_path}", *TWO_PATHS, *words)
+    return StoredRun(tmp_path / "run")
+
+
+def test_validation_patients_choose_motion_where_it_carries_the_label(medvid, tmp_path):
+    words = ("train.epochs=15", "evaluate.frames_alone=99", "augment.translate=0.1", "augment.backend=opencv")
+    run = train(medvid, tmp_path, lambda random, label: draw_cell(random, 8, 2 - 4 * label), *words)
+    assert any(note.endswith("Appearance counts 0% and motion 100%") for note in run.notes)
+    assert (run.record["results"]["accuracy"], run.record["caveat"]) == (1, "")
+    alone = run.record["frames_alone"]
+    assert alone["whole"] == 1 > alone["alone"]
+    assert alone["difference"] == pytest.approx(1 - alone["alone"])
+    assert "with each frame alone" in run.report.read_text("utf-8")
+
+
+def test_the_result_says_so_if_appearance_answers_alone(medvid, tmp_path, capsys):
+    run = train(medvid, tmp_path, lambda random, label: draw_cell(random, 8, 0, 240 - 140 * label), "train.epochs=1")
+    assert any(note.endswith("Appearance counts 100% and motion 0%") for note in run.notes)
+    (result,) = (line for line in capsys.readouterr().err.splitlines() if "; constant" in line)
+    assert result.endswith("the temporal layers are not used)")
+    assert "the temporal layers are not used" in run.report.read_text("utf-8")
+
+
+def test_a_planned_run_finds_two_seconds_in_a_minute(medvid, tmp_path):
+    def draw(random, label):
+        first = random.integers(116)
+        return draw_cell(random, 120, shown=slice(first, first + 4 * label))
+
+    data = write_classes(tmp_path / "data", draw, count=40, fps=2)
+    words = ("preset=auto", "--weights", "random", "train.max_steps=40", "model.motion_size=16", "clip.size=[16,16]")
+    medvid("--model", "cnn-mamba", "--data", data, "--out", tmp_path / "run", *words, "evaluate.overlays=0")
+    assert json.loads((tmp_path / "run" / "run.json").read_text())["results"]["auroc"] == 1
+
+
+@pytest.mark.parametrize(("size", "side"), [((120, 160), 64), ((16, 24), 32)])
+def test_the_network_shrinks_frames_as_the_loader_does(size, side):
+    frames = torch.rand(2, 3, *size, generator=torch.Generator().manual_seed(0))
+    expected = F.interpolate(frames, (side, side), mode="bilinear", antialias=True)
+    torch.testing.assert_close(resize_frames(frames, side), expected, atol=1e-5, rtol=0)
+
+
+def test_a_stream_gives_the_probe_the_same_frames_as_the_whole_clip():
+    torch.manual_seed(0)
+    output = OutputSpec(name="label", task="classification", classes=("a", "b"))
+    settings = {"frozen": True, "linear_probe": True, "probe_stride": 3, "motion": True, "motion_size": 16}
+    model = create_model("cnn-mamba", preset="tiny", outputs=(output,), **settings).eval()
+    model.linear.lines[0].weight.normal_()
+    video, state = torch.randn(1, 8, 3, SIDE, SIDE), model.initial_state(1)
+    for piece in video.split(2, 1):
+        found, state = model.step({"video": piece}, state)
+    whole = model({"video": video, "frame_real": torch.ones(1, 8, dtype=torch.bool)})
+    torch.testing.assert_close(found["label"], whole["label"], atol=1e-3, rtol=1e-3)
