@@ -24,6 +24,9 @@ _SHORT_RUN: Settings = {"optimizer.lr": 1e-3, "train.ema": 0.0}
 _FROZEN: Settings = {**_SHORT_RUN, "model.frozen": True, "model.linear_probe": True, "augment.preset": "none"}
 _MOTION: Settings = {**_SHORT_RUN, "optimizer.lr": 3e-3, "model.motion": True, "model.width": 64}
 
+_SLOW_CONTENT: Settings = {"optimizer.lr_scale": {"frames.project.*": 0.02}}
+"""Where the temporal layers read frozen features too, these must come in slowly, or they drown the motion."""
+
 _ENCODERS = (("DINOv2-S", DINOV2_S, (224,), 4.4), ("ResNet-18", RESNET18, (112, 160, 224), 1.6))
 """The name, weights, frame sizes and cost of each frozen encoder."""
 
@@ -96,8 +99,8 @@ def _pair_with_encoders(motion: Candidate) -> Iterator[Candidate]:
                     settings={**probed.settings, "model.probe_stride": stride},
                     encoder_stride=stride,
                 )
-            yield _for_frames(both)
-            yield _for_whole_videos(probed)
+            yield _for_frames(replace(both, settings={**both.settings, **_SLOW_CONTENT}))
+            yield _for_whole_videos(replace(probed, settings={**probed.settings, **_SLOW_CONTENT}))
 
 
 def _for_frames(base: Candidate) -> Candidate:

@@ -235,7 +235,8 @@ class Schedule:
         decoded = self.frames * (self.stride if self.data.compressed else 1)
         decoded += min(KEY_FRAME, self.data.length // 2) if seek and self.data.compressed else 0
         pixels = math.prod(self.size if self.data.prepared else self.data.size) / 1e6
-        return self.frames * FRAME_S + decoded * pixels * DECODE_S
+        opening = FRAME_S / 4 if self.data.compressed else FRAME_S  # a video is one file for all frames
+        return self.frames * opening + decoded * pixels * DECODE_S
 
     @property
     def step_s(self) -> float:
@@ -331,12 +332,13 @@ class Schedule:
 
     @property
     def epochs(self) -> int:
-        """Passes over the training clips."""
-        return self._given("train.epochs", max(1, min(self.affordable_steps, self.useful_steps) // self.epoch_steps))
+        """Passes over the training clips. Of few, the last may be cut short, so that the budget is used."""
+        passes = min(self.affordable_steps, self.useful_steps) / self.epoch_steps
+        return self._given("train.epochs", max(1, math.ceil(passes) if passes < 10 else int(passes)))
 
     @property
     def steps(self) -> int:
-        """Steps of the run; fewer than an epoch has if the budget pays for no more."""
+        """Steps of the run; the last epoch is cut short if the budget pays for no more."""
         whole = self.epochs * self.epoch_steps
         if isinstance(most := self.fixed.get("train.max_steps"), int):
             return min(whole, most)
