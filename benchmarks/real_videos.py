@@ -28,9 +28,12 @@ from pathlib import Path
 import av
 import numpy as np
 from measuring import table
+from PIL import Image
 from real_patients import measured
 from scipy import ndimage
 
+from medvid import open_dataset
+from medvid_core.data import read_case_masks, read_images
 from medvid_standard.analysis.contrast import cases_of, common_metrics, differences_of, values_of
 from medvid_standard.analysis.finished import FinishedRun, read_finished
 from medvid_standard.render.text import in_brackets
@@ -49,7 +52,7 @@ class Question:
 
     Attributes:
         title: for the table.
-        manifest: its path inside PATIENTS.
+        manifest: its path inside PATIENTS; empty for the echo phantom.
         held: the patients who are set aside.
         metric: the column of the result.
         entrants: name → model and settings. A name with a comma is a twin of the entrant before it.
@@ -76,6 +79,11 @@ SEGMENTERS = {
     "vivim, on single frames": ("vivim", "clip.frames=1"),
     "medivista-sam": ("medivista-sam",),
 }
+ON_SPARSE = {
+    name: (*words, "dataset.mask_sparse=true", "dataset.classes=[lv,myo]")
+    for name, words in SEGMENTERS.items()
+    if name.startswith("vivim")
+}
 BACKWARDS, STEP_BACK = "kth-backwards/manifest.csv", "kth-step-back/manifest.csv"
 
 QUESTIONS = {
@@ -89,6 +97,7 @@ QUESTIONS = {
     ),
     "step-back": Question("KTH step back, F1 of backward frames", STEP_BACK, WALKERS, "frame-f1/backward", WITH_TWIN),
     "anomaly": Question("as an anomaly, frame AUROC", "kth-step-back/anomaly.csv", WALKERS, "frame-auroc", MAMBA),
+    "between": Question("echo phantom with two labelled frames, Dice between them", "", (), "dice", ON_SPARSE),
 }
 
 OTHER_SCRIPTS = {
@@ -134,6 +143,26 @@ def write_data(question: Question, patients: Path, folder: Path) -> None:
             csv.writer(file).writerows([rows[0].keys(), *(row.values() for row in rows if part in ("", row["split"]))])
 
 
+def write_sparse_phantom(folder: Path) -> None:
+    """Write hearts with masks at their largest and smallest cavity, and test hearts with those in between."""
+    lines = ["file,mask,split"]
+    for number, case in enumerate(open_dataset("echo-phantom", cases=60).cases):
+        frames, is_test = range(case.frames), number % 3 == 0
+        images = read_images(case.streams["video"], frames)
+        masks = read_case_masks(case, frames, images.shape[1:3])[0]
+        cavity = (masks == 1).sum((1, 2))
+        ends = sorted((cavity.argmax(), cavity.argmin()))
+        for kind, pictures, chosen in (
+            ("frames", images, frames),
+            ("masks", masks, range(ends[0] + 1, ends[1]) if is_test else ends),
+        ):
+            (folder / kind / str(number)).mkdir(parents=True, exist_ok=True)
+            for frame in chosen:
+                Image.fromarray(pictures[frame]).save(folder / kind / str(number) / f"{frame:02}.png")
+        lines.append(f"frames/{number},masks/{number},{'test' if is_test else 'train'}")
+    (folder / "manifest.csv").write_text("\n".join(lines), "utf-8")
+
+
 def folder_of(out: Path, key: str, entrant: str, budget: str, seed: int) -> Path:
     return out / key / f"{re.sub('[, ]+', '-', entrant)}-{budget}-{seed}"
 
@@ -152,7 +181,10 @@ def train(words: Sequence[str], data: Path, budget: str, seed: int, folder: Path
 def run_question(key: str, arguments: argparse.Namespace, budget: str, seed: int) -> None:
     question, data = QUESTIONS[key], arguments.out / key / "data"
     if not (data / "manifest.csv").is_file():
-        write_data(question, arguments.patients, data)
+        if question.manifest:
+            write_data(question, arguments.patients, data)
+        else:
+            write_sparse_phantom(data)
     for entrant, words in question.entrants.items():
         folder = folder_of(arguments.out, key, entrant, budget, seed)
         if not (folder / "cost.json").is_file() and re.search(arguments.entrants, entrant):
@@ -202,7 +234,7 @@ def format_tables(out: Path) -> tuple[str, str]:
         head = [title, "model", "seeds", "score ↑", "behind the full model by", time, "peak GiB"]
         tables += [table(head, rows)] if rows else []
         if budget == "short":
-            plain = {question.title for question in QUESTIONS.values() if not question.change}
+            plain = {question.title for question in QUESTIONS.values() if question.manifest and not question.change}
             headline = [[row[0], row[1], row[3]] for row in rows if row[0] in plain and "," not in row[1]]
     return "\n\n".join(tables), table(["three CPU minutes", "model", "score ↑"], headline)
 

@@ -54,7 +54,7 @@ class MotionEncoder(nn.Module):
         for source, target, stride in zip(widths, widths[1:], strides, strict=False):
             convolution = nn.Conv2d(source, target, 3, stride, padding=1, bias=False)
             layers += [convolution, nn.BatchNorm2d(target), nn.ReLU(inplace=True)]
-        self.net = nn.Sequential(*layers).to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+        self.net = nn.Sequential(*layers).to(memory_format=torch.channels_last)
         self.norm = nn.BatchNorm1d(width)
 
     def train(self, mode: bool = True) -> MotionEncoder:

@@ -37,7 +37,7 @@ class PixelAttention(nn.Module):
         scores = frames * (SHARPNESS * self.query)
         if (seen := clip.seen()) is not None:
             scores = scores.masked_fill(~seen[..., None, None, None], -torch.inf)
-        gathered = self.out((scores.softmax(1) * frames).sum(1))
+        gathered: Tensor = self.out((scores.softmax(1) * frames).sum(1))
         return (frames + gathered[:, None]).flatten(0, 1)
 
 
