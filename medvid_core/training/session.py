@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import torch
 from accelerate.utils import DistributedDataParallelKwargs
@@ -155,10 +155,9 @@ class Session:
     @property
     def training_clip_plan(self) -> ClipPlan:
         """How training clips are made: as the network says, or else with cached features unless they are augmented."""
-        if hasattr(self.network, "training_clips") and (own := cast(Any, self.network).training_clips(self.clips)):
-            return cast(ClipPlan, own)
+        own: ClipPlan | None = getattr(self.network, "training_clips", lambda clips: None)(self.clips)
         is_augmented = Augmentation.from_config(self.config.augment, self.config.clip.patch)
-        return self.clips if is_augmented else self.clips.adapt_to(self.network)
+        return own or (self.clips if is_augmented else self.clips.adapt_to(self.network))
 
     @property
     def reported_split(self) -> str:

@@ -206,6 +206,7 @@ OF_ANOTHER = {
     "crop_side": ({"crop": 1.0}, (0.3, 0.4)),
     "colour_per_frame": ({"brightness": 0.3}, True),
     "gamma_range": ({"gamma": 1.0}, (2.0, 3.0)),
+    "backend": ({"rotation_deg": 30.0}, "opencv"),
     "blur_sigma": ({"blur": 1.0}, (2.0, 3.0)),
 }
 

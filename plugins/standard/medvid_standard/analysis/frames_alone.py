@@ -2,21 +2,16 @@
 
 from __future__ import annotations
 
-import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
-from medvid_core.errors import counted
 from medvid_core.evaluation import CaseRow, Scored
 from medvid_standard.analysis.contrast import RunsCase, differences_of
-from medvid_standard.render.text import as_float, metric_name, number
+from medvid_standard.render.text import as_float
 
 RESAMPLES = 500
 """Resamples of patients, for metrics that exist only for all cases together."""
-
-TWIN = "preset=auto clip.frames=1"
-"""The settings that train the same network on single frames."""
 
 
 def compare_frames_alone(scored: Scored) -> dict[str, Any] | None:
@@ -42,24 +37,6 @@ def compare_frames_alone(scored: Scored) -> dict[str, Any] | None:
         "high": difference.high,
         "higher_is_better": scored.metrics[metric.name],
     }
-
-
-def describe_frames_alone(found: Mapping[str, Any]) -> str:
-    """Put the result of `compare_frames_alone` into words."""
-    whole, alone, difference, low, high = (
-        as_float(found[key]) for key in ("whole", "alone", "difference", "low", "high")
-    )
-    gains, loses = (low > 0, high < 0) if found["higher_is_better"] else (high < 0, low > 0)
-    verdict = "These cases do not show that the model relies on other frames"
-    if gains or loses:
-        verdict = "The model relies on other frames" if gains else "The model does better without the other frames"
-    interval = (
-        "too few patients for an interval" if math.isnan(low) else f"95 % interval {number(low)} to {number(high)}"
-    )
-    return (
-        f"{verdict}: on {counted(found['cases'], 'case')}, {metric_name(found['metric'])} is {number(whole)} with them "
-        f"and {number(alone)} with each frame alone, a difference of {number(difference)} ({interval})."
-    )
 
 
 def _summarise(scored: Scored, rows: Sequence[CaseRow]) -> dict[str, float]:

@@ -29,8 +29,8 @@ PREPARE_S = 0.006
 ALL_WINDOWS = 1000
 """So many windows cover any usual video, also one that is longer than those of training."""
 
-FEW_WINDOWS = 4
-"""A network with a path for motion is scored on at least this many windows of a video."""
+MOST_WINDOWS = 4
+"""If time is short, a network with a path for motion is scored on no more windows of a video than this."""
 
 MOST_VALIDATIONS, MOST_PER_CASE = 5, 16
 MOST_EPOCHS = {"pixel": 150, "frame": 60, "clip": 60}
@@ -41,6 +41,9 @@ ENCODING = 0.75
 
 ENCODING_BESIDE = 0.35
 """The same if a network for motion is trained beside the frozen encoder."""
+
+LEAST_PASSES = 10
+"""That network should see its clips this often, as far as twice its ``least_steps`` go."""
 
 ALONE, FRAMES_ALONE = 0.1, 8
 """The share of the budget for scoring each frame alone, and the frames that then stand for a video with one label."""
@@ -94,7 +97,7 @@ class Schedule:
     fixed: Settings
     val: float
     size: tuple[int, int]
-    most_windows: int = ALL_WINDOWS
+    most_windows: int = MOST_WINDOWS
     patch: tuple[int, ...] = ()
 
     def _given(self, key: str, otherwise: int) -> int:
@@ -315,9 +318,11 @@ class Schedule:
     @property
     def needed_minutes(self) -> float:
         """The budget that pays for the steps which the candidate needs."""
-        steps_s = self.candidate.least_steps * self.step_s
-        if self.candidate.trained_side:  # there is always a quicker network, without the encoder
-            return max(self.encoding_s / ENCODING_BESIDE, self.other_s + steps_s) / 60
+        least = self.candidate.least_steps
+        if self.candidate.trained_side:  # the encoder must not starve the network for motion, which can do without it
+            steps = min(2 * least, max(least, LEAST_PASSES * self.epoch_steps))
+            return max(self.encoding_s / ENCODING_BESIDE, self.other_s + steps * self.step_s) / 60
+        steps_s = least * self.step_s
         return max(self.encoding_s / ENCODING, min(self.other_s + steps_s, 3 * steps_s)) / 60
 
     @property
@@ -357,7 +362,7 @@ def fitted(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
         draft: all but ``size`` and ``most_windows``.
         multiple: height and width must be multiples of this.
     """
-    data, candidate = draft.data, draft.candidate
+    data, candidate, draft = draft.data, draft.candidate, replace(draft, most_windows=ALL_WINDOWS)
     source = f"the videos are {data.size[0]} x {data.size[1]}"
     if is_for_detail(candidate):
         return _fit_patches(draft, multiple)
@@ -420,7 +425,7 @@ def _fit_length(draft: Schedule) -> Schedule:
 def _fewer_windows(schedule: Schedule) -> Schedule:
     """Score fewer windows of each video while that takes more than half of the budget."""
     if schedule.candidate.trained_side:  # below a few windows, a network without an encoder does better
-        return schedule if schedule.affordable else replace(schedule, most_windows=FEW_WINDOWS)
+        return schedule if schedule.affordable else replace(schedule, most_windows=MOST_WINDOWS)
     fewer = schedule
     while fewer.data.level == "clip" and fewer.windows > 1 and "clip.windows" not in fewer.fixed:
         if fewer.windows_s <= fewer.budget_s / 2:

@@ -17,6 +17,9 @@ LEAST_VALIDATION = 8
 ENOUGH_VALIDATION = 30
 """With a label for every pixel, more patients than this add time and no certainty."""
 
+SPAN_S = 2.0
+"""A clip for an answer about the whole video usually spans this time: about two heartbeats or two strides."""
+
 LONG_S = 10.0
 """A video is long if it lasts more than this: most clips of a second or two would miss a brief finding in it."""
 
@@ -103,7 +106,8 @@ def clip_shape(data: Survey, candidate: Candidate) -> tuple[int, int, str]:
     videos = f"videos have {counted(data.length, 'frame')}" + (f" at {data.fps:.3g} fps" if data.fps else "")
     videos += " after preprocessing" if data.prepared else ""
     if data.level == "clip":
-        wanted, aim = round(candidate.span_s * fps / frames), f"a clip should span {candidate.span_s:g} s"
+        span_s = candidate.span_s or SPAN_S
+        wanted, aim = round(span_s * fps / frames), f"a clip should span {span_s:g} s"
     elif data.labelled < SPARSE * data.mean_length:
         frames, wanted = min(frames, 3), round(fps / FRAMES_PER_S)
         aim = f"only {data.labelled:.3g} of them are labelled"

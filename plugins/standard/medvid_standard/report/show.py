@@ -15,7 +15,7 @@ from medvid_core.runs import Run
 from medvid_core.runtime import Progress
 from medvid_standard.analysis.breakdown import break_down
 from medvid_standard.analysis.calibration import assess
-from medvid_standard.analysis.frames_alone import compare_frames_alone, describe_frames_alone
+from medvid_standard.analysis.frames_alone import compare_frames_alone
 from medvid_standard.analysis.measurements import measurements_of
 from medvid_standard.analysis.shortcuts.baselines import column_baselines
 from medvid_standard.analysis.shortcuts.find import find_shortcuts, shortcut_warnings
@@ -30,6 +30,7 @@ from medvid_standard.report.measurements import measurement_lines, measurement_w
 from medvid_standard.report.overlay import write_overlays, write_predicted
 from medvid_standard.report.rundata import run_data
 from medvid_standard.report.studies import write_studies, write_study_tables
+from medvid_standard.report.summary import describe_frames_alone
 
 
 def show_start(run: Run, cases: Sequence[Case], clip: ClipConfig) -> None:

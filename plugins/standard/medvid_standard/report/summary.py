@@ -4,13 +4,24 @@ from __future__ import annotations
 
 import math
 import statistics
+from collections.abc import Mapping
+from typing import Any
 
 from medvid_core.errors import counted
 from medvid_core.runs import StoredRun
 from medvid_core.tasks import task_of
-from medvid_standard.analysis.frames_alone import TWIN, describe_frames_alone
 from medvid_standard.analysis.withheld import reasons_of
-from medvid_standard.render.text import UNDEFINED, esc, joined, metric_name, number, section, tag, with_deviation
+from medvid_standard.render.text import (
+    UNDEFINED,
+    as_float,
+    esc,
+    joined,
+    metric_name,
+    number,
+    section,
+    tag,
+    with_deviation,
+)
 from medvid_standard.report.rundata import RunData
 from medvid_standard.stats.intervals import Interval, bounds_of, cut, deviation, mean_interval
 
@@ -168,13 +179,31 @@ def _caveat(run: RunData) -> str:
     return f"{tag('strong', 'Note:')} {esc(caveat)}." if caveat else ""
 
 
+def describe_frames_alone(found: Mapping[str, Any]) -> str:
+    """Put the result of `medvid_standard.analysis.frames_alone.compare_frames_alone` into words."""
+    whole, alone, difference, low, high = (
+        as_float(found[key]) for key in ("whole", "alone", "difference", "low", "high")
+    )
+    gains, loses = (low > 0, high < 0) if found["higher_is_better"] else (high < 0, low > 0)
+    verdict = "These cases do not show that the model relies on other frames"
+    if gains or loses:
+        verdict = "The model relies on other frames" if gains else "The model does better without the other frames"
+    interval = (
+        "too few patients for an interval" if math.isnan(low) else f"95 % interval {number(low)} to {number(high)}"
+    )
+    return (
+        f"{verdict}: on {counted(found['cases'], 'case')}, {metric_name(found['metric'])} is {number(whole)} with them "
+        f"and {number(alone)} with each frame alone, a difference of {number(difference)} ({interval})."
+    )
+
+
 def _frames_alone(run: RunData) -> str:
     """Say whether the model relies on other frames, and how to find out whether they help."""
     if not (found := run.record.get("frames_alone")):
         return ""
     return (
         f"{esc(describe_frames_alone(found))} Only a twin that is trained on single frames shows whether other frames "
-        f"help: repeat the run's command with {tag('code', TWIN)}, and give both runs to "
+        f"help: repeat the run's command with {tag('code', 'preset=auto clip.frames=1')}, and give both runs to "
         f"{tag('code', 'medvid-run compare')}."
     )
 

@@ -150,7 +150,7 @@ def test_stillness_is_relied_on_only_where_it_was_measured(stillness, said):
 def test_more_time_buys_more():
     short, long = (planned(MASKS, machine=replace(LAPTOP, minutes=minutes))[1] for minutes in (15, 240))
     assert long.clip.size > short.clip.size
-    assert long.train.max_steps is None
+    assert long.train.epochs > short.train.epochs
     assert planned(MASKS, machine=SERVER)[0].weights == "resnet50"
     assert planned(MASKS)[0].weights == "resnet18"
 
