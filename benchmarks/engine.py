@@ -24,13 +24,14 @@ if TYPE_CHECKING:
 
 ECHO = "dataset.cases=4 dataset.frames=5 dataset.size=[40,40]"
 MOTION = "dataset.patients=8 dataset.frames=12 dataset.size=[32,32]"
-DATA = {"vivim": ECHO, "medivista-sam": ECHO, "two-stream": "dataset.patients=8", "cnn-mamba": MOTION}
+GAIT = "dataset.patients=8 preprocess.person=none"
+DATA = {"vivim": ECHO, "medivista-sam": ECHO, "two-stream": GAIT, "cnn-mamba": MOTION}
 
 RECIPES = {
     "vivim": ("on ResNet-18 pretrained on ImageNet, without its last stage", 2, 2, (144, 176)),
     "medivista-sam": ("frozen, with a convolutional branch", 2, 2, (224, 224)),
     "two-stream": ("ResNet-18", 8, 8, (64, 64)),
-    "cnn-mamba": ("DINOv2-S, frozen, with a linear probe and temporal layers", 16, 8, (224, 224)),
+    "cnn-mamba": ("DINOv2-S on every 4th frame, and a network for motion at 64", 8, 12, (224, 224)),
 }
 """Model → words of its candidate's summary; and clips, frames and size as planned for real data on two cores."""
 

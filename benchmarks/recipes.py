@@ -53,7 +53,8 @@ class Recipe:
         candidate = next(each for each in spec.candidates if each.summary.startswith(self.summary))
         settings = {**next((each.settings for each in spec.card.weights if each.name == candidate.weights), {})}
         settings |= {**candidate.settings, "clip.size": self.size}
-        for key, value in (("model.prompt_rate", 0), ("model.encoder_size", self.size[0])):
+        # The rivals of CNN-Mamba have no network for motion.
+        for key, value in (("model.prompt_rate", 0), ("model.encoder_size", self.size[0]), ("model.motion_size", 0)):
             if key in settings:
                 settings[key] = value
         words = [f"{key}={json.dumps(value)}" for key, value in settings.items() if key != "optimizer.lr_scale"]
@@ -80,7 +81,7 @@ RECIPES = {
     "two-stream, ResNet-18": Recipe("two-stream", "ImageNet's ResNet-18", CLASSES, 2, 8, (96, 96)),
     "two-stream, slow ResNet-50": Recipe("two-stream", "ImageNet's ResNet-50", CLASSES, 2, 3, (160, 160)),
     "CNN-Mamba, ResNet-18": Recipe("cnn-mamba", "ResNet-18, fine-tuned", CLASSES, 2, 16, (112, 112)),
-    "CNN-Mamba, DINOv2-S": Recipe("cnn-mamba", "DINOv2-S, frozen, with a linear probe and", CLASSES, 1, 8, (224, 224)),
+    "CNN-Mamba, DINOv2-S": Recipe("cnn-mamba", "DINOv2-S, frozen, and a network", CLASSES, 1, 8, (224, 224)),
 }
 
 

@@ -24,7 +24,7 @@ MOTION = "dataset.patients=8 dataset.frames=12 dataset.size=[32,32]"
 PLANS = {
     "vivim": f"--model vivim {PLANNED} {ECHO}",
     "medivista-sam": f"--model medivista-sam {PLANNED} {ECHO} model.prompt_rate=1",
-    "two-stream": f"--model two-stream {PLANNED} dataset.patients=8",
+    "two-stream": f"--model two-stream {PLANNED} dataset.patients=8 preprocess.person=none",
     "cnn-mamba": f"--model cnn-mamba {PLANNED} {MOTION}",
 }
 OTHERS = {

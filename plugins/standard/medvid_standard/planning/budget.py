@@ -176,7 +176,7 @@ class Schedule:
         """Clips of a step: few on a CPU, where more steps gain more than larger ones."""
         on_cpu = self.machine.device == "cpu"
         if self.reads_whole_videos:
-            clips = max(4, FRAMES_PER_BATCH // self.frames)
+            clips = min(16, max(4, FRAMES_PER_BATCH // self.frames))
         elif self.data.level == "clip" or (self.data.level == "frame" and not self.frozen):
             clips = (4 if self.frames > 16 else 8) if on_cpu and not self.frozen else 16
         elif not self.candidate.sides:  # a whole clip at full resolution is as much as a large batch of patches

@@ -34,7 +34,7 @@ MINUTES = {"cpu": 15.0, "mps": 30.0, "cuda": 120.0}
 """The time budget if ``train.minutes`` gives none."""
 
 SHARED_GB = 8.0
-"""The most memory that a plan counts on unless a GPU has its own: other programs need the rest."""
+"""The most memory that a plan counts on for each process, unless a GPU has its own: other programs need the rest."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -128,7 +128,7 @@ class Machine:
         own = front.device.type == "cuda" and torch.cuda.is_bf16_supported(including_emulation=False)
         bf16 = own if front.num_processes == 1 else all(front.gather_objects(own))
         minutes = minutes or MINUTES[device]
-        memory = min(SHARED_GB, psutil.virtual_memory().total / 1e9) / front.num_processes
+        memory = min(SHARED_GB, psutil.virtual_memory().total / 1e9 / front.num_processes)
         if front.device.type == "cuda":
             memory = torch.cuda.get_device_properties(front.device).total_memory / 1e9
         return Machine(
