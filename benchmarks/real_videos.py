@@ -56,7 +56,7 @@ class Question:
         held: the patients who are set aside.
         metric: the column of the result.
         entrants: name → model and settings. A name with a comma is a twin of the entrant before it.
-        rival: a script in PATIENTS that takes a training folder, a test folder and seconds.
+        rival: a script in PATIENTS that takes a training folder, a test folder and seconds; then its other arguments.
         change: ``noise`` or ``pan``, applied to all videos.
     """
 
@@ -80,14 +80,14 @@ SEGMENTERS = {
     "medivista-sam": ("medivista-sam",),
 }
 ON_SPARSE = {
-    name: (*words, "dataset.mask_sparse=true", "dataset.classes=[lv,myo]")
+    name: (*words, "dataset.mask_sparse=true", "dataset.classes=[background,lv,myo]")
     for name, words in SEGMENTERS.items()
     if name.startswith("vivim")
 }
 BACKWARDS, STEP_BACK = "kth-backwards/manifest.csv", "kth-step-back/manifest.csv"
 
 QUESTIONS = {
-    "dias": Question("DIAS, Dice", "dias-angiography/manifest.csv", VESSELS, "dice", SEGMENTERS, "small_unet.py"),
+    "dias": Question("DIAS, Dice", "dias-angiography/manifest.csv", VESSELS, "dice", SEGMENTERS, "small_unet.py time"),
     "backwards": Question(
         "KTH backwards, accuracy", BACKWARDS, WALKERS, "accuracy", WITH_TWIN | TWO_STREAM, "small_3d.py"
     ),
@@ -191,7 +191,8 @@ def run_question(key: str, arguments: argparse.Namespace, budget: str, seed: int
             train(words, data, budget, seed, folder)
     result = arguments.out / key / "rival.txt"
     if question.rival and budget == "short" and not result.is_file() and re.search(arguments.entrants, question.rival):
-        command = [sys.executable, arguments.patients / question.rival, data / "train", data / "test", str(RIVAL_S)]
+        script, *more = question.rival.split()
+        command = [sys.executable, arguments.patients / script, data / "train", data / "test", str(RIVAL_S), *more]
         result.write_bytes(subprocess.check_output(command, env={**os.environ, "OMP_NUM_THREADS": "1"}))
 
 

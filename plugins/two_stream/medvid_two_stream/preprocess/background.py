@@ -31,9 +31,9 @@ _LIGHT = 0.15  # share of the frame that differs: if larger, and far larger than
 _TOO_MUCH = 0.35  # the same, median over all frames: if larger, the camera moves or the light changes
 _SMALLEST = 0.004  # share of the frame: smaller blobs are not people
 _AS_TALL = 0.6  # share of the taller one's height: two such blobs side by side are two people
-_WIDEST = 0.8  # width over height of a person in full stride: a wider blob may hold a shadow
 _UPRIGHT = 0.5  # share of the fullest column of a blob: columns as full as this belong to a body
 _STRIDE = 0.25  # share of the height by which arms and legs reach beyond those columns
+_LONG = 0.4  # share of the height: what reaches this much farther still is a long shadow
 _CHUNK = 16
 
 
@@ -66,6 +66,7 @@ class Scene:
                 "preprocess.person=background and preprocess.mask=background need a camera that stands still. Take a "
                 "detector: preprocess.person=fasterrcnn_resnet50_fpn_v2, preprocess.mask=maskrcnn_resnet50_fpn_v2."
             )
+        self._has_shadows = sum(_shows_long_shadow(self.foreground(sample)) for sample in samples[::4]) >= 2
 
     def _measure_noise(self, samples: Array) -> float:
         """Set the threshold of each pixel, and return the share of the frame that usually differs from the scene."""
@@ -112,7 +113,7 @@ class Scene:
         one person in two, but two people may also appear like this. Tracking decides between the two.
         """
         mask = self.foreground(image)
-        blobs = _blobs(mask)
+        blobs = _blobs(mask, self._has_shadows)
         boxes = {tuple(box): box for box in (*blobs, *_joined(blobs, mask.shape[0]))}.values()
         large = [box for box in boxes if (box[2] - box[0]) * (box[3] - box[1]) >= _SMALLEST * mask.size]
         return np.array(large, np.float64).reshape(-1, 4) / self.scale
@@ -140,21 +141,29 @@ def _slow(difference: Floats) -> Floats:
     return found
 
 
-def _blobs(mask: npt.NDArray[np.uint8]) -> list[Boxes]:
+def _blobs(mask: npt.NDArray[np.uint8], without_shadows: bool = False) -> list[Boxes]:
     """Return the boxes of connected regions, without specks."""
     _, labels, stats, _ = cv2.connectedComponentsWithStats(mask, connectivity=8)
     return [
         _cut_off_shadow(labels[y : y + h, x : x + w] == label) + np.array([x, y, x, y])
+        if without_shadows
+        else np.array([x, y, x + w, y + h], np.float64)
         for label, (x, y, w, h, area) in enumerate(stats[1:], 1)
         if area >= 0.1 * _SMALLEST * mask.size
     ]
 
 
+def _shows_long_shadow(mask: npt.NDArray[np.uint8]) -> bool:
+    """Whether the tallest blob is an upright body from which something flat reaches far to the side."""
+    pairs = zip(_blobs(mask), _blobs(mask, without_shadows=True), strict=True)
+    whole, body = max(pairs, key=lambda pair: pair[0][3] - pair[0][1], default=(np.zeros(4), np.zeros(4)))
+    width, height = body[2:] - body[:2]
+    return bool(width < height and whole[2] - whole[0] - width > _LONG * height)
+
+
 def _cut_off_shadow(blob: npt.NDArray[np.bool_]) -> Boxes:
     """Return the box of a blob [h,w] without a long shadow: a body fills its columns, and a shadow lies flat."""
     height, width = blob.shape
-    if width <= _WIDEST * height:
-        return np.array([0, 0, width, height], np.float64)
     filled = blob.sum(0)
     body, reach = np.flatnonzero(filled >= _UPRIGHT * filled.max()), round(_STRIDE * height)
     left, right = max(0, body[0] - reach), min(width, body[-1] + 1 + reach)
