@@ -18,12 +18,12 @@ from torch.utils.flop_counter import flop_registry
 from medvid.settings.composition import compose
 from medvid.system.devices import choose_backends
 from medvid.testing.samples import ModelUnderTest, total
+from medvid.training.optimizer import build_optimizer, freeze
 from medvid_core import plugins
 from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.data.batches import to_device
 from medvid_core.models.build import create_model
 from medvid_core.specs import ModelSpec, OutputSpec, resolve
-from medvid_core.training.optim import build_optimizer, freeze
 
 MASKS = OutputSpec(name="mask", task="segmentation", classes=("background", "cavity", "wall"))
 CLASSES = OutputSpec(name="label", task="classification", classes=("first", "second", "third"))

@@ -144,7 +144,8 @@ MOVED: dict[str, dict[str, str]] = {
         "engine.resume": "medvid.training.resume medvid._released training.checkpoint Past=ResumeState",
         "engine.scoring": "evaluation.scoring evaluation.alarms inference.answers evaluation.tables medvid._released",
         "engine.session": (
-            "training.session training.optim medvid.training.setup medvid.training.start medvid._released"
+            "training.session training.optim medvid.training.optimizer medvid.training.setup medvid.training.start "
+            "medvid._released"
         ),
         "engine.sliding": "inference.sliding",
         "engine.strategy": "training.session",
@@ -209,6 +210,7 @@ MOVED: dict[str, dict[str, str]] = {
         "training.finish": "medvid.training.finish",
         "training.header": "medvid.training.header",
         "training.inputs": "medvid.training.inputs",
+        "training.optim": "medvid.training.optimizer",
         "training.pretrained": "medvid.training.pretrained",
         "training.request": "medvid.training.request",
         "training.resume": "medvid.training.resume training.checkpoint",
@@ -350,7 +352,7 @@ EXPORTS: dict[str, dict[str, str]] = {
         ),
         "medvid_core.runtime": "gathered=gather_results waiting_group=create_waiting_group",
     },
-    "medvid_core.training": {"medvid.training": "Outset TrainingRequest check_data"},
+    "medvid_core.training": {"medvid.training": "Outset TrainingRequest build_optimizer check_data freeze"},
 }
 """Package → the module that holds some of its former exports now → their names, or ``old=new``."""
 

@@ -1,5 +1,7 @@
 """What other packages may import. Each name is loaded when it is first used."""
 
+from .optimizer import build_optimizer as build_optimizer
+from .optimizer import freeze as freeze
 from .request import Outset as Outset
 from .request import TrainingRequest as TrainingRequest
 from .setup import check_data as check_data

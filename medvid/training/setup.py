@@ -25,6 +25,7 @@ from medvid.system.nvidia import card_lines
 from medvid.training.advice import on_data, on_training
 from medvid.training.header import header_lines
 from medvid.training.inputs import epoch_items, plan_model, plan_reading
+from medvid.training.optimizer import build_optimizer, freeze
 from medvid.training.pretrained import base_of, initial_network
 from medvid.training.start import Start
 from medvid_core.config.resolved import ResolvedConfig
@@ -47,7 +48,6 @@ from medvid_core.runtime.processes import Accelerator
 from medvid_core.runtime.progress import Progress
 from medvid_core.specs import TrackerSpec, check_tasks, resolve
 from medvid_core.training.checkpoint import load_training
-from medvid_core.training.optim import build_optimizer, freeze
 from medvid_core.training.session import Session, State, Strategy
 from medvid_core.weights import ImportReport
 

@@ -272,15 +272,16 @@ class OptimizerConfig:
     """The optimiser.
 
     Attributes:
-        name: ``adam``, ``adamw``, ``sgd`` with momentum, or ``madgrad`` from the timm library.
+        name: ``adam``, ``adamw``, ``sgd`` with momentum, ``madgrad`` from the timm library, or ``muon``, which
+            orthogonalises the updates of weight matrices and leaves the other parameters to AdamW.
         lr: learning rate at the start of the schedule.
         lr_scale: learning-rate factors by parameter name: ``{frames.encoder: 0.1}`` applies to all names that begin
             like this, ``{"*.bias": 2}`` to all that end like this. If several match, the longest counts.
-        weight_decay: decoupled decay (adamw), L2 penalty (all others).
+        weight_decay: decoupled decay (adamw, muon), L2 penalty (all others).
         decay: which parameters decay: ``all``, or only ``weights``, those with two or more dimensions: no biases, no
             norms, and nothing that a layer exempts, such as the scan's A.
         betas: decay rates of the running averages of adam and adamw.
-        momentum: of sgd and madgrad.
+        momentum: of sgd, madgrad and muon.
         clip_norm: largest gradient norm; larger ones are scaled down. 0: no clipping.
     """
 
@@ -294,7 +295,7 @@ class OptimizerConfig:
     clip_norm: float = 0.0
 
     def __post_init__(self) -> None:
-        require_choice("optimizer.name", self.name, ("adam", "adamw", "sgd", "madgrad"))
+        require_choice("optimizer.name", self.name, ("adam", "adamw", "sgd", "madgrad", "muon"))
         check_setting(0 < self.lr < math.inf, "optimizer.lr", self.lr, "above 0")
         factors = self.lr_scale.values()  # not checked to be numbers yet: a nested mapping comes through
         numbers = all(isinstance(factor, int | float) and 0 < factor < math.inf for factor in factors)
@@ -378,6 +379,8 @@ class TrainConfig:
             come from, which must be available whenever the model is loaded.
         trackers: experiment trackers that follow the run: ``tensorboard``, ``wandb``, ``trackio``, or a plugin's.
         calibrate: whether probabilities of whole cases are calibrated on the validation cases once training ends.
+        refit_probe: whether a linear probe also learns from the validation cases, after they have weighed it. They can
+            then no longer calibrate or judge the model.
     """
 
     epochs: int = 100
@@ -400,6 +403,7 @@ class TrainConfig:
     calibrate: bool = False
     tf32: bool | None = None
     cudnn_benchmark: bool | None = None
+    refit_probe: bool = field(default=False, kw_only=True)
     cache_gb: float | None = None
 
     def __post_init__(self) -> None:

@@ -1,8 +1,7 @@
-"""What changes the weights: frozen parts, the optimiser, its learning rate, and the moving average."""
+"""The learning rate of each step, and the moving average of the weights."""
 
 from __future__ import annotations
 
-import fnmatch
 import math
 
 import torch
@@ -10,72 +9,6 @@ from torch import nn
 from torch.optim.swa_utils import get_ema_multi_avg_fn
 
 from medvid_core.config.settings import OptimizerConfig, ScheduleConfig
-from medvid_core.errors import ConfigError, did_you_mean
-from medvid_core.packages import install_command
-from medvid_core.specs import ModelSpec
-
-
-def build_optimizer(config: OptimizerConfig, model: nn.Module) -> torch.optim.Optimizer:
-    """Build the optimiser over the trained parameters, grouped by decay and learning-rate factor.
-
-    A group's ``lr_scale`` is its factor; the training loop multiplies the rate of each step with it.
-
-    Raises:
-        ConfigError: ``optimizer.lr_scale`` names parameters that do not exist or are not trained; or the optimiser's
-            library is not installed.
-    """
-    trained = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
-    for pattern in config.lr_scale:
-        if not any(_fits(name, pattern) for name in trained):
-            roots = list(dict.fromkeys(".".join(name.split(".")[:2]) for name in trained))
-            raise ConfigError(
-                f"optimizer.lr_scale names {pattern!r}, which fits no trained parameter."
-                f"{did_you_mean(pattern, [*roots, *trained])} Their names begin: {', '.join(roots)}."
-            )
-    groups: dict[tuple[float, float], list[nn.Parameter]] = {}
-    for name, parameter in trained.items():
-        factor = config.lr_scale.get(max((p for p in config.lr_scale if _fits(name, p)), key=len, default=""), 1.0)
-        # mamba-ssm's attribute marks parameters that must not decay, whatever their shape
-        decays = config.decay == "all" or (parameter.ndim > 1 and not getattr(parameter, "_no_weight_decay", False))
-        groups.setdefault((factor, config.weight_decay if decays else 0.0), []).append(parameter)
-    described = [
-        {"params": parameters, "lr_scale": factor, "weight_decay": decay}
-        for (factor, decay), parameters in groups.items()
-    ]
-    if config.name == "madgrad":
-        try:
-            from timm.optim.madgrad import MADGRAD
-        except ImportError as error:
-            raise ConfigError(f"optimizer.name=madgrad needs timm. Type: {install_command('timm')}") from error
-        madgrad: torch.optim.Optimizer = MADGRAD(described, lr=config.lr, momentum=config.momentum)
-        return madgrad
-    if config.name == "sgd":
-        return torch.optim.SGD(described, lr=config.lr, momentum=config.momentum)
-    kind = torch.optim.Adam if config.name == "adam" else torch.optim.AdamW
-    return kind(described, lr=config.lr, betas=config.betas, fused=True)  # on a CPU, a fifth of the time
-
-
-def _fits(name: str, pattern: str) -> bool:
-    """Whether a parameter lies in the module a pattern names, or the pattern (``*``, ``?``) fits all of its name."""
-    return f"{name}.".startswith(f"{pattern.rstrip('.')}.") or fnmatch.fnmatchcase(name, pattern)
-
-
-def freeze(model: nn.Module, spec: ModelSpec, choice: str) -> None:
-    """Leave only the parameters of the named choice trainable.
-
-    Raises:
-        ConfigError: the model has no such choice.
-    """
-    if choice == "all":
-        return
-    if choice not in spec.trainable:
-        known = ["all", *spec.trainable]
-        raise ConfigError(
-            f"train.trainable={choice!r}: model {spec.name!r} has no such choice.{did_you_mean(choice, known)} "
-            f"Known: {', '.join(known)}."
-        )
-    for name, parameter in model.named_parameters():
-        parameter.requires_grad_(any(_fits(name, pattern) for pattern in spec.trainable[choice]))
 
 
 def learning_rate(step: int, total: int, per_epoch: int, optimizer: OptimizerConfig, schedule: ScheduleConfig) -> float:

@@ -14,11 +14,11 @@ from hypothesis import strategies as st
 from safetensors.torch import save_file
 from torch import nn
 
+from medvid.training.optimizer import build_optimizer
 from medvid_core import CheckpointError, MedvidError, OutputSpec, create_model, load_model, save_model
 from medvid_core.config.settings import OptimizerConfig
 from medvid_core.io import checkpoint
 from medvid_core.training.checkpoint import load_training, save_training
-from medvid_core.training.optim import build_optimizer
 
 OUTPUT = OutputSpec(name="mask", task="segmentation", classes=("background", "lv"))
 
@@ -73,7 +73,7 @@ def test_files_may_be_read_by_whom_the_user_lets(tmp_path):
     assert path.stat().st_mode == (tmp_path / "plain").stat().st_mode
 
 
-@pytest.mark.parametrize("name", ["adam", "adamw", "sgd", "madgrad"])
+@pytest.mark.parametrize("name", ["adam", "adamw", "sgd", "madgrad", "muon"])
 def test_training_state_comes_back_to_the_bit(tmp_path, name):
     """Weights, buffers, moments, step counts, the moving average and the plain values; in any order in memory."""
 

@@ -14,11 +14,11 @@ from torch import Tensor, nn
 from medvid import clips, create_loss
 from medvid.settings import compose
 from medvid.system import choose_backends, measure_process_peak_mib
+from medvid.training import build_optimizer, freeze
 from medvid_core import Batch, Loss
 from medvid_core.config import as_word
 from medvid_core.data import collate, to_device
 from medvid_core.plugins import registry
-from medvid_core.training import build_optimizer, freeze
 from medvid_scan.timing import Row, median_ms, out_of_memory, peak_mib, reset_peak
 
 LIMITS = {"float32": 1e-2, "bfloat16": 1e-1}

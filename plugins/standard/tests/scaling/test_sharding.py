@@ -15,7 +15,7 @@ MODELS = {
     "vivim": f"{ECHO} train.ema=0.9",
     "medivista-sam": f"{ECHO} model.prompt_rate=0.4",
     "segmenter": f"{ECHO} model.tuning=lora train.accumulate=2",
-    "probe": "dataset.patients=9 model.tuning=full train.checkpointing=true",
+    "probe": "dataset.patients=9 model.tuning=full train.checkpointing=true optimizer.name=muon",
     "cnn-mamba": "dataset.patients=9 optimizer.name=sgd",  # Adam makes whole steps of gradients that are only rounding
 }
 
