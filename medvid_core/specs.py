@@ -248,8 +248,8 @@ class Candidate:
         patches: the side lengths, in rising order, of the patches that it trains on, instead of whole frames. Such a
             candidate is chosen only if whole frames would lose the detail of the masks, and ``sides`` has no effect.
         if_still: further settings that apply if the masks are measured to stand still from frame to frame.
-        span_s: the seconds that a clip should span if whole videos have one label; 0 leaves that to the plan. With
-            infinity it reads whole videos, and is chosen exactly if they are long.
+        span_s: the seconds that a clip should span if videos have one label, or masks throughout; 0 leaves that to
+            the plan. With infinity it reads whole videos, and is chosen exactly if they are long.
         trained_side: if set, the trained layers read frames of this side beside the frozen encoder, with augmentation.
             ``cost`` then counts those pixels.
         encoder_stride: if set, the frozen encoder sees only every n-th frame, and training does not need it.

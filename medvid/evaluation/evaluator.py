@@ -120,6 +120,11 @@ def score_validation(loaded: Loaded, data: str | None, settings: Sequence[str]) 
     check_settings(settings)
     if not StoredRun(loaded.home).splits.get("val"):
         raise DataError(f"{loaded.home} records no validation cases. Name a run that was trained with split.val > 0.")
+    if StoredRun(loaded.home).training_record.get("fitted_on_validation"):
+        raise DataError(
+            f"The linear probe of {loaded.home} has learnt from its validation cases, so they cannot judge it. Train "
+            "again with train.refit_probe=false."
+        )
     accelerator = Predictor.load(loaded).accelerator
     plan = plan_evaluation(loaded, data, "val", settings, ())
     check_processes_have_same_data(accelerator, plan.index.cases)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -28,7 +27,8 @@ def score_frames_alone(session: Session, cases: Sequence[Case]) -> list[CaseRow]
         clips=replace(scorer.clips, config=alone),
         settings=replace(scorer.settings, batch_size=scorer.settings.batch_size * min(clip.frames, FRAMES_PER_VIDEO)),
     )
-    chosen = cases[:: math.ceil(len(cases) / most)]
+    count = min(most, len(cases))
+    chosen = [cases[number * len(cases) // count] for number in range(count)]
     try:
         with session.stop.waiting():
             return score_cases(

@@ -30,7 +30,13 @@ def plan_model(composed: ResolvedConfig, data: Data, registry: Registry) -> Mode
     for part, cases in data.splits.items():
         if cases and not merge_into_studies(cases, pooling):
             raise ConfigError(f"No {part} video has one of study.views={list(pooling['views'])}. Name more views.")
-    if pooling and get_pooling_spec(pooling["pool"]).fit:
+    train, fits_pooling = composed.config.train, pooling and get_pooling_spec(pooling["pool"]).fit
+    if train.refit_probe and data.splits["val"] and (train.calibrate or fits_pooling or not data.splits["test"]):
+        raise ConfigError(
+            "train.refit_probe=true learns from the validation cases, but this run needs them unseen: for calibration, "
+            "for a fitted pooling, or because it has no test cases. Set train.refit_probe=false."
+        )
+    if fits_pooling:
         if not data.splits["val"]:
             raise ConfigError(f"study.pool={pooling['pool']} is fitted on validation studies. Set split.val=0.2.")
         pooling["pool"] = DEFAULT_POOLING  # until it is fitted

@@ -1,4 +1,4 @@
-"""What only planned runs switch on resumes to the bit: patches, OpenCV's augmentation, and two paths."""
+"""What planned runs switch on resumes to the bit: Muon, patches, shuffling, OpenCV's augmentation, and two paths."""
 
 import pytest
 import torch
@@ -6,15 +6,22 @@ from safetensors.torch import load_file
 
 from medvid_core.training.session import Session
 
-COMMON = ("preset=tiny", "train.max_steps=4", "train.save_every_s=0.000001", "evaluate.overlays=0")
+COMMON = (
+    "preset=tiny",
+    "train.max_steps=4",
+    "train.save_every_s=0.000001",
+    "evaluate.overlays=0",
+    "optimizer.name=muon",
+)
 AUGMENTED = ("augment.backend=opencv", "augment.rotation_deg=10", "augment.contrast=0.2")
+PYRAMID = ("model.encoder=test_resnet", "model.details=0", "model.coarsest=8", "model.shuffle_frames=true")
 TWO_PATHS = ("model.motion=true", "model.motion_size=16", "model.frozen=true", "model.linear_probe=true")
 
 
 @pytest.mark.parametrize(
     "words",
     [
-        ("--model", "unet", "clip.size=[32,32]", "clip.patch=[16,16]", "dataset.cases=6"),
+        ("--model", "vivim", *PYRAMID, "clip.size=[32,32]", "clip.patch=[16,16]", "dataset.cases=6"),
         ("--model", "cnn-mamba", *TWO_PATHS, "model.probe_stride=2", "clip.windows=1", "dataset.patients=12"),
     ],
     ids=["patches", "two paths"],

@@ -68,7 +68,7 @@ def on_encoder(small: Settings) -> tuple[Candidate, ...]:
         sides=(64,),
         frames=12,
         span_s=1.0,
-        cost=0.23,
+        cost=0.31,
         least_steps=300,
         memory=0.1,
     )

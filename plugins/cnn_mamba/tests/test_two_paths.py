@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
+from safetensors.torch import load_file
 
 from medvid import create_model
 from medvid_cnn_mamba.network.motion import resize_frames
@@ -65,6 +66,27 @@ def test_the_result_says_so_if_appearance_answers_alone(medvid, tmp_path, capsys
     (result,) = (line for line in capsys.readouterr().err.splitlines() if "; constant" in line)
     assert result.endswith("the temporal layers are not used)")
     assert "the temporal layers are not used" in run.report.read_text("utf-8")
+
+
+def test_a_refitted_probe_is_that_of_a_run_without_validation(medvid, refused, tmp_path):
+    def draw(random, label):
+        return draw_cell(random, 8, 0, 240 - 140 * label)
+
+    refitted = train(medvid, tmp_path / "a", draw, "train.max_steps=1", "train.refit_probe=true")
+    plain = train(medvid, tmp_path / "b", draw, "train.max_steps=1", "split.val=0", "evaluate.frames_alone=4")
+    weights = (load_file(run.model_file)["linear.lines.0.weight"] for run in (refitted, plain))
+    torch.testing.assert_close(*weights, atol=1e-3, rtol=1e-3)
+    assert plain.record["frames_alone"]["cases"] == 4 < len(plain.splits["test"])
+    assert "has learnt from its validation cases" in refused("calibrate", refitted.path)
+    words = (
+        "--data",
+        tmp_path / "a" / "data",
+        "--out",
+        tmp_path / "c",
+        "train.refit_probe=true",
+        "train.calibrate=true",
+    )
+    assert "needs them unseen" in refused("--model", "cnn-mamba", *words, *TWO_PATHS)
 
 
 def test_a_planned_run_finds_two_seconds_in_a_minute(medvid, tmp_path):

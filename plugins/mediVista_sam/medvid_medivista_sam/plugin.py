@@ -73,6 +73,15 @@ _GENTLY = {"prompt_encoder": 0.25, "mask_decoder.transformer": 0.25, "mask_decod
 
 _FROZEN: Settings = {**_INTACT, "model.frozen": True, "model.jitter": 0.7, "optimizer.lr_scale": _GENTLY}
 
+_BRANCHES: Settings = {
+    **_FROZEN,
+    "train.trainable": "branches",
+    "optimizer.name": "muon",
+    "optimizer.lr": 3e-3,
+    "optimizer.lr_scale": {"mask_decoder.output_*": 0.25},
+}
+"""Beside a convolutional branch, SAM's transformers stay as they are, and the time goes into the new layers."""
+
 _BRANCH_PATIENTS = 10
 """The convolutional branch starts from random weights: from a few patients it learns their looks, not the classes."""
 
@@ -81,10 +90,10 @@ _DETAIL: Settings = {"model.full_resolution": True, "model.cross_branch": False,
 _FINE = Candidate(
     summary="SAM ViT-B, its encoder frozen, with a path at full resolution",
     weights="sam-vit-base",
-    settings={**_FROZEN, **_DETAIL, "model.jitter": 0.0},
+    settings={**_BRANCHES, **_DETAIL, "model.jitter": 0.0},
     sides=(),
     frames=8,
-    cost=2.8,
+    cost=3.3,
     encoder_cost=20.0,
     least_steps=200,
     if_still={"model.pixel_attention": True},
@@ -111,10 +120,10 @@ _CANDIDATES = (
     Candidate(
         summary="SAM ViT-B, its encoder frozen, with a convolutional branch",
         weights="sam-vit-base",
-        settings=_FROZEN,
+        settings=_BRANCHES,
         sides=(224,),
         frames=2,
-        cost=1.55,
+        cost=1.8,
         encoder_cost=12.8,
         least_steps=200,
         output_stride=4,
@@ -144,7 +153,7 @@ _CANDIDATES = (
         summary="a small network of SAM's design, with a path at full resolution",
         weights="",
         settings={**_INTACT, **_DETAIL, "model.variant": "tiny"},
-        cost=3.4,
+        cost=3.9,
         encoder_cost=0.0,
     ),
 )
@@ -179,11 +188,19 @@ _ADDED = (
 TRAINABLE = {
     "adapters": _ADDED,
     "figure": (*_ADDED, "image_encoder.patch_embed", "image_encoder.pos_embed", "image_encoder.neck"),
+    "branches": (
+        "pixel_branch",
+        "detail",
+        "mask_decoder.class_*",
+        "mask_decoder.refine",
+        "mask_decoder.output_upscaling",
+    ),
 }
-"""Named choices of trained parameters, as patterns of names; they apply to every wiring.
+"""Named choices of trained parameters, as patterns of names.
 
 ``adapters``: everything added to SAM, its prompt encoder and its mask decoder. ``figure``: the parts
 that the first version's figure leaves unfrozen, that is all but norm1, attn, norm2 and mlp of the encoder's blocks.
+``branches``: the convolutional branches, the outputs for classes, and SAM's upscaling (meant for ``wiring=sam``).
 """
 
 PROMPT_ONLY = (

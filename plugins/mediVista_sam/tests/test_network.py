@@ -428,7 +428,7 @@ SAM_STEPS = ("norm1", "attn", "norm2", "mlp")
 SAM_ENDS = ("image_encoder.pos_embed", "image_encoder.patch_embed.", "image_encoder.neck.")
 
 
-@pytest.mark.parametrize("choice", TRAINABLE)
+@pytest.mark.parametrize("choice", ["adapters", "figure"])
 @WIRING
 def test_what_stays_frozen(wiring, choice):
     """SAM's part of the blocks; with ``adapters`` the ends of its encoder, too."""

@@ -64,6 +64,7 @@ _SMALL: Settings = {
 _TINY_TRUNK: Settings = {"model.width": 8, "model.blocks": (1, 1, 1, 1), "model.dropout": 0.0}
 _SMALL_TRUNK: Settings = {"model.width": 8, "model.blocks": (1, 1, 1, 1)}
 _PLANNED_TRUNK: Settings = {**_SMALL_TRUNK, "model.dropout": 0.0}
+_COMPACT_TRUNK: Settings = {"model.trunk": "compact", "model.dropout": 0.0, "optimizer.name": "muon"}
 
 _SMALL_LSTM: Settings = {"model.features": 64, "model.hidden": 64}
 
@@ -165,7 +166,7 @@ def medvid_models() -> list[ModelSpec]:
             build=f"{network}:build_two_stream",
             config=f"{config}:TwoStreamConfig",
             presets={**_SLOW_PRESETS, "original": _ORIGINAL},
-            candidates=_candidates(2, {}, {"model.trunk": "compact", "model.dropout": 0.0}, 0.22),
+            candidates=_candidates(2, {}, _COMPACT_TRUNK, 0.35),
             clip=_CLIP,
             inherits_clips=False,
             streams=f"{config}:two_stream_needs",

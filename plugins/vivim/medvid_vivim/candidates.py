@@ -31,12 +31,21 @@ WEIGHTS = (
 
 _LIGHT: Settings = {"model.mamba_depths": (0, 0, 1, 1), "model.state_size": 8, "model.expansion": 1}
 
+_SPAN_S = 0.8
+"""A clip of whole frames spans about a heartbeat. Closer frames are so alike that they tell each other little."""
+
 
 def _with_mamba(base: Candidate, layers: Settings, frames: int, cost: float) -> Candidate:
     summary = f"Mamba layers on {base.summary}"
     settings = {**base.settings, "loss": "dice-ce", **layers}
     return replace(
-        base, summary=summary, settings=settings, frames=frames, cost=base.cost + cost, memory=base.memory + cost / 3
+        base,
+        summary=summary,
+        settings=settings,
+        frames=frames,
+        span_s=0.0 if base.patches else _SPAN_S,
+        cost=base.cost + cost,
+        memory=base.memory + cost / 3,
     )
 
 
@@ -47,6 +56,6 @@ def _for_thin_structures(base: Candidate) -> Candidate:
 
 CANDIDATES = (
     *(_with_mamba(base, {"model.mamba_depths": (1, 1, 1, 1)}, frames=5, cost=1.8) for base in (LARGE, USUAL)),
-    *(_with_mamba(base, _LIGHT, frames=3, cost=0.5) for base in (SMALL, RANDOM)),
+    *(_with_mamba(base, _LIGHT, frames=4, cost=0.5) for base in (SMALL, RANDOM)),
     *map(_for_thin_structures, ON_PATCHES),
 )

@@ -13,6 +13,16 @@ from medvid_core.errors import ConfigError, did_you_mean
 STAGES = 4
 PYRAMID_WIDTH = 32
 
+_NEED_ENCODER = (
+    "standardise",
+    "full_resolution",
+    "local_contrast",
+    "clip_maximum",
+    "mamba_start",
+    "shuffle_frames",
+    "clip_statistics",
+)
+
 VARIANTS: Mapping[str, tuple[tuple[int, ...], tuple[int, ...], int]] = MappingProxyType(
     {
         "mit_b0": ((2, 2, 2, 2), (32, 64, 160, 256), 256),
@@ -77,6 +87,11 @@ class VivimConfig:
             gathers the evidence for structures that stand still but show in only some frames.
         mamba_start: how the Mamba layers on ``encoder`` begin: ``published``, with random outputs; or ``identity``,
             with outputs of zero, so that they disturb nothing until they have learnt something.
+        shuffle_frames: in training, a network on ``encoder`` reads the frames of a clip in random order. If masks exist
+            only at fixed moments, such as end diastole and end systole, it would otherwise learn a frame's phase from
+            its place in the clip, and be wrong in between.
+        clip_statistics: give each frame the mean and standard deviation over the clip of the finer levels of
+            ``encoder``, and of the decoder's result. They fill in frames that show little, and tell what moves.
     """
 
     variant: str = "mit_b3"
@@ -108,11 +123,13 @@ class VivimConfig:
     local_contrast: bool = False
     clip_maximum: bool = False
     mamba_start: str = "published"
+    shuffle_frames: bool = False
+    clip_statistics: bool = False
 
     def __post_init__(self) -> None:
         if self.coarsest not in (8, 16, 32):
             raise ConfigError(f"model.coarsest={self.coarsest} must be 8, 16 or 32.")
-        for name in ("standardise", "full_resolution", "local_contrast", "clip_maximum", "mamba_start"):
+        for name in _NEED_ENCODER:
             if not self.encoder and getattr(self, name) != getattr(VivimConfig, name):
                 raise ConfigError(f"Name a timm network with model.encoder, or leave model.{name} out: it needs one.")
         if self.encoder and (self.edge or self.details):

@@ -63,6 +63,23 @@ def test_the_maximum_joins_the_frames_of_a_clip_in_any_order():
     assert not video.grad[1].any()
 
 
+def test_statistics_come_from_the_real_frames_of_the_same_clip():
+    model = vivim("test_resnet", mamba_depths=(0, 0, 0, 0), clip_statistics=True).eval()
+    video, real = torch.randn(2, 3, 3, 32, 32, requires_grad=True), torch.tensor([[True, True, False]] * 2)
+    model({"video": video, "frame_real": real})["mask"][0, 1].square().sum().backward()
+    assert video.grad.flatten(2).any(2).tolist() == [[True, True, False], [False, False, False]]
+
+
+@pytest.mark.parametrize(
+    ("depths", "training", "same"),
+    [((0, 0, 0, 0), True, True), ((0, 0, 1, 1), True, False), ((0, 0, 1, 1), False, True)],
+)
+def test_shuffling_hides_the_order_in_training_and_gives_each_frame_its_own_mask(depths, training, same):
+    models = [vivim("test_resnet", mamba_depths=depths, shuffle_frames=on).double() for on in (True, False)]
+    video = torch.randn(1, 6, 3, 32, 32, dtype=torch.float64)
+    assert torch.allclose(*(model.train(training)({"video": video})["mask"] for model in models)) == same
+
+
 def test_local_contrast_ignores_brightness_and_is_the_same_inside_a_patch():
     contrast, frames = vivim("test_resnet", local_contrast=True).encoder.local_contrast, torch.randn(1, 3, 40, 40)
     torch.testing.assert_close(contrast(frames + 3), contrast(frames))

@@ -23,7 +23,7 @@ FRAME_S, DECODE_S, AUGMENT_S, SCORE_S = 0.002, 0.02, 0.03, 0.3
 KEY_FRAME = 30
 """Frames that are decoded in vain to reach a random place in a compressed video."""
 
-PREPARE_S = 0.006
+PREPARE_S = 0.007
 """Seconds of one core for a preprocessor to make one frame, with its optical flow."""
 
 ALL_WINDOWS = 1000
@@ -316,13 +316,18 @@ class Schedule:
         return int(max(self.budget_s - self.other_s, self.budget_s / 3) / self.step_s)
 
     @property
+    def motion_minutes(self) -> float:
+        """The budget that leaves a network for motion enough steps beside a frozen encoder; 0 for other candidates."""
+        least = self.candidate.least_steps
+        steps = min(2 * least, max(least, LEAST_PASSES * self.epoch_steps))
+        return (self.other_s + steps * self.step_s) / 60 if self.candidate.trained_side else 0.0
+
+    @property
     def needed_minutes(self) -> float:
         """The budget that pays for the steps which the candidate needs."""
-        least = self.candidate.least_steps
-        if self.candidate.trained_side:  # the encoder must not starve the network for motion, which can do without it
-            steps = min(2 * least, max(least, LEAST_PASSES * self.epoch_steps))
-            return max(self.encoding_s / ENCODING_BESIDE, self.other_s + steps * self.step_s) / 60
-        steps_s = least * self.step_s
+        if self.motion_minutes:
+            return max(self.encoding_s / ENCODING_BESIDE / 60, self.motion_minutes)
+        steps_s = self.candidate.least_steps * self.step_s
         return max(self.encoding_s / ENCODING, min(self.other_s + steps_s, 3 * steps_s)) / 60
 
     @property

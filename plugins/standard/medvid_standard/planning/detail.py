@@ -22,6 +22,9 @@ SCALES = (1 / 16, 1 / 8, 3 / 16, 1 / 4, 3 / 8, 1 / 2, 3 / 4, 1.0)
 MOST_VIDEOS, FEWEST_VIDEOS, MOST_PIXELS = 16, 4, 2**23
 """Two masks are measured in each of up to 16 videos. With large frames there are fewer, to stay near these pixels."""
 
+MOMENTS = (0.0, 0.23, 0.62, 1.0)
+"""Where in a video masks are compared. The gaps are uneven, so that a beating heart is not always met in one phase."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class Detail:
@@ -32,8 +35,8 @@ class Detail:
             It is the mean over the masks, for the class that suffers most.
         thickness: the diameter of the largest disc that fits into a mask, as a share of the frame's side. It is the
             median over the masks, for the thickest class.
-        stillness: the Dice between the first and the last mask of a video. It is the median over the videos, for the
-            class that moves most; None if no video has two masks.
+        stillness: the lowest Dice between the first mask of a video and later ones. It is the median over the videos,
+            for the class that moves most; None if no video has two masks.
     """
 
     ceilings: Mapping[float, float]
@@ -52,13 +55,15 @@ def measure_detail(cases: Sequence[Case], size: tuple[int, int]) -> Detail | Non
     ``size`` is the usual height and width of their frames.
     """
     ceilings, thickness, stillness = (defaultdict[int, list[Array]](list) for _ in range(3))
-    for masks in _read_first_and_last(cases, size):
+    for masks in _read_masks(cases, size):
         for label in set(np.unique(masks).tolist()) - {0, UNLABELLED}:
-            for shape in (shape for shape in masks == label if shape.any()):
+            first, *later = shapes = masks == label
+            present = [shape for shape in shapes if shape.any()]
+            for shape in present[:1] + present[1:][-1:]:
                 ceilings[label].append(np.array([_compute_dice(shape, _shrink_and_enlarge(shape, s)) for s in SCALES]))
                 thickness[label].append(np.array(_measure_thickness(shape)))
-            if len(masks) == 2:
-                stillness[label].append(np.array(_compute_dice(*(masks == label))))
+            if later:
+                stillness[label].append(np.min([_compute_dice(first, shape) for shape in later]))
     if not ceilings:
         return None
     worst = np.min([np.mean(values, axis=0) for values in ceilings.values()], axis=0)
@@ -69,14 +74,15 @@ def measure_detail(cases: Sequence[Case], size: tuple[int, int]) -> Detail | Non
     )
 
 
-def _read_first_and_last(cases: Sequence[Case], size: tuple[int, int]) -> Iterator[Array]:
-    """Yield the first and the last mask of some videos, [2,H,W], or [1,H,W] if a video has only one."""
+def _read_masks(cases: Sequence[Case], size: tuple[int, int]) -> Iterator[Array]:
+    """Yield the masks of some videos at the `MOMENTS`, [N,H,W]. A video with few masks gives fewer."""
     labelled = [case for case in cases if case.mask_count]
     count = min(MOST_VIDEOS, max(FEWEST_VIDEOS, MOST_PIXELS // (2 * math.prod(size))))
     for case in labelled[:: max(1, math.ceil(len(labelled) / count))]:
-        frames = case.labelled or range(case.frames)
+        frames = sorted(case.labelled or range(case.frames))
+        chosen = sorted({frames[round(moment * (len(frames) - 1))] for moment in MOMENTS})
         with contextlib.suppress(DataError):  # training names the damaged ones
-            yield read_case_masks(case, sorted({min(frames), max(frames)}), frame_size(case))[0]
+            yield read_case_masks(case, chosen, frame_size(case))[0]
 
 
 def _shrink_and_enlarge(shape: Bools, scale: float) -> Bools:
@@ -95,4 +101,4 @@ def _measure_thickness(shape: Bools) -> float:
 
 
 def _compute_dice(one: Bools, other: Bools) -> float:
-    return 2 * np.count_nonzero(one & other) / (np.count_nonzero(one) + np.count_nonzero(other))
+    return 2 * np.count_nonzero(one & other) / max(1, np.count_nonzero(one) + np.count_nonzero(other))

@@ -51,7 +51,7 @@ def plan_for(request: PlanRequest, data: Survey, machine: Machine) -> Plan:
         _describe_patches(schedule, coarse) if candidate.patches else None,
         rules.exploit_stillness(data, candidate),
         rules.augmentation(data, candidate, chosen.patients),
-        rules.exposure(chosen.patients) if _standardises(request, schedule) else None,
+        *_adapt_pyramid(request, chosen),
         rules.class_weights(data) if _weighs_classes(request, candidate) else None,
         _steps(schedule, patient=request.draft.config.train.patience > 0),
         _describe_memory(schedule),
@@ -145,13 +145,14 @@ def _ranked(options: Sequence[_Option]) -> list[_Option]:
     pretrained = [each for each in able if each.schedule.candidate.weights]
     random = [each for each in able if not each.schedule.candidate.weights]
     quickest = min((each.schedule.needed_minutes for each in random), default=0.0)
-    most = max(quickest, MOST_OVERRUN * options[0].schedule.machine.minutes)
-    # beside a frozen encoder, the steps are those of a network from random weights, so that one gives way at once
-    short = [each for each in pretrained if not (each.schedule.affordable or each.schedule.candidate.trained_side)]
+    budget = options[0].schedule.machine.minutes
+    most = max(quickest, MOST_OVERRUN * budget)
+    # A frozen encoder may take more than its usual share, but must not starve the network for motion beside it.
+    short = [each for each in pretrained if not each.schedule.affordable and each.schedule.motion_minutes <= budget]
     short = [each for each in short if each.schedule.needed_minutes <= most and each.schedule.fits_memory]
     return [
         *sorted((each for each in pretrained if each.schedule.affordable), key=_skips_motion),
-        *sorted(short, key=lambda each: each.schedule.needed_minutes),
+        *sorted(short, key=lambda each: (each.schedule.needed_minutes, each.schedule.step_s)),
         *sorted(random, key=lambda each: 0 if each.schedule.affordable else each.schedule.needed_minutes),
     ] or [min(able, key=lambda each: each.schedule.needed_minutes)]
 
@@ -214,8 +215,8 @@ def _on_time(request: PlanRequest, chosen: _Option, options: Sequence[_Option]) 
     schedule = chosen.schedule
     budget = f"train.minutes={schedule.machine.minutes:g}"
     pretrained = [each.schedule for each in options if each.schedule.candidate.weights and each.has_patients]
-    if not schedule.candidate.weights and pretrained and not any(each.affordable for each in pretrained):
-        needed = math.ceil(min(each.needed_minutes for each in pretrained))
+    needed = math.ceil(min((each.motion_minutes or each.needed_minutes for each in pretrained), default=0))
+    if not schedule.candidate.weights and needed > schedule.machine.minutes:
         yield f"{budget} is too little for a pretrained network on these data: it needs about train.minutes={needed}"
     if not schedule.fits_memory and schedule.steps:
         yield (
@@ -337,13 +338,17 @@ def _describe_frames_alone(schedule: Schedule) -> Choice | None:
     return Choice("time", reason, {"evaluate.frames_alone": count})
 
 
-def _standardises(request: PlanRequest, schedule: Schedule) -> bool:
-    """Whether the network has a timm encoder that can standardise its frames, and trains on whole ones."""
-    return (
-        bool(schedule.fixed.get("model.encoder"))
-        and not schedule.patch
-        and _has_setting(request.draft.model, "standardise")
-    )
+def _adapt_pyramid(request: PlanRequest, chosen: _Option) -> Iterator[Choice | None]:
+    """Yield the choices for a network on a timm encoder, as far as it has their settings."""
+    schedule, model = chosen.schedule, request.draft.model
+    if not schedule.fixed.get("model.encoder"):
+        return
+    if _has_setting(model, "standardise") and not schedule.patch:
+        yield rules.exposure(chosen.patients)
+    if _has_setting(model, "shuffle_frames") and schedule.frames > 1:
+        yield rules.hide_frame_order(schedule.data)
+    if _has_setting(model, "clip_statistics") and schedule.frames > 1 and not schedule.patch:
+        yield rules.gather_over_clips(schedule.data)
 
 
 def _has_setting(spec: ModelSpec | LossSpec, name: str) -> bool:

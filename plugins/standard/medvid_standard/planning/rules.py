@@ -39,7 +39,7 @@ FEW_PATIENTS = 50
 """With fewer training patients, the augmentation of masks is twice as strong, and frames are standardised."""
 
 STILL = 0.9
-"""If the first and the last mask of a video have at least this Dice, the structures stand still."""
+"""If the later masks of a video have at least this Dice with its first, the structures stand still."""
 
 IMBALANCE, MOST_WEIGHT = 1.5, 10.0
 """From this ratio of the largest class to the smallest, classes are weighted; none more than this above another."""
@@ -60,9 +60,11 @@ def validation(data: Survey, needed: bool, calibrates: bool = False, weighs: boo
         some = f"about {who}" if patients else f"{100 * data.val:.0f} % of the data" if data.val else "none"
         return data.val, Choice("validation", f"{some}, as the data or your settings ask")
     if weighs and patients:
-        return data.val, Choice(
-            "validation", f"appearance and motion are both trained, and then weighed on about {who}"
-        )
+        reason = f"appearance and motion are both trained, and then weighed on about {who}"
+        if patients < LEAST_VALIDATION and not calibrates:
+            reason += ", from whom the linear probe then learns too"
+            return data.val, Choice("validation", reason, {"train.refit_probe": True})
+        return data.val, Choice("validation", reason)
     if calibrates and 1 < patients < LEAST_VALIDATION and any(map(has_findings, data.outputs)):
         return data.val, Choice("validation", f"about {who} calibrate the last weights: too few to choose among others")
     if patients < LEAST_VALIDATION:
@@ -78,6 +80,11 @@ def validation(data: Survey, needed: bool, calibrates: bool = False, weighs: boo
 def is_for_detail(candidate: Candidate) -> bool:
     """Whether a candidate is meant for masks whose detail the usual frame sizes would lose."""
     return bool(candidate.patches) or not candidate.sides
+
+
+def has_dense_masks(data: Survey) -> bool:
+    """Whether videos have masks throughout, and not only at a few moments."""
+    return masks_of(data.outputs) is not None and data.labelled >= max(3, SPARSE * data.mean_length)
 
 
 def has_long_videos(data: Survey) -> bool:
@@ -105,9 +112,13 @@ def clip_shape(data: Survey, candidate: Candidate) -> tuple[int, int, str]:
     frames, fps = min(candidate.frames, data.length), data.fps or USUAL_FPS
     videos = f"videos have {counted(data.length, 'frame')}" + (f" at {data.fps:.3g} fps" if data.fps else "")
     videos += " after preprocessing" if data.prepared else ""
-    if data.level == "clip":
+    stillness = (data.detail.stillness or 0.0) if data.detail else 0.0
+    if data.level == "clip" or (candidate.span_s and has_dense_masks(data)):
         span_s = candidate.span_s or SPAN_S
         wanted, aim = round(span_s * fps / frames), f"a clip should span {span_s:g} s"
+    elif candidate.if_still and stillness >= STILL and data.even and 1 < frames < data.length:
+        stride = math.ceil(data.length / frames)
+        return math.ceil(data.length / stride), stride, f"{videos}, and a clip spans them, since the masks stand still"
     elif data.labelled < SPARSE * data.mean_length:
         frames, wanted = min(frames, 3), round(fps / FRAMES_PER_S)
         aim = f"only {data.labelled:.3g} of them are labelled"
@@ -164,6 +175,29 @@ def exposure(patients: int) -> Choice | None:
     return Choice("exposure", reason, {"model.standardise": True})
 
 
+def gather_over_clips(data: Survey) -> Choice | None:
+    """Give frames the statistics of their clip, if the labelled clips are like those that will be predicted."""
+    if not has_dense_masks(data):
+        return None
+    reason = (
+        "each frame also gets the mean and spread of its clip's features, since masks show every phase: "
+        f"{data.labelled:.0f} of a video's {data.mean_length:.0f} frames have one"
+    )
+    return Choice("motion", reason, {"model.clip_statistics": True})
+
+
+def hide_frame_order(data: Survey) -> Choice | None:
+    """Shuffle the frames of training clips if masks exist at only two moments, whose order a network would learn."""
+    stillness = data.detail.stillness if data.detail else None
+    if round(data.labelled) > 2 or stillness is None or stillness >= STILL:
+        return None
+    reason = (
+        f"training shuffles the frames of a clip: a video has only {data.labelled:.2g} masks, with a Dice of "
+        f"{stillness:.2f} between them, so a frame's place in the clip could give its mask away"
+    )
+    return Choice("order", reason, {"model.shuffle_frames": True})
+
+
 def exploit_stillness(data: Survey, candidate: Candidate) -> Choice | None:
     """Switch on what a candidate offers for structures that stand still, if the masks show that they do."""
     if not candidate.if_still or data.detail is None:
@@ -171,7 +205,7 @@ def exploit_stillness(data: Survey, candidate: Candidate) -> Choice | None:
     offer = ", ".join(candidate.if_still)
     if (stillness := data.detail.stillness) is None:
         return Choice("stillness", f"{offer} stays off: no video has two masks that could show whether structures move")
-    measured = f"the first and last mask of a video have a Dice of {stillness:.2f}"
+    measured = f"later masks of a video have a Dice of {stillness:.2f} with its first"
     if stillness < STILL:
         return Choice("stillness", f"{offer} stays off, since the structures move: {measured}")
     return Choice("stillness", f"{offer} is on, since the structures stand still: {measured}", candidate.if_still)

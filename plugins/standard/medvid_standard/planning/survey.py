@@ -27,7 +27,7 @@ MEASURED = 32
 GPU_CORES = {"cuda": 100.0, "mps": 12.0}
 """CPU cores that a GPU is taken to be worth: estimates from peak rates, on the slow side."""
 
-SCALING = 0.85
+SCALING = 0.7
 """n cores train n ** SCALING times as fast as one."""
 
 MINUTES = {"cpu": 15.0, "mps": 30.0, "cuda": 120.0}

@@ -47,12 +47,12 @@ USUAL = Candidate(
 SMALL = Candidate(
     summary="ResNet-18 pretrained on ImageNet, without its last stage",
     weights="resnet18",
-    settings={**USUAL.settings, "model.coarsest": 16},
+    settings={**USUAL.settings, "model.coarsest": 16, "optimizer.name": "muon"},
     sides=(96, 128, 160, 192, 224),
     frames=1,
-    cost=5.0,
+    cost=6.0,
     memory=0.7,
-    least_steps=700,
+    least_steps=550,
     output_stride=2,
 )
 RANDOM = replace(SMALL, summary="ResNet-18 with random weights, without its last stage", weights="")
@@ -65,12 +65,13 @@ FINE = Candidate(
         "model.coarsest": 8,
         "model.full_resolution": True,
         "model.local_contrast": True,
+        "optimizer.name": "muon",
         "optimizer.lr": 3e-3,
     },
     tasks=("segmentation",),
     patches=(32, 48, 64, 96, 128),
     frames=1,
-    cost=3.3,
+    cost=5.0,
     memory=1.1,
     least_steps=400,
 )

@@ -56,6 +56,10 @@ def test_fibres_are_thin_and_vanish(tmp_path):
     assert detail.thickness < 0.02
 
 
+def test_a_structure_that_returns_to_its_place_does_not_stand_still(tmp_path):
+    assert measure(write_videos(tmp_path, draw_disc, drift=SIDE // 2)).stillness == 0
+
+
 def test_test_cases_are_not_measured(tmp_path):
     draft = compose(plugins.registry(), "vivim", str(write_videos(tmp_path, draw_fibres)), plan=Plan())
     before = survey(draft).detail

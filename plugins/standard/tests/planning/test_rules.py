@@ -70,7 +70,7 @@ def test_a_clip_is_no_longer_than_the_videos():
     assert reason(plan, "clips") == "2 frames at stride 1: videos have 2 frames at 30 fps, and a clip holds as many"
 
 
-@pytest.mark.parametrize(("fps", "stride"), [(1.0, 1), (30.0, 2), (60.0, 4)])
+@pytest.mark.parametrize(("fps", "stride"), [(1.0, 1), (30.0, 6), (60.0, 12)])
 def test_the_stride_follows_the_frame_rate(fps, stride):
     assert planned(replace(MASKS, fps=fps))[1].clip.stride == stride
 
@@ -145,6 +145,41 @@ def test_stillness_is_relied_on_only_where_it_was_measured(stillness, said):
     plan, config = planned(measured(half_lost_at=0.375, stillness=stillness))
     assert config.model.config.clip_maximum == (said == "is on")
     assert said in reason(plan, "stillness")
+
+
+def test_a_clip_spans_the_video_if_thin_structures_stand_still():
+    still = replace(measured(0.25, stillness=1.0), length=30, mean_length=30, labelled=30)
+    clip = planned(still)[1].clip
+    assert (clip.frames, clip.stride) == (8, 4)
+    assert planned(replace(still, detail=replace(still.detail, stillness=0.3)))[1].clip.stride == 2
+
+
+@pytest.mark.parametrize(
+    ("length", "labelled", "shuffles", "gathers"),
+    [(2, 2, True, False), (40, 2, True, False), (40, 6, False, False), (40, 40, False, True)],
+)
+def test_vivim_learns_nothing_from_clips_that_holds_only_at_the_labelled_moments(length, labelled, shuffles, gathers):
+    data = replace(measured(0.01, stillness=0.6), length=length, mean_length=length, labelled=labelled)
+    model = planned(data)[1].model.config
+    assert (model.shuffle_frames, model.clip_statistics) == (shuffles, gathers)
+
+
+@pytest.mark.parametrize(
+    ("patients", "words", "refits"),
+    [(26, (), True), (100, (), False), (26, ("split.val=0.2",), False), (26, ("train.calibrate=true",), False)],
+)
+def test_the_probe_learns_from_few_validation_patients_unless_they_have_another_use(patients, words, refits):
+    data = replace(CLASSES, videos=100, patients=patients, length=60)
+    assert planned(data, *words, model="cnn-mamba")[1].train.refit_probe == refits
+
+
+def test_labels_of_frames_get_a_pretrained_encoder_at_the_budget_that_the_note_names():
+    phase = OutputSpec(name="phase", task="frame_classification", classes=("a", "b", "c"))
+    data = replace(CLASSES, outputs=(phase,), level="frame", length=60, patients=20, videos=200)
+    plan, _ = planned(data, model="cnn-mamba", machine=replace(LAPTOP, minutes=3))
+    minutes = int(re.search(r"it needs about train.minutes=(\d+)", " ".join(plan.notes))[1])
+    assert minutes <= LAPTOP.minutes
+    assert planned(data, model="cnn-mamba", machine=replace(LAPTOP, minutes=minutes))[0].weights == "resnet18"
 
 
 def test_more_time_buys_more():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
@@ -64,8 +65,8 @@ class Track:
 
     def size(self) -> tuple[float, float]:
         """Return the usual recent width and height."""
-        late = np.array(self.boxes[-_MEMORY:])
-        width, height = np.median(late[:, 2:] - late[:, :2], axis=0)
+        late = self.boxes[-_MEMORY:]  # for so few, NumPy's median takes many times as long
+        width, height = (statistics.median(box[axis + 2] - box[axis] for box in late) for axis in (0, 1))
         return float(width), float(height)
 
     def expected(self, frame: int) -> Boxes:

@@ -103,8 +103,8 @@ class Outlines(nn.Module):
         masks = logits.sigmoid() if logits.shape[1] == 1 else logits.softmax(1)
         maps = torch.cat([masks, _FEATURE_GAIN * features.contiguous()], 1)
         motion = self.motion(torch.unflatten(maps, 0, real.shape), real)
-        both = self.join(_add_to_frames(features, self.to_frames(motion)))
-        return _add_to_frames(sharper + self.heads["both"](both), self.heads["clip"](motion))
+        both = self.join(add_to_frames(features, self.to_frames(motion)))
+        return add_to_frames(sharper + self.heads["both"](both), self.heads["clip"](motion))
 
 
 class Merge(nn.Module):
@@ -145,7 +145,7 @@ def over_time(maps: Tensor, real: Tensor) -> tuple[Tensor, Tensor]:
     return mean, (variance + 1e-4).sqrt()
 
 
-def _add_to_frames(frames: Tensor, clips: Tensor) -> Tensor:
+def add_to_frames(frames: Tensor, clips: Tensor) -> Tensor:
     """[B*T,C,h,w] + [B,C,h,w]."""
     return (torch.unflatten(frames, 0, (clips.shape[0], -1)) + clips[:, None]).flatten(0, 1)
 

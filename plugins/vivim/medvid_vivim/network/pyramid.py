@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from medvid_core.specs import OutputSpec
 from medvid_standard.layers import Pyramid, UpPath, resized
 from medvid_vivim.config import VivimConfig
+from medvid_vivim.network.details import Motion, add_to_frames, over_time
 from medvid_vivim.network.mamba import MambaLayer, mamba_stages, over_clips
 
 
@@ -28,6 +29,21 @@ class ClipMaximum(nn.Module):
         return gathered.flatten(0, 1).permute(0, 3, 1, 2)
 
 
+class ClipStatistics(nn.Module):
+    """Adds to the features of each frame a convolution of their mean and standard deviation over the clip."""
+
+    def __init__(self, width: int) -> None:
+        super().__init__()
+        convolution = nn.Conv2d(2 * width, width, 3, padding=1, bias=False)
+        self.layers = nn.Sequential(convolution, nn.BatchNorm2d(width), nn.ReLU(inplace=True))
+
+    def forward(self, maps: Tensor, real: Tensor) -> Tensor:
+        """Maps [B*T,C,h,w], and which frames are no padding [B,T] -> [B*T,C,h,w]."""
+        statistics = torch.cat(over_time(torch.unflatten(maps, 0, real.shape), real), 1).to(maps.dtype)
+        gathered = self.layers(statistics.contiguous(memory_format=torch.channels_last))
+        return add_to_frames(maps, gathered).contiguous(memory_format=torch.channels_last)
+
+
 class PyramidVivim(nn.Module):
     """An image encoder, Vivim's Mamba layers over the clip at its four coarsest levels, and U-Net's decoder.
 
@@ -37,7 +53,7 @@ class PyramidVivim(nn.Module):
 
     def __init__(self, config: VivimConfig, output: OutputSpec) -> None:
         super().__init__()
-        self.output_name = output.name
+        self.output_name, self.shuffle_frames = output.name, config.shuffle_frames
         self.encoder = Pyramid(
             config.encoder,
             config.in_channels,
@@ -56,14 +72,29 @@ class PyramidVivim(nn.Module):
         self.maxima = nn.ModuleList(map(ClipMaximum, self.encoder.widths if config.clip_maximum else ()))
         self.decoder = UpPath(self.encoder.widths)
         self.out = nn.Conv2d(self.encoder.widths[0], len(output.classes), 1)
+        self.statistics = nn.ModuleList(map(ClipStatistics, self.encoder.widths[:-1] if config.clip_statistics else ()))
+        self.motion = Motion(self.encoder.widths[0], self.encoder.widths[0]) if config.clip_statistics else None
 
     def forward(self, batch: Mapping[str, Any]) -> dict[str, Tensor]:
         """``video`` [B,T,C,H,W] -> logits [B,T,K,H,W]."""
         video: Tensor = batch["video"]
+        real = batch.get("frame_real", torch.ones(video.shape[:2], dtype=torch.bool, device=video.device))
+        if not (self.training and self.shuffle_frames):
+            return {self.output_name: self._segment(video, real)}
+        order = torch.rand(video.shape[1], device=video.device).argsort()
+        logits = self._segment(video.index_select(1, order), real.index_select(1, order))
+        return {self.output_name: logits.index_select(1, order.argsort())}
+
+    def _segment(self, video: Tensor, real: Tensor) -> Tensor:
         levels = self.encoder(video.flatten(0, 1))
         for level, maximum in enumerate(self.maxima):
             levels[level] = maximum(levels[level], video.shape[1])
+        for level, statistics in enumerate(self.statistics):
+            levels[level] = statistics(levels[level], real)
         for level, layers in enumerate(self.stages, len(levels) - len(self.stages)):
             levels[level] = over_clips(layers, levels[level], video.shape[1])
-        logits = resized(self.out(self.decoder(levels)).contiguous(), video)
-        return {self.output_name: logits.view(*video.shape[:2], *logits.shape[1:])}
+        features = self.decoder(levels)
+        if self.motion is not None:
+            features = add_to_frames(features, self.motion(torch.unflatten(features, 0, real.shape), real))
+        logits = resized(self.out(features).contiguous(), video)
+        return logits.view(*video.shape[:2], *logits.shape[1:])

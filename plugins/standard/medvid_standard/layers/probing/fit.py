@@ -54,7 +54,8 @@ def fit_probe(probe: LinearProbe, session: Session) -> None:
     training = _read(probe, session, "train")
     if not training:
         raise DataError("No training case can be read, so the linear probe cannot be fitted.")
-    validation = _read(probe, session, "val") if session.state.step else []
+    refits = session.config.train.refit_probe
+    validation = _read(probe, session, "val") if session.state.step or refits else []
     for output, line in zip(probe.outputs, cast("Sequence[Line]", probe.lines), strict=True):
         known = [seen for seen in training if output.name in seen.case.targets]
         judges = [seen for seen in validation if output.name in seen.case.targets]
@@ -64,11 +65,14 @@ def fit_probe(probe: LinearProbe, session: Session) -> None:
             factor = max(LEAST, 1 - share)  # above 0, or the probe would look as if it had not been fitted
         else:
             factor, share, verdict = _add_network(output, fit, judges, is_trained=session.state.step > 0)
+        if refits and judges:
+            fit = _fit(output, [*known, *judges], probe.width)[0]
+            verdict += ". The probe was then fitted again, with the validation patients"
         line.weight.copy_(torch.tensor(factor * fit.weight))
         line.bias.copy_(torch.tensor(factor * fit.bias))
         line.share.fill_(share)
         session.note(f"{output.name}: {said}; {verdict}")
-    session.run.update(caveat="" if probe.uses_network else PROBE_ALONE)
+    session.run.update(caveat="" if probe.uses_network else PROBE_ALONE, fitted_on_validation=refits)
 
 
 def _read(probe: LinearProbe, session: Session, part: str) -> list[Seen]:
@@ -158,7 +162,7 @@ def _fit_one(x: Floats, width: int, truth: Truth) -> Fit:
 
 def _add_network(output: OutputSpec, fit: Fit, judges: Sequence[Seen], is_trained: bool) -> tuple[float, float, str]:
     """Return the factors of probe and network, and why: 1 and 0, unless both do better than the probe at any factor."""
-    if not judges:
+    if not (judges and is_trained):
         why = "no validation patients can show a gain (split.val)" if is_trained else "they were not trained"
         return 1.0, 0.0, f"the network's own layers are not used, as {why}"
     truth, scores = _truth(output, judges), _stack_scores(output, fit, judges)
