@@ -256,6 +256,8 @@ class Candidate:
         memory: the gigabytes that a training step keeps for its backward pass, per million pixels.
         inspect: a reference to ``(training cases, settings) -> Choice``, which looks at the videos and chooses further
             settings of this network.
+        is_fallback: whether it is chosen only if it suits the user's ``model.…`` settings better than the other
+            candidates with the same weights do.
     """
 
     summary: str
@@ -276,6 +278,7 @@ class Candidate:
     encoder_stride: int = 0
     memory: float = 1.0
     inspect: str = ""
+    is_fallback: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -6,7 +6,7 @@ import os
 import re
 import sys
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, fields, replace
+from dataclasses import MISSING, dataclass, fields, replace
 from pathlib import Path
 from typing import Any
 
@@ -175,6 +175,9 @@ def _own(models: Sequence[ModelSpec], file: Path, source: str | None, header: Ma
     known.discard("model.scan_backend")  # it suited the machine that the file was trained on
     clips = ours.card.weights and ours.inherits_clips
     settings = {key: v for key, v in weights.settings.items() if key in known or (clips and key.startswith("clip."))}
+    if ours is theirs:  # a file of an earlier release lacks newer settings, and means their defaults
+        defaults = {f"model.{item.name}": item.default for item in fields(resolve(ours.config))}
+        settings |= {key: defaults[key] for key in sorted(known - settings.keys()) if defaults[key] is not MISSING}
     return Found(file, source, replace(weights, settings=settings))
 
 

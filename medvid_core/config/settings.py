@@ -381,6 +381,8 @@ class TrainConfig:
         calibrate: whether probabilities of whole cases are calibrated on the validation cases once training ends.
         refit_probe: whether a linear probe also learns from the validation cases, after they have weighed it. They can
             then no longer calibrate or judge the model.
+        motion_share: the share of the answer, from 0 to 1, that a network for motion gets beside a linear probe; None:
+            the validation cases decide.
     """
 
     epochs: int = 100
@@ -404,6 +406,7 @@ class TrainConfig:
     tf32: bool | None = None
     cudnn_benchmark: bool | None = None
     refit_probe: bool = field(default=False, kw_only=True)
+    motion_share: float | None = field(default=None, kw_only=True)
     cache_gb: float | None = None
 
     def __post_init__(self) -> None:
@@ -416,6 +419,7 @@ class TrainConfig:
         require_choice("train.save", self.save, ("all", "trained"))
         require_choice("train.precision", self.precision, ("no", "bf16", "fp16"))
         check_setting(0 <= self.ema < 1, "train.ema", self.ema, "from 0 to below 1")
+        check_setting(0 <= (self.motion_share or 0) <= 1, "train.motion_share", self.motion_share, "from 0 to 1")
         check_setting(self.patience >= 0, "train.patience", self.patience, "0 or more")
         check_setting(self.save_every_s >= 0, "train.save_every_s", self.save_every_s, "0 or more")
         check_setting(self.workers is None or self.workers >= 0, "train.workers", self.workers, "0 or more")

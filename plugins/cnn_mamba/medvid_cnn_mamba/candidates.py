@@ -53,8 +53,9 @@ def on_encoder(small: Settings) -> tuple[Candidate, ...]:
         least_patients=150,
         memory=0.65,
     )
+    one_path = (tuned, *_list_frozen(small), from_scratch({"model.encoder": "test_resnet", **small}, 0.75))
     if not small["model.motion"]:  # the baseline without time
-        return (tuned, *_list_frozen(small), from_scratch({"model.encoder": "test_resnet", **small}, 0.75))
+        return one_path
     tuned = replace(
         tuned,
         summary="ResNet-18, fine-tuned, and a network for motion",
@@ -72,7 +73,8 @@ def on_encoder(small: Settings) -> tuple[Candidate, ...]:
         least_steps=300,
         memory=0.1,
     )
-    return (tuned, *_pair_with_encoders(alone), _for_whole_videos(alone), alone, _for_frames(alone))
+    fallbacks = (replace(each, is_fallback=True) for each in one_path)
+    return (tuned, *_pair_with_encoders(alone), _for_whole_videos(alone), alone, _for_frames(alone), *fallbacks)
 
 
 def _pair_with_encoders(motion: Candidate) -> Iterator[Candidate]:
@@ -139,7 +141,7 @@ def _list_frozen(small: Settings) -> list[Candidate]:
         replace(
             each,
             summary=f"{each.summary}, with a linear probe alone",
-            settings={**each.settings, "train.max_steps": 0},
+            settings={**each.settings, "model.motion": False, "train.max_steps": 0},
             tasks=CLIP_TASKS,
             frames=8,
             least_steps=1,

@@ -89,6 +89,17 @@ def test_a_refitted_probe_is_that_of_a_run_without_validation(medvid, refused, t
     assert "needs them unseen" in refused("--model", "cnn-mamba", *words, *TWO_PATHS)
 
 
+@pytest.mark.slow
+def test_the_final_model_weighs_the_paths_as_its_folds_did(medvid, tmp_path):
+    data = write_classes(tmp_path / "data", lambda random, label: draw_cell(random, 8, 2 - 4 * label), count=16)
+    words = ("--folds", "2", "--final", "--resamples", "100", f"cache={tmp_path}", *TWO_PATHS, "train.epochs=1")
+    medvid("cv", "--model", "cnn-mamba", "--data", data, "--out", tmp_path / "cv", *words)
+    *folds, final = (StoredRun(tmp_path / "cv" / name) for name in ("fold0", "fold1", "final"))
+    mean = np.mean([fold.record["motion_shares"] for fold in folds])
+    assert load_file(final.model_file)["linear.lines.0.share"].item() == pytest.approx(mean, abs=0.01)
+    assert any("train.motion_share weighs it" in note for note in final.notes)
+
+
 def test_a_planned_run_finds_two_seconds_in_a_minute(medvid, tmp_path):
     def draw(random, label):
         first = random.integers(116)

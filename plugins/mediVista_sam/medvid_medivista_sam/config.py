@@ -88,7 +88,7 @@ class MediViSTAConfig:
         full_resolution: add a light path that corrects the masks at the frames' own resolution. Without it, they are
             four times coarser, which loses thin structures (``sam`` only).
         pixel_attention: in that path, each pixel attends to itself in all frames of the clip. It suits structures that
-            stand still.
+            stand still, and is off without ``temporal``.
     """
 
     wiring: str = "paper"

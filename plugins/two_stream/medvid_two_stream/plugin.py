@@ -166,7 +166,7 @@ def medvid_models() -> list[ModelSpec]:
             build=f"{network}:build_two_stream",
             config=f"{config}:TwoStreamConfig",
             presets={**_SLOW_PRESETS, "original": _ORIGINAL},
-            candidates=_candidates(2, {}, _COMPACT_TRUNK, 0.35),
+            candidates=(*_candidates(2, {}, _COMPACT_TRUNK, 0.35), replace(_candidates(2, {})[-1], is_fallback=True)),
             clip=_CLIP,
             inherits_clips=False,
             streams=f"{config}:two_stream_needs",

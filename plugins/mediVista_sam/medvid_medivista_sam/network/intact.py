@@ -108,7 +108,11 @@ class IntactSam(MediViSTA):
         decoder = IntactDecoder(len(output.classes), config.shape.decoder_mlp, config.cross_branch)
         super().__init__(config, output, encoder, PromptEncoder(EMBEDDING), decoder)
         self.pixel_branch = PixelBranch(config.shape.dim, EMBEDDING, config.temporal) if config.cross_branch else None
-        self.detail = DetailPath(len(output.classes), config.pixel_attention) if config.full_resolution else None
+        self.detail = (
+            DetailPath(len(output.classes), config.pixel_attention and config.temporal)
+            if config.full_resolution
+            else None
+        )
 
     def forward(self, batch: Mapping[str, Any]) -> dict[str, Tensor]:
         """Segment clips, as `MediViSTA.forward`; cached ``features`` stand in for `embed`."""

@@ -378,7 +378,7 @@ def fitted(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
     options = [replace(draft, size=size) for size in sizes]
     options = [_fewer_windows(each) for each in options]
     if len(candidate.sides) == 1:
-        return options[0], f"this network takes no other; {source}"
+        return options[0], f"the recipe is made for this size; {source}"
     # where decoding takes most of the time, small frames buy hardly any steps
     enough_steps = min(AMPLE * candidate.least_steps, options[0].useful_steps, 0.6 * options[0].affordable_steps)
     ample = [each for each in options if each.affordable and each.affordable_steps >= enough_steps]

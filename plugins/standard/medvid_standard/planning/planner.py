@@ -8,14 +8,14 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from medvid.system import create_accelerator
-from medvid_core.config import derive_settings
-from medvid_core.errors import CheckpointError, ConfigError, counted
+from medvid_core.errors import CheckpointError, counted
 from medvid_core.plan import Choice, Plan, PlanRequest
 from medvid_core.plugins import registry
 from medvid_core.specs import Candidate, LossSpec, ModelSpec, PoolingSpec, Settings, resolve
 from medvid_core.tasks import task_of
 from medvid_standard.planning import rules
 from medvid_standard.planning.budget import ALL_WINDOWS, AMPLE_CEILING, LEAST_CEILING, Schedule, fitted
+from medvid_standard.planning.suitable import find_foreign_settings, list_suitable
 from medvid_standard.planning.survey import Machine, Survey, survey
 
 MOST_OVERRUN = 3
@@ -41,7 +41,8 @@ def plan_for(request: PlanRequest, data: Survey, machine: Machine) -> Plan:
         ConfigError: the model has no candidate for these tasks.
         CheckpointError: no weights can be had, and no candidate does without.
     """
-    options, coarse = _list_options(request, data, machine)
+    candidates = list_suitable(request, data)
+    options, coarse = _list_options(request, candidates, data, machine)
     chosen, notes = _first_at_hand(request, _ranked(options))
     schedule, candidate = chosen.schedule, chosen.schedule.candidate
     choices = [
@@ -59,7 +60,7 @@ def plan_for(request: PlanRequest, data: Survey, machine: Machine) -> Plan:
         *(_on_cuda(machine) if machine.device == "cuda" and schedule.steps else ()),
     ]
     made = [_without(choice, schedule.fixed, request.given) for choice in choices if choice is not None]
-    network = _network(request, candidate, "" if notes else _describe_outlook(request, chosen))
+    network = _network(request, candidate, "" if notes else _describe_outlook(request, candidates, chosen))
     weights = candidate.weights if request.obtain is not None else ""
     return Plan(
         (network, *made), weights, (*notes, *_warn_of_lost_detail(schedule), *_on_time(request, chosen, options))
@@ -80,16 +81,18 @@ class _Option:
         return self.patients >= self.schedule.candidate.least_patients
 
 
-def _list_options(request: PlanRequest, data: Survey, machine: Machine) -> tuple[list[_Option], Schedule]:
+def _list_options(
+    request: PlanRequest, candidates: Sequence[Candidate], data: Survey, machine: Machine
+) -> tuple[list[_Option], Schedule]:
     """Return the options for detail if the usual ones lose that, else the usual ones; and the best of the latter."""
-    options = [_option(request, data, machine, candidate) for candidate in _suitable(request, data)]
+    options = [_option(request, data, machine, candidate) for candidate in candidates]
     on_frames = [each for each in options if not rules.is_for_detail(each.schedule.candidate)] or options
     coarse = _ranked(on_frames)[0].schedule
     return [each for each in options if _prefers_detail(request, each.schedule, coarse)] or on_frames, coarse
 
 
 def _option(request: PlanRequest, data: Survey, machine: Machine, candidate: Candidate) -> _Option:
-    fixed = {**candidate.settings, **_foreign(request, candidate), **request.given}
+    fixed = {**candidate.settings, **find_foreign_settings(request, candidate), **request.given}
     calibrates = str(fixed.get("train.calibrate")).lower() == "true"
     weighs = candidate.trained_side > 0 and data.level == "clip"
     val, validation = rules.validation(data, _needs_validation(request, data), calibrates, weighs)
@@ -113,7 +116,10 @@ def _prefers_detail(request: PlanRequest, schedule: Schedule, on_frames: Schedul
 
 def _replaces_network(request: PlanRequest, candidate: Candidate) -> bool:
     """Whether the user's encoder or weights call for another architecture than the candidate's."""
-    theirs = {**_foreign(request, candidate), **{k: v for k, v in request.given.items() if k == "model.encoder"}}
+    theirs = {
+        **find_foreign_settings(request, candidate),
+        **{k: v for k, v in request.given.items() if k == "model.encoder"},
+    }
     return any(theirs.get(key, own) != own for key, own in candidate.settings.items() if key.startswith("model."))
 
 
@@ -180,7 +186,7 @@ def _first_at_hand(request: PlanRequest, ranked: Sequence[_Option]) -> tuple[_Op
 
 def _network(request: PlanRequest, candidate: Candidate, outlook: str) -> Choice:
     """Name the network; ``outlook`` says what would lead to another."""
-    foreign, given, theirs = _foreign(request, candidate), request.given, request.draft.weights
+    foreign, given, theirs = find_foreign_settings(request, candidate), request.given, request.draft.weights
     own = {key: value for key, value in candidate.settings.items() if key not in foreign}
     if "schedule.warmup_steps" in given:  # the two exclude each other
         own.pop("schedule.warmup", None)
@@ -192,14 +198,14 @@ def _network(request: PlanRequest, candidate: Candidate, outlook: str) -> Choice
     return _without(Choice("network", reason, {"metrics": ("auto",), **own}), given, given)
 
 
-def _describe_outlook(request: PlanRequest, chosen: _Option) -> str:
+def _describe_outlook(request: PlanRequest, candidates: Sequence[Candidate], chosen: _Option) -> str:
     """Say which other network more patients or more time would bring, by planning for them."""
     data, machine, own = chosen.schedule.data, chosen.schedule.machine, chosen.schedule.candidate.summary
 
     def plan_again(data: Survey, machine: Machine) -> Candidate:
-        return _ranked(_list_options(request, data, machine)[0])[0].schedule.candidate
+        return _ranked(_list_options(request, candidates, data, machine)[0])[0].schedule.candidate
 
-    for least in sorted({each.least_patients for each in _suitable(request, data)}):
+    for least in sorted({each.least_patients for each in candidates}):
         if (factor := (least + 1) / chosen.patients) > 1 and least > chosen.patients:
             more = replace(data, patients=math.ceil(factor * data.patients), videos=math.ceil(factor * data.videos))
             if (other := plan_again(more, machine)).least_patients == least and other.summary != own:
@@ -244,45 +250,6 @@ def _needs_validation(request: PlanRequest, data: Survey) -> bool:
     fits = config.study.pool not in ("auto", "none") and bool(registry().get(PoolingSpec, config.study.pool).fit)
     asked = "split.val" in request.given or config.train.patience > 0 or request.searches
     return asked or fits or not data.test or any(task_of(output).alarms for output in data.outputs)
-
-
-def _suitable(request: PlanRequest, data: Survey) -> Sequence[Candidate]:
-    """Return the candidates for these tasks that go with the weights and the architecture which the user has chosen."""
-    model, theirs, given = request.draft.model, request.draft.weights, request.given
-    tasks = {output.task for output in data.outputs}
-    able = [each for each in model.candidates if not each.tasks or tasks <= set(each.tasks)]
-    if not able:
-        raise ConfigError(f"{model.name} has no plan for {' with '.join(sorted(tasks))}. Set preset=full or small.")
-    able = [each for each in able if math.isinf(each.span_s) == rules.has_long_videos(data)] or able
-    if "train.epochs" in given:  # some are fitted without any step
-        able = [each for each in able if each.settings.get("train.max_steps") != 0] or able
-    card = {weights.name: weights for weights in model.card.weights}
-    random = [each for each in able if not each.weights]
-    pretrained = [each for each in able if each.weights]
-    if theirs is not None:
-        named = [each for each in pretrained if each.weights == theirs.name]
-        alike = [each for each in pretrained if card[each.weights].source == theirs.source]
-        # the same network in another library's format
-        converted = [each for each in pretrained if card[each.weights].settings.keys() == theirs.settings.keys()]
-        return named or alike or converted or random or able
-    if request.obtain is None:
-        return random or able
-
-    def fits(candidate: Candidate) -> bool:
-        needed = card[candidate.weights].settings if candidate.weights else {}
-        return all(given.get(key, value) == value for key, value in needed.items() if key.startswith("model."))
-
-    return [each for each in able if fits(each)] or able
-
-
-def _foreign(request: PlanRequest, candidate: Candidate) -> Settings:
-    """Return the settings that go with weights or an architecture that are the user's, not the candidate's."""
-    theirs = request.draft.weights
-    of_weights = theirs.settings if theirs is not None and theirs.name != candidate.weights else {}
-    if not of_weights and "model.encoder" not in request.given:
-        return {}
-    chosen = {**candidate.settings, **of_weights, **request.given, "weights": theirs is not None}
-    return {**derive_settings(request.draft.model, chosen), **of_weights}
 
 
 def _clips(schedule: Schedule, why_size: str) -> Iterator[Choice]:

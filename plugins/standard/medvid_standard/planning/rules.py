@@ -180,8 +180,8 @@ def gather_over_clips(data: Survey) -> Choice | None:
     if not has_dense_masks(data):
         return None
     reason = (
-        "each frame also gets the mean and spread of its clip's features, since masks show every phase: "
-        f"{data.labelled:.0f} of a video's {data.mean_length:.0f} frames have one"
+        "each frame also gets the mean and spread of its clip's features, since "
+        f"{data.labelled:.0f} of a video's {data.mean_length:.0f} frames have a mask"
     )
     return Choice("motion", reason, {"model.clip_statistics": True})
 

@@ -12,7 +12,7 @@ from medvid.settings.layers import user_settings
 from medvid_core import OutputSpec, plugins
 from medvid_core.errors import CheckpointError
 from medvid_core.plan import Plan, PlanRequest
-from medvid_core.specs import ModelSpec
+from medvid_core.specs import ModelSpec, Weights
 from medvid_standard.planning.detail import SCALES, Detail
 from medvid_standard.planning.planner import plan_for
 from medvid_standard.planning.survey import Machine, Survey
@@ -180,6 +180,41 @@ def test_labels_of_frames_get_a_pretrained_encoder_at_the_budget_that_the_note_n
     minutes = int(re.search(r"it needs about train.minutes=(\d+)", " ".join(plan.notes))[1])
     assert minutes <= LAPTOP.minutes
     assert planned(data, model="cnn-mamba", machine=replace(LAPTOP, minutes=minutes))[0].weights == "resnet18"
+
+
+@pytest.mark.parametrize(
+    ("model", "word", "follows"),
+    [
+        ("cnn-mamba", "model.motion=false", {"motion_size": 0}),
+        ("cnn-mamba", "model.linear_probe=false", {"probe_stride": 0}),
+        ("cnn-mamba", "model.frozen=true", {"frozen": True}),
+        ("cnn-mamba", "model.layers=0", {"motion_size": 64}),
+        ("two-stream", "model.width=16", {"width": 16}),
+        ("medivista-sam", "model.full_resolution=false", {"pixel_attention": False}),
+        ("vivim", "model.local_contrast=false", {"full_resolution": True}),
+    ],
+)
+@pytest.mark.parametrize("weights", [{}, {"obtain": None}], ids=["pretrained", "random"])
+def test_a_plan_adds_nothing_that_the_users_switch_forbids(model, word, follows, weights):
+    of_masks = model in ("vivim", "medivista-sam")
+    data = measured(0.25, stillness=1.0) if of_masks else replace(CLASSES, length=60, videos=80, patients=40)
+    config = planned(data, word, model=model, **weights)[1].model.config
+    assert {name: getattr(config, name) for name in follows} == follows
+
+
+def test_a_trained_model_keeps_its_layers():
+    trained = planned(replace(MASKS, labelled=2))[1].model.config
+    own = {f"model.{name}": value for name, value in vars(trained).items()}
+    words = (
+        plugins.registry(),
+        "vivim",
+        "echo-phantom",
+        (),
+        None,
+        Weights(name="resnet18", source="", file="", terms="", settings=own),
+    )
+    plan = plan_for(PlanRequest(draft=compose(*words, Plan()), given={}, obtain=None), MASKS, LAPTOP)
+    assert compose(*words, plan).config.model.config == trained != planned(MASKS)[1].model.config
 
 
 def test_more_time_buys_more():

@@ -21,22 +21,20 @@ from medvid_two_stream.preprocess.tracks import GAP_S, choose, fill, link
 VIDEOS, FRAMES_PER_S, SECONDS = 12, 12, 10
 """So many videos are looked at, with about this rate and for at most this long."""
 
-NEARLY_ALL = 0.9
-"""The share of them that must show a walker, since a video in which none is found cannot be used."""
-
 UPRIGHT, WALKED, IN_VIEW_S = 1.2, 0.5, 1.0
 """A walker is so many times as tall as wide, moves sideways by this share of the height, and is seen for this long."""
 
 
 def choose_framing(cases: Sequence[Case], settings: Settings) -> Choice | None:
-    """Follow the walker if nearly all of some videos show one, and else keep whole frames; see `Candidate.inspect`."""
+    """Follow the walker if all sampled videos show one, and else keep whole frames; see `Candidate.inspect`."""
     if "preprocess.person" in settings:
         return None
     sample = cases[:: max(1, math.ceil(len(cases) / VIDEOS))]
     walkers = sum(map(shows_walker, sample))
     evidence = f"in {walkers} of {len(sample)} videos, an upright figure crosses a still scene"
-    if sample and walkers >= NEARLY_ALL * len(sample):
-        return Choice("walker", f"the network follows the walker: {evidence}", {"preprocess.person": BACKGROUND})
+    if sample and walkers == len(sample):
+        reason = f"the network follows the walker: {evidence}. A video without a walker cannot be used"
+        return Choice("walker", reason, {"preprocess.person": BACKGROUND})
     advice = "If people walk before a moving camera, choose a detector with preprocess.person"
     return Choice("walker", f"the network sees whole frames: {evidence}. {advice}", {"preprocess.person": WHOLE})
 

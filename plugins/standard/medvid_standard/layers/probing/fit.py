@@ -56,12 +56,14 @@ def fit_probe(probe: LinearProbe, session: Session) -> None:
         raise DataError("No training case can be read, so the linear probe cannot be fitted.")
     refits = session.config.train.refit_probe
     validation = _read(probe, session, "val") if session.state.step or refits else []
+    shares = []
     for output, line in zip(probe.outputs, cast("Sequence[Line]", probe.lines), strict=True):
         known = [seen for seen in training if output.name in seen.case.targets]
         judges = [seen for seen in validation if output.name in seen.case.targets]
         fit, said, is_useful = _fit(output, known, probe.width)
         if probe.is_rival and session.state.step:
-            share, verdict = _weigh_paths(output, fit, is_useful, judges)
+            share, verdict = _weigh_paths(output, fit, is_useful, judges, session.config.train.motion_share)
+            shares.append(share)
             factor = max(LEAST, 1 - share)  # above 0, or the probe would look as if it had not been fitted
         else:
             factor, share, verdict = _add_network(output, fit, judges, is_trained=session.state.step > 0)
@@ -72,7 +74,9 @@ def fit_probe(probe: LinearProbe, session: Session) -> None:
         line.bias.copy_(torch.tensor(factor * fit.bias))
         line.share.fill_(share)
         session.note(f"{output.name}: {said}; {verdict}")
-    session.run.update(caveat="" if probe.uses_network else PROBE_ALONE, fitted_on_validation=refits)
+    session.run.update(
+        caveat="" if probe.uses_network else PROBE_ALONE, fitted_on_validation=refits, motion_shares=shares
+    )
 
 
 def _read(probe: LinearProbe, session: Session, part: str) -> list[Seen]:
@@ -173,7 +177,9 @@ def _add_network(output: OutputSpec, fit: Fit, judges: Sequence[Seen], is_traine
     return factor, share, f"the network helps on the validation patients, so it counts {share / (factor + share):.0%}"
 
 
-def _weigh_paths(output: OutputSpec, fit: Fit, is_useful: bool, judges: Sequence[Seen]) -> tuple[float, str]:
+def _weigh_paths(
+    output: OutputSpec, fit: Fit, is_useful: bool, judges: Sequence[Seen], given: float | None
+) -> tuple[float, str]:
     """Return the network's share of the answer, of which the probe gets the rest, and the evidence in words.
 
     The probe answers alone if it has beaten a constant, and otherwise the network does. Another share must be better by
@@ -182,7 +188,9 @@ def _weigh_paths(output: OutputSpec, fit: Fit, is_useful: bool, judges: Sequence
     """
     share = 0.0 if is_useful else 1.0
     evidence = "no validation patients can weigh it against the network for motion (split.val)"
-    if judges:
+    if given is not None:
+        share, evidence = given, "train.motion_share weighs it against the network for motion"
+    elif judges:
         truth, scores = _truth(output, judges), _stack_scores(output, fit, judges)
         errors = {each: truth.compute_squared_errors(scores @ np.array([1 - each, each])) for each in SHARES}
         best = min(errors, key=lambda each: errors[each].sum())

@@ -312,7 +312,9 @@ def _final(job: _Job, words: Sequence[str], runs: Sequence[FinishedRun]) -> Fina
     epochs, reason = _epochs(runs, options.final_epochs)
     if not options.final and (before := read_config_file(directory / StoredRun.CONFIG)["train.epochs"]) != epochs:
         epochs, reason = before, "as --final-epochs said"
-    composed = job.compose([*words, "train.patience=0", f"train.epochs={epochs}"])
+    shares = [share for run in runs for share in run.record.get("motion_shares", ())]
+    weighing = [f"train.motion_share={statistics.fmean(shares):.2f}"] if shares else []  # it has no validation cases
+    composed = job.compose([*words, "train.patience=0", f"train.epochs={epochs}", *weighing])
     first = job.compose([*words, f"split.fold={runs[0].settings['split.fold']}"])
     try:
         composed = continued({runs[0].directory: first, directory: composed}, job.plugins, lambda _: None)[directory]

@@ -1,0 +1,101 @@
+"""Which of a model's candidates go with the data, and with the weights and settings that the user has chosen."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Sequence
+
+from medvid_core.config import build_section, derive_settings
+from medvid_core.errors import ConfigError
+from medvid_core.plan import PlanRequest
+from medvid_core.specs import Candidate, Settings, resolve
+from medvid_standard.planning import rules
+from medvid_standard.planning.survey import Survey
+
+
+def list_suitable(request: PlanRequest, data: Survey) -> Sequence[Candidate]:
+    """Return the candidates for these tasks that go with the weights and the architecture which the user has chosen."""
+    model, theirs, given = request.draft.model, request.draft.weights, request.given
+    tasks = {output.task for output in data.outputs}
+    able = [each for each in model.candidates if not each.tasks or tasks <= set(each.tasks)]
+    if not able:
+        raise ConfigError(f"{model.name} has no plan for {' with '.join(sorted(tasks))}. Set preset=full or small.")
+    able = _keep_closest(request, able)
+    able = [each for each in able if math.isinf(each.span_s) == rules.has_long_videos(data)] or able
+    if "train.epochs" in given:  # some are fitted without any step
+        able = [each for each in able if each.settings.get("train.max_steps") != 0] or able
+    card = {weights.name: weights for weights in model.card.weights}
+    random = [each for each in able if not each.weights]
+    pretrained = [each for each in able if each.weights]
+    if theirs is not None:
+        named = [each for each in pretrained if each.weights == theirs.name]
+        alike = [each for each in pretrained if card[each.weights].source == theirs.source]
+        # the same network in another library's format
+        converted = [each for each in pretrained if card[each.weights].settings.keys() == theirs.settings.keys()]
+        return named or alike or converted or random or able
+    if request.obtain is None:
+        return random or able
+
+    def fits(candidate: Candidate) -> bool:
+        needed = card[candidate.weights].settings if candidate.weights else {}
+        return all(given.get(key, value) == value for key, value in needed.items() if key.startswith("model."))
+
+    return [each for each in able if fits(each)] or able
+
+
+def find_foreign_settings(request: PlanRequest, candidate: Candidate) -> Settings:
+    """Return the settings that go with weights or an architecture that are the user's, not the candidate's."""
+    theirs = request.draft.weights
+    of_weights = (
+        theirs.settings if theirs is not None and theirs.name != candidate.weights else _get_trained_settings(request)
+    )
+    if not of_weights and "model.encoder" not in request.given:
+        return {}
+    chosen = {**candidate.settings, **of_weights, **request.given, "weights": theirs is not None}
+    return {**derive_settings(request.draft.model, chosen), **of_weights}
+
+
+def _get_trained_settings(request: PlanRequest) -> Settings:
+    """Return the ``model.…`` settings of the user's weights if these are a whole trained model; otherwise none."""
+    theirs, config = request.draft.weights, resolve(request.draft.model.config)
+    keys = [f"model.{field.name}" for field in dataclasses.fields(config) if field.name != "scan_backend"]
+    return {key: theirs.settings[key] for key in keys} if theirs and theirs.settings.keys() >= set(keys) else {}
+
+
+def _keep_closest(request: PlanRequest, candidates: Sequence[Candidate]) -> list[Candidate]:
+    """Leave out candidates that cannot be built with the user's settings, or whose switches another one fits better.
+
+    Only candidates with the same weights and purpose compete, so a switch alone costs neither pretraining nor detail.
+    """
+    config = request.draft.model.config
+    wanted = _select_model_settings({**_get_trained_settings(request), **request.given})
+    defaults = {field.name: field.default for field in dataclasses.fields(resolve(config))}
+    switches = {name: bool(value) for name, value in wanted.items() if isinstance(value, int)}
+
+    def can_be_built(candidate: Candidate) -> bool:
+        try:
+            own = {**candidate.settings, **candidate.if_still, **find_foreign_settings(request, candidate)}
+            build_section(config, "model", {**_select_model_settings(own), **wanted})
+        except ConfigError:
+            return False
+        return True
+
+    def measure_distance(candidate: Candidate) -> tuple[int, bool]:
+        own = {**defaults, **_select_model_settings(candidate.settings)}
+        return sum(bool(own.get(name)) != is_on for name, is_on in switches.items()), candidate.is_fallback
+
+    def compete(one: Candidate, other: Candidate) -> bool:
+        return one.weights == other.weights and rules.is_for_detail(one) == rules.is_for_detail(other)
+
+    able = [each for each in candidates if not wanted or can_be_built(each)] or candidates
+    return [
+        each
+        for each in able
+        if measure_distance(each) == min(measure_distance(other) for other in able if compete(each, other))
+    ]
+
+
+def _select_model_settings(settings: Settings) -> Settings:
+    own = {key.removeprefix("model."): value for key, value in settings.items() if key.startswith("model.")}
+    return {name: value for name, value in own.items() if name != "name"}
