@@ -33,6 +33,7 @@ KINDS = {
 }
 PLANNED = {"rotation_deg": 10.0, "scale": 0.12, "translate": 0.05, "brightness": 0.2, "contrast": 0.2, "gamma": 0.2}
 """The augmentation of ``preset=auto``."""
+AUGMENTATIONS = {"none": {}, "torchvision": PLANNED, "planned": {**PLANNED, "backend": "opencv"}}
 
 
 def scene(height: int, width: int) -> Iterator[Any]:
@@ -153,7 +154,7 @@ def measure(folder: Path) -> dict[str, Any]:
 
     for kind in KINDS:
         read_images(case_of(folder / "0", kind).streams["video"], [0])
-    found = {f"{kind} {bool(how)}": epochs(folder, kind, how) for kind in KINDS for how in ({}, PLANNED)}
+    found = {f"{kind} {name}": epochs(folder, kind, how) for kind in KINDS for name, how in AUGMENTATIONS.items()}
     return found | {"worker": epochs(folder, "480p.mp4", {}, workers=1)}
 
 
@@ -170,9 +171,9 @@ def main(words: Sequence[str] | None = None) -> int:
         make_inputs(Path(folder), options.videos)
         sides = checkouts.sides(options.before)
         found = {side: checkouts.measure(checkout, __file__, "--measure", folder) for side, checkout in sides.items()}
-    rows = [(name, "first", "none", f"{kind} False") for kind, name in KINDS.items()]
-    for how in ("none", "planned"):
-        rows += [(name, "later", how, f"{kind} {how != 'none'}") for kind, name in KINDS.items()]
+    rows = [(name, "first", "none", f"{kind} none") for kind, name in KINDS.items()]
+    for how in AUGMENTATIONS:
+        rows += [(name, "later", how, f"{kind} {how}") for kind, name in KINDS.items()]
     rows.append(("480p H.264, through a worker", "later", "none", "worker"))
     columns = ["source", "epoch", "augmentation", *(f"{side}, frames/s" for side in sides)]
     columns += [*(("ratio", "same bits") if options.before else ()), f"aim of {AIM:,}"]

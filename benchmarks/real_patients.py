@@ -167,13 +167,13 @@ def dice_of(results: Sequence[Result], name: str) -> Array:
 def markdown(results: dict[str, list[Result]]) -> str:
     first = next(iter(results.values()))[0]
     head = ["model", "seeds", *(f"Dice {name} ↑" for name in first["dice"])]
-    head += ["EF slope", "EF error, points ↓"] * bool(first["ef"]) + ["CPU minutes", "peak GiB"]
+    head += ["EF r ↑", "EF error, points ↓"] * bool(first["ef"]) + ["CPU minutes", "peak GiB"]
     rows = []
     for model, runs in results.items():
         row = [model, str(len(runs)), *(interval(dice_of(runs, name), np.mean, 3) for name in first["dice"])]
         if first["ef"]:
             pairs = np.array([list(run["ef"].values()) for run in runs])
-            row.append(interval(pairs, lambda each: np.polyfit(*each.T, 1)[0], 2))
+            row.append(interval(pairs, lambda each: np.corrcoef(*each.T)[0, 1], 2))
             row.append(interval(pairs, lambda each: np.abs(np.diff(each)).mean(), 1))
         cpu_s, peak = np.mean([run["cpu_s"] for run in runs]), max(run["peak_gib"] for run in runs)
         rows.append([*row, f"{cpu_s / 60:.0f}", f"{peak:.1f}"])

@@ -4,10 +4,11 @@
 
 PATIENTS holds the folders that `QUESTIONS` names, each with a ``manifest.csv``, and the rivals' scripts. Each question
 has patients who are set aside as its test cases. Every entrant runs with three CPU minutes on one thread, for three
-seeds, and once as the bare command. All that takes about eight hours on two cores. Finished runs are kept, so
-``--only`` and ``--budget`` can divide the work, and ``--table`` shows what there is.
+seeds, and once as the bare command. All that takes about ten hours on two cores. ``--only``, ``--entrants`` and
+``--budget`` divide the work: finished runs are kept, and ``--publish`` replaces only the rows that ``--out`` has runs
+for. A twin's difference needs both runs in one ``--out``.
 
-``--only camus``, ``sunnybrook`` and ``lung`` call the scripts of those data, which print tables of their own.
+``--only camus``, ``sunnybrook`` and ``lung`` call the scripts of those data, whose tables have pages of their own.
 """
 
 from __future__ import annotations
@@ -39,7 +40,8 @@ from medvid_standard.analysis.finished import FinishedRun, read_finished
 from medvid_standard.render.text import in_brackets
 
 ROOT = Path(__file__).parents[1]
-PAGES = (ROOT / "benchmarks" / "results" / "real-videos.md", ROOT / "README.md")
+RESULTS = ROOT / "benchmarks" / "results"
+PAGE = RESULTS / "real-videos.md"
 SEEDS = {"short": 3, "bare": 1}
 MINUTES, RIVAL_S, RESAMPLES = 3, 170, 500
 NOISE, PAN = 5.0, 20.0
@@ -52,7 +54,7 @@ class Question:
 
     Attributes:
         title: for the table.
-        manifest: its path inside PATIENTS; empty for the echo phantom.
+        manifest: its path inside PATIENTS; empty for a phantom.
         held: the patients who are set aside.
         metric: the column of the result.
         entrants: name → model and settings. A name with a comma is a twin of the entrant before it.
@@ -76,14 +78,20 @@ WITH_TWIN = {**MAMBA, "cnn-mamba, without Mamba": ("cnn-mamba", "preset=auto", "
 TWO_STREAM = {"two-stream": ("two-stream",)}
 SEGMENTERS = {
     "vivim": ("vivim",),
-    "vivim, on single frames": ("vivim", "clip.frames=1"),
+    "vivim, without temporal layers": (
+        "vivim",
+        "preset=auto",
+        "model.mamba_depths=[0,0,0,0]",
+        "model.clip_maximum=false",
+        "model.clip_statistics=false",
+    ),
     "medivista-sam": ("medivista-sam",),
 }
+VIVIMS = {name: words for name, words in SEGMENTERS.items() if name.startswith("vivim")}
 ON_SPARSE = {
-    name: (*words, "dataset.mask_sparse=true", "dataset.classes=[background,lv,myo]")
-    for name, words in SEGMENTERS.items()
-    if name.startswith("vivim")
+    name: (*words, "dataset.mask_sparse=true", "dataset.classes=[background,lv,myo]") for name, words in VIVIMS.items()
 }
+ON_SEGMENTS = {name: (*words, "dataset.classes=[background,lv,myocardium,akinetic]") for name, words in VIVIMS.items()}
 BACKWARDS, STEP_BACK = "kth-backwards/manifest.csv", "kth-step-back/manifest.csv"
 
 QUESTIONS = {
@@ -96,8 +104,10 @@ QUESTIONS = {
         "with noise and a panning camera", BACKWARDS, WALKERS, "accuracy", MAMBA | TWO_STREAM, change="pan"
     ),
     "step-back": Question("KTH step back, F1 of backward frames", STEP_BACK, WALKERS, "frame-f1/backward", WITH_TWIN),
-    "anomaly": Question("as an anomaly, frame AUROC", "kth-step-back/anomaly.csv", WALKERS, "frame-auroc", MAMBA),
+    "anomaly": Question("as an anomaly, frame AUROC", "kth-step-back/anomaly.csv", WALKERS, "anomaly-auroc", MAMBA),
     "between": Question("echo phantom with two labelled frames, Dice between them", "", (), "dice", ON_SPARSE),
+    "ends": Question("trained on videos of only those two frames", "", (), "dice", ON_SPARSE),
+    "segments": Question("segment phantom with blank frames, Dice of the wall", "", (), "dice/myocardium", ON_SEGMENTS),
 }
 
 OTHER_SCRIPTS = {
@@ -105,6 +115,7 @@ OTHER_SCRIPTS = {
     "sunnybrook": ("real_patients.py", "sunnybrook-ends", "--hold", "8", "--seeds", "1", "dataset.classes=[lv]"),
     "lung": ("lung_ultrasound.py", "lung-ultrasound", "--seeds", "101"),
 }
+OTHER_PAGES = {"camus": "real-patients.md", "sunnybrook": "real-patients.md", "lung": "lung-ultrasound.md"}
 
 
 def write_changed_video(source: Path, target: Path, pans: bool, random: np.random.Generator) -> None:
@@ -143,19 +154,24 @@ def write_data(question: Question, patients: Path, folder: Path) -> None:
             csv.writer(file).writerows([rows[0].keys(), *(row.values() for row in rows if part in ("", row["split"]))])
 
 
-def write_sparse_phantom(folder: Path) -> None:
-    """Write hearts with masks at their largest and smallest cavity, and test hearts with those in between."""
+def write_phantom(key: str, folder: Path) -> None:
+    """Write the hearts of a question.
+
+    ``segments`` has masks for all frames. The others have them at the largest and smallest cavity, and their test
+    hearts in between. The training videos of ``ends`` consist of only the two labelled frames.
+    """
     lines = ["file,mask,split"]
-    for number, case in enumerate(open_dataset("echo-phantom", cases=60).cases):
+    for number, case in enumerate(
+        open_dataset("segment-phantom" if key == "segments" else "echo-phantom", cases=60).cases
+    ):
         frames, is_test = range(case.frames), number % 3 == 0
         images = read_images(case.streams["video"], frames)
         masks = read_case_masks(case, frames, images.shape[1:3])[0]
         cavity = (masks == 1).sum((1, 2))
         ends = sorted((cavity.argmax(), cavity.argmin()))
-        for kind, pictures, chosen in (
-            ("frames", images, frames),
-            ("masks", masks, range(ends[0] + 1, ends[1]) if is_test else ends),
-        ):
+        shown = ends if key == "ends" and not is_test else frames
+        labelled = frames if key == "segments" else range(ends[0] + 1, ends[1]) if is_test else ends
+        for kind, pictures, chosen in (("frames", images, shown), ("masks", masks, labelled)):
             (folder / kind / str(number)).mkdir(parents=True, exist_ok=True)
             for frame in chosen:
                 Image.fromarray(pictures[frame]).save(folder / kind / str(number) / f"{frame:02}.png")
@@ -184,7 +200,7 @@ def run_question(key: str, arguments: argparse.Namespace, budget: str, seed: int
         if question.manifest:
             write_data(question, arguments.patients, data)
         else:
-            write_sparse_phantom(data)
+            write_phantom(key, data)
     for entrant, words in question.entrants.items():
         folder = folder_of(arguments.out, key, entrant, budget, seed)
         if not (folder / "cost.json").is_file() and re.search(arguments.entrants, entrant):
@@ -227,24 +243,52 @@ def list_rows(out: Path, key: str, budget: str) -> Iterator[list[str]]:
         yield [f"`{question.rival}`", "1", re.findall(r"\d\.\d+", result.read_text())[0], "", "", ""]
 
 
-def format_tables(out: Path) -> tuple[str, str]:
-    """Return the tables of the results page, and the short one of the README."""
-    tables, headline = [], []
-    for budget, title, time in (("short", "three CPU minutes", "CPU minutes"), ("bare", "bare command", "minutes")):
-        rows = [[QUESTIONS[key].title, *row] for key in QUESTIONS for row in list_rows(out, key, budget)]
-        head = [title, "model", "seeds", "score ↑", "behind the full model by", time, "peak GiB"]
-        tables += [table(head, rows)] if rows else []
-        if budget == "short":
-            plain = {question.title for question in QUESTIONS.values() if question.manifest and not question.change}
-            headline = [[row[0], row[1], row[3]] for row in rows if row[0] in plain and "," not in row[1]]
-    return "\n\n".join(tables), table(["three CPU minutes", "model", "score ↑"], headline)
+def split_page(page: Path, name: str) -> tuple[str, str, str]:
+    """Return the text of a page before, between and after the markers of one of this script's tables."""
+    begin, end = f"<!-- real_videos.py: {name} -->\n\n", f"\n\n<!-- end of {name} -->"
+    before, rest = page.read_text("utf-8").split(begin)
+    between, after = rest.split(end)
+    return before + begin, between, end + after
 
 
-def publish(page: Path, text: str) -> None:
-    """Replace what stands between this script's markers in a page."""
-    begin, end = "<!-- real_videos.py -->", "<!-- end of real_videos.py -->"
-    head, _, rest = page.read_text("utf-8").partition(begin)
-    page.write_text(f"{head}{begin}\n{text}\n{end}{rest.partition(end)[2]}", "utf-8")
+def publish(page: Path, name: str, text: str) -> None:
+    before, _, after = split_page(page, name)
+    page.write_text(before + text.strip() + after, "utf-8")
+
+
+def merge_rows(out: Path, budget: str, published: str) -> list[list[str]]:
+    """Return the rows of the runs in ``out``, and those of a published table that they do not replace."""
+    old = [[cell.strip() for cell in line.split("|")[1:-1]] for line in published.splitlines()[2:]]
+    new = [[question.title, *row] for key, question in QUESTIONS.items() for row in list_rows(out, key, budget)]
+    rows = {(row[0], row[1]): row for row in (*old, *new)}
+    order = [(each.title, name) for each in QUESTIONS.values() for name in (*each.entrants, f"`{each.rival}`")]
+    return [rows[place] for place in order if place in rows]
+
+
+def format_tables(out: Path) -> Iterator[tuple[Path, str, str]]:
+    """Yield the page, name and text of each table: one for each budget, and the README's."""
+    headline: dict[tuple[str, str], dict[str, str]] = {}
+    plain = {question.title for question in QUESTIONS.values() if question.manifest and not question.change}
+    for budget, time in (("short", "CPU minutes"), ("bare", "minutes")):
+        rows = merge_rows(out, budget, split_page(PAGE, budget)[1])
+        head = ["question", "model", "seeds", "score ↑", "behind the full model by", time, "peak GiB"]
+        yield PAGE, budget, table(head, rows)
+        for title, entrant, _, score, *_ in rows:
+            if title in plain and "," not in entrant:
+                headline.setdefault((title, entrant), {})[budget] = score.split()[0]
+    titles = [question.title for question in QUESTIONS.values()]
+    rows = [[*names, *(scores.get(budget, "") for budget in SEEDS)] for names, scores in headline.items()]
+    rows.sort(key=lambda row: titles.index(row[0]))
+    yield ROOT / "README.md", "headline", table(["question", "model", "three CPU minutes ↑", "bare command ↑"], rows)
+
+
+def run_other_script(key: str, arguments: argparse.Namespace) -> None:
+    script, data, *words = OTHER_SCRIPTS[key]
+    command = [sys.executable, Path(__file__).with_name(script), arguments.patients / data, *words]
+    tables = subprocess.check_output([*command, "--out", arguments.out / key], encoding="utf-8")
+    print(tables)
+    if arguments.publish:
+        publish(RESULTS / OTHER_PAGES[key], key, tables)
 
 
 def main() -> None:
@@ -256,7 +300,7 @@ def main() -> None:
     parser.add_argument("--entrants", metavar="PATTERN", default="", help="only those whose names match")
     parser.add_argument("--seeds", type=int, default=max(SEEDS.values()), help="at most this many")
     parser.add_argument("--table", action="store_true", help="train nothing; show the runs that are finished")
-    parser.add_argument("--publish", action="store_true", help="write the tables into the results page and the README")
+    parser.add_argument("--publish", action="store_true", help="write the tables into the results pages and the README")
     arguments = parser.parse_args()
     for budget in () if arguments.table else arguments.budget:
         for seed in range(min(arguments.seeds, SEEDS[budget])):
@@ -264,13 +308,11 @@ def main() -> None:
                 if key in QUESTIONS:
                     run_question(key, arguments, budget, seed)
                 elif budget == "bare":
-                    script, data, *words = OTHER_SCRIPTS[key]
-                    command = [sys.executable, Path(__file__).with_name(script), arguments.patients / data, *words]
-                    subprocess.run([*command, "--out", arguments.out / key], check=True)
-    tables = format_tables(arguments.out)
-    print(tables[0])
-    for page, text in zip(PAGES, tables, strict=True) if arguments.publish else ():
-        publish(page, text)
+                    run_other_script(key, arguments)
+    for page, name, text in format_tables(arguments.out):
+        print(text, end="\n\n")
+        if arguments.publish:
+            publish(page, name, text)
 
 
 if __name__ == "__main__":

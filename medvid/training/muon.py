@@ -41,7 +41,7 @@ class Muon(torch.optim.AdamW):
         self._step_supports_amp_scaling = False  # with fp16, the scaler must unscale gradients and skip bad steps
 
     @torch.no_grad()
-    def step(self, closure: None = None) -> None:
+    def step(self, closure: None = None) -> None:  # type: ignore[override]
         """Update the parameters. This consumes the gradients of the matrices, so that AdamW passes over them."""
         for group in self.param_groups:
             for weight in compress(group["params"], group["is_matrix"]):
@@ -53,7 +53,7 @@ class Muon(torch.optim.AdamW):
                 update = _compute_update(weight.grad.lerp(average, self.momentum))  # Nesterov's look ahead
                 weight.mul_(1 - group["lr"] * group["weight_decay"]).sub_(update, alpha=group["lr"])
                 weight.grad = None
-        super().step()  # type: ignore[no-untyped-call]
+        super().step()
 
 
 def _is_matrix(weight: Tensor) -> bool:

@@ -31,6 +31,19 @@ def test_scan(benchmark_named, capsys):
     assert "WRONG" not in text
 
 
+def test_real_videos_replaces_only_the_rows_that_it_has_runs_for(benchmark_named, tmp_path):
+    videos = benchmark_named("real_videos")
+    for page, name, text in videos.format_tables(tmp_path):
+        assert text.strip() == videos.split_page(page, name)[1]
+    published = videos.split_page(videos.PAGE, "short")[1]
+    before = videos.merge_rows(tmp_path, "short", published)
+    (tmp_path / "dias").mkdir()
+    (tmp_path / "dias" / "rival.txt").write_text("9 steps; Dice 0.123; first frames 0.100")
+    changed = [row[:4] for row in videos.merge_rows(tmp_path, "short", published) if row not in before]
+    assert changed == [["DIAS, Dice", "`small_unet.py time`", "1", "0.123"]]
+    assert all(videos.split_page(videos.RESULTS / page, key)[1] for key, page in videos.OTHER_PAGES.items())
+
+
 def test_lung_ultrasound_scores_classes_alike_and_keeps_folds_apart(benchmark_named):
     lung = benchmark_named("lung_ultrasound")
     y, p = np.array([0, 0, 0, 1]), np.array([[[0.8, 0.2]] * 4])

@@ -101,4 +101,4 @@ def _measure_thickness(shape: Bools) -> float:
 
 
 def _compute_dice(one: Bools, other: Bools) -> float:
-    return 2 * np.count_nonzero(one & other) / max(1, np.count_nonzero(one) + np.count_nonzero(other))
+    return 2 * np.count_nonzero(one & other) / max(1, int(np.count_nonzero(one) + np.count_nonzero(other)))

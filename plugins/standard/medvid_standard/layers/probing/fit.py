@@ -27,6 +27,9 @@ if TYPE_CHECKING:
 SHARES = (0.0, 0.25, 0.5, 0.75, 1.0)
 """The shares of the answer that a rival network may get."""
 
+LEAST_TO_OVERRULE = 8
+"""Fewer validation patients cannot take more than half of the answer from a probe that has beaten a constant."""
+
 PROBE_ALONE = "the answers come from a linear probe of the frames' features: the temporal layers are not used"
 
 
@@ -193,9 +196,11 @@ def _weigh_paths(
     elif judges:
         truth, scores = _truth(output, judges), _stack_scores(output, fit, judges)
         errors = {each: truth.compute_squared_errors(scores @ np.array([1 - each, each])) for each in SHARES}
-        best = min(errors, key=lambda each: errors[each].sum())
+        count = len({seen.case.group_id for seen in judges})
+        most = 0.5 if is_useful and count < LEAST_TO_OVERRULE else 1.0
+        best = min((each for each in SHARES if each <= most), key=lambda each: errors[each].sum())
         share = best if truth.shows(errors[best], errors[share]) else share
-        patients = counted(len({seen.case.group_id for seen in judges}), "validation patient")
+        patients = counted(count, "validation patient")
         evidence = (
             f"on {patients}, its squared error is {errors[0.0].mean():.3f}, and that of the network for motion is "
             f"{errors[1.0].mean():.3f}"
