@@ -272,14 +272,16 @@ def format_tables(out: Path) -> Iterator[tuple[Path, str, str]]:
     for budget, time in (("short", "CPU minutes"), ("bare", "minutes")):
         rows = merge_rows(out, budget, split_page(PAGE, budget)[1])
         head = ["question", "model", "seeds", "score ↑", "behind the full model by", time, "peak GiB"]
-        yield PAGE, budget, table(head, rows)
+        yield PAGE, budget, table(head, rows) if rows else "None of these runs has been measured."
         for title, entrant, _, score, *_ in rows:
             if title in plain and "," not in entrant:
                 headline.setdefault((title, entrant), {})[budget] = score.split()[0]
     titles = [question.title for question in QUESTIONS.values()]
-    rows = [[*names, *(scores.get(budget, "") for budget in SEEDS)] for names, scores in headline.items()]
+    columns = {"short": "three CPU minutes ↑", "bare": "bare command ↑"}
+    budgets = [budget for budget in columns if any(budget in scores for scores in headline.values())]
+    rows = [[*names, *(scores.get(budget, "") for budget in budgets)] for names, scores in headline.items()]
     rows.sort(key=lambda row: titles.index(row[0]))
-    yield ROOT / "README.md", "headline", table(["question", "model", "three CPU minutes ↑", "bare command ↑"], rows)
+    yield ROOT / "README.md", "headline", table(["question", "model", *map(columns.get, budgets)], rows)
 
 
 def run_other_script(key: str, arguments: argparse.Namespace) -> None:
