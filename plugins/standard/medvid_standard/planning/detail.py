@@ -59,7 +59,8 @@ def measure_detail(cases: Sequence[Case], size: tuple[int, int]) -> Detail | Non
         for label in set(np.unique(masks).tolist()) - {0, UNLABELLED}:
             first, *later = shapes = masks == label
             present = [shape for shape in shapes if shape.any()]
-            for shape in present[:1] + present[1:][-1:]:
+            first_and_last = present if len(present) <= 2 else [present[0], present[-1]]
+            for shape in first_and_last:
                 ceilings[label].append(np.array([_compute_dice(shape, _shrink_and_enlarge(shape, s)) for s in SCALES]))
                 thickness[label].append(np.array(_measure_thickness(shape)))
             if later:

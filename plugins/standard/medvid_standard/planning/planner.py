@@ -94,7 +94,7 @@ def _list_options(
 def _option(request: PlanRequest, data: Survey, machine: Machine, candidate: Candidate) -> _Option:
     fixed = {**candidate.settings, **find_foreign_settings(request, candidate), **request.given}
     calibrates = str(fixed.get("train.calibrate")).lower() == "true"
-    weighs = candidate.trained_side > 0 and data.level == "clip"
+    weighs = candidate.trained_side > 0 and str(fixed.get("model.linear_probe")).lower() == "true"
     val, validation = rules.validation(data, _needs_validation(request, data), calibrates, weighs)
     size = request.draft.config.clip.size if "clip.size" in request.given else fixed.get("clip.size", (1, 1))
     draft = Schedule(data=data, machine=machine, candidate=candidate, fixed=fixed, val=val, size=(size[0], size[1]))
@@ -224,6 +224,8 @@ def _on_time(request: PlanRequest, chosen: _Option, options: Sequence[_Option]) 
     needed = math.ceil(min((each.motion_minutes or each.needed_minutes for each in pretrained), default=0))
     if not schedule.candidate.weights and needed > schedule.machine.minutes:
         yield f"{budget} is too little for a pretrained network on these data: it needs about train.minutes={needed}"
+    if not schedule.candidate.weights and pretrained and not any(each.fits_memory for each in pretrained):
+        yield f"no pretrained network fits into {schedule.machine.memory_gb:.1f} GB, so expect a worse model"
     if not schedule.fits_memory and schedule.steps:
         yield (
             f"a step needs about {schedule.estimate_memory_gb(schedule.accumulate):.1f} GB, and may not fit into the "

@@ -451,3 +451,17 @@ def test_the_number_of_patients_decides_what_a_probe_learns():
 def test_a_gpu_is_used_as_well_as_it_allows(machine, words, precision, autotuner):
     train = planned(MASKS, *words, machine=machine)[1].train
     assert (train.precision, train.cudnn_benchmark, train.tf32) == (precision, autotuner, None)
+
+
+def test_a_plan_says_if_the_memory_rules_out_pretrained_networks():
+    plan, _ = planned(MASKS, machine=replace(LAPTOP, memory_gb=0.5))
+    assert not plan.weights
+    assert "no pretrained network fits into 0.5 GB, so expect a worse model" in plan.notes
+
+
+def test_without_a_probe_a_plan_does_not_claim_to_weigh_it():
+    few = replace(CLASSES, videos=30, patients=30, length=60)
+    assert "weighed" in reason(planned(few, model="cnn-mamba")[0], "validation")
+    plan, config = planned(few, "model.linear_probe=false", model="cnn-mamba")
+    assert "weighed" not in reason(plan, "validation")
+    assert not config.train.refit_probe
