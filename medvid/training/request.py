@@ -17,14 +17,15 @@ from medvid.settings.layers import user_layers
 from medvid.settings.parsing import is_complete
 from medvid_core import plugins
 from medvid_core.config.resolved import ResolvedConfig, convert_model_settings
-from medvid_core.config.settings import AUTO_PRESET
+from medvid_core.config.settings import AUTO_PRESET, NO_PREPROCESSOR
 from medvid_core.config.yaml_text import as_word
-from medvid_core.errors import CheckpointError, ConfigError, printable
+from medvid_core.errors import CheckpointError, ConfigError, printable, quoted
 from medvid_core.plan import Choice, Plan, PlanRequest
 from medvid_core.runs.stored import StoredRun, for_run
 from medvid_core.specs import RANDOM, ModelSpec, Settings, Weights
 
 if TYPE_CHECKING:
+    from medvid_core.models.info import ModelInfo
     from medvid_core.training.session import Session
 
 _SAME_NETWORK = ("model.name", "model.scan_backend")
@@ -40,12 +41,14 @@ class Outset:
         source: the importer that reads it; None for a model file of medvid.
         listed: their origin, terms and settings.
         plan: of ``preset=auto``.
+        goes_on: whether the weights are a trained model that keeps its clips, while the rest may be planned.
     """
 
     weights: Path | None = None
     source: str | None = None
     listed: Weights | None = None
     plan: Plan | None = None
+    goes_on: bool = False
 
     def begun_from(self) -> dict[str, str | None] | None:
         """Return the weights as a run records them; None for random ones."""
@@ -133,6 +136,10 @@ class TrainingRequest:
         from medvid.hub.published import find
 
         found = find([model], self.weights, self.source)
+        given = self._given()
+        if found.trained and found.listed and self.config is None and not given.get("preset"):
+            settings = {**_describe_clips(found.trained, given), **found.listed.settings}
+            return Outset(found.path, None, replace(found.listed, settings=settings), goes_on=True)
         return Outset(found.path if self.print_config else found.fetch(self.yes), found.source, found.listed)
 
     def outset(self, earlier: Path | None = None, folds: int = 0, searches: bool = False) -> Outset:
@@ -158,7 +165,7 @@ class TrainingRequest:
         if self.config is not None and is_complete(self.config):
             planned = given.get("preset") == AUTO_PRESET and AUTO_PRESET not in self._model().presets
             return following(_repeated(self.config, free) if planned else None)
-        if not self.wants_plan(chosen=bool(theirs.weights or self.config)):
+        if not self.wants_plan(chosen=bool(theirs.weights or self.config) and not theirs.goes_on):
             return theirs
         if earlier is not None and StoredRun(earlier).is_run:
             before = _plan_of(earlier)
@@ -197,6 +204,11 @@ class TrainingRequest:
         """Return all settings of the run, and what it starts from."""
         if self.resume is not None:
             return self._resumed(self.resume), Outset()
+        if self.weights and not self.model and not user_layers(self.settings, self.config).get("model.name"):
+            from medvid.own.models import read_model_name
+
+            if name := read_model_name(self.weights):
+                return replace(self, model=name)._composed()
         outset, command = self.outset(), "" if self.config else "train"
         asked = self.model, self.data, self.settings, self.config
         return compose(plugins.registry(), *asked, outset.listed, outset.plan, command), outset
@@ -208,13 +220,21 @@ class TrainingRequest:
         if self.model or self.config or others or self.out or self.weights or self.source:
             raise ConfigError(
                 "Give --resume alone, or with --data, --device, cache=DIR, train.cache_gb=N or train.workers=N: it "
-                "uses the run's own settings."
+                "uses the run's own settings. To train its model longer, start a new run: medvid-run --weights "
+                f"{quoted(run)} --data FOLDER train.epochs=N"
             )
         if not (config_file := run / StoredRun.CONFIG).is_file():
             raise ConfigError(f"{for_run(run)} There is no {config_file}.")
         # data that have moved are the same data set, whatever else might read the folder
         moved = [as_word("dataset.root", self.data)] if self.data else []
         return compose(plugins.registry(), overrides=[*self.settings, *moved], config_file=config_file)
+
+
+def _describe_clips(trained: ModelInfo, given: Settings) -> Settings:
+    """Return the settings under which a trained model's clips were made. The number of windows suits only its data."""
+    clips = {f"clip.{key}": value for key, value in trained.clip_settings.items() if key != "windows"}
+    preprocess = {"name": NO_PREPROCESSOR, **trained.preprocess} if "preprocess.name" not in given else {}
+    return clips | {f"preprocess.{key}": value for key, value in preprocess.items()}
 
 
 def _repeated(config_file: Path, needs_weights: bool) -> Plan:

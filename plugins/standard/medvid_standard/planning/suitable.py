@@ -21,6 +21,7 @@ def list_suitable(request: PlanRequest, data: Survey) -> Sequence[Candidate]:
     able = [each for each in model.candidates if not each.tasks or tasks <= set(each.tasks)]
     if not able:
         raise ConfigError(f"{model.name} has no plan for {' with '.join(sorted(tasks))}. Set preset=full or small.")
+    able = [resolve(each.refine)(each, request.draft, data.outputs) if each.refine else each for each in able]
     able = _keep_closest(request, able)
     able = [each for each in able if math.isinf(each.span_s) == rules.has_long_videos(data)] or able
     if "train.epochs" in given:  # some are fitted without any step
@@ -47,9 +48,8 @@ def list_suitable(request: PlanRequest, data: Survey) -> Sequence[Candidate]:
 def find_foreign_settings(request: PlanRequest, candidate: Candidate) -> Settings:
     """Return the settings that go with weights or an architecture that are the user's, not the candidate's."""
     theirs = request.draft.weights
-    of_weights = (
-        theirs.settings if theirs is not None and theirs.name != candidate.weights else _get_trained_settings(request)
-    )
+    is_foreign = theirs is not None and (theirs.name != candidate.weights or bool(_get_trained_settings(request)))
+    of_weights = theirs.settings if theirs and is_foreign else {}
     if not of_weights and "model.encoder" not in request.given:
         return {}
     chosen = {**candidate.settings, **of_weights, **request.given, "weights": theirs is not None}
