@@ -41,6 +41,7 @@ class RunData:
         splits: part → case ids.
         config: its settings, as YAML.
         overlays: ``overlays/index.json``.
+        absent: the classes of masks that are drawn in no scored case.
     """
 
     directory: Path
@@ -50,6 +51,7 @@ class RunData:
     splits: Mapping[str, Sequence[str]]
     config: str
     overlays: Sequence[Mapping[str, Any]]
+    absent: Sequence[str] = ()
 
     def with_rows(self, rows: Sequence[Mapping[Any, Any]]) -> RunData:
         """Return a copy with these rows: ids, names of classes and reasons as text, everything else as numbers."""
