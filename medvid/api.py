@@ -122,7 +122,7 @@ def evaluate(
         device: as for `train`.
         verbose: as for `train`.
         model: for a network of your own, what `train` took.
-        metrics: as for `train`; by default those of the run.
+        metrics: as for `train`; by default those of the run, whose functions you must pass again.
 
     Returns:
         The stored evaluation, with its ``summary``, ``cases`` and ``notes``.

@@ -14,8 +14,8 @@ from medvid.cli.main import parse
 from medvid.own.components import Function, bring_components
 from medvid.own.models import bring_for, bring_model
 from medvid.own.network import Network
-from medvid.own.specs import choose_name
 from medvid.settings.parsing import GivenSettings, to_words
+from medvid.system.devices import create_accelerator
 from medvid.system.environment import record_command_as
 from medvid_core import plugins
 from medvid_core.errors import ConfigError
@@ -47,9 +47,8 @@ def cross_validate(
     Returns:
         The cross-validation with its pooled ``summary``. As a model, it stands for the mean of its folds.
     """
-    name = choose_name(model, with_checksum=True)
     with (
-        bring_for(weights, model) if weights else bring_model(model, name) as chosen,
+        bring_for(weights, model) if weights else bring_model(model) as chosen,
         bring_components(loss, metrics, callbacks, with_checksum=True) as words,
     ):
         options = {"model": chosen, "data": data, "folds": folds, "final": final, "weights": weights}
@@ -100,7 +99,7 @@ def compare(
             if isinstance(model, os.PathLike) or (isinstance(model, str) and not data and Path(model).is_dir()):
                 runs.append(os.path.expanduser(model))
             else:
-                names.append(str(stack.enter_context(bring_model(model, choose_name(model, with_checksum=True)))))
+                names.append(str(stack.enter_context(bring_model(model))))
         options = {"models": ",".join(names), "data": data, "seeds": seeds, "yes": accept_terms, "no-cost": True}
         words = [*runs, *to_words(settings), *(words if names else ())]
         return Comparison(_run("compare", words, options, out, device, verbose).path)
@@ -133,6 +132,8 @@ def _run(
 
     def work() -> Path:
         arguments.run(arguments)
+        if command != "export":  # all processes run the others, and the main one writes their results
+            create_accelerator().wait_for_everyone()
         return folder
 
     with record_command_as(["medvid-run", command, *flags, *words]):

@@ -15,7 +15,7 @@ from zipfile import BadZipFile
 import numpy as np
 from accelerate import Accelerator
 
-from medvid.cohort.changes import hash_times, list_files
+from medvid.cohort.changes import CaseFiles
 from medvid.media.fan import fan_mask
 from medvid.system.folder import from_main
 from medvid_core.data.cases import Case
@@ -73,7 +73,7 @@ class RowCache(UserDict[str, CaseRow]):
 
 def _version(case: Case) -> str:
     """Return a hash of a case, and of the size and time of each of its files."""
-    return hash_of([case.case_id, case.recording, hash_times([*list_files(case), fan_mask(case)])])[:16]
+    return hash_of([case.case_id, case.recording, CaseFiles(case, fan_mask(case)).hash_times()])[:16]
 
 
 def forget(folder: Path) -> None:

@@ -46,7 +46,7 @@ def bring_model(model: Network | str | None, name: str = "") -> AbstractContextM
             f"Give model as a name, such as 'unet', as a module, or as a function that builds one, not as "
             f"{type(model).__name__}. list_models() has the names that plugins offer."
         )
-    return bring("model", name or choose_name(model), model)
+    return bring("model", name or choose_name(model, with_checksum=True), model)
 
 
 def bring_for(stored: os.PathLike[str] | str, model: Network | str | None) -> AbstractContextManager[str | None]:

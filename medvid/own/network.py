@@ -100,7 +100,7 @@ def _call_builder(build: Callable[..., Any], clip: ClipSpec, *arguments: Any) ->
         wanted = "outputs" if len(arguments) == 1 else "config, outputs"
         raise ConfigError(f"The function that builds your network must take ({wanted}): {error}.") from None
     network: nn.Module = require(build(*arguments, **named), nn.Module, "Your function", "a torch.nn.Module")
-    return network
+    return copy.deepcopy(network)  # it may hold a module of the program, which would carry one fold into the next
 
 
 @contextmanager

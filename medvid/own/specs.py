@@ -7,7 +7,7 @@ import inspect
 import re
 import zlib
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any
 
@@ -48,13 +48,25 @@ def choose_name(thing: Any, with_checksum: bool = False) -> str:
     """Return the name of an object. With the checksum of its code, edited code does not go on with earlier runs."""
     label = thing.name if isinstance(thing, ModelSpec) else getattr(thing, "__name__", type(thing).__name__)
     name = PREFIX + "-".join(re.findall(r"[^\W_]+", label.lower()))
-    if not with_checksum:
-        return name
-    try:
-        code = inspect.getsource(thing)
-    except (OSError, TypeError):  # a module describes its layers, and a partial function its arguments
-        code = re.sub(r" at 0x\w+", "", repr(thing))
-    return f"{name}-{zlib.crc32(code.encode()) % 16**6:06x}"
+    return f"{name}-{zlib.crc32(_describe(thing).encode()) % 16**6:06x}" if with_checksum else name
+
+
+def _describe(thing: Any) -> str:
+    """Return a function's code with the values that it encloses, or an object's layers and plain attributes."""
+    attributes = getattr(thing, "__dict__", {})
+    plain = {
+        key: value for key, value in attributes.items() if isinstance(value, int | float | str) and key != "training"
+    }
+    parts: list[object] = [
+        thing,
+        plain,
+        [each.tolist() for each in attributes.get("_buffers", {}).values() if each is not None],
+    ]
+    if inspect.isfunction(thing):
+        parts += [thing.__defaults__, inspect.getclosurevars(thing).nonlocals]
+        with suppress(OSError):  # code that was typed into a console has no source
+            parts.append(inspect.getsource(thing))
+    return re.sub(r" at 0x\w+", "", repr(parts))
 
 
 @contextmanager
@@ -75,7 +87,7 @@ def bring(kind: str, name: str, thing: Any) -> Iterator[str]:
 def get_object(kind: str, name: str) -> Any:
     """Return a brought object. PluginError: the running call has not brought it."""
     if (key := (kind, name.rpartition("/")[2])) not in _objects:
-        instead = " Or score without it: set metrics=auto." if kind == "metric" else ""
+        instead = " An evaluation can do without it: set metrics=auto." if kind == "metric" else ""
         raise PluginError(
             f"The {kind} {key[1]!r} is code of your own, and medvid's files hold no code. Pass it again in Python, "
             f"as {_ARGUMENTS[kind]}; the commands can use only what a plugin offers.{instead}"

@@ -12,7 +12,7 @@ from typing import Any
 from accelerate import Accelerator
 from torch import nn
 
-from medvid.cohort.changes import hash_contents, hash_times, list_files
+from medvid.cohort.changes import CaseFiles
 from medvid.cohort.identity import video_fingerprint
 from medvid.cohort.index import check_processes_have_same_data
 from medvid.media.fan import fan_mask
@@ -95,16 +95,14 @@ class CaseFolders:
             return ""
         mine = self._record(case)
         difference = next((words for key, words in _DIFFERENCES.items() if record.get(key) != mine[key]), None)
-        if difference or "contents" not in record:  # releases up to 0.2.0 recorded only the fingerprint
-            return difference
-        files = self._list_files(case)
-        is_unchanged = record.get("times") == hash_times(files) or record["contents"] == hash_contents(files)
-        return None if is_unchanged else " made before the video's files were changed"
+        if difference is None and self._find_files(case).differ_from(record):
+            return " made before the video's files were changed"
+        return difference
 
-    def _list_files(self, case: Case) -> list[str]:
+    def _find_files(self, case: Case) -> CaseFiles:
         """Return the files on which the results for a case depend."""
         uses_fans = self.opened.windows.clips.config.fan_crop in ("mask", "auto")
-        return [*list_files(case), *(fan_mask(video) for video in case.videos if uses_fans)]
+        return CaseFiles(case, *(fan_mask(video) for video in case.videos if uses_fans))
 
     def _record(self, case: Case) -> dict[str, Any]:
         truth = hash_of([case.targets, case.frame_targets, case.history])  # tables hold it beside what is predicted
@@ -139,8 +137,7 @@ class CaseFolders:
             with progress, in_this_order([case for case, _ in share]):
                 for case, name in progress.track(share, f"{self.what}s"):
                     with alone(self.out / f".{name}.lock"), self._whole(name) as folder:
-                        files = self._list_files(recorded[name])
-                        inputs = {"times": hash_times(files), "contents": hash_contents(files)}
+                        inputs = self._find_files(recorded[name]).describe()
                         try:
                             write(case, folder)
                         except DataError as error:

@@ -82,7 +82,20 @@ class Prediction:
         """Draw some frames with their masks, the curves over time, and the answers. Save it with ``savefig``."""
         from medvid.prediction.plotting import plot_prediction
 
-        return plot_prediction(self)
+        lines = [*(f"{name}: {value:.4g}" for name, value in self.numbers.items()), *self.findings, *self.cautions]
+        return plot_prediction(lines, self.stills or {}, self._collect_curves(), self.probabilities)
+
+    def _collect_curves(self) -> dict[str, Mapping[str, Floats]]:
+        """Return the label of each axis over time, with its curves by name."""
+        curves: dict[str, Mapping[str, Floats]] = {}
+        if self.areas:
+            curves[f"area ({self.area_unit})"] = self.areas
+        for name, values in self.per_frame.items():
+            curves[name] = dict(zip(self.classes[name] or (name,), values.reshape(len(values), -1).T, strict=False))
+        for name, points in self.points.items():
+            for axis, values in zip("xy", points.T, strict=True):
+                curves[f"{axis} of {name} (pixels)"] = dict(zip(self.classes[name], values, strict=True))
+        return curves
 
     @property
     def classes(self) -> dict[str, tuple[str, ...]]:

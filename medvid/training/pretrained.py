@@ -11,6 +11,7 @@ from torch import nn
 from medvid.own.specs import is_own
 from medvid.training.start import Start
 from medvid.training.transfer import Transfer, are_alike, build_for, transfer_weights
+from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.errors import (
     CheckpointError,
     ConfigError,
@@ -49,11 +50,18 @@ def initial_network(start: Start, info: ModelInfo) -> tuple[nn.Module, ModelInfo
     origin = origin or (OWN_WEIGHTS if is_own(info.name) else "")
     if not info.weights and origin not in ("", RANDOM):  # no card describes them
         info = model.medvid = dataclasses.replace(info, weights=weights_named(origin))  # type: ignore[assignment]
-    if config.train.max_steps == 0 and start.weights and (header := checkpoint.peek(start.weights)).get("model"):
+    learns = config.train.max_steps != 0 or fits_anew(composed, begun)
+    if not learns and start.weights and (header := checkpoint.peek(start.weights)).get("model"):
         theirs = stored_info(start.weights, header)  # the weights stay what their own training made of them
         info = dataclasses.replace(info, synthetic=info.synthetic or theirs.synthetic, pictures=theirs.pictures)
         model.medvid = info  # type: ignore[assignment]
     return model, info, begun
+
+
+def fits_anew(composed: ResolvedConfig, begun: ImportReport | None) -> bool:
+    """Whether a trained model must repeat what it fits after training, even if the run takes no step."""
+    by_plan = composed.origins.get("train.max_steps", "").startswith("plan")
+    return isinstance(begun, Transfer) and (by_plan or not begun.is_whole)
 
 
 def start_from(model: nn.Module, weights: Path, source: str | None) -> ImportReport | None:
@@ -83,7 +91,7 @@ def start_from(model: nn.Module, weights: Path, source: str | None) -> ImportRep
         why = _why_not(trained, tensors, error)
         raise CheckpointError(f"The weights in {weights} do not fit this model: {why}") from error
     if trained is model:
-        return Transfer(source="", loaded=tuple(tensors), summary=f"all weights of {weights.name}")
+        return Transfer(source="", loaded=tuple(tensors), summary=f"all weights of {weights.name}", is_whole=True)
     return transfer_weights(trained, model)
 
 

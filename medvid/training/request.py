@@ -15,9 +15,10 @@ from medvid.settings.composition import choose_model, compose
 from medvid.settings.launcher import check_launcher
 from medvid.settings.layers import user_layers
 from medvid.settings.parsing import is_complete
+from medvid.training.going_on import add_clips, list_data_settings
 from medvid_core import plugins
 from medvid_core.config.resolved import ResolvedConfig, convert_model_settings
-from medvid_core.config.settings import AUTO_PRESET, NO_PREPROCESSOR
+from medvid_core.config.settings import AUTO_PRESET
 from medvid_core.config.yaml_text import as_word
 from medvid_core.errors import CheckpointError, ConfigError, printable, quoted
 from medvid_core.plan import Choice, Plan, PlanRequest
@@ -25,7 +26,6 @@ from medvid_core.runs.stored import StoredRun, for_run
 from medvid_core.specs import RANDOM, ModelSpec, Settings, Weights
 
 if TYPE_CHECKING:
-    from medvid_core.models.info import ModelInfo
     from medvid_core.training.session import Session
 
 _SAME_NETWORK = ("model.name", "model.scan_backend")
@@ -122,6 +122,18 @@ class TrainingRequest:
                 print(f"training {chosen.model.name} on {chosen.dataset.name}, preset {chosen.preset}", file=sys.stderr)
             return outset.train(composed, plugins.registry(), self.out, self.resume, self.expect_processes)
 
+    def complete_from_weights(self) -> TrainingRequest:
+        """Return the request with the model of its weights and the data of their run, unless it names others."""
+        if self.weights is None or self.config is not None:
+            return self
+        from medvid.own.models import read_model_name
+
+        given = user_layers(self.settings, None).plain()
+        model = self.model or given.get("model.name") or read_model_name(self.weights) or None
+        return replace(
+            self, model=model, settings=[*list_data_settings(self.weights, self.data, given), *self.settings]
+        )
+
     def initial_weights(self) -> Outset:
         """Find the weights that are named and, unless the settings are only printed, download them; make no plan.
 
@@ -138,7 +150,7 @@ class TrainingRequest:
         found = find([model], self.weights, self.source)
         given = self._given()
         if found.trained and found.listed and self.config is None and not given.get("preset"):
-            settings = {**_describe_clips(found.trained, given), **found.listed.settings}
+            settings = add_clips(found.listed.settings, found.trained, given)
             return Outset(found.path, None, replace(found.listed, settings=settings), goes_on=True)
         return Outset(found.path if self.print_config else found.fetch(self.yes), found.source, found.listed)
 
@@ -204,13 +216,9 @@ class TrainingRequest:
         """Return all settings of the run, and what it starts from."""
         if self.resume is not None:
             return self._resumed(self.resume), Outset()
-        if self.weights and not self.model and not user_layers(self.settings, self.config).get("model.name"):
-            from medvid.own.models import read_model_name
-
-            if name := read_model_name(self.weights):
-                return replace(self, model=name)._composed()
-        outset, command = self.outset(), "" if self.config else "train"
-        asked = self.model, self.data, self.settings, self.config
+        request = self.complete_from_weights()
+        outset, command = request.outset(), "" if self.config else "train"
+        asked = request.model, request.data, request.settings, request.config
         return compose(plugins.registry(), *asked, outset.listed, outset.plan, command), outset
 
     def _resumed(self, run: Path) -> ResolvedConfig:
@@ -221,20 +229,13 @@ class TrainingRequest:
             raise ConfigError(
                 "Give --resume alone, or with --data, --device, cache=DIR, train.cache_gb=N or train.workers=N: it "
                 "uses the run's own settings. To train its model longer, start a new run: medvid-run --weights "
-                f"{quoted(run)} --data FOLDER train.epochs=N"
+                f"{quoted(run)} train.epochs=N"
             )
         if not (config_file := run / StoredRun.CONFIG).is_file():
             raise ConfigError(f"{for_run(run)} There is no {config_file}.")
         # data that have moved are the same data set, whatever else might read the folder
         moved = [as_word("dataset.root", self.data)] if self.data else []
         return compose(plugins.registry(), overrides=[*self.settings, *moved], config_file=config_file)
-
-
-def _describe_clips(trained: ModelInfo, given: Settings) -> Settings:
-    """Return the settings under which a trained model's clips were made. The number of windows suits only its data."""
-    clips = {f"clip.{key}": value for key, value in trained.clip_settings.items() if key != "windows"}
-    preprocess = {"name": NO_PREPROCESSOR, **trained.preprocess} if "preprocess.name" not in given else {}
-    return clips | {f"preprocess.{key}": value for key, value in preprocess.items()}
 
 
 def _repeated(config_file: Path, needs_weights: bool) -> Plan:

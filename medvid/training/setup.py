@@ -27,7 +27,7 @@ from medvid.training.advice import on_data, on_training
 from medvid.training.header import header_lines
 from medvid.training.inputs import epoch_items, plan_model, plan_reading
 from medvid.training.optimizer import build_optimizer, freeze
-from medvid.training.pretrained import OWN_WEIGHTS, base_of, initial_network
+from medvid.training.pretrained import OWN_WEIGHTS, base_of, fits_anew, initial_network
 from medvid.training.start import Start
 from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.config.settings import RunConfig
@@ -95,6 +95,8 @@ def open_session(start: Start) -> Session:
     _write_start(session, new=start.past is None)
     if session.begun is not None:
         session.progress.say(session.begun.text())
+    if fits_anew(start.composed, session.begun):
+        session.run.update(fits_anew=True)
     if session.base is not None:
         session.run.update(base=dataclasses.asdict(session.base))
     for line in session.notes:

@@ -27,6 +27,7 @@ class Transfer(ImportReport):
     """What a network has taken from a model file of medvid; ``summary`` says it in words."""
 
     summary: str
+    is_whole: bool = False
 
     def text(self) -> str:
         """Return the line of the run's header."""
@@ -56,7 +57,7 @@ def transfer_weights(trained: nn.Module, model: nn.Module) -> Transfer:
     """Copy all that two networks have in common. Of the weights of classes, those with the same name are copied.
 
     Raises:
-        ConfigError: the network's layers for the classes cannot be found.
+        ConfigError: the network cannot be built for other classes.
     """
     old, new, of_classes, clauses = trained.state_dict(), model.state_dict(), dict[str, Tensor](), []
     for output in describe(model).outputs:
@@ -107,7 +108,8 @@ class _ClassSlots:
 
 
 def _find_class_slots(model: nn.Module, output: OutputSpec) -> _ClassSlots:
-    info, state, names = describe(model), model.state_dict(), task_of(output).labels(output)
+    info, state, task = describe(model), model.state_dict(), task_of(output)
+    names = output.classes if task.located else task.labels(output)
     larger = replace(output, classes=(*output.classes, "one more"), center=(), scale=())
     try:
         grown = build_for(info, [larger if each is output else each for each in info.outputs]).state_dict()

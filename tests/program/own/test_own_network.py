@@ -47,7 +47,7 @@ def test_a_planned_run_with_functions_for_everything(vtus, capsys, monkeypatch):
     )
     assert capsys.readouterr().out == "2 dice\n"
     assert (run.record["preset"], list(run.record["metrics"])[:2]) == ("auto", ["own-agreement", "dice"])
-    assert "own-build" not in medvid.list_models()
+    assert not any(map(specs.is_own, medvid.list_models()))
     for _ in ("in this process", "in a new one"):
         with pytest.raises(PluginError, match=r"files hold no code\. Pass it again in Python, as model=build"):
             Predictor.load(run)
@@ -87,7 +87,7 @@ def test_a_module_from_ones_own_loop_is_saved_and_predicts(vtus, tmp_path):
     stored = Predictor.load(tmp_path / "model.safetensors", model=FrameByFrame(nn.Conv2d(3, 1, 1)))
     assert np.array_equal(stored(FRAMES).masks, Predictor.load(module)(FRAMES).masks)
     clips = medvid.clips(data, lambda: module, {**QUICK, "train.cache_gb": 0})
-    assert clips.create_model().network is module
+    assert clips.create_model().network is not module  # or all folds of a cross-validation would share its weights
     assert len(pickle.loads(pickle.dumps(clips))) == len(clips)
 
 
@@ -156,6 +156,15 @@ def test_cross_validation_and_comparison_take_it_and_notice_edited_code(vtus, tm
     comparison = medvid.compare([build, "unet"], data, settings, out=tmp_path / "both")
     assert "| own-build-" in str(comparison)
     assert comparison.rows
+
+
+def test_networks_and_losses_that_differ_have_different_names():
+    def make(width):
+        return lambda outputs: nn.Linear(width, 1)
+
+    things = [make(8), make(32), *(nn.CrossEntropyLoss(torch.tensor([1.0, w])) for w in (1, 2)), make(8)]
+    names = [specs.choose_name(thing, with_checksum=True) for thing in things]
+    assert (len(set(names)), names[0]) == (4, names[-1])
 
 
 SCRIPT = """

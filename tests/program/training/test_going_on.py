@@ -69,6 +69,12 @@ def test_a_run_keeps_its_clips_unless_a_preset_is_given(tiny_run, vtus, tmp_path
     )
 
 
+def test_without_other_data_a_run_goes_on_with_its_own_cases(tiny_run, tmp_path):
+    run = medvid.train(weights=tiny_run, settings=["train.max_steps=1", "evaluate.overlays=0"], out=tmp_path / "run")
+    assert run.splits == medvid.StoredRun(tiny_run).splits
+    assert "kept     all weights of model.safetensors" in run.printed
+
+
 def test_an_unfinished_run_stands_for_its_best_checkpoint(tiny_run, tmp_path):
     run = shutil.copytree(tiny_run, tmp_path / "run")
     (run / "model.safetensors").unlink()

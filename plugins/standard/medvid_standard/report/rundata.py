@@ -250,7 +250,8 @@ def run_data(scored: Scored, overlays: Sequence[Mapping[str, Any]] = ()) -> RunD
     """
     record = scored.record
     if not scored.trained:
-        record = {**record, "metrics": dict(scored.metrics)}
+        data = record["dataset"]
+        record = {**record, "metrics": dict(scored.metrics), "split": data["split"] if data.get("of_the_run") else ""}
     columns = dict.fromkeys(name for row in scored.rows for name in row)
     run = dataclasses.replace(_read_files(StoredRun(scored.folder), record), overlays=overlays)
     return run.with_rows([{name: row.get(name, "") for name in columns} for row in scored.rows])

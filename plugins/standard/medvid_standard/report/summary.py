@@ -41,7 +41,7 @@ def summary_section(run: RunData) -> str:
     if 0 < len(absent) < len(run.parts(name)):
         left_out = (
             f"No scored case shows {joined(absent)}, so this result is that of the other classes. The metric {name} in "
-            "the tables counts all classes."
+            "the tables, and with each frame alone, counts all classes."
         )
         run = leave_out_classes(run, absent)
     figure = tag("div", number(run.result(name)), class_="figure") + tag("p", esc(_what(run)))
@@ -204,10 +204,7 @@ def _trust(run: RunData) -> str:
     """Warn if the cases were not held out."""
     part = run.record.get("split")
     if part == "val":
-        return (
-            f"{tag('strong', 'Optimistic:')} there were no test cases, so these are the validation cases by which the "
-            "best weights were chosen."
-        )
+        return f"{tag('strong', 'Optimistic:')} these are the validation cases, by which the best weights were chosen."
     if part == "train":
         return (
             f"{tag('strong', 'Not a test:')} these are the cases the model was trained on. The value shows "
