@@ -235,9 +235,9 @@ def list_rows(out: Path, key: str, budget: str) -> Iterator[list[str]]:
         if "," in entrant and before:
             gap = differences_of(before, cases, metrics, better, RESAMPLES)[question.metric]
             behind = in_brackets(gap.difference, gap.low, gap.high)
-        cpu, wall = (f"{statistics.fmean(cost[name] for cost in costs) / 60:.1f}" for name in ("cpu_s", "wall_s"))
+        cpu = f"{statistics.fmean(cost['cpu_s'] for cost in costs) / 60:.1f}"
         score, peak = in_brackets(value.value, value.low, value.high), max(cost["peak_gib"] for cost in costs)
-        yield [entrant, str(len(runs)), score, behind, cpu if budget == "short" else wall, f"{peak:.1f}"]
+        yield [entrant, str(len(runs)), score, behind, cpu, f"{peak:.1f}"]
         before = cases
     if budget == "short" and (result := out / key / "rival.txt").is_file():
         yield [f"`{question.rival}`", "1", re.findall(r"\d\.\d+", result.read_text())[0], "", "", ""]
@@ -269,9 +269,9 @@ def format_tables(out: Path) -> Iterator[tuple[Path, str, str]]:
     """Yield the page, name and text of each table: one for each budget, and the README's."""
     headline: dict[tuple[str, str], dict[str, str]] = {}
     plain = {question.title for question in QUESTIONS.values() if question.manifest and not question.change}
-    for budget, time in (("short", "CPU minutes"), ("bare", "minutes")):
+    for budget in SEEDS:
         rows = merge_rows(out, budget, split_page(PAGE, budget)[1])
-        head = ["question", "model", "seeds", "score ↑", "behind the full model by", time, "peak GiB"]
+        head = ["question", "model", "seeds", "score ↑", "behind the full model by", "CPU minutes", "peak GiB"]
         yield PAGE, budget, table(head, rows) if rows else "None of these runs has been measured."
         for title, entrant, _, score, *_ in rows:
             if title in plain and "," not in entrant:
