@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import statistics
 from dataclasses import dataclass, replace
 from functools import cached_property
 
@@ -157,9 +158,12 @@ class Schedule:
     @property
     def windows(self) -> int:
         """Windows that a video of the mean length is scored on."""
+        return self._count_windows(self.data.mean_length)
+
+    def _count_windows(self, length: float) -> int:
         if self.data.level != "clip" or self.fixed.get("clip.windows") == 0:
-            return math.ceil(self.data.mean_length / self.frames)
-        covering = math.ceil(self.data.mean_length / (self.frames * self.stride))
+            return math.ceil(length / self.frames)
+        covering = math.ceil(length / (self.frames * self.stride))
         return min(covering, self._given("clip.windows", self.most_windows))
 
     @property
@@ -207,10 +211,18 @@ class Schedule:
         """Whether a micro-batch fits into the device's memory."""
         return self.estimate_memory_gb(self.accumulate) <= USABLE_MEMORY * self.machine.memory_gb
 
-    @property
+    @cached_property
     def epoch_steps(self) -> int:
         """Steps of an epoch."""
-        return math.ceil(self.training_videos * self.per_case / self.batch_size)
+        clips = self._count_fixed_clips() if self.has_fixed_clips else self.per_case
+        return math.ceil(self.training_videos * clips / self.batch_size)
+
+    def _count_fixed_clips(self) -> float:
+        """Return the mean number of labelled windows of a video. Each video has as many as its own length needs."""
+        return statistics.fmean(
+            min(self._count_windows(length), math.ceil(self.data.labelled))
+            for length in self.data.lengths or (self.data.mean_length,)
+        )
 
     def _network_s(self, cost: float) -> float:
         """Return the seconds for one clip at a cost per million pixels."""

@@ -93,8 +93,7 @@ def _list_options(
 
 def _option(request: PlanRequest, data: Survey, machine: Machine, candidate: Candidate) -> _Option:
     fixed = {**candidate.settings, **find_foreign_settings(request, candidate), **request.given}
-    calibrates = str(fixed.get("train.calibrate")).lower() == "true"
-    has_probe = str(fixed.get("model.linear_probe")).lower() == "true"
+    calibrates, has_probe = (str(fixed.get(key)).lower() == "true" for key in ("train.calibrate", "model.linear_probe"))
     weighs = has_probe and candidate.trained_side > 0 and data.level == "clip"
     val, validation = rules.validation(data, _needs_validation(request, data), calibrates, weighs)
     size = request.draft.config.clip.size if "clip.size" in request.given else fixed.get("clip.size", (1, 1))

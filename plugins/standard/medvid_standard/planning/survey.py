@@ -22,7 +22,7 @@ from medvid_core.tasks import masks_of, task_of
 from medvid_standard.planning.detail import Detail, measure_detail
 
 MEASURED = 32
-"""Videos, spread over the data, whose frame size is read."""
+"""Videos, spread over the data, whose frame size is read and whose lengths stand for all."""
 
 GPU_CORES = {"cuda": 100.0, "mps": 12.0}
 """CPU cores that a GPU is taken to be worth: estimates from peak rates, on the slow side."""
@@ -63,6 +63,7 @@ class Survey:
         detail: what the masks demand of a network; None without masks.
         longest: frames of the longest video; 0 if unknown.
         long_length: nine in ten videos have no more frames than this; 0 if unknown.
+        lengths: frames of some videos, spread from the shortest to the longest; empty if all have the mean length.
         training: the cases at which a plan may look; empty if it has no need to.
     """
 
@@ -87,6 +88,7 @@ class Survey:
     detail: Detail | None = None
     longest: int = 0
     long_length: int = 0
+    lengths: tuple[int, ...] = ()
     training: Sequence[Case] = field(default=(), repr=False, compare=False)
 
 
@@ -185,6 +187,7 @@ def survey(draft: ResolvedConfig, folds: int = 0) -> Survey:
         detail=measure_detail(training, size) if masks_of(outputs) else None,
         longest=lengths[-1],
         long_length=lengths[math.ceil(0.9 * len(lengths)) - 1],
+        lengths=tuple(lengths[len(lengths) * (2 * number + 1) // (2 * MEASURED)] for number in range(MEASURED)),
         training=training,
     )
 
