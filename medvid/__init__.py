@@ -16,6 +16,8 @@ And where to look for the rest:
 - ``builtin.py`` is a plugin like any other. It offers what ``media/`` does: decoding videos, and cropping ultrasound.
 - ``hub/`` downloads published weights, and ``system/`` chooses devices and reserves the folder of a run.
 - ``components.py`` creates a loss, a metric or a data set by name.
+- ``own/`` takes in the networks, losses and metrics that a program brings as Python objects.
+- ``studies.py`` runs cross-validation, comparison and export from Python.
 - ``template/`` is the plugin that ``medvid-run plugins new`` writes, and ``testing/`` checks any plugin.
 
 Data sets, other file formats, losses, metrics, reports and all other commands come from plugins, above all from

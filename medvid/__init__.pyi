@@ -33,10 +33,8 @@ from ._framework import create_model as create_model
 from ._framework import hookimpl as hookimpl
 from ._framework import import_weights as import_weights
 from ._framework import list_models as list_models
-from ._framework import load_model as load_model
 from ._framework import on_host as on_host
 from ._framework import read_images as read_images
-from ._framework import save_model as save_model
 from ._framework import send as send
 from .api import clips as clips
 from .api import evaluate as evaluate
@@ -48,10 +46,17 @@ from .components import list_datasets as list_datasets
 from .components import list_losses as list_losses
 from .components import list_metrics as list_metrics
 from .components import open_dataset as open_dataset
+from .own.layers import AsVolume as AsVolume
+from .own.layers import FrameByFrame as FrameByFrame
+from .own.models import load_model as load_model
+from .own.models import save_model as save_model
 from .prediction.outcome import Prediction as Prediction
 from .prediction.predictor import Predictor as Predictor
 from .prediction.predictor import Videos as Videos
 from .prediction.writing import predict as predict
+from .studies import compare as compare
+from .studies import cross_validate as cross_validate
+from .studies import export as export
 from .training.clips import Clips as Clips
 
 __version__: str

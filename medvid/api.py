@@ -9,29 +9,29 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
+from medvid.own.components import Function, bring_components
+from medvid.own.models import bring_for, bring_model
+from medvid.own.network import Network
 from medvid.settings.launcher import refuse_sharding
+from medvid.settings.parsing import GivenSettings, to_words
 from medvid.system.device_scope import on_device
 from medvid.system.environment import record_command_as
 from medvid.system.isolation import isolated, muted
 from medvid.training.request import TrainingRequest
 from medvid_core import plugins
-from medvid_core.config.values import flatten
-from medvid_core.config.yaml_text import as_plain, as_word
 from medvid_core.errors import ConfigError, MedvidError, StoppedError, in_python
 from medvid_core.runs.stored import StoredRun
 
 if TYPE_CHECKING:
-    from torch import nn
-
     from medvid.training.clips import Clips
 
 Place: TypeAlias = str | os.PathLike[str]
 
 
 def train(
-    model: str | None = None,
+    model: Network | str | None = None,
     data: Place | None = None,
-    settings: Mapping[str, Any] | Sequence[str] | None = None,
+    settings: GivenSettings = None,
     *,
     out: Place | None = None,
     resume: Place | None = None,
@@ -41,23 +41,31 @@ def train(
     accept_terms: bool = False,
     device: object = None,
     verbose: bool = False,
+    loss: Function | None = None,
+    metrics: Sequence[Function] = (),
+    callbacks: Sequence[object] = (),
 ) -> StoredRun:
     """Train a model, evaluate it on held-out cases and write a report, as ``medvid-run train`` does.
 
     Args:
-        model: its name, see `list_models`.
+        model: its name, see `list_models`; or a network of your own, as a function ``build(outputs)`` that returns a
+            module, as a module, of which a copy is trained, or as a `ModelSpec`.
         data: a data set by name, or a folder or file. Network, weights, clips and schedule are then chosen from the
             data, unless a ``preset`` is set. None: the built-in phantom.
         settings: such as ``{"train.epochs": 20}``, ``{"train": {"epochs": 20}}`` or ``["train.epochs=20"]``.
         out: the run directory; None for a new one under ``runs/``.
         resume: a stopped run to go on with; ``data`` may say where its data are now.
         config: a YAML file of settings, which ``settings`` override.
-        weights: to start from: a file, a name from the model's card, or ``"random"``.
+        weights: to start from: a run, a file, a name from the model's card, or ``"random"``.
         source: the kind of that file, if its keys do not tell.
         accept_terms: whether weights that are large or have restricted terms may be downloaded without asking.
         device: ``"auto"``, ``"cpu"``, ``"cuda"``, ``"cuda:1"``, ``"mps"``, or a `torch.device`.
         verbose: whether to print what the command prints. If not, the text is kept as ``printed`` of the result,
             and goes to the logger ``medvid`` as it comes.
+        loss: a name, or a function of ``(logits, target)`` or of ``(outputs, batch)`` that returns a mean.
+        metrics: names, ``"auto"``, and functions of ``(predicted, true)``. The first chooses the best checkpoint.
+        callbacks: functions that are called after each validation, with any of ``step``, ``summary``, ``rows`` and
+            ``run``; or objects with observer hooks.
 
     Returns:
         The finished run, with its ``summary``, ``cases`` and ``notes``.
@@ -66,11 +74,8 @@ def train(
         MedvidError: the data, the settings or the weights cannot be used.
         KeyboardInterrupt: the run was stopped; the text says how to resume it.
     """
-    if not isinstance(model, str | None):
-        raise ConfigError(f"Give model as a name, such as 'unet', not as {type(model).__name__}. See list_models().")
     options: dict[str, Any] = {
-        "model": model,
-        "data": _text("data", data),
+        "data": as_text("data", data),
         "config": _path("config", config),
         "out": _path("out", out),
         "resume": _path("resume", resume),
@@ -78,22 +83,32 @@ def train(
         "source": source,
         "yes": accept_terms,
     }
-    words = _words(settings)
-    flags = [f"--{name}" if value is True else f"--{name}={value}" for name, value in options.items() if value]
-    with record_command_as(["medvid-run", "train", *flags, *words]):
-        return _as_command("train", TrainingRequest(settings=words, **options).train, options, words, device, verbose)
+    earlier = options["resume"] or options["weights"]
+    with (
+        bring_for(earlier, model) if earlier else bring_model(model) as name,
+        bring_components(loss, metrics, callbacks) as chosen,
+    ):
+        # A stopped run has its names already, and needs only the objects.
+        options = {"model": None if resume and not isinstance(model, str) else name, **options}
+        words = [*to_words(settings), *(() if resume else chosen)]
+        flags = [f"--{flag}" if value is True else f"--{flag}={value}" for flag, value in options.items() if value]
+        with record_command_as(["medvid-run", "train", *flags, *words]):
+            request = TrainingRequest(settings=words, **options)
+            return run_as_command("train", request.train, options, words, device, verbose)
 
 
 def evaluate(
     run: Place,
     data: Place | None = None,
-    settings: Mapping[str, Any] | Sequence[str] | None = None,
+    settings: GivenSettings = None,
     *,
     split: Literal["train", "val", "test", "all"] | None = None,
     by: str | Sequence[str] = (),
     out: Place | None = None,
     device: object = None,
     verbose: bool = False,
+    model: Network | None = None,
+    metrics: Sequence[Function] = (),
 ) -> StoredRun:
     """Score a trained model case by case, as ``medvid-run evaluate`` does.
 
@@ -106,6 +121,8 @@ def evaluate(
         out: where to write; None for a folder beside the model, with a number if the usual one is taken.
         device: as for `train`.
         verbose: as for `train`.
+        model: for a network of your own, what `train` took.
+        metrics: as for `train`; by default those of the run, whose functions you must pass again.
 
     Returns:
         The stored evaluation, with its ``summary``, ``cases`` and ``notes``.
@@ -118,24 +135,28 @@ def evaluate(
 
     if split not in (None, "train", "val", "test", "all"):
         raise ConfigError(f"Give split as 'train', 'val', 'test' or 'all', not as {split!r}.")
-    if (model := _path("run", run)) is None:
+    if callable(run):
+        raise ConfigError("Save the module with save_model, and give that file; for a network of your own, add model=.")
+    if (stored := _path("run", run)) is None:
         raise ConfigError("Give run as a path, or as what train() has returned, not as None.")
-    name, folder, words = _text("data", data), _path("out", out), _words(settings)
+    name, folder, words = as_text("data", data), _path("out", out), to_words(settings)
     columns = list(by) if isinstance(by, Iterable) and not isinstance(by, str) else [] if by is None else [by]
     if not all(isinstance(column, str) for column in columns):
         raise ConfigError(f"Give by as the name of a column, or a list of names, not as {by!r}.")
-    options = {"run_or_file": model, "data": name, "split": split, "by": columns, "out": folder}
+    options = {"run_or_file": stored, "data": name, "split": split, "by": columns, "out": folder}
 
     def work() -> Path:
-        return score_model(model, name, split, folder, words, columns, numbered=True).folder
+        return score_model(stored, name, split, folder, words, columns, numbered=True).folder
 
-    return _as_command("evaluate", work, options, words, device, verbose)
+    with bring_for(stored, model), bring_components(None, metrics) as chosen:
+        words += chosen
+        return run_as_command("evaluate", work, options, words, device, verbose)
 
 
 def clips(
     data: Place | None = None,
-    model: Place | nn.Module | None = None,
-    settings: Mapping[str, Any] | Sequence[str] | None = None,
+    model: Place | Network | None = None,
+    settings: GivenSettings = None,
     *,
     split: Literal["train", "val", "test"] = "train",
     augment: bool | None = None,
@@ -148,7 +169,8 @@ def clips(
 
     Args:
         data: a data set by name, or a folder or file; None for the data of the run, or else the built-in phantom.
-        model: a name; a module or model file, whose clip settings apply; or a run, whose settings and split apply.
+        model: a name or a network of your own; medvid's module or a model file, whose clip settings apply; or a run,
+            whose settings and split apply.
         settings: as for `train`, such as ``clip.frames``, ``augment.rotation_deg`` or ``split.seed``.
         split: ``train`` has the clips of an epoch, in its order; ``val`` and ``test`` cover their annotated frames.
         augment: whether the settings under ``augment`` apply; None: only to ``train``.
@@ -163,13 +185,13 @@ def clips(
         raise ConfigError(f"Give split as 'train', 'val' or 'test', not as {split!r}.")
     if model is None:
         raise ConfigError("Say which model the clips are for: model='unet', a module or a run. See list_models().")
-    name, words = _text("data", data), _words(settings)
+    name, words = as_text("data", data), to_words(settings)
     with _in_python(verbose):
         named = os.path.expanduser(model) if isinstance(model, str) else model
         return open_clips(name, named, split, words, split == "train" if augment is None else augment)
 
 
-def _as_command(
+def run_as_command(
     command: str,
     work: Callable[[], Path],
     options: Mapping[str, Any],
@@ -179,7 +201,7 @@ def _as_command(
 ) -> StoredRun:
     """Do a command's work in its usual surroundings, without disturbing the caller; return what it wrote."""
     refuse_sharding()
-    arguments = Namespace(command=command, settings=settings, from_python=True, **options)
+    arguments = Namespace(**{"command": command, "settings": settings, "from_python": True, **options})
     with _in_python(verbose) as lines, on_device(None if device is None else str(device)), ExitStack() as stack:
         for context in plugins.registry().manager.hook.medvid_around_command(arguments=arguments):
             stack.enter_context(context)
@@ -201,7 +223,7 @@ def _in_python(verbose: bool) -> Iterator[list[str]]:
         raise
 
 
-def _text(name: str, place: Place | None) -> str | None:
+def as_text(name: str, place: Place | None) -> str | None:
     """Return a name, path or URL as a shell would hand it over."""
     if not isinstance(place, str | os.PathLike | None):
         raise ConfigError(f"Give {name} as a text or a path, not as {type(place).__name__}.")
@@ -209,13 +231,4 @@ def _text(name: str, place: Place | None) -> str | None:
 
 
 def _path(name: str, place: Place | None) -> Path | None:
-    return None if (text := _text(name, place)) is None else Path(text)
-
-
-def _words(settings: Mapping[str, Any] | Sequence[str] | None) -> list[str]:
-    """Return settings as ``key=value`` words."""
-    if isinstance(settings, Mapping):
-        return [as_word(key, as_plain(key, value)) for key, value in flatten(settings).items()]
-    if settings is None or (isinstance(settings, list | tuple) and all(isinstance(word, str) for word in settings)):
-        return list(settings or ())
-    raise ConfigError(f"Give settings as {{'train.epochs': 20}} or as ['train.epochs=20'], not as {settings!r}.")
+    return None if (text := as_text(name, place)) is None else Path(text)

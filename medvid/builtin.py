@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from medvid_core.hookspecs import hookimpl
-from medvid_core.specs import Card, ReaderSpec
+from medvid_core.specs import Card, ReaderSpec, Spec
 
 if TYPE_CHECKING:
     from medvid_core.config.settings import ClipConfig
@@ -28,6 +28,14 @@ def medvid_readers() -> list[ReaderSpec]:
             card=Card(summary="Whatever FFmpeg decodes.", code_license="Apache-2.0"),
         )
     ]
+
+
+@hookimpl
+def medvid_unlisted(kind: str, name: str) -> Spec | None:
+    """Return the spec of a network, loss or metric that a program has brought."""
+    from medvid.own.specs import find_spec
+
+    return find_spec(kind, name)
 
 
 @hookimpl(trylast=True)

@@ -30,6 +30,7 @@ from medvid_core.specs import (
     PoolingSpec,
     PreprocessorSpec,
     ReaderSpec,
+    Spec,
     TaskSpec,
     TrackerSpec,
     WriterSpec,
@@ -42,6 +43,7 @@ if TYPE_CHECKING:
     from accelerate import Accelerator
     from torch import nn
 
+    from medvid_core.arrays import Array
     from medvid_core.config.resolved import ResolvedConfig
     from medvid_core.config.settings import AugmentConfig, ClipConfig, RunConfig
     from medvid_core.data.box import Box
@@ -142,6 +144,11 @@ def medvid_baselines() -> Iterable[BaselineSpec]:
 
 
 @hookspec(firstresult=True)
+def medvid_unlisted(kind: str, name: str) -> Spec | None:
+    """Return the spec for a name that no plugin lists, such as that of a network which a notebook has brought."""
+
+
+@hookspec(firstresult=True)
 def medvid_match(outputs: Sequence[OutputSpec], index: Index, composed: ResolvedConfig) -> Matching | None:
     """Say how ``evaluate`` compares a model's ``outputs`` with data whose classes or units differ from the model's.
 
@@ -215,6 +222,16 @@ def medvid_unlike(model: ModelInfo, video: Case) -> Sequence[str] | None:
 
     These are summarised in `ModelInfo.pictures`. Return None if another plugin has made that summary.
     """
+
+
+@hookspec
+def medvid_measure(case: Case, output: OutputSpec, read_mask: Callable[[int], Array], unlike: bool) -> dict[str, Any]:
+    """Measure the predicted masks of a video, and return columns for its row. The answers of all plugins are joined.
+
+    ``read_mask`` returns the class of each pixel in a frame, [H,W]. ``unlike`` says whether the video differs from the
+    training pictures. Two columns have a meaning: ``pixel_mm2`` scales the areas, and ``findings`` holds sentences.
+    """
+    raise NotImplementedError
 
 
 # -- 3. Observers ------------------------------------------------------------------------------------------------------

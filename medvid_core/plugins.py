@@ -157,6 +157,8 @@ class Registry:
         if candidates:
             names = " or ".join(sorted(p.full_name for p in candidates))
             raise PluginError(f"The {kind} {name!r} is offered by several plugins. Say which: {names}.")
+        if (unlisted := self.manager.hook.medvid_unlisted(kind=kind, name=wanted)) is not None:
+            return Provided("python", "", unlisted)
         if advice := how_to_get(kind, wanted):
             raise PluginError(advice)
         known = sorted({p.spec.name for p in self.provided[kind]})
@@ -179,7 +181,7 @@ class Registry:
     def name_of(self, kind: str, spec: Spec) -> str:
         """Return the name that refers to this spec and no other: short if unique, else ``distribution/name``."""
         same = [p for p in self.provided[kind] if normalise(p.spec.name) == normalise(spec.name)]
-        return spec.name if len(same) == 1 else next(p.full_name for p in same if p.spec is spec)
+        return spec.name if len(same) <= 1 else next(p.full_name for p in same if p.spec is spec)
 
     def note_problem(self, distribution: str, stage: str, error: BaseException) -> Problem:
         """Record what went wrong with a plugin, once, and return it."""

@@ -258,6 +258,8 @@ class Candidate:
             settings of this network.
         is_fallback: whether it is chosen only if it suits the user's ``model.…`` settings better than the other
             candidates with the same weights do.
+        refine: a reference to ``(candidate, draft, outputs) -> Candidate``, for a network whose costs are known only
+            once it is built. ``draft`` is that of the `PlanRequest`.
     """
 
     summary: str
@@ -279,6 +281,7 @@ class Candidate:
     memory: float = 1.0
     inspect: str = ""
     is_fallback: bool = False
+    refine: str = ""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -324,8 +327,8 @@ class ModelSpec:
             loads them. One named ``encoder`` must also take the encoder from this plugin's own model files.
         recognises: ``(given: Path) -> Weights | None`` describes weights that the card does not list, given the name or
             the file after ``--weights``. It must download nothing.
-        inherits_clips: whether a model file after ``--weights`` brings its ``clip`` settings as well as its network.
-            Set it to false for a network that works on clips of any shape. It matters only if the card lists weights.
+        inherits_clips: whether a model file after ``--weights`` brings its ``clip`` settings even if a preset,
+            ``--config`` or ``--source`` is given. It matters only if the card lists weights.
         needs_weights: whether it is of no use without published weights. ``board`` then trains it only if it is named.
         upstream_config: ``(arguments: Mapping) -> config`` converts the constructor arguments of the original code.
         trainable: the choices of ``train.trainable``. Each lists the parameters to train, by prefixes or glob patterns

@@ -54,7 +54,7 @@ def add_device(parser: argparse.ArgumentParser) -> None:
 def add_weights(parser: argparse.ArgumentParser, option: str = "--weights") -> None:
     """Add ``--weights``, ``--source`` and ``--yes``."""
     parser.add_argument(
-        option, metavar="NAME|FILE", type=Path, help="weights from a file, or by name (see: medvid-run plugins weights)"
+        option, metavar="NAME|FILE", type=Path, help="from a run or file, or by name (see: medvid-run plugins weights)"
     )
     parser.add_argument("--source", metavar="KIND", help="kind of FILE, if its keys do not tell, e.g. timm")
     parser.add_argument("--yes", action="store_true", help="accept the terms of NAME and download it without asking")

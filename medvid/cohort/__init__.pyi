@@ -1,5 +1,6 @@
 """What other packages may import. Each name is loaded when it is first used."""
 
+from .changes import CaseFiles as CaseFiles
 from .contents import Content as Content
 from .contents import list_optional_classes as list_optional_classes
 from .contents import read_in_parallel as read_in_parallel

@@ -15,7 +15,8 @@ from zipfile import BadZipFile
 import numpy as np
 from accelerate import Accelerator
 
-from medvid.cohort.contents import stat_file
+from medvid.cohort.changes import CaseFiles
+from medvid.media.fan import fan_mask
 from medvid.system.folder import from_main
 from medvid_core.data.cases import Case
 from medvid_core.data.hashes import hash_of
@@ -71,9 +72,8 @@ class RowCache(UserDict[str, CaseRow]):
 
 
 def _version(case: Case) -> str:
-    """Return a hash of a case and the present content of its files; of masks and numbers, size and time count."""
-    beside = [path for name, source in case.streams.items() if name != "video" for path in source.paths]
-    return hash_of([case.case_id, case.recording, [stat_file(path) for path in beside]])[:16]
+    """Return a hash of a case, and of the size and time of each of its files."""
+    return hash_of([case.case_id, case.recording, CaseFiles(case, fan_mask(case)).hash_times()])[:16]
 
 
 def forget(folder: Path) -> None:

@@ -5,16 +5,19 @@ from __future__ import annotations
 import dataclasses
 import functools
 import itertools
+import math
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 from accelerate import Accelerator
+from torch import nn
 
 from medvid.cohort.fingerprints import fingerprint
 from medvid.cohort.index import check_processes_have_same_data
 from medvid.cohort.preparation import PreparedCases
 from medvid.cohort.pseudonyms import key_fingerprint
+from medvid.evaluation.baselines import score_baselines
 from medvid.evaluation.cache import FOLDER as UNFINISHED
 from medvid.evaluation.cache import RowCache, forget
 from medvid.evaluation.plan import EvaluationPlan, check_settings, plan_evaluation
@@ -40,6 +43,7 @@ from medvid_core.evaluation.scoring import (
     score_cases,
     summarise,
     unseen_classes,
+    without_further_metrics,
 )
 from medvid_core.evaluation.tables import write_tables
 from medvid_core.inference.answers import unread_clips
@@ -176,13 +180,21 @@ def _score(plan: EvaluationPlan, predictor: Predictor, folder: Path) -> Scored:
     for note in (*_notes_on(cases, rows, plan.outputs), *unlike_lines(unlike)):
         notes.append(note)
         progress.say(f"note     {note}")
+    results, run = summarise(rows, scorer.metrics), StoredRun(loaded.home).training_record
+    if plan.own and plan.part == run.get("split") and _repeats(results, run.get("results") or {}):
+        baselines = {"baselines": run.get("baselines", {})}
+    else:
+        readable = [case for case, row in zip(cases, rows, strict=True) if row["scored_frames"]]
+        found = _score_baselines(plan, readable, scorer, accelerator, progress)
+        baselines = {"baselines": found, "baselines_fitted_to": "scored"}
     record = {
         **requested,
         "weights": loaded.initial_weights,
         "mapping": plan.matching.record(rows) if plan.matching else {},
         "scan": scan,
         "preprocess": prepared.record,
-        "results": summarise(rows, scorer.metrics),
+        "results": results,
+        **baselines,
         "alarm_thresholds": alarms,
         "notes": notes,
         "unlike_training": sorted(unlike),
@@ -202,6 +214,27 @@ def _score(plan: EvaluationPlan, predictor: Predictor, folder: Path) -> Scored:
         progress=progress,
         columns={column: [values[case.case_id] for case in cases] for column, values in plan.columns.items()},
     )
+
+
+def _repeats(results: dict[str, float], of_run: dict[str, float | None]) -> bool:
+    """Whether these are the run's own results, so that its baselines apply."""
+    defined = {name: value for name, value in results.items() if math.isfinite(value)}
+    return all(name in of_run and abs((of_run[name] or 0.0) - value) < 1e-4 for name, value in defined.items())
+
+
+def _score_baselines(
+    plan: EvaluationPlan, cases: Sequence[Case], scorer: Scorer, accelerator: Accelerator, progress: Progress
+) -> dict[str, dict[str, float]]:
+    """Score the trivial baselines. The training data need not be at hand, so they are fitted to the scored cases."""
+    scorer = dataclasses.replace(without_further_metrics(scorer, plan.composed.config.metrics), matching=None)
+
+    def score(baseline: nn.Module, name: str) -> dict[str, float]:
+        track = functools.partial(progress.track, what=f"{name} baseline")
+        return scorer.summarise(score_cases(baseline, cases, scorer, accelerator, track))
+
+    data = [video for case in cases for video in case.videos], cases, scorer.outputs, scorer.clips.config
+    with progress:
+        return score_baselines(registry(), accelerator, data, score, lambda line: progress.say(f"note     {line}"))
 
 
 def _unlike(

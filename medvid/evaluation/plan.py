@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from medvid.cohort.index import index_data
 from medvid.evaluation.selection import select_cases, values_by
+from medvid.hub.runs import warn_if_unfinished
 from medvid.prediction.cautions import on_rates, on_weights
 from medvid.prediction.loading import Loaded
 from medvid.prediction.studies import describe_pooling, use_pooling, warn_of_other_views
@@ -112,6 +113,7 @@ def plan_evaluation(
         learnt=list(chosen.learnt),
         notes=[
             *([SYNTHETIC] if info.synthetic and not index.synthetic else []),
+            *warn_if_unfinished(loaded.home),
             *index.notes,
             *chosen.notes,
             *format_notes(chosen.cases, info.black_out),

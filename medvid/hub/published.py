@@ -13,12 +13,14 @@ from typing import Any
 from torch import Tensor
 
 from medvid.hub.download import HubFile, by_hand, download
+from medvid.hub.runs import choose_model_file
 from medvid_core.errors import CheckpointError, ConfigError, did_you_mean
 from medvid_core.io import checkpoint
 from medvid_core.io.files import locked
 from medvid_core.models.build import MODEL_FILE, sha256
 from medvid_core.models.info import ModelInfo
 from medvid_core.remedies import for_path
+from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import ModelSpec, Weights, resolve
 from medvid_core.weights import downloads, read_state
 
@@ -35,12 +37,14 @@ class Found:
         source: the importer that reads it; None for a model file of medvid, or if that is unknown.
         listed: its origin, terms and settings, as far as they are known; None if nothing is.
         named: whether the user gave the name in the card rather than a file.
+        trained: what the file says of itself, if it is a whole model of this architecture that medvid wrote.
     """
 
     path: Path
     source: str | None
     listed: Weights | None = None
     named: bool = False
+    trained: ModelInfo | None = None
 
     @property
     def present(self) -> bool:
@@ -87,7 +91,7 @@ def find(models: Sequence[ModelSpec], given: Path, source: str | None = None) ->
 
     Args:
         models: those whose cards are searched; the first that lists a name counts.
-        given: a file, a folder with a ``model.safetensors`` that is not medvid's, or a name in one of the cards.
+        given: a file, a run or another folder with a ``model.safetensors``, or a name in one of the cards.
         source: an importer, or the name in a card of the weights that the file holds; None: judge by its keys.
 
     Raises:
@@ -95,8 +99,9 @@ def find(models: Sequence[ModelSpec], given: Path, source: str | None = None) ->
         ConfigError: several published files have these keys.
     """
     listed = _first((weights for model in models for weights in model.card.weights), "name")
-    if (inside := given / MODEL_FILE).is_file() and given.as_posix() not in listed and not checkpoint.peek(inside):
-        given = inside  # a folder as the Hugging Face Hub has them; that of a run holds several models
+    is_run = (given / MODEL_FILE).is_file() or StoredRun(given).is_run
+    if is_run and given.as_posix() not in listed:
+        given = choose_model_file(given)
     if not given.is_file():
         weights = _named(models, listed, given)
         return Found(downloads() / weights.file, weights.source, weights, named=True)
@@ -146,8 +151,8 @@ def _named(models: Sequence[ModelSpec], listed: Mapping[str, Weights], given: Pa
     pinned = _first((weights for weights in listed.values() if weights.repository), "repository")
     if weights := listed.get(given.as_posix()) or pinned.get(given.as_posix()):
         return weights
-    if (given / MODEL_FILE).is_file():
-        raise CheckpointError(f"{given} is a folder. Give the file in it: {given / MODEL_FILE}")
+    if folds := StoredRun(given).runs:
+        raise CheckpointError(f"{given} holds several models. Give one of its runs, such as {folds[0].path}.")
     if weights := _recognised(models, given):
         return pinned.get(weights.repository, weights)
     by_name = ", or see the names in: medvid-run plugins weights" if listed else ""
@@ -178,7 +183,8 @@ def _own(models: Sequence[ModelSpec], file: Path, source: str | None, header: Ma
     if ours is theirs:  # a file of an earlier release lacks newer settings, and means their defaults
         defaults = {f"model.{item.name}": item.default for item in fields(resolve(ours.config))}
         settings |= {key: defaults[key] for key in sorted(known - settings.keys()) if defaults[key] is not MISSING}
-    return Found(file, source, replace(weights, settings=settings))
+    is_whole = ours is theirs and source is None and "imported" not in header
+    return Found(file, source, replace(weights, settings=settings), trained=info if is_whole else None)
 
 
 def _has_keys(state: Mapping[str, Tensor], weights: Weights) -> bool:

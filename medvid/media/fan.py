@@ -81,7 +81,10 @@ def fan_box(case: Case, how: str) -> Box | None:
     if how != "estimate" and STREAM in case.streams and case.streams[STREAM].kind == "numbers":
         return Box(*map(int, case.streams[STREAM].options))
     path = "" if how == "estimate" else _required_mask(case, how)
-    return _masked_box(path, _changed(path), video) if path else _estimated_box(video, case.frames)
+    if path:
+        return _masked_box(path, _changed(path), video)
+    files = [video.paths[frame] for frame in looked_at(case.frames)] if len(video.paths) == case.frames else video.paths
+    return _estimated_box(video, case.frames, tuple(map(_changed, files)))
 
 
 def check_fans(cases: Sequence[Case], how: str) -> None:
@@ -176,8 +179,8 @@ def _masked_box(path: str, changed: int, video: Source) -> Box:
 
 
 @functools.lru_cache(maxsize=4096)
-def _estimated_box(video: Source, frames: int) -> Box:
-    """The rectangle around the estimated sector of a clip."""
+def _estimated_box(video: Source, frames: int, changed: tuple[int, ...]) -> Box:
+    """The rectangle around the estimated sector of a clip; it is estimated again if its files have ``changed``."""
     video = replace(video, as_recorded=True)  # the same for every model
     return _estimate(read_images(video, numbers) for numbers in portions(video, looked_at(frames)))
 

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
 import numpy as np
-from PIL import Image
+from PIL import Image, ImageSequence
 from torch import Tensor
 
 from medvid_core.config.yaml_text import as_plain
@@ -53,6 +53,8 @@ def as_video(frames: Frames) -> Array:
     Raises:
         DataError: their layout is unknown or ambiguous, or their values are neither uint8 nor from 0 to 1.
     """
+    if isinstance(frames, Image.Image) and getattr(frames, "is_animated", False):
+        frames = ImageSequence.all_frames(frames)
     if isinstance(frames, Sequence):
         pictures = [_pixels(picture) for picture in frames]
         shapes = list(dict.fromkeys(picture.shape for picture in pictures))

@@ -12,8 +12,10 @@ from typing import Any
 from accelerate import Accelerator
 from torch import nn
 
+from medvid.cohort.changes import CaseFiles
 from medvid.cohort.identity import video_fingerprint
 from medvid.cohort.index import check_processes_have_same_data
+from medvid.media.fan import fan_mask
 from medvid.prediction.videos import Opened
 from medvid.system.folder import alone, from_main, make_folder
 from medvid_core.data.cases import Case
@@ -92,7 +94,15 @@ class CaseFolders:
         if not record:
             return ""
         mine = self._record(case)
-        return next((words for key, words in _DIFFERENCES.items() if record.get(key) != mine[key]), None)
+        difference = next((words for key, words in _DIFFERENCES.items() if record.get(key) != mine[key]), None)
+        if difference is None and self._find_files(case).differ_from(record):
+            return " made before the video's files were changed"
+        return difference
+
+    def _find_files(self, case: Case) -> CaseFiles:
+        """Return the files on which the results for a case depend."""
+        uses_fans = self.opened.windows.clips.config.fan_crop in ("mask", "auto")
+        return CaseFiles(case, *(fan_mask(video) for video in case.videos if uses_fans))
 
     def _record(self, case: Case) -> dict[str, Any]:
         truth = hash_of([case.targets, case.frame_targets, case.history])  # tables hold it beside what is predicted
@@ -127,12 +137,13 @@ class CaseFolders:
             with progress, in_this_order([case for case, _ in share]):
                 for case, name in progress.track(share, f"{self.what}s"):
                     with alone(self.out / f".{name}.lock"), self._whole(name) as folder:
+                        inputs = self._find_files(recorded[name]).describe()
                         try:
                             write(case, folder)
                         except DataError as error:
                             failed[case.case_id] = str(error)
                             continue
-                        write_json(folder / MADE, self._record(recorded[name]))
+                        write_json(folder / MADE, self._record(recorded[name]) | inputs)
                         os.replace(folder, self.out / name)
                     folders.append(self.out / name)
         except KeyboardInterrupt as error:

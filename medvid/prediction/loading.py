@@ -9,10 +9,11 @@ from pathlib import Path
 from torch import nn
 
 from medvid.cohort.folds import Folds
+from medvid.hub.runs import choose_model_file
 from medvid_core.data.hashes import hash_of
 from medvid_core.inference.ensemble import Ensemble
 from medvid_core.io import checkpoint
-from medvid_core.models.build import MODEL_FILE, describe, load_model, model_file
+from medvid_core.models.build import MODEL_FILE, describe, load_model
 from medvid_core.models.info import ModelInfo
 from medvid_core.runs.stored import StoredRun, initial_weights
 
@@ -67,8 +68,8 @@ def load(path: Path | str) -> Loaded:
     """
     runs = tuple(run.path for run in StoredRun(path).runs)
     if not runs:
-        file = model_file(path)
-        return Loaded(load_model(path), file, StoredRun.of_model(file).path)
+        file = choose_model_file(path)
+        return Loaded(load_model(file), file, StoredRun.of_model(file).path)
     model = Ensemble([load_model(run) for run in runs])
     return Loaded(model.eval(), runs[0] / MODEL_FILE, Path(path), runs)
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import base64
 import io
 import itertools
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from html import escape
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from PIL import Image
@@ -23,8 +23,12 @@ from medvid_core.inference.threads import map_behind, while_wanted
 from medvid_core.inference.windows import FrameBlock
 from medvid_core.metrics.base import Floats, Integers, ScoredCase
 from medvid_core.metrics.pixels import count_values
+from medvid_core.plugins import registry
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of, without_masks
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
 
 _SHOWN, _SIDE = 4, 192
 """Number of frames that a notebook shows, and their longer side in pixels."""
@@ -47,6 +51,8 @@ class Prediction:
         cautions: why the answers may be wrong. Show them with every answer.
         notes: what else a reader should know.
         stills: a few small frames with their masks, as JPEG, by frame.
+        measurements: what was measured in the masks, such as ``ejection_fraction_percent``, ``edv_ml`` and ``esv_ml``.
+        findings: the same in sentences, with the reason for each value that is withheld.
     """
 
     case: Case
@@ -59,6 +65,37 @@ class Prediction:
     cautions: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
     stills: Mapping[int, bytes] | None = None
+    measurements: Mapping[str, Any] = field(default_factory=dict)
+    findings: tuple[str, ...] = ()
+
+    @property
+    def areas(self) -> dict[str, Floats]:
+        """The area of each class but the background in every frame, [T], in `area_unit`."""
+        return {name: count * self.measurements.get("pixel_mm2", 1.0) for name, count in self._count_pixels().items()}
+
+    @property
+    def area_unit(self) -> str:
+        """``mm²`` if the scale is known, and otherwise ``pixels``."""
+        return "mm²" if "pixel_mm2" in self.measurements else "pixels"
+
+    def plot(self) -> Figure:
+        """Draw some frames with their masks, the curves over time, and the answers. Save it with ``savefig``."""
+        from medvid.prediction.plotting import plot_prediction
+
+        lines = [*(f"{name}: {value:.4g}" for name, value in self.numbers.items()), *self.findings, *self.cautions]
+        return plot_prediction(lines, self.stills or {}, self._collect_curves(), self.probabilities)
+
+    def _collect_curves(self) -> dict[str, Mapping[str, Floats]]:
+        """Return the label of each axis over time, with its curves by name."""
+        curves: dict[str, Mapping[str, Floats]] = {}
+        if self.areas:
+            curves[f"area ({self.area_unit})"] = self.areas
+        for name, values in self.per_frame.items():
+            curves[name] = dict(zip(self.classes[name] or (name,), values.reshape(len(values), -1).T, strict=False))
+        for name, points in self.points.items():
+            for axis, values in zip("xy", points.T, strict=True):
+                curves[f"{axis} of {name} (pixels)"] = dict(zip(self.classes[name], values, strict=True))
+        return curves
 
     @property
     def classes(self) -> dict[str, tuple[str, ...]]:
@@ -105,9 +142,12 @@ class Prediction:
     def row(self) -> dict[str, Any]:
         """The video's row of ``prediction.csv``."""
         row: dict[str, Any] = {"case_id": self.case.case_id, "frames": self.case.frames}
-        for name, area in self._areas().items():
+        for name, area in self._count_pixels().items():
             shown = area[area > 0]
             row |= {f"frames/{name}": len(shown), f"pixels/{name}": round(float(shown.mean()), 1) if len(shown) else 0}
+        for column, area in self._area_columns().items():
+            row |= {f"largest_{column}": float(area.max()), f"smallest_{column}": float(area.min())}
+        row |= {**self.measurements, **({"findings": " ".join(self.findings)} if self.findings else {})}
         row |= case_columns(self.scored, without_masks(self.outputs)) if self.scored else {}
         row |= {name: value for decision in self.decisions for name, value in decision.columns.items()}
         return row | ({"cautions": " ".join(self.cautions)} if self.cautions else {})
@@ -115,9 +155,22 @@ class Prediction:
     @property
     def frame_rows(self) -> list[dict[str, Any]]:
         """The rows of ``frames.csv``; empty if frames have no values."""
-        return frame_columns(self.scored, self.outputs) if self.scored else []
+        rows = frame_columns(self.scored, self.outputs) if self.scored else []
+        if not (areas := self._area_columns()):
+            return rows
+        rows = rows or [self._identify_frame(frame) for frame in range(self.case.frames)]
+        return [row | {name: float(area[frame]) for name, area in areas.items()} for frame, row in enumerate(rows)]
 
-    def _areas(self) -> dict[str, Integers]:
+    def _identify_frame(self, frame: int) -> dict[str, Any]:
+        case = self.case
+        time_s = case.times_s[frame] if len(case.times_s) else frame / case.fps if case.fps else None
+        return {"case_id": case.case_id, "frame": frame} | ({} if time_s is None else {"time_s": round(time_s, 6)})
+
+    def _area_columns(self) -> dict[str, Floats]:
+        unit = self.area_unit.replace("²", "2")
+        return {f"area_{unit}/{name}": area.round(4) for name, area in self.areas.items()}
+
+    def _count_pixels(self) -> dict[str, Integers]:
         """Return the pixels of every frame [T] for each class but the background."""
         masks = masks_of(self.outputs)
         if masks is None or self.pixels is None:
@@ -152,10 +205,11 @@ class Prediction:
 
     def _repr_html_(self) -> str:
         rows = [(escape(name), escape(text)) for name, text in self._summary().items()]
-        areas = self._areas()
+        areas = self.areas
         for colour, (name, area) in zip(palette(len(areas) + 1)[1:], areas.items(), strict=False):
             swatch = f'<span style="color:#{colour.tobytes().hex()}">■</span> {escape(name)}'
             rows.append((swatch, f"in {np.count_nonzero(area)} of {len(area)} frames"))
+        rows += [("measured", escape(line)) for line in self.findings]
         for kind, lines in (("decision", self.decisions), ("caution", self.cautions), ("note", self.notes)):
             rows += [(kind, escape(str(line))) for line in lines]
         left = 'style="text-align:left"'
@@ -166,6 +220,16 @@ class Prediction:
             for frame, still in (self.stills or {}).items()
         )
         return f"<div>{figures}<table>{table}</table></div>"
+
+
+def add_measurements(prediction: Prediction, read_mask: Callable[[int], Array], unlike: bool) -> Prediction:
+    """Return a prediction with what the plugins measure in its masks; see the hook ``medvid_measure``."""
+    answers = registry().manager.hook.medvid_measure(
+        case=prediction.case, output=masks_of(prediction.outputs), read_mask=read_mask, unlike=unlike
+    )
+    columns = {name: value for answer in answers for name, value in answer.items() if name != "findings"}
+    findings = tuple(answer["findings"] for answer in answers if "findings" in answer)
+    return replace(prediction, measurements=columns, findings=findings)
 
 
 def gather_masks(

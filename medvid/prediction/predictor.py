@@ -15,14 +15,18 @@ from accelerate import Accelerator
 from torch import Tensor, nn
 
 from medvid.cohort.identity import video_fingerprint
+from medvid.hub.runs import warn_if_unfinished
+from medvid.own.models import adapt, bring_for
+from medvid.own.network import Network
 from medvid.prediction.arrays import Frames, GivenPrompts, as_case, read_given, with_scales
 from medvid.prediction.case_folders import CaseFolders, made_by
 from medvid.prediction.cautions import on_rates, unlike_training
 from medvid.prediction.loading import Loaded, load, unused_calibrations
-from medvid.prediction.outcome import Prediction, draw_stills, gather_masks
+from medvid.prediction.outcome import Prediction, add_measurements, draw_stills, gather_masks
 from medvid.prediction.studies import describe_pooling, use_pooling, warn_of_other_views
 from medvid.prediction.videos import Opened, open_videos, prepared
 from medvid.settings.datasets import check_words
+from medvid.settings.parsing import GivenSettings, parse_overrides, to_words
 from medvid.system.devices import choose_backends, create_accelerator, create_local_accelerator
 from medvid.system.header import scan_lines
 from medvid_core.data.batches import collate, to_device
@@ -45,6 +49,9 @@ from medvid_core.tasks import masks_of, without_masks
 
 WINDOWS = 4
 """Windows of a video computed together."""
+
+CROP = "clip.fan_crop"
+"""The one setting of clips that may differ between training and prediction."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
@@ -81,6 +88,7 @@ class Predictor:
         *,
         device: torch.device | str | None = None,
         trained: bool = False,
+        model: Network | None = None,
     ) -> Predictor:
         """Load a model, move it to its device, and choose how it is computed there.
 
@@ -90,6 +98,7 @@ class Predictor:
             progress: shows lines and bars; true: on standard error.
             device: where this process computes, on its own; None: as for the commands, see ``MEDVID_DEVICE``.
             trained: whether a module may change its scan backend if that is missing here, as a stored model does.
+            model: for a stored network of your own, what `train` took.
 
         Raises:
             CheckpointError: the model cannot be loaded. ConfigError: the device or the backend cannot be used.
@@ -98,9 +107,12 @@ class Predictor:
             raise ConfigError(f"Name the argument: Predictor.load(run, device={str(progress)!r}).")
         processes = create_accelerator() if device is None or device == "auto" else create_local_accelerator(device)
         path = Path(source) if isinstance(source, os.PathLike | str) else None
-        given = source if path is None else load(path)
+        given: object = source
+        if path is not None:
+            with bring_for(path, model):
+                given = load(path)
         loaded = given if isinstance(given, Loaded) else None
-        model = loaded.model if loaded else cast(nn.Module, given)
+        model = loaded.model if loaded else adapt(cast(nn.Module, given))
         describe(model)  # refuses anything else before it is moved
         model.to(processes.device).eval()
         return cls(
@@ -122,6 +134,7 @@ class Predictor:
         overlap: int = 0,
         mask_probabilities: bool = False,
         cache: Path | str = "",
+        settings: GivenSettings = None,
     ) -> Prediction:
         """Return for one video what ``medvid-run predict`` writes for it.
 
@@ -134,6 +147,7 @@ class Predictor:
             overlap: frames that neighbouring windows share; they are blended.
             mask_probabilities: whether to keep the probabilities of every pixel too, which take much memory.
             cache: folder in which prepared videos and features are kept; empty: nothing is kept.
+            settings: as for `open`, such as ``{"clip.fan_crop": "auto"}``.
 
         Raises:
             DataError: the frames or prompts cannot be used, or the path holds several videos.
@@ -152,9 +166,9 @@ class Predictor:
             self.model.eval()
             folder = stack.enter_context(scratch())
             given = frames if isinstance(frames, os.PathLike | str) else [stack.enter_context(as_case(frames))]
-            opened = alone.open(given, overlap=overlap, cache=cache or folder / "cache").opened
-            scaled = [(with_scales(case, fps, spacing), name) for case, name in opened.cases]
-            videos = Videos(alone, replace(opened, cases=scaled)).by_study()
+            videos = alone.open(given, settings=settings, overlap=overlap, cache=cache or folder / "cache")
+            scaled = [(with_scales(case, fps, spacing), name) for case, name in videos.opened.cases]
+            videos = Videos(videos.predictor, replace(videos.opened, cases=scaled)).by_study()
             if (count := len(videos.found) + len(videos.opened.failed)) > 1:
                 raise DataError(f"{frames} holds {count} videos. Name one, or use medvid.predict for all of them.")
             pointed = {} if prompts is None else read_given(prompts, folder / "prompts.json", videos.read_prompts)
@@ -211,11 +225,12 @@ class Predictor:
             decides: whether thresholds are applied to the answers.
         """
         of_mean = self.model.notes() if isinstance(self.model, Ensemble) else []
-        return calibration_notes(self.info, answers) + ([*of_mean, *self.unused_calibrations()] if decides else [])
+        of_files = [*of_mean, *self.unused_calibrations()] if decides else warn_if_unfinished(self.path)
+        return calibration_notes(self.info, answers) + of_files
 
     def unused_calibrations(self) -> list[str]:
-        """Return a note if a run was named, which stands for its own model, but holds calibrated ones too."""
-        return unused_calibrations(self.path)
+        """Return notes on which model a named run stands for, if it is unfinished or holds calibrated ones too."""
+        return [*warn_if_unfinished(self.path), *unused_calibrations(self.path)]
 
     def cautions(self, answers: str = "", *, decides: bool = True) -> tuple[str, ...]:
         """Return why any answer of the model may be wrong; the arguments are those of `notes`."""
@@ -241,7 +256,7 @@ class Predictor:
         self,
         source: os.PathLike[str] | str | Sequence[Case],
         *,
-        settings: Sequence[str] = (),
+        settings: GivenSettings = (),
         overlap: int = 0,
         batch_size: int = WINDOWS,
         cache: Path | str = "",
@@ -250,7 +265,8 @@ class Predictor:
 
         Args:
             source: a video, a folder of frames, a folder of either, or data that a data set reads; or cases.
-            settings: ``dataset=NAME`` and ``dataset.KEY=VALUE``, if the layout alone does not say how it is read.
+            settings: ``dataset=NAME`` and ``dataset.KEY=VALUE``, if the layout alone does not say how it is read;
+                ``clip.fan_crop=auto`` to crop ultrasound to its sector, whatever the model was trained with.
             overlap: frames that neighbouring windows share.
             batch_size: windows computed together.
             cache: folder of prepared videos and features; empty: in the user's cache folder.
@@ -258,11 +274,24 @@ class Predictor:
         Raises:
             DataError: nothing is there. ConfigError: a setting or the overlap does not fit, or a stream is missing.
         """
-        check_words(settings)
+        words = to_words(settings)
+        crop = parse_overrides(words).get(CROP)
+        predictor = self if crop is None else self._with_crop(str(crop))
+        of_data = [word for word in words if not word.startswith(f"{CROP}=")]
+        check_words(of_data)
         config_file = StoredRun.of_model(self.loaded.file).config_file if self.loaded else None
-        opened = open_videos(self.info, source, overlap, batch_size, self.device, settings, config_file)
+        opened = open_videos(predictor.info, source, overlap, batch_size, self.device, of_data, config_file)
         clips = replace(opened.windows.clips, cache=str(cache))
-        return Videos(self, replace(opened, windows=replace(opened.windows, clips=clips)))
+        return Videos(predictor, replace(opened, windows=replace(opened.windows, clips=clips)))
+
+    def _with_crop(self, fan_crop: str) -> Predictor:
+        """Return a predictor with the same weights that crops its videos in another way."""
+        if self.info.preprocess and fan_crop != "none":
+            raise ConfigError(f"Leave {CROP} out: this model's preprocessor crops the videos itself.")
+        other = self._with(copy.copy(self.model))
+        for model in (other.model, *other.members):
+            model.medvid = replace(describe(model), fan_crop=fan_crop)  # type: ignore[assignment]
+        return other
 
     def answers(self, case: Case, windows: Windows, outputs: Sequence[OutputSpec] = ()) -> dict[str, Tensor]:
         """Return some outputs for a prepared case, by default all but masks, shaped as in `ScoredCase.predicted`."""
@@ -292,6 +321,7 @@ class Predictor:
         classes = len(output.classes)
         masks, pixels, soft = gather_masks(self.masks(case, windows, prompts), case.frames, classes, mask_probabilities)
         found = self.conclude(case, windows, pixels)
+        found = add_measurements(found, masks.__getitem__, unlike=found.cautions != self.cautions())
         return replace(found, masks=masks, mask_probabilities=soft, stills=draw_stills(case, masks, classes))
 
     def conclude(
@@ -353,11 +383,11 @@ class Videos:
         for _, samples in self.windows.batches(case):
             yield to_device(collate(samples), self.windows.device)
 
-    def by_study(self, settings: Sequence[str] = ()) -> Videos:
+    def by_study(self, settings: GivenSettings = ()) -> Videos:
         """Return one case per study if the model or words ``study.KEY=VALUE`` ask for that, with its own predictor."""
         videos, trained_so = self.found, self.predictor.info.pooling
         predictor = self.predictor._with(copy.copy(self.predictor.model))  # the caller's model keeps its own pooling
-        pooling = use_pooling(predictor.model, videos, settings)
+        pooling = use_pooling(predictor.model, videos, to_words(settings))
         notes = (
             *describe_pooling(videos, pooling),
             *warn_of_other_views(trained_so, merge_into_studies(videos, pooling)),

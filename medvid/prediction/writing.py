@@ -15,15 +15,18 @@ import torch
 from PIL import Image, PngImagePlugin
 
 from medvid.cohort.notes import case_notes
+from medvid.own.network import Network
 from medvid.prediction.case_folders import MADE, CaseFolders
 from medvid.prediction.cautions import unlike_lines
 from medvid.prediction.colours import palette
-from medvid.prediction.predictor import Predictor, Videos
+from medvid.prediction.outcome import add_measurements
+from medvid.prediction.predictor import CROP, Predictor, Videos
 from medvid.prediction.videos import Opened
 from medvid.settings.datasets import check_words
+from medvid.settings.parsing import GivenSettings, to_words
 from medvid.system.header import scan_lines
 from medvid.system.nvidia import card_lines
-from medvid_core.data.cases import Case
+from medvid_core.data.cases import Array, Case
 from medvid_core.data.loader import find_crop
 from medvid_core.data.readers import image_size
 from medvid_core.errors import ReportError, counted, report_failed, trouble
@@ -60,15 +63,16 @@ def predict(
     overlap: int = 0,
     prompts: Path | str | None = None,
     cache: Path | str = "",
-    settings: Sequence[str] = (),
+    settings: GivenSettings = (),
     progress: Progress | bool = True,
+    model: Network | None = None,
 ) -> list[Path]:
     """Predict on a video, a folder of frames, or a folder of either; or on data in a layout that a data set reads.
 
     Masks go to ``<case>/masks/<frame>.png``, under the names of the frames if these are files, else their numbers.
     ``<case>/prediction.csv`` and, if frames have values, ``<case>/frames.csv`` have the columns of a run's
-    ``cases.csv`` and ``frames.csv``; for masks, the first says how many frames show a class, and its mean area there in
-    pixels. The first also has the decisions at a calibrated model's thresholds, and ``cautions`` if there are any.
+    ``cases.csv`` and ``frames.csv``; for masks, they hold areas and other measurements, which ``<case>/areas.svg``
+    plots. The first also has the decisions at a calibrated model's thresholds, and ``cautions`` if there are any.
     ``predictions.csv`` has a row for every case. If clips are cropped to the sector, masks still cover whole frames,
     with background outside of the crop, and ``<case>/crop.json`` gives the crop in source pixels.
 
@@ -85,11 +89,13 @@ def predict(
         prompts: a file of prompts, for models that take them.
         cache: folder of prepared videos, for models whose videos are prepared; empty: in the user's cache folder.
         settings: ``dataset=NAME`` and ``dataset.KEY=VALUE``, if the layout alone does not say how ``path`` is read;
-            ``study.KEY=VALUE`` for how the videos of a study get one answer, in one folder.
+            ``study.KEY=VALUE`` for how the videos of a study get one answer, in one folder; ``clip.fan_crop=auto`` to
+            crop ultrasound to its sector.
         progress: shows lines and bars; false: nothing is printed.
+        model: for a stored network of your own, what `train` took.
 
     Returns:
-        The folder of each case.
+        The folder of each case, also of those that an earlier call has written.
 
     Raises:
         CheckpointError: the model cannot be loaded. DataError: there is nothing to predict on, or ``out`` already holds
@@ -100,10 +106,11 @@ def predict(
         ConfigError: the overlap does not fit the model's clips, or the model takes no prompts; or several data sets
             know the layout of ``path``, or a setting does not fit.
     """
+    settings = to_words(settings)
     of_data = [word for word in settings if not word.startswith("study.")]
-    check_words(of_data)
+    check_words([word for word in of_data if not word.startswith(f"{CROP}=")])
     spec = registry().get(WriterSpec, format) if format else None
-    predictor = Predictor.load(model_or_run, progress)
+    predictor = Predictor.load(model_or_run, progress, model=model)
     videos = predictor.open(path, settings=of_data, overlap=overlap, cache=cache).by_study(settings)
     predictor = videos.predictor  # with the pooling that applies now
     predictor.say("note", videos.notes)
@@ -117,9 +124,9 @@ def predict(
     ready = videos.prepare(left)
     windows = replace(videos.windows, watch=predictor.progress.frames)
     job = _Job(predictor, windows, pointed, writer, video, _unlike_earlier(folders, left, predictor))
-    written, unread = folders.write(ready, predictor.accelerator, predictor.progress, job.write)
+    _, unread = folders.write(ready, predictor.accelerator, predictor.progress, job.write)
     job.finish(Path(out), unread)
-    return written
+    return [folders.out / name for _, name in folders.opened.cases]
 
 
 @dataclass(frozen=True)
@@ -170,6 +177,9 @@ class _Job:
                 names = _frame_names(case)
                 files, pixels = write_masks(blocks, folder / "masks", len(masks.classes), names, masks.classes)
             found = self.predictor.conclude(case, self.windows, pixels, unlike)
+        is_unlike = found.cautions != self.predictor.cautions()
+        if files:
+            found = add_measurements(found, lambda frame: _read_mask(files[frame]), is_unlike)
         if frames := found.frame_rows:
             write_rows(folder / StoredRun.FRAMES, frames)
         write_rows(folder / TABLE, [found.row])
@@ -183,7 +193,7 @@ class _Job:
             decisions=found.decisions,
             cautions=found.cautions,
             synthetic=info.synthetic,
-            unlike=found.cautions != self.predictor.cautions(),
+            unlike=is_unlike,
             prediction=found,
         )
 
@@ -200,6 +210,11 @@ class _Job:
         report_failed(unread)
         if self.failed:
             raise self.failed[0]
+
+
+def _read_mask(file: Path) -> Array:
+    with Image.open(file) as image:
+        return np.asarray(image)
 
 
 def _read_prompts(videos: Videos, file: Path | str) -> Mapping[str, Prompts]:

@@ -5,19 +5,32 @@ from __future__ import annotations
 import codecs
 import os
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeAlias
 
 import yaml
 
 from medvid_core import remedies
 from medvid_core.config.settings import CHOSEN, SECTIONS, TOP_LEVEL
 from medvid_core.config.values import BACKSLASHES, SMART_QUOTES, check_text, flatten, map_strings, with_types
-from medvid_core.config.yaml_text import parse_yaml
+from medvid_core.config.yaml_text import as_plain, as_word, parse_yaml
 from medvid_core.errors import ConfigError
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import Settings
+
+GivenSettings: TypeAlias = Mapping[str, Any] | Sequence[str] | None
+"""Settings as functions take them: a dict with dotted or nested keys, or a list of ``key=value`` words."""
+
+
+def to_words(settings: GivenSettings) -> list[str]:
+    """Return settings as ``key=value`` words."""
+    if isinstance(settings, Mapping):
+        return [as_word(key, as_plain(key, value)) for key, value in flatten(settings).items()]
+    is_list = isinstance(settings, Collection) and not isinstance(settings, str)
+    if settings is None or (is_list and all(isinstance(word, str) for word in settings)):
+        return list(settings or ())
+    raise ConfigError(f"Give settings as {{'train.epochs': 20}} or as ['train.epochs=20'], not as {settings!r}.")
 
 
 def _refuse_interpolation(settings: Settings, origin: str, marked: Collection[str] = ()) -> None:

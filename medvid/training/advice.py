@@ -12,6 +12,7 @@ from medvid.cohort.folds import Folds
 from medvid.cohort.identity import patient_notes
 from medvid.cohort.memory import Memory
 from medvid.cohort.splits import straddles
+from medvid.own.specs import is_own
 from medvid.prediction.cautions import on_weights
 from medvid.prediction.studies import warn_of_pooling_choice
 from medvid.training.start import Start
@@ -31,7 +32,7 @@ def on_training(session: Session, start: Start) -> list[str]:
         MedvidError: the loss cannot learn from these cases.
     """
     data, anew = session.data, start.past is None and start.weights is None
-    notes = _frozen_at_random(session.network) if anew else []
+    notes = _frozen_at_random(session.network) if anew and not is_own(session.info.name) else []
     if data.fallen and start.past is None:
         notes.append(
             f"{len(data.fallen)} case(s) of the given parts cannot be used and are skipped; the parts are otherwise "

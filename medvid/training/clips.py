@@ -21,6 +21,9 @@ from torch.utils.data import Dataset
 from medvid.cohort.fingerprints import fingerprint
 from medvid.cohort.index import index_data, open_data
 from medvid.cohort.preparation import prepare_index
+from medvid.hub.runs import choose_model_file
+from medvid.own.models import bring_model, descriptions
+from medvid.own.network import Network
 from medvid.settings.composition import compose
 from medvid.system import devices
 from medvid.training.inputs import epoch_items, plan_model, plan_reading
@@ -34,7 +37,7 @@ from medvid_core.data.sampling import ClipKey, IntArray, epoch_order, limit_clip
 from medvid_core.data.training_clips import TrainingClips
 from medvid_core.errors import CheckpointError, ConfigError
 from medvid_core.io import checkpoint
-from medvid_core.models.build import build_model, describe, model_file
+from medvid_core.models.build import build_model, describe
 from medvid_core.models.info import ModelInfo
 from medvid_core.runs.stored import StoredRun
 from medvid_core.runtime.progress import Progress
@@ -55,6 +58,8 @@ class Clips(Dataset[Sample]):
         split: ``train``, ``val`` or ``test``.
         cases: the videos that they are cut from.
     """
+
+    _network: Network | None = None
 
     def __init__(self, info: ModelInfo, split: str, samples: TrainingClips) -> None:
         self.info, self.split, self.cases, self._samples = info, split, samples.cases, samples
@@ -78,7 +83,11 @@ class Clips(Dataset[Sample]):
 
     def create_model(self) -> nn.Module:
         """Build the model, freshly initialised. It remembers how these clips are made, and predicts from such clips."""
-        return build_model(self.info)
+        with bring_model(self._network, self.info.name):
+            return build_model(self.info)
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), "_network": None}  # a loader's worker could not import what a notebook defines
 
     def set_epoch(self, epoch: int) -> None:
         """Draw the clips, their order and their augmentation for an epoch. It reaches persistent workers, too."""
@@ -132,8 +141,19 @@ def _unknown_targets(cases: Sequence[Case], frames: int) -> dict[str, dict[str, 
     }
 
 
-def open_clips(data: str | None, model: _Model, split: str, words: list[str], augment: bool) -> Clips:
+def open_clips(data: str | None, model: _Model | Network, split: str, words: list[str], augment: bool) -> Clips:
     """Open, divide and prepare the data as training does; see `medvid.clips`."""
+    if isinstance(model, str | PathLike) or (isinstance(model, nn.Module) and hasattr(model, "medvid")):
+        return _open_clips(data, model, split, words, augment)
+    with bring_model(model) as name:
+        clips = _open_clips(data, str(name), split, words, augment)
+    clips._network = model
+    if isinstance(model, nn.Module) and (split == "train" or model not in descriptions):
+        descriptions[model] = clips.info
+    return clips
+
+
+def _open_clips(data: str | None, model: _Model, split: str, words: list[str], augment: bool) -> Clips:
     composed, own, run = _configuration(data, model, words)
     index, registry = index_data(composed), plugins.registry()
     parts = None if run is None else _parts_of(run, index, words, own_data=data is None)
@@ -189,7 +209,7 @@ def _configuration(
     if not isinstance(model, str | PathLike):
         info = describe(model)
     else:
-        file = model_file(model)
+        file = choose_model_file(model)
         if not isinstance((header := checkpoint.peek(file)).get("model"), dict):
             raise CheckpointError(f"{file} is not a model file.")
         info, run = ModelInfo.from_header(header), StoredRun.of_model(file)

@@ -10,6 +10,7 @@ from typing import Any, cast
 import torch
 from torch import nn
 
+from medvid.evaluation.baselines import score_baselines
 from medvid.prediction.studies import choose_pooling, describe_pooling, set_pooling
 from medvid.system.devices import choose_backends
 from medvid.system.environment import measure_peak_mib
@@ -24,7 +25,7 @@ from medvid_core.inference.pooling import Pooling, count_studies, get_pooling_sp
 from medvid_core.io import checkpoint
 from medvid_core.models.build import build_model, describe, save_model
 from medvid_core.runs.stored import StoredRun
-from medvid_core.specs import BaselineSpec, resolve
+from medvid_core.specs import resolve
 from medvid_core.training.session import Session
 from medvid_core.training.validate import Alarms, score
 
@@ -158,20 +159,15 @@ def _untrained(session: Session) -> nn.Module:
 def _baselines(session: Session, cases: Sequence[Case]) -> dict[str, dict[str, float]]:
     """Score what a model must beat: the untrained network, if this run has trained, and the trivial baselines."""
     torch.manual_seed(session.config.seed)
-    device = session.accelerator.device
     readable = [case for case in session.data.splits["train"] if case.case_id not in session.state.damaged]
     found = {"untrained": _baseline(session, _untrained(session), cases, "untrained")} if session.state.step else {}
-    for spec in session.registry.specs(BaselineSpec):
-        name = session.registry.name_of("baseline", spec)
-        try:
-            built = resolve(spec.build)(readable, cases, session.scorer.outputs, session.config.clip)
-            if built is not None:
-                found[name] = _baseline(session, built.to(device).eval(), cases, name)
-        except Exception as error:  # a failed baseline must not cost the run's result
-            if session.accelerator.num_processes > 1:  # the others may still be scoring it, and would wait
-                raise
-            session.note(f"baseline {name} left out: {type(error).__name__}: {error}")
-    return found
+    return found | score_baselines(
+        session.registry,
+        session.accelerator,
+        (readable, cases, session.scorer.outputs, session.config.clip),
+        lambda baseline, name: _baseline(session, baseline, cases, name),
+        session.note,
+    )
 
 
 def _baseline(session: Session, network: nn.Module, cases: Sequence[Case], name: str) -> dict[str, float]:

@@ -8,7 +8,10 @@ from pathlib import Path
 import torch
 from torch import nn
 
+from medvid.own.specs import is_own
 from medvid.training.start import Start
+from medvid.training.transfer import Transfer, are_alike, build_for, transfer_weights
+from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.errors import (
     CheckpointError,
     ConfigError,
@@ -29,6 +32,9 @@ from medvid_core.runs.stored import StoredRun, weights_named
 from medvid_core.specs import RANDOM
 from medvid_core.weights import EXAMPLES, ImportReport, compare, normalised_as, read_state
 
+OWN_WEIGHTS = "those of your code"
+"""What a brought network starts from: medvid cannot know whether that is random or pretrained."""
+
 
 def initial_network(start: Start, info: ModelInfo) -> tuple[nn.Module, ModelInfo, ImportReport | None]:
     """Return the network of step 0, its description as the weights have changed it, and what was imported."""
@@ -41,17 +47,25 @@ def initial_network(start: Start, info: ModelInfo) -> tuple[nn.Module, ModelInfo
         config.clip.mean, config.clip.std = info.clip.mean, info.clip.std
         composed.origins.update({"clip.mean": f"weights {start.weights}", "clip.std": f"weights {start.weights}"})
     origin = Path(start.weights or str(info.config.get("weights") or "")).name
+    origin = origin or (OWN_WEIGHTS if is_own(info.name) else "")
     if not info.weights and origin not in ("", RANDOM):  # no card describes them
         info = model.medvid = dataclasses.replace(info, weights=weights_named(origin))  # type: ignore[assignment]
-    if config.train.max_steps == 0 and start.weights and (header := checkpoint.peek(start.weights)).get("model"):
+    learns = config.train.max_steps != 0 or fits_anew(composed, begun)
+    if not learns and start.weights and (header := checkpoint.peek(start.weights)).get("model"):
         theirs = stored_info(start.weights, header)  # the weights stay what their own training made of them
         info = dataclasses.replace(info, synthetic=info.synthetic or theirs.synthetic, pictures=theirs.pictures)
         model.medvid = info  # type: ignore[assignment]
     return model, info, begun
 
 
+def fits_anew(composed: ResolvedConfig, begun: ImportReport | None) -> bool:
+    """Whether a trained model must repeat what it fits after training, even if the run takes no step."""
+    by_plan = composed.origins.get("train.max_steps", "").startswith("plan")
+    return isinstance(begun, Transfer) and (by_plan or not begun.is_whole)
+
+
 def start_from(model: nn.Module, weights: Path, source: str | None) -> ImportReport | None:
-    """Load weights to start from; return what was loaded if they were published elsewhere."""
+    """Load weights to start from, and return what was loaded."""
     if source is not None:
         return import_weights(model, weights, source)
     if not checkpoint.peek(weights):
@@ -65,16 +79,20 @@ def start_from(model: nn.Module, weights: Path, source: str | None) -> ImportRep
         raise CheckpointError(f"{weights} is for --resume alone. Give the best.safetensors beside it to --weights.")
     if "base" in header:
         tensors = load_model(weights).state_dict()
+    trained = model
     if isinstance(header.get("model"), dict):
-        theirs = ModelInfo.from_dict(header["model"])
-        _require_same_order(describe(model), theirs, weights)
+        ours, theirs = describe(model), ModelInfo.from_dict(header["model"])
         normalised_as(model, theirs.clip.mean, theirs.clip.std)
+        if theirs.spec is ours.spec and not are_alike(ours.outputs, theirs.outputs):
+            trained = build_for(ours, theirs.outputs)
     try:
-        model.load_state_dict(tensors)
+        trained.load_state_dict(tensors)
     except RuntimeError as error:
-        why = _why_not(model, tensors, error)
+        why = _why_not(trained, tensors, error)
         raise CheckpointError(f"The weights in {weights} do not fit this model: {why}") from error
-    return None
+    if trained is model:
+        return Transfer(source="", loaded=tuple(tensors), summary=f"all weights of {weights.name}", is_whole=True)
+    return transfer_weights(trained, model)
 
 
 def _why_not(model: nn.Module, tensors: dict[str, torch.Tensor], error: RuntimeError) -> str:
@@ -84,21 +102,9 @@ def _why_not(model: nn.Module, tensors: dict[str, torch.Tensor], error: RuntimeE
         return "its outputs or settings differ. To take only the encoder, add --source encoder"
     if not str(error).startswith("Error(s) in loading state_dict"):  # the network has its own explanation
         return str(error)
-    remedy = "Leave out the model.… settings, so that the file's apply; the data must have its classes."
-    if "other-task" in importers:
-        remedy += " For other classes, add --source other-task."
+    remedy = "Leave out --model and the model.… settings, so that the file's apply."
     misfits = compare(model, tensors, source="", dead={}).problems(EXAMPLES)
     return "\n".join([f"its outputs or settings differ. {remedy}", *misfits])
-
-
-def _require_same_order(ours: ModelInfo, theirs: ModelInfo, weights: Path) -> None:
-    """Refuse weights for the same classes in another order: they would load, and give each class another's answer."""
-    for output, before in zip(ours.outputs, theirs.outputs, strict=False):
-        if tuple(output.classes) != tuple(before.classes) and set(output.classes) == set(before.classes):
-            raise CheckpointError(
-                f"{weights} predicts {output.name} in the order [{','.join(before.classes)}], but the data have "
-                f"[{','.join(output.classes)}]. Give them the file's order, with dataset.labels or dataset.classes."
-            )
 
 
 def base_of(start: Start, model: nn.Module, begun: ImportReport | None) -> Base | None:

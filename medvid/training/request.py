@@ -15,11 +15,12 @@ from medvid.settings.composition import choose_model, compose
 from medvid.settings.launcher import check_launcher
 from medvid.settings.layers import user_layers
 from medvid.settings.parsing import is_complete
+from medvid.training.going_on import add_clips, list_data_settings
 from medvid_core import plugins
 from medvid_core.config.resolved import ResolvedConfig, convert_model_settings
 from medvid_core.config.settings import AUTO_PRESET
 from medvid_core.config.yaml_text import as_word
-from medvid_core.errors import CheckpointError, ConfigError, printable
+from medvid_core.errors import CheckpointError, ConfigError, printable, quoted
 from medvid_core.plan import Choice, Plan, PlanRequest
 from medvid_core.runs.stored import StoredRun, for_run
 from medvid_core.specs import RANDOM, ModelSpec, Settings, Weights
@@ -40,12 +41,14 @@ class Outset:
         source: the importer that reads it; None for a model file of medvid.
         listed: their origin, terms and settings.
         plan: of ``preset=auto``.
+        goes_on: whether the weights are a trained model that keeps its clips, while the rest may be planned.
     """
 
     weights: Path | None = None
     source: str | None = None
     listed: Weights | None = None
     plan: Plan | None = None
+    goes_on: bool = False
 
     def begun_from(self) -> dict[str, str | None] | None:
         """Return the weights as a run records them; None for random ones."""
@@ -119,6 +122,18 @@ class TrainingRequest:
                 print(f"training {chosen.model.name} on {chosen.dataset.name}, preset {chosen.preset}", file=sys.stderr)
             return outset.train(composed, plugins.registry(), self.out, self.resume, self.expect_processes)
 
+    def complete_from_weights(self) -> TrainingRequest:
+        """Return the request with the model of its weights and the data of their run, unless it names others."""
+        if self.weights is None or self.config is not None:
+            return self
+        from medvid.own.models import read_model_name
+
+        given = user_layers(self.settings, None).plain()
+        model = self.model or given.get("model.name") or read_model_name(self.weights) or None
+        return replace(
+            self, model=model, settings=[*list_data_settings(self.weights, self.data, given), *self.settings]
+        )
+
     def initial_weights(self) -> Outset:
         """Find the weights that are named and, unless the settings are only printed, download them; make no plan.
 
@@ -133,6 +148,10 @@ class TrainingRequest:
         from medvid.hub.published import find
 
         found = find([model], self.weights, self.source)
+        given = self._given()
+        if found.trained and found.listed and self.config is None and not given.get("preset"):
+            settings = add_clips(found.listed.settings, found.trained, given)
+            return Outset(found.path, None, replace(found.listed, settings=settings), goes_on=True)
         return Outset(found.path if self.print_config else found.fetch(self.yes), found.source, found.listed)
 
     def outset(self, earlier: Path | None = None, folds: int = 0, searches: bool = False) -> Outset:
@@ -158,7 +177,7 @@ class TrainingRequest:
         if self.config is not None and is_complete(self.config):
             planned = given.get("preset") == AUTO_PRESET and AUTO_PRESET not in self._model().presets
             return following(_repeated(self.config, free) if planned else None)
-        if not self.wants_plan(chosen=bool(theirs.weights or self.config)):
+        if not self.wants_plan(chosen=bool(theirs.weights or self.config) and not theirs.goes_on):
             return theirs
         if earlier is not None and StoredRun(earlier).is_run:
             before = _plan_of(earlier)
@@ -197,8 +216,9 @@ class TrainingRequest:
         """Return all settings of the run, and what it starts from."""
         if self.resume is not None:
             return self._resumed(self.resume), Outset()
-        outset, command = self.outset(), "" if self.config else "train"
-        asked = self.model, self.data, self.settings, self.config
+        request = self.complete_from_weights()
+        outset, command = request.outset(), "" if self.config else "train"
+        asked = request.model, request.data, request.settings, request.config
         return compose(plugins.registry(), *asked, outset.listed, outset.plan, command), outset
 
     def _resumed(self, run: Path) -> ResolvedConfig:
@@ -208,7 +228,8 @@ class TrainingRequest:
         if self.model or self.config or others or self.out or self.weights or self.source:
             raise ConfigError(
                 "Give --resume alone, or with --data, --device, cache=DIR, train.cache_gb=N or train.workers=N: it "
-                "uses the run's own settings."
+                "uses the run's own settings. To train its model longer, start a new run: medvid-run --weights "
+                f"{quoted(run)} train.epochs=N"
             )
         if not (config_file := run / StoredRun.CONFIG).is_file():
             raise ConfigError(f"{for_run(run)} There is no {config_file}.")

@@ -18,6 +18,7 @@ from medvid.cohort.index import check_processes_have_same_data, index_data, open
 from medvid.cohort.memory import Memory
 from medvid.cohort.preparation import prepare_index
 from medvid.cohort.pseudonyms import key_fingerprint
+from medvid.hub.runs import warn_if_unfinished
 from medvid.media.fan import check_fans
 from medvid.system import devices
 from medvid.system.environment import describe_environment, get_command_line, now
@@ -26,7 +27,7 @@ from medvid.training.advice import on_data, on_training
 from medvid.training.header import header_lines
 from medvid.training.inputs import epoch_items, plan_model, plan_reading
 from medvid.training.optimizer import build_optimizer, freeze
-from medvid.training.pretrained import base_of, initial_network
+from medvid.training.pretrained import OWN_WEIGHTS, base_of, fits_anew, initial_network
 from medvid.training.start import Start
 from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.config.settings import RunConfig
@@ -87,12 +88,15 @@ def open_session(start: Start) -> Session:
     size = recorded or session.strategy.choose_batch_size()
     session.batches = session.plan_batches(size, accelerator.process_index, accelerator.num_processes)
     session.notes += on_training(session, start)
+    session.notes += warn_if_unfinished(start.weights and StoredRun.of_model(start.weights).path)
     # everything that can be refused has been refused by now: a retry with the same --out finds no half-made run
     if start.past is not None:
         _load_state(session)
     _write_start(session, new=start.past is None)
     if session.begun is not None:
         session.progress.say(session.begun.text())
+    if fits_anew(start.composed, session.begun):
+        session.run.update(fits_anew=True)
     if session.base is not None:
         session.run.update(base=dataclasses.asdict(session.base))
     for line in session.notes:
@@ -221,7 +225,7 @@ def _load_state(session: Session) -> None:
             f"The run had {before} process(es) and continues with {processes}: equal, but not bit for bit."
         )
     if not path.exists():
-        if session.info.weights and not session.info.config.get("weights"):
+        if session.info.weights.get("name", OWN_WEIGHTS) != OWN_WEIGHTS and not session.info.config.get("weights"):
             raise CheckpointError(
                 f"{run.directory} holds no checkpoint, so it would restart from random weights instead of "
                 f"{session.info.weights['name']}. Start a new run with the command in its {StoredRun.RECORD}."

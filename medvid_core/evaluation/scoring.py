@@ -148,12 +148,13 @@ AUTOMATIC = ("auto",)
 
 def metric_names(names: Sequence[str], outputs: Sequence[OutputSpec], cases: Sequence[Case] = ()) -> tuple[str, ...]:
     """Return the metrics to compute; for ``auto``, the usual ones for the tasks, then those that the cases allow."""
-    if tuple(names) != AUTOMATIC:
+    if AUTOMATIC[0] not in names:
         return tuple(names)
     usual = dict.fromkeys(name for output in outputs for name in task_of(output).metrics)
-    usual |= dict.fromkeys(name for output in outputs for name in task_of(output).further_metrics(output, cases))
+    further = (name for output in outputs for name in task_of(output).further_metrics(output, cases))
+    chosen = dict.fromkeys([*(each for name in names for each in (usual if name in AUTOMATIC else [name])), *further])
     mixed = masks_of(outputs) is not None and len(without_masks(outputs)) > 0
-    return tuple(name for name in usual if not mixed or name not in TWO_MEANINGS)
+    return tuple(name for name in chosen if name in names or not mixed or name not in TWO_MEANINGS)
 
 
 def without_further_metrics(scorer: Scorer, names: Sequence[str]) -> Scorer:

@@ -137,7 +137,10 @@ def describe(model: nn.Module) -> ModelInfo:
     if isinstance(info, ModelInfo):
         return info
     if isinstance(model, nn.Module):
-        raise CheckpointError("This module was not made by medvid_core.create_model or load_model.")
+        raise CheckpointError(
+            "This module was not made by medvid_core.create_model or load_model, so its clips and classes are unknown. "
+            "Train it with medvid.train(module, data), or on medvid.clips(data, module); or offer it in a plugin."
+        )
     raise CheckpointError(f"Give a model, as load_model(run) or predictor.model is, not a {type(model).__name__}.")
 
 

@@ -254,7 +254,7 @@ class StoredRun:
 
     @property
     def summary(self) -> list[dict[str, Any]]:
-        """A row for each metric: ``metric`` and ``value``; for a cross-validation also ``low`` and ``high`` (95 %)."""
+        """A row for each metric: ``metric``, ``value``, ``low`` and ``high`` (95 %), and each ``baseline/NAME``."""
         if self.kind == "cv":
             return [
                 {"metric": name, **{key: _number(interval.get(key)) for key in ("value", "low", "high")}}
@@ -262,7 +262,13 @@ class StoredRun:
             ]
         if "results" not in self.record and self.status != "done":
             self.require_finished()
-        return [{"metric": name, "value": _number(value)} for name, value in (self.record.get("results") or {}).items()]
+        columns, intervals = {"value": self.record.get("results") or {}}, self.record.get("intervals") or {}
+        columns |= {end: {name: ends[n] for name, ends in intervals.items()} for n, end in enumerate(("low", "high"))}
+        columns |= {f"baseline/{name}": values for name, values in (self.record.get("baselines") or {}).items()}
+        return [
+            {"metric": name, **{column: _number(values.get(name)) for column, values in columns.items()}}
+            for name in columns["value"]
+        ]
 
     @property
     def notes(self) -> list[str]:

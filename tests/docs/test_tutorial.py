@@ -15,6 +15,7 @@ assert len(evaluation.cases) == 5
 assert result.masks.shape == (8, 96, 96)
 assert history[-1]["dice"] > max(0.6, history[0]["dice"]), history
 assert (mine.masks == result.masks).mean() > 0.8
+assert (exported / "model.onnx").is_file()
 """
 
 

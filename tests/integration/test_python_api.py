@@ -106,7 +106,7 @@ def test_python_values_arrive_as_they_are():
         "cache": Path("a b #1"),
         "split.file": "no",
     }
-    assert parse_overrides(api._words(given)) == {
+    assert parse_overrides(api.to_words(given)) == {
         "optimizer.lr": 1e-5,
         "optimizer.lr_scale": {"a.b": 0.5},
         "cache": "a b #1",
@@ -117,7 +117,7 @@ def test_python_values_arrive_as_they_are():
 @pytest.mark.parametrize(
     ("call", "said"),
     [
-        (lambda: medvid.train(torch.nn.Identity()), "Give model as a name, such as 'unet', not as Identity"),
+        (lambda: medvid.train(3), "Give model as a name, such as 'unet', as a module, .* not as int"),
         (lambda: medvid.train("unet", data=[1]), "Give data as a text or a path, not as list"),
         (lambda: medvid.train("unet", settings="seed=1"), r"Give settings as \{'train.epochs': 20\} or"),
         (lambda: medvid.train("unet", settings={"loss": torch.nn.MSELoss()}), "Give loss as .* not as MSELoss"),

@@ -10,6 +10,7 @@ from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
 from typing import Any, Literal
 
+from medvid.cohort import CaseFiles
 from medvid_annotate.drawings import Drawing, Size
 from medvid_annotate.fusion import Fusion
 from medvid_annotate.model import Tracker
@@ -254,8 +255,21 @@ class Project:
         record, masked = store.record(), store.masked()
         if not plan.keyframes:
             return not masked
+        if self._find_files(video).differ_from(record):
+            return False
         is_whole = {*record.get("drawn", ()), *record.get("model_labelled", ())} <= set(masked)
         return is_whole and not record.get("unfinished") and record.get("key") == self._plan_key(video, plan)
+
+    def _find_files(self, video: str) -> CaseFiles:
+        return CaseFiles(self.videos[video].case.restrict_to(()))
+
+    def _forget_changed_frames(self, video: str) -> None:
+        """Drop what was followed in frames that have been replaced since."""
+        store, files = self._store(video), self._find_files(video)
+        if files.differ_from(store.record()):
+            for path in store.work.glob("*.zip"):
+                path.unlink()
+            store.update_record(key="", **files.describe())
 
     def pending(self, video: str, plan: Plan) -> list[range]:
         """Return the frames of each pass that SAM 2 has yet to make."""
@@ -285,6 +299,7 @@ class Project:
             while True:  # until nobody has drawn meanwhile
                 with self._lock:
                     self.adopt_edits(video)
+                    self._forget_changed_frames(video)
                     plan = self.plan(video)
                     if self.is_current(video, plan):
                         return True
@@ -367,6 +382,7 @@ class Project:
             unfinished=False,
             key=self._plan_key(video, plan),
             recording=case.recording,
+            **self._find_files(video).describe(),
             model=self.tracker.identity,
             drawn=drawn,
             model_labelled=list(doubts),

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from accelerate import Accelerator
     from torch import nn
 
+    from medvid_core.arrays import Array
     from medvid_core.config import AugmentConfig, ClipConfig, ResolvedConfig, RunConfig
     from medvid_core.data import Case, FrameCache, Index
     from medvid_core.evaluation import Matching, Scored
@@ -91,6 +92,7 @@ def medvid_writers() -> list[WriterSpec]:
     offered = {
         "cvat": ("cvat_writer:CvatWriter", "Masks as XML that CVAT imports."),
         "coco": ("coco_writer:CocoWriter", "Masks as a COCO file for each video."),
+        "nifti": ("nifti_writer:NiftiWriter", "Masks in the geometry of their NIfTI cine."),
         "seg-nrrd": ("seg_nrrd_writer:SegNrrdWriter", "Masks and frames as volumes that 3D Slicer opens."),
     }
     return [
@@ -252,6 +254,14 @@ def medvid_pictures(model: ModelInfo, videos: Sequence[Case]) -> Mapping[str, An
     from medvid_standard.analysis.pictures import summarise
 
     return summarise(model, videos)
+
+
+@hookimpl
+def medvid_measure(case: Case, output: OutputSpec, read_mask: Callable[[int], Array], unlike: bool) -> dict[str, Any]:
+    """Measure the scale of predicted masks, and the left ventricle."""
+    from medvid_standard.measuring.predicted import measure_masks
+
+    return measure_masks(case, output, read_mask, unlike)
 
 
 @hookimpl(trylast=True)

@@ -29,11 +29,6 @@ MOST = 8
 Curves = Mapping[str, tuple[Floats, str]]
 """Name → the value in each frame [T], and a colour."""
 
-_PART_OF_A_BEAT = (
-    "The clip may hold only part of a beat: the ventricle is largest or smallest at its very start or end. Unless it "
-    "runs exactly between end diastole and end systole, the value is too low."
-)
-
 
 def blocks(predicted: Predicted) -> Iterator[str]:
     """Yield a card for each thing to read: answers first, then what is measured in masks."""
@@ -85,17 +80,7 @@ def ventricle(predicted: Predicted, masks: OutputSpec) -> Any:
 
 def caveats(case: Case, measured: Any) -> list[str]:
     """Return what a reader must know about the ejection fraction of a `ventricle`."""
-    frames, unmeasured = measured.beat.frames, measured.function.edv.reason
-    at_an_end = min(frames) <= 1 or max(frames) >= case.frames - 2  # noise may move it by a frame
-    sentences = [
-        _PART_OF_A_BEAT if at_an_end else "",
-        "Single-plane method of discs. Valid only for a whole beat in an apical view, and if both outlines are right: "
-        "check them.",
-        "" if gate.view_of(case) else "The file does not name its view.",
-        f"No volumes: {unmeasured}." if unmeasured else "",
-        "" if measured.in_mm or case.shown_aspect != 1 else "Pixels are taken as square.",
-    ]
-    return list(filter(None, sentences))
+    return list(measured.list_caveats(case))
 
 
 def _answer(output: OutputSpec, scored: ScoredCase, unlike: bool) -> str:
@@ -167,7 +152,7 @@ def _ventricle(case: Case, measured: Any) -> str:
         size, where = (shown, name) if volume.reason else (f"{volume.value:.0f} {volume.unit}", f"{name}, {shown}")
         tiles.append(tag("button", tag("b", size) + where, data_seek=frame, title="Show this frame"))
     said = caveats(case, measured)
-    warning = tag("p", tag("strong", esc(said.pop(0)))) if said[0] == _PART_OF_A_BEAT else ""
+    warning = tag("p", tag("strong", esc(said.pop(0)))) if measured.may_be_partial(case) else ""
     return tag("div", "".join(tiles), class_="tiles") + warning + _quiet(" ".join(said))
 
 

@@ -329,7 +329,7 @@ def common_metrics(runs: Sequence[FinishedRun]) -> list[Metric | CaseMetric]:
     """
     named = runs[0].settings["metrics"]
     names = (named,) if isinstance(named, str) else tuple(named)
-    built = build_metrics(registry(), _metrics_of(runs[0]) if names == ("auto",) else names, runs[0].info.outputs)
+    built = build_metrics(registry(), _metrics_of(runs[0]) if "auto" in names else names, runs[0].info.outputs)
     metrics = [metric for metric in built if all(metric.name in _metrics_of(run) for run in runs)]
     if not metrics:
         each = "; ".join(f"{run.directory}: {', '.join(_metrics_of(run))}" for run in runs)

@@ -7,11 +7,8 @@ from dataclasses import replace
 from typing import Any
 
 from medvid_core.evaluation import CaseRow, Scored
-from medvid_standard.analysis.contrast import RunsCase, differences_of
-from medvid_standard.render.text import as_float
-
-RESAMPLES = 500
-"""Resamples of patients, for metrics that exist only for all cases together."""
+from medvid_standard.analysis.contrast import differences_of
+from medvid_standard.analysis.uncertainty import RESAMPLES, list_cases
 
 
 def compare_frames_alone(scored: Scored) -> dict[str, Any] | None:
@@ -22,7 +19,7 @@ def compare_frames_alone(scored: Scored) -> dict[str, Any] | None:
         return None
     metric, whole = scored.scorer.metrics[0], [usual[row["case_id"]] for row in alone]
     differences = differences_of(
-        _as_cases(whole, metric.name), _as_cases(alone, metric.name), [metric], scored.metrics, RESAMPLES
+        list_cases(whole, [metric.name]), list_cases(alone, [metric.name]), [metric], scored.metrics, RESAMPLES
     )
     name = metric.name if metric.name in differences else next(iter(differences))
     difference = differences[name]
@@ -41,16 +38,3 @@ def compare_frames_alone(scored: Scored) -> dict[str, Any] | None:
 
 def _summarise(scored: Scored, rows: Sequence[CaseRow]) -> dict[str, float]:
     return replace(scored.scorer, metrics=scored.scorer.metrics[:1]).summarise(rows)
-
-
-def _as_cases(rows: Sequence[CaseRow], metric: str) -> list[RunsCase]:
-    """Return rows in the form in which runs are compared, with the columns of one metric."""
-    return [
-        RunsCase(
-            case_id=row["case_id"],
-            group_id=row["group_id"],
-            rows=({name: as_float(value) for name, value in row.items() if name.split("/")[0] == metric},),
-            scored=(row.scored,),
-        )
-        for row in rows
-    ]

@@ -95,8 +95,13 @@ class LinearProbe(nn.Module):
             line.share.fill_(1)
 
     def after_training(self, session: Session) -> None:
-        """Fit the probe, unless the run has trained nothing and started from a fitted one."""
+        """Fit the probe, unless the run has trained nothing and started from a fitted one.
+
+        That one is fitted anew if the run has other outputs, or if its plan takes no steps because this fit is all.
+        """
         from medvid_standard.layers.probing.fit import fit_probe
 
+        if session.run.record.get("fits_anew"):
+            self.reset()
         if self.outputs and (session.state.step or not self.fitted):
             fit_probe(self, session)

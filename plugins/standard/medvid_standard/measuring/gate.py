@@ -46,6 +46,11 @@ _NOT_APICAL = re.compile(
 )
 """Words of views to which the method of discs does not apply; one focused on the right ventricle cuts the left."""
 
+_PART_OF_A_BEAT = (
+    "The clip may hold only part of a beat: the ventricle is largest or smallest at its very start or end. Unless it "
+    "runs exactly between end diastole and end systole, the value is too low."
+)
+
 
 @dataclass(frozen=True)
 class Reading:
@@ -138,6 +143,22 @@ class Ventricle:
     function: Function
     beat: Beat
     in_mm: bool = False
+
+    def may_be_partial(self, case: Case) -> bool:
+        """Whether the beat touches an end of its video. Noise may move an extreme by a frame."""
+        return min(self.beat.frames) <= 1 or max(self.beat.frames) >= case.frames - 2
+
+    def list_caveats(self, case: Case) -> list[str]:
+        """Return what a reader must know about the ejection fraction."""
+        sentences = [
+            _PART_OF_A_BEAT if self.may_be_partial(case) else "",
+            "Single-plane method of discs. Valid only for a whole beat in an apical view, and if both outlines are "
+            "right: check them.",
+            "" if view_of(case) else "The file does not name its view.",
+            f"No volumes: {self.function.edv.reason}." if self.function.edv.reason else "",
+            "" if self.in_mm or case.shown_aspect != 1 else "Pixels are taken as square.",
+        ]
+        return list(filter(None, sentences))
 
 
 def ventricle(case: Case, mask: Callable[[int], Mask], unlike: bool = False, coded: bool = False) -> Ventricle:

@@ -195,6 +195,8 @@ def _network(request: PlanRequest, candidate: Candidate, outlook: str) -> Choice
     if (theirs is not None and theirs.name != candidate.weights) or encoder != candidate.settings.get("model.encoder"):
         name = theirs.name if theirs else encoder
         reason = f"{name}, with the recipe and the time estimate of: {candidate.summary}"
+    elif theirs is not None and foreign:  # more time or more patients would not change it
+        reason = f"your trained model, with the recipe and the time estimate of: {candidate.summary}"
     return _without(Choice("network", reason, {"metrics": ("auto",), **own}), given, given)
 
 
@@ -259,6 +261,8 @@ def _clips(schedule: Schedule, why_size: str) -> Iterator[Choice]:
     height, width = schedule.size
     yield Choice("size", f"{height} x {width} pixels: {why_size}", {"clip.size": schedule.size})
     why = rules.clip_shape(data, replace(schedule.candidate, frames=frames))[2]
+    if {"clip.frames", "clip.stride"} <= schedule.fixed.keys():
+        why = "the network or your settings fix them"
     sampling: Settings = {"clip.sampling": "random", "clip.per_case": schedule.per_case}
     if schedule.has_fixed_clips:
         sampling = {"clip.sampling": "all"}

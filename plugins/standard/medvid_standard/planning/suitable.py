@@ -12,6 +12,7 @@ from medvid_core.plan import PlanRequest
 from medvid_core.specs import Candidate, Settings, resolve
 from medvid_standard.planning import rules
 from medvid_standard.planning.survey import Survey
+from medvid_standard.planning.trained import match_candidates
 
 
 def list_suitable(request: PlanRequest, data: Survey) -> Sequence[Candidate]:
@@ -21,10 +22,13 @@ def list_suitable(request: PlanRequest, data: Survey) -> Sequence[Candidate]:
     able = [each for each in model.candidates if not each.tasks or tasks <= set(each.tasks)]
     if not able:
         raise ConfigError(f"{model.name} has no plan for {' with '.join(sorted(tasks))}. Set preset=full or small.")
+    able = [resolve(each.refine)(each, request.draft, data.outputs) if each.refine else each for each in able]
+    if theirs is not None and (trained := _get_trained_settings(request)):
+        changed = {key: given[key] for key in trained if key in given}
+        return match_candidates(model, _keep_trainable(able, given), {**trained, **changed}, theirs.name)
     able = _keep_closest(request, able)
     able = [each for each in able if math.isinf(each.span_s) == rules.has_long_videos(data)] or able
-    if "train.epochs" in given:  # some are fitted without any step
-        able = [each for each in able if each.settings.get("train.max_steps") != 0] or able
+    able = _keep_trainable(able, given)
     card = {weights.name: weights for weights in model.card.weights}
     random = [each for each in able if not each.weights]
     pretrained = [each for each in able if each.weights]
@@ -44,12 +48,17 @@ def list_suitable(request: PlanRequest, data: Survey) -> Sequence[Candidate]:
     return [each for each in able if fits(each)] or able
 
 
+def _keep_trainable(candidates: list[Candidate], given: Settings) -> list[Candidate]:
+    """Leave out those that are fitted without any step, if the user asks for epochs."""
+    with_steps = [each for each in candidates if each.settings.get("train.max_steps") != 0]
+    return with_steps if with_steps and "train.epochs" in given else candidates
+
+
 def find_foreign_settings(request: PlanRequest, candidate: Candidate) -> Settings:
     """Return the settings that go with weights or an architecture that are the user's, not the candidate's."""
     theirs = request.draft.weights
-    of_weights = (
-        theirs.settings if theirs is not None and theirs.name != candidate.weights else _get_trained_settings(request)
-    )
+    is_foreign = theirs is not None and (theirs.name != candidate.weights or bool(_get_trained_settings(request)))
+    of_weights = theirs.settings if theirs and is_foreign else {}
     if not of_weights and "model.encoder" not in request.given:
         return {}
     chosen = {**candidate.settings, **of_weights, **request.given, "weights": theirs is not None}
@@ -69,7 +78,7 @@ def _keep_closest(request: PlanRequest, candidates: Sequence[Candidate]) -> list
     Only candidates with the same weights and purpose compete, so a switch alone costs neither pretraining nor detail.
     """
     config = request.draft.model.config
-    wanted = _select_model_settings({**_get_trained_settings(request), **request.given})
+    wanted = _select_model_settings(request.given)
     defaults = {field.name: field.default for field in dataclasses.fields(resolve(config))}
     switches = {name: bool(value) for name, value in wanted.items() if isinstance(value, int)}
 

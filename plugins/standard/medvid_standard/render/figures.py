@@ -137,7 +137,7 @@ def shares_of(counts: npt.NDArray[Any]) -> Floats:
     return np.where(total > 0, counts / np.maximum(total, 1), math.nan)
 
 
-def scatter_plot(true: Floats, predicted: Floats, title: str, alt: str) -> str:
+def scatter_plot(true: Floats, predicted: Floats, title: str, alt: str, quantity: str = "") -> str:
     """Return predicted against true numbers [N], with the line where both are equal and the fitted one."""
     kept, fitted = few(len(true)), slope(predicted, true)
     both = np.concatenate([true, predicted])
@@ -150,14 +150,14 @@ def scatter_plot(true: Floats, predicted: Floats, title: str, alt: str) -> str:
             line = predicted.mean() + fitted * (np.array(ends) - true.mean())
             axes.plot(ends, line, color=ACCENT, linewidth=1.2, label=f"slope {fitted:.2f}")
         axes.plot(true[kept], predicted[kept], "o", ms=5.5, color=ACCENT, alpha=0.75, mec="none")
-        axes.set(xlim=ends, ylim=ends, title=title, xlabel="true", ylabel="predicted")
+        axes.set(xlim=ends, ylim=ends, title=title, xlabel=f"true\n{shortened(quantity, 50)}", ylabel="predicted")
         axes.set_box_aspect(1)
         axes.legend(loc="upper left")
 
     return plot(draw, alt, width=4.6, height=4.1)
 
 
-def bland_altman_plot(true: Floats, predicted: Floats, title: str, alt: str) -> str:
+def bland_altman_plot(true: Floats, predicted: Floats, title: str, alt: str, quantity: str = "") -> str:
     """Return differences predicted - true over means [N], with bias and limits (Bland & Altman, Lancet 1986)."""
     kept = few(len(true))
     difference, mean = predicted - true, (predicted + true) / 2
@@ -178,7 +178,9 @@ def bland_altman_plot(true: Floats, predicted: Floats, title: str, alt: str) -> 
                 axes.axhline(value, color=INK, linewidth=1, linestyle=style)
                 axes.text(1.02, value, f"{name}\n{number(value, 2)}", transform=beside, va="center", fontsize=10)
         axes.margins(y=0.15)
-        axes.set(title=title, xlabel="mean of predicted and true", ylabel="predicted − true")
+        axes.set(
+            title=title, xlabel=f"mean of predicted and true\n{shortened(quantity, 50)}", ylabel="predicted − true"
+        )
 
     return plot(draw, alt, width=4.6, height=4.1)
 

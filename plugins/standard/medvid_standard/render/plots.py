@@ -6,6 +6,7 @@ import hashlib
 import io
 import re
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -63,6 +64,14 @@ def plot(draw: Callable[[Axes], None], alt: str, width: float = 4.6, height: flo
         buffer = io.StringIO()
         figure.savefig(buffer, format="svg", transparent=True)
     return inline_svg(buffer.getvalue(), alt)
+
+
+def write_figure(figure: Any, path: Path) -> None:
+    """Write a Matplotlib figure as SVG. The same figure always gives the same file."""
+    import matplotlib
+
+    with matplotlib.rc_context({key: _STYLE[key] for key in ("svg.fonttype", "svg.hashsalt")}):
+        figure.savefig(path, format="svg", metadata={"Date": None})
 
 
 def in_legend(name: str) -> str:

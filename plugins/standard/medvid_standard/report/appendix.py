@@ -9,6 +9,7 @@ from typing import Any
 
 from medvid_core.runs import StoredRun
 from medvid_standard.render.text import as_float, details, duration, esc, facts, section, tag
+from medvid_standard.report.names import spell_out
 from medvid_standard.report.rundata import RunData
 
 _SHOWN = 20
@@ -21,7 +22,7 @@ def notices(run: RunData) -> list[str]:
     lines = []
     if record.get("status") in ("failed", "stopped"):
         lines.append(f"The run {record['status']} before its end: what follows is incomplete.")
-    lines += map(str, record.get("warnings") or ())
+    lines += (spell_out(str(line)) for line in record.get("warnings") or ())
     notes = [str(note) for note in record.get("notes") or []]
     lines += [note[:1].upper() + note[1:] for note in notes[:_SHOWN]]
     return lines + [f"No overlay of {e.get('case_id')}: {e['problem']}" for e in run.overlays if e.get("problem")]

@@ -10,7 +10,8 @@ from medvid_core.runs import StoredRun
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 from medvid_standard.analysis.withheld import has_failed, reasons_of
-from medvid_standard.render.text import esc, metric_name, number, section, table, tag
+from medvid_standard.render.text import esc, number, section, table, tag
+from medvid_standard.report.names import name_number
 from medvid_standard.report.rundata import Row, RunData
 
 MOST_ROWS = 200
@@ -30,7 +31,7 @@ def cases_section(run: RunData, merits: Mapping[str, float]) -> str:
     columns = _metric_columns(run)
     of_output = [(title, _as_text(output)) for output in run.others for title in _titles(run, output)]
     titles = [("case", "text"), *([("group", "text")] if grouped else []), *((t, "") for t in _frames_title(run))]
-    titles += [*of_output, *((metric_name(column), "") for column in columns)]
+    titles += [*of_output, *((name_number(run, column), "") for column in columns)]
     explained = any(map(reasons_of, run.rows))
     titles += [("withheld", "text")] * explained
     head = [tag("th", esc(title), scope="col", **({"class_": kind} if kind else {})) for title, kind in titles]
@@ -46,6 +47,8 @@ def _metric_columns(run: RunData) -> list[str]:
     """
     name = run.headline
     others = [column for column in run.columns if not run.taken_apart(column)[1] and column != name]
+    if run.has_masks and not run.others:  # their many further metrics would make the table unreadable
+        others = [column for column in others if column.partition("/")[2] in ("true", "predicted")]
     columns = [name, *(f"{name}/{part}" for part in run.parts(name)), *others]
     known = [column for column in columns if run.values(column)]
     return [column for column in known if run.has_masks or set(run.values(column)) - {0.0, 1.0}]

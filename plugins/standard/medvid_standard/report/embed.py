@@ -13,6 +13,7 @@ from medvid.prediction import foreground, palette, to_hex
 from medvid_core.errors import counted
 from medvid_standard.render.draw import as_webp, data_uri
 from medvid_standard.render.text import as_float, esc, metric_name, number, section, tag
+from medvid_standard.report.names import name_class, name_number
 from medvid_standard.report.rundata import RunData
 
 BUDGET = 3_000_000
@@ -39,7 +40,7 @@ def overlays_section(run: RunData) -> str:
     stills = [room.data_uri(_still(_inside(run, entry, "still")), "image/webp") for entry in run.overlays]
     videos = [room.data_uri(_read(_inside(run, entry, "video")), "video/webm") for entry in run.overlays]
     shown = zip(run.overlays, videos, stills, strict=True)
-    figures = "".join(_figure(entry, video, still, len(run.scored)) for entry, video, still in shown)
+    figures = "".join(_figure(run, entry, video, still) for entry, video, still in shown)
     if not figures:
         return ""
     count = len(run.scored)
@@ -58,7 +59,8 @@ def legend(run: RunData) -> str:
     chips = []
     for value, label in foreground(classes).items() if classes else ():
         colour = to_hex(colours[value])
-        chips.append(tag("li", f'<i style="border-color:{colour};background:{colour}66"></i>{esc(label)}, predicted'))
+        chip = f'<i style="border-color:{colour};background:{colour}66"></i>'
+        chips.append(tag("li", f"{chip}{esc(name_class(run, label))}, predicted"))
     chips.append(tag("li", '<i class="dash"></i>annotation, dashed contour'))
     return tag("ul", "".join(chips), class_="legend")
 
@@ -92,11 +94,12 @@ def _still(path: Path | None) -> bytes:
         return b""
 
 
-def _figure(entry: Mapping[str, Any], video: str, still: str, cases: int) -> str:
+def _figure(run: RunData, entry: Mapping[str, Any], video: str, still: str) -> str:
     """Return one case: caption, video, stills, and the part of the clip that is shown."""
     case_id, kind = str(entry.get("case_id", "")), str(entry.get("kind", ""))
-    badge = tag("span", esc(kind), class_=f"kind {'good' if kind == 'best' else 'bad'}") if cases > 1 else ""
+    badge = tag("span", esc(kind), class_=f"kind {'good' if kind == 'best' else 'bad'}") if len(run.scored) > 1 else ""
     caption = tag("figcaption", tag("h3", badge + esc(case_id)) + tag("span", esc(_value(entry))))
+    caption += _list_measurements(run, case_id)
     media = ""
     what = "Video, with the prediction above it, of" if _captioned(entry) else "Prediction and annotation over"
     if video:
@@ -111,6 +114,17 @@ def _figure(entry: Mapping[str, Any], video: str, still: str, cases: int) -> str
         reason = entry.get("problem") or "its files are missing or too large to embed; see the folder overlays"
         media = tag("p", esc(f"Not shown: {reason}"))
     return tag("figure", caption + tag("div", media, class_="media") + tag("small", esc(_extent(entry))))
+
+
+def _list_measurements(run: RunData, case_id: str) -> str:
+    """Return what is measured in the predicted and in the drawn masks of a case."""
+    row, said = next((row for row in run.rows if row.get("case_id") == case_id), {}), []
+    for column in (column for column in row if column.endswith("/true") and "/biplane" not in column):
+        drawn, predicted = as_float(row[column]), as_float(row.get(column.removesuffix("true") + "predicted"))
+        if not math.isnan(drawn):
+            name = name_number(run, column).replace(", true", "")
+            said.append(f"{name}: {number(predicted, 1)} predicted, {number(drawn, 1)} drawn")
+    return tag("ul", "".join(tag("li", esc(line)) for line in said), class_="legend") if said else ""
 
 
 def _value(entry: Mapping[str, Any]) -> str:

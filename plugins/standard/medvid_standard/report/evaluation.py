@@ -14,14 +14,9 @@ from medvid_standard.render.text import document, esc, section, tag
 from medvid_standard.report.appendix import notices
 from medvid_standard.report.breakdown import breakdown_section
 from medvid_standard.report.calibration import probabilities_section
-from medvid_standard.report.embed import overlays_section
 from medvid_standard.report.evidence import evidence_of
-from medvid_standard.report.html import distribution_section, run_title
-from medvid_standard.report.measurements import measurements_section
-from medvid_standard.report.predictions import predictions_section, write_confusions
+from medvid_standard.report.html import fold, list_sections, run_title
 from medvid_standard.report.rundata import run_data
-from medvid_standard.report.studies import studies_section
-from medvid_standard.report.tables import metrics_section
 
 
 def write_evaluation(
@@ -38,22 +33,14 @@ def write_evaluation(
         The path of the page.
     """
     run = run_data(scored, overlays)
-    evidence = evidence_of(run, scored)
-    write_confusions(run, evidence)
     data = run.record["dataset"]
     cases = f"{counted(len(run.scored), 'case')} of {data['cases']} scored, split {data['split']}"
     if weights := scored.record.get("weights"):
         cases += f" · weights: {weights['name']}"
     parts = [
         _mapping_section(run.record["mapping"].get("said", ())),
-        measurements_section(run),
-        metrics_section(run),
-        *(breakdown_section(breakdown) for breakdown in breakdowns),
-        overlays_section(run),
-        predictions_section(run, evidence),
-        probabilities_section(run.record.get("probabilities", ()), bool(data["learnt_by_the_run"])),
-        studies_section(run),
-        distribution_section(run),
+        *list_sections(run, evidence_of(run, scored), *map(breakdown_section, breakdowns)),
+        fold(probabilities_section(run.record.get("probabilities", ()), bool(data["learnt_by_the_run"]))),
     ]
     path = scored.folder / "evaluation.html"
     footer = f"medvid · {run.record['finished']}"

@@ -7,6 +7,7 @@ prevents the page from loading or running anything that might slip through.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -42,37 +43,57 @@ def read_report(run_directory: Path) -> Path:
 def write_report(run: RunData, evidence: Evidence) -> Path:
     """Write ``report.html`` into a run directory, with confusion matrices as CSV; return the report's path."""
     from medvid_core.io import write_text
-    from medvid_standard.report.measurements import measurements_section
-    from medvid_standard.report.predictions import predictions_section, write_confusions
-    from medvid_standard.report.studies import studies_section
 
-    write_confusions(run, evidence)
     path = run.directory / "report.html"
-    predictions = measurements_section(run) + predictions_section(run, evidence) + studies_section(run)
-    write_text(path, page(run, predictions, evidence.merits))
+    parts = [*list_sections(run, evidence), *map(fold, (curves_section(run), environment_section(run)))]
+    write_text(path, _make_document(run, parts))
     return path
 
 
-def page(run: RunData, predictions: str, merits: Mapping[str, float]) -> str:
-    """Return the whole page.
+def list_sections(run: RunData, evidence: Evidence, *more: str) -> list[str]:
+    """Return what runs and evaluations both show, and write the confusion matrices as CSV.
 
-    Args:
-        run: the files of the run.
-        predictions: section on predictions other than masks, HTML.
-        merits: case id → how good its result is, larger is better.
+    First come the result, the pictures, the agreement and any ``more``. All the rest is folded away.
     """
-    parts = [
-        summary_section(run),
-        overlays_section(run),
-        predictions,
+    from medvid_standard.report import measurements, predictions, studies
+
+    predictions.write_confusions(run, evidence)
+    if evidence.pixels is not None and len(run.mask_classes) > 1:
+        drawn = zip(run.mask_classes, evidence.pixels.sum(1), strict=True)
+        run = replace(run, absent=[label for label, pixels in drawn if not pixels])
+    rest = (
+        measurements.measurements_section(run),
+        predictions.further_plots_section(run, evidence),
         metrics_section(run),
         distribution_section(run),
-        cases_section(run, merits),
-        curves_section(run),
-        environment_section(run),
+        cases_section(run, evidence.merits),
+        studies.studies_section(run),
+    )
+    return [
+        summary_section(run),
+        overlays_section(run),
+        predictions.predictions_section(run, evidence),
+        *more,
+        *map(fold, rest),
     ]
-    footer, synthetic = f"medvid · {run.record.get('started', '')}", run.stored.synthetic
-    return document(run_title(run), subtitle(run), notices(run), parts, footer, synthetic)
+
+
+def fold(whole: str) -> str:
+    """Return a `section` that shows only its title until it is clicked."""
+    title, end, content = whole.removeprefix("<section>").removesuffix("</section>").partition("</h2>")
+    return whole and tag("section", tag("details", tag("summary", title + end) + content))
+
+
+def page(run: RunData, predictions: str, merits: Mapping[str, float]) -> str:
+    """Return a page with another section on ``predictions`` (HTML); ``merits`` are those of `Evidence`."""
+    tables = metrics_section(run), distribution_section(run), cases_section(run, merits)
+    rest = map(fold, (*tables, curves_section(run), environment_section(run)))
+    return _make_document(run, [summary_section(run), overlays_section(run), predictions, *rest])
+
+
+def _make_document(run: RunData, parts: list[str]) -> str:
+    footer = f"medvid · {run.record.get('started', '')}"
+    return document(run_title(run), subtitle(run), notices(run), parts, footer, run.stored.synthetic)
 
 
 def run_title(run: RunData) -> str:

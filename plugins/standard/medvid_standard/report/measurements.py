@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from medvid_core.io import write_rows
 from medvid_standard.analysis.measurements import Measurement, Range, measurements_of
 from medvid_standard.render.tables import Table, table_section, text_table
 from medvid_standard.render.text import esc, in_brackets, metric_name, number, tag
+from medvid_standard.report.names import name_number
 from medvid_standard.report.rundata import RunData
 
 
@@ -65,18 +66,20 @@ def _cells(part: Range) -> list[str]:
     return [str(part.cases), *(number(value, 2) for value in (part.true, part.predicted, part.bias, part.mae))]
 
 
-def measurement_tables(measurements: Sequence[Measurement]) -> list[Table]:
+def measurement_tables(
+    measurements: Sequence[Measurement], title: Callable[[Measurement], str] = _title
+) -> list[Table]:
     """Return the table of slopes, then one for each number that has ranges; none without numbers."""
     head = ["cases", "mean true", "mean predicted", "bias", "mean absolute error"]
     slopes = Table(
         "Measurements",
         ["number", "slope (95 % interval)", *head],
-        [[_title(each), _slope(each), *_cells(each.overall)] for each in measurements],
+        [[title(each), _slope(each), *_cells(each.overall)] for each in measurements],
         "The slope of predicted on true is 1 for a faithful measurement and 0 for a constant; its interval is over "
         "patients. Below 1, extremes are pulled to the mean, which the overall bias does not show.",
     )
     ranges = [
-        Table(f"{_title(each)}, by true value", ["true value", *head], [[_span(r), *_cells(r)] for r in each.ranges])
+        Table(f"{title(each)}, by true value", ["true value", *head], [[_span(r), *_cells(r)] for r in each.ranges])
         for each in measurements
         if each.ranges and not _is_volume(each)
     ]
@@ -85,7 +88,13 @@ def measurement_tables(measurements: Sequence[Measurement]) -> list[Table]:
 
 def measurements_section(run: RunData) -> str:
     """Return the tables for the scored cases of a run or an evaluation; empty without numbers."""
-    tables = measurement_tables(measurements_of(run.scored, run.outputs))
+
+    def with_unit(found: Measurement) -> str:
+        return (
+            name_number(run, f"{found.name}/true").replace(", true", " from masks") if found.from_masks else found.name
+        )
+
+    tables = measurement_tables(measurements_of(run.scored, run.outputs), with_unit)
     if not tables:
         return ""
     return table_section(tables[0], *(tag("h3", esc(t.title)) + text_table(t.head, t.rows) for t in tables[1:]))

@@ -16,21 +16,27 @@ import numpy.typing as npt
 from medvid_core.io import safe_names, write_rows
 from medvid_core.tasks import masks_of, task_of
 from medvid_standard.render import figures
-from medvid_standard.render.text import as_float, esc, metric_name, section, side_by_side, tag
+from medvid_standard.render.text import as_float, esc, section, side_by_side, tag
 from medvid_standard.report.evidence import Evidence
+from medvid_standard.report.names import name_number
 from medvid_standard.report.rundata import RunData
 from medvid_standard.tasks.figures import confusion_of, of_number, said
 
 
 def predictions_section(run: RunData, evidence: Evidence) -> str:
     """Return figures of predictions, output by output; empty for masks from which no number is measured."""
+    blocks = _plot_agreement(run, _list_measured(run)[:1])
     if evidence.problem:
-        return section("Predictions", tag("p", esc(f"Not shown: {evidence.problem}")), *_from_masks(run))
-    blocks = [*_pixels(run, evidence), *_from_masks(run)]
+        return section("Predictions", tag("p", esc(f"Not shown: {evidence.problem}")), *blocks)
     for output in run.others if evidence.cases else ():
         title = tag("h3", esc(output.name)) if len(run.others) > 1 else ""
         blocks.append(title + task_of(output).pictures(output, evidence.cases))
     return section("Predictions", *blocks)
+
+
+def further_plots_section(run: RunData, evidence: Evidence) -> str:
+    """Return the agreement of all but the first number that is measured in masks, and the confusion of pixels."""
+    return section("Further plots", *_plot_agreement(run, _list_measured(run)[1:]), *_pixels(run, evidence))
 
 
 def _pixels(run: RunData, evidence: Evidence) -> list[str]:
@@ -45,17 +51,21 @@ def _pixels(run: RunData, evidence: Evidence) -> list[str]:
     return [said(words) + side_by_side(drawn)]
 
 
-def _from_masks(run: RunData) -> list[str]:
-    """Return predicted against true, and the agreement, for every number that a metric measures in both masks."""
+def _list_measured(run: RunData) -> list[str]:
+    """Return the numbers that a metric measures in both the drawn and the predicted masks."""
+    names = (column.removesuffix("/true") for column in run.columns if column.endswith("/true"))
+    return [name for name in names if f"{name}/predicted" in run.columns]
+
+
+def _plot_agreement(run: RunData, names: Sequence[str]) -> list[str]:
+    """Return predicted against true, and the agreement, for some of these numbers."""
     found: list[str] = []
-    for column in run.columns:
-        name, _, part = column.rpartition("/")
-        if part != "true" or f"{name}/predicted" not in run.columns:
-            continue
+    for name in names:
+        column = f"{name}/true"
         pairs = [(as_float(row.get(column)), as_float(row.get(f"{name}/predicted"))) for row in run.scored]
         known = [pair for pair in pairs if np.isfinite(pair).all()]
         if known:
-            title = f"{metric_name(name).replace(' error', '')} (from masks)"
+            title = name_number(run, column).replace(", true", " from masks")
             found.append(of_number(title, *np.array(known, np.float64).T))
     return found
 

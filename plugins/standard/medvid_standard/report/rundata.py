@@ -41,6 +41,7 @@ class RunData:
         splits: part → case ids.
         config: its settings, as YAML.
         overlays: ``overlays/index.json``.
+        absent: the classes of masks that are drawn in no scored case.
     """
 
     directory: Path
@@ -50,6 +51,7 @@ class RunData:
     splits: Mapping[str, Sequence[str]]
     config: str
     overlays: Sequence[Mapping[str, Any]]
+    absent: Sequence[str] = ()
 
     def with_rows(self, rows: Sequence[Mapping[Any, Any]]) -> RunData:
         """Return a copy with these rows: ids, names of classes and reasons as text, everything else as numbers."""
@@ -248,7 +250,8 @@ def run_data(scored: Scored, overlays: Sequence[Mapping[str, Any]] = ()) -> RunD
     """
     record = scored.record
     if not scored.trained:
-        record = {**record, "metrics": dict(scored.metrics)}
+        data = record["dataset"]
+        record = {**record, "metrics": dict(scored.metrics), "split": data["split"] if data.get("of_the_run") else ""}
     columns = dict.fromkeys(name for row in scored.rows for name in row)
     run = dataclasses.replace(_read_files(StoredRun(scored.folder), record), overlays=overlays)
     return run.with_rows([{name: row.get(name, "") for name in columns} for row in scored.rows])

@@ -19,7 +19,9 @@ from medvid_standard.analysis.frames_alone import compare_frames_alone
 from medvid_standard.analysis.measurements import measurements_of
 from medvid_standard.analysis.shortcuts.baselines import column_baselines
 from medvid_standard.analysis.shortcuts.find import find_shortcuts, shortcut_warnings
+from medvid_standard.analysis.uncertainty import estimate_intervals
 from medvid_standard.analysis.withheld import withheld_warnings
+from medvid_standard.render.plots import write_figure
 from medvid_standard.report.breakdown import in_lines, in_rows, looked_at, write_breakdowns
 from medvid_standard.report.calibration import calibration_lines
 from medvid_standard.report.crops import SHOWN, TABLE, write_crops
@@ -92,13 +94,16 @@ def _cautions(scored: Scored) -> dict[str, Any]:
         "measurements": [asdict(each) for each in measurements],
         "shortcuts": [asdict(each) for each in shortcuts],
         "warnings": warnings,
+        "intervals": estimate_intervals(scored),
         **({"frames_alone": alone} if alone else {}),
         **({"baselines": {**scored.record.get("baselines", {}), **baselines}} if baselines else {}),
     }
 
 
 def show_predicted(predicted: Predicted) -> None:
-    """Write the video of a case with its predictions, if requested."""
+    """Write the plot of a case's areas and, if requested, its video with the predictions."""
+    if predicted.masks and predicted.prediction is not None:
+        write_figure(predicted.prediction.plot(), predicted.folder / "areas.svg")
     if predicted.scored and predicted.scored.clips:
         write_study_tables(predicted.folder, [(predicted.case, predicted.scored)], predicted.outputs)
     if predicted.video:

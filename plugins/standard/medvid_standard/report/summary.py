@@ -9,7 +9,6 @@ from typing import Any
 
 from medvid_core.errors import counted
 from medvid_core.runs import StoredRun
-from medvid_core.tasks import task_of
 from medvid_standard.analysis.withheld import reasons_of
 from medvid_standard.render.text import (
     UNDEFINED,
@@ -22,21 +21,14 @@ from medvid_standard.render.text import (
     tag,
     with_deviation,
 )
+from medvid_standard.report.names import find_unit, spell_out
+from medvid_standard.report.overview import leave_out_classes, mean_interval_of, overview_table
 from medvid_standard.report.rundata import RunData
-from medvid_standard.stats.intervals import Interval, bounds_of, cut, deviation, mean_interval
+from medvid_standard.stats.intervals import deviation
 
 SMALL = 10
 """With fewer cases, or groups of cases, the report warns."""
 _PART = {"test": "held-out test", "val": "validation", "train": "training"}
-_IN_UNIT = ("mae", "rmse", "mae-low", "bland-altman")
-"""Regression metrics in the unit of the target."""
-_UNITS = {
-    "detection-delay": "frames",
-    "ejection-fraction": "percentage points",
-    "ejection-fraction-area-length": "percentage points",
-}
-_LENGTHS = ("mm", "pixels")
-"""Parts that repeat a metric under the name of its unit."""
 
 
 def summary_section(run: RunData) -> str:
@@ -44,19 +36,29 @@ def summary_section(run: RunData) -> str:
     name = run.headline
     if not name or math.isnan(run.result(name)):
         return section("Result", tag("p", esc(_no_result(run))))
+    absent = [label for label in run.parts(name) if label in run.absent]
+    left_out = ""
+    if 0 < len(absent) < len(run.parts(name)):
+        left_out = (
+            f"No scored case shows {joined(absent)}, so this result is that of the other classes. The metric {name} in "
+            "the tables, and with each frame alone, counts all classes."
+        )
+        run = leave_out_classes(run, absent)
     figure = tag("div", number(run.result(name)), class_="figure") + tag("p", esc(_what(run)))
     head = tag("div", tag("div", figure) + _bars(run), class_="result")
     sentences = [
+        esc(left_out),
         _by_model(run),
         _caveat(run),
         _verdict(run),
+        "Baselines are fitted to these very cases, which favours them." * ("baselines_fitted_to" in run.record),
         _spread(run),
         _frames_alone(run),
         _trust(run),
         _small(run),
     ]
     words = tag("div", "".join(tag("p", sentence) for sentence in sentences if sentence), class_="verdict")
-    return section("Result", head, words)
+    return section("Result", head, overview_table(run, absent), words)
 
 
 def _no_result(run: RunData) -> str:
@@ -81,19 +83,9 @@ def _what(run: RunData) -> str:
     if any(name in reasons_of(row) for row in run.scored) and len(run.values(name)) < len(run.scored):
         count = f", {len(run.values(name))} of{count[1:]}"
     direction = "higher" if run.higher_is_better(name) else "lower"
-    return f"{scope}{metric_name(name)}{_unit(run)}{count} ({direction} is better)"
-
-
-def _unit(run: RunData) -> str:
-    """Name the unit of the headline, unless it is a share."""
-    metric = run.headline.split("/")[0]
-    numbers = [output.name for output in run.outputs if task_of(output).numeric]
-    if metric in _UNITS:
-        return f" in {_UNITS[metric]}"
-    for unit in _LENGTHS:
-        if f"{metric}/{unit}" in run.columns:
-            return f" in {unit}"
-    return f" in the unit of {joined(numbers)}" if numbers and metric in _IN_UNIT else ""
+    unit = f" in {unit}" if (unit := find_unit(run, name)) else ""
+    meaning = ". Dice is the overlap with the drawn outline, from 0 to 1." * (name == "dice")
+    return f"{scope}{spell_out(metric_name(name))}{unit}{count} ({direction} is better){meaning}"
 
 
 def _bars(run: RunData) -> str:
@@ -212,10 +204,7 @@ def _trust(run: RunData) -> str:
     """Warn if the cases were not held out."""
     part = run.record.get("split")
     if part == "val":
-        return (
-            f"{tag('strong', 'Optimistic:')} there were no test cases, so these are the validation cases by which the "
-            "best weights were chosen."
-        )
+        return f"{tag('strong', 'Optimistic:')} these are the validation cases, by which the best weights were chosen."
     if part == "train":
         return (
             f"{tag('strong', 'Not a test:')} these are the cases the model was trained on. The value shows "
@@ -241,11 +230,3 @@ def _small(run: RunData) -> str:
         f"{warning} The 95 % confidence interval of the mean{over_groups} is {number(interval.low)} to "
         f"{number(interval.high)}: read the value as a rough estimate."
     )
-
-
-def mean_interval_of(run: RunData) -> Interval:
-    """Return the headline, a mean over cases, with its 95 % interval over groups (patients)."""
-    values: dict[str, list[float]] = {}
-    for row in run.scored:
-        values.setdefault(str(row.get("group_id") or row.get("case_id")), []).append(row.get(run.headline, math.nan))
-    return cut(mean_interval(values), bounds_of(run.values(run.headline), run.higher_is_better(run.headline)))

@@ -6,7 +6,8 @@ import math
 
 from medvid_core.errors import counted
 from medvid_core.runs import StoredRun
-from medvid_standard.render.text import NEUTRAL, esc, metric_name, number, section, table, tag, with_deviation
+from medvid_standard.render.text import NEUTRAL, esc, number, section, table, tag, with_deviation
+from medvid_standard.report.names import name_number
 from medvid_standard.report.rundata import RunData
 from medvid_standard.stats.intervals import deviation
 
@@ -38,6 +39,8 @@ def metric_lines(run: RunData) -> dict[str, dict[str, str]]:
     found: dict[str, dict[str, str]] = {}
     for column in run.columns:
         line, label = run.taken_apart(column)
+        if line.endswith(("/true", "/predicted")):  # the measurements have their means, over the cases with both
+            continue
         if not math.isnan(run.result(column)) or run.values(column):
             found.setdefault(line, {})[label] = column
     order = list(run.metrics)
@@ -72,7 +75,7 @@ def _lead(run: RunData, lines: dict[str, dict[str, str]], more: int) -> str:
 def _metric_row(run: RunData, line: str, columns: dict[str, str], labels: list[str]) -> str:
     neutral = line.split("/")[-1] in NEUTRAL and "/" in line
     arrow = "" if neutral else " ↑" if run.higher_is_better(line) else " ↓"
-    cells = [tag("th", f"{esc(metric_name(line))}{arrow}", scope="row")]
+    cells = [tag("th", f"{esc(name_number(run, line))}{arrow}", scope="row")]
     for label in ["", *labels]:
         cells.append(tag("td", _cell(run, columns[label]) if label in columns else ""))
     cells += [tag("td", number(run.baseline(which, line))) for which in run.baseline_names]

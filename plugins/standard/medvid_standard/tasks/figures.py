@@ -139,8 +139,8 @@ def of_number(name: str, true: Floats, predicted: Floats) -> str:
     )
     thinned = f"{figures.MOST_POINTS} of {len(true)} cases are drawn." if len(true) > figures.MOST_POINTS else ""
     drawn = side_by_side(
-        figures.scatter_plot(true, predicted, "Predicted against true", f"Predicted against true {name}"),
-        figures.bland_altman_plot(true, predicted, "Agreement (Bland–Altman)", f"Bland-Altman plot of {name}"),
+        figures.scatter_plot(true, predicted, "Predicted against true", f"Predicted against true {name}", name),
+        figures.bland_altman_plot(true, predicted, "Agreement (Bland–Altman)", f"Bland-Altman plot of {name}", name),
     )
     about = f"{name}: bias (mean of predicted − true) {number(bias, 2)}, {limits}, {counted(len(true), 'case')}."
     return said(about, thinned) + drawn

@@ -173,11 +173,9 @@ def test_views_are_never_ignored_in_silence(words, medvid, refused):
 
 
 @pytest.mark.slow
-def test_a_refit_notices_other_parts_and_another_order_of_classes(words, medvid, refused):
+def test_a_refit_notices_other_parts(words, medvid):
     medvid(*words, "dataset.label_column=site", "--out", "run")
     refit = ("--config", "run/config.yaml", "train.max_steps=0", "--weights", "run/model.safetensors")
-    assert "is a folder" in refused(*refit[:-1], "run")
-    assert "in the order [0,1]" in refused(*refit, "dataset.labels=[1,0]")
     medvid(*refit, "dataset.labels=[0,1]", "--out", "same")
     assert "too optimistic" not in notes("same/run.json")
     medvid(*refit, "split.test=0.5", "--out", "other")

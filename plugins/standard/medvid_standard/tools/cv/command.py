@@ -51,6 +51,8 @@ def run(arguments: argparse.Namespace) -> None:
     """Run ``cv``."""
     if arguments.resamples < 100:
         raise ConfigError(f"--resamples {arguments.resamples} cannot be used: it must be at least 100.")
+    if not arguments.model and not any(word.startswith(("model=", "model.name=")) for word in arguments.settings):
+        arguments.model = replace(TrainingRequest.of(arguments), settings=()).complete_from_weights().model
     registry, outset = plugins.registry(), _outset(arguments)
     from medvid_standard.tools.cv.cv import CvOptions, cross_validate, explain
 

@@ -132,6 +132,7 @@ def explain(
     asked = Asked(predictor.model)
     how = METHODS[method](asked, info)
     videos = predictor.open(path, settings=settings, overlap=overlap, batch_size=1, cache=cache)
+    predictor = videos.predictor  # with the crop that the settings ask for
 
     def write(case: Case, folder: Path) -> None:
         predicted = predictor.answers(case, videos.windows, [chosen])[chosen.name]

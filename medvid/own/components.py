@@ -1,0 +1,42 @@
+"""Turn the arguments ``loss``, ``metrics`` and ``callbacks`` of a call into settings and observers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Any, TypeAlias
+
+from medvid.own.callbacks import register_callbacks
+from medvid.own.specs import bring, choose_name
+from medvid_core.config.yaml_text import as_word
+from medvid_core.errors import ConfigError
+
+Function: TypeAlias = Callable[..., Any] | str
+"""A loss or a metric: a function, or the name of one that a plugin offers."""
+
+
+@contextmanager
+def bring_components(
+    loss: Function | None, metrics: Sequence[Function], callbacks: Sequence[object] = (), with_checksum: bool = False
+) -> Iterator[list[str]]:
+    """Bring them until the block ends, and yield the settings that choose them; ``with_checksum``: in the loss's name.
+
+    Raises:
+        ConfigError: one of them is of the wrong kind, or two metrics have one name.
+    """
+    if not isinstance(metrics, list | tuple) or not isinstance(callbacks, list | tuple):
+        raise ConfigError("Give metrics and callbacks as lists, such as metrics=['auto', my_metric].")
+    with ExitStack() as stack, register_callbacks(callbacks):
+
+        def bring_one(kind: str, given: Function) -> str:
+            if isinstance(given, str):
+                return given
+            if not callable(given) or isinstance(given, type):
+                raise ConfigError(f"Give a {kind} as a name, a function or an instance, not as {given!r}.")
+            return stack.enter_context(bring(kind, choose_name(given, with_checksum and kind == "loss"), given))
+
+        names = [bring_one("metric", metric) for metric in metrics]
+        if len(set(names)) < len(names):
+            raise ConfigError(f"Two of the metrics {', '.join(names)} have one name. Define each with its own def.")
+        words = [as_word("metrics", names)] if names else []
+        yield words if loss is None else [*words, as_word("loss", bring_one("loss", loss))]

@@ -1,0 +1,98 @@
+"""Bring a network for a new run or for a stored one, and save and load it."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from contextlib import AbstractContextManager, nullcontext
+from pathlib import Path
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from torch import nn
+
+from medvid.own.network import Network, OwnNetwork
+from medvid.own.specs import bring, choose_name, is_own
+from medvid_core.errors import ConfigError
+from medvid_core.io import checkpoint
+from medvid_core.models import build
+from medvid_core.models.info import ModelInfo
+from medvid_core.plugins import registry
+from medvid_core.runs.stored import StoredRun
+from medvid_core.specs import ModelSpec
+
+descriptions: WeakKeyDictionary[nn.Module, ModelInfo] = WeakKeyDictionary()
+"""The clips that `medvid.clips` last made for a plain module, and so those that it is trained on."""
+
+
+def bring_model(model: Network | str | None, name: str = "") -> AbstractContextManager[str | None]:
+    """Return a context in which the registry finds a model, and which yields its name.
+
+    Raises:
+        ConfigError: it is no model.
+    """
+    if isinstance(model, str | None):
+        return nullcontext(model)
+    if any(model is spec for spec in registry().specs(ModelSpec)) and isinstance(model, ModelSpec):
+        return nullcontext(registry().name_of("model", model))
+    if isinstance(model, OwnNetwork):
+        model = model.network
+    if hasattr(model, "medvid"):
+        raise ConfigError(
+            "To go on from a model that medvid has built, save it with save_model, and give weights=FILE."
+        )
+    if not callable(model) and not isinstance(model, ModelSpec):
+        raise ConfigError(
+            f"Give model as a name, such as 'unet', as a module, or as a function that builds one, not as "
+            f"{type(model).__name__}. list_models() has the names that plugins offer."
+        )
+    return bring("model", name or choose_name(model, with_checksum=True), model)
+
+
+def bring_for(stored: os.PathLike[str] | str, model: Network | str | None) -> AbstractContextManager[str | None]:
+    """Like `bring_model`, under the name that a run, cross-validation or model file has for its network."""
+    if isinstance(model, str | None):
+        return nullcontext(model)
+    name = read_model_name(Path(stored))
+    if name and not is_own(name) and not isinstance(model, ModelSpec):
+        raise ConfigError(f"{os.fspath(stored)} holds {name}, which its plugin builds. Leave model out.")
+    return bring_model(model, name)
+
+
+def read_model_name(path: Path) -> str:
+    """Return the name of the model in a run, a cross-validation or a file; empty if there is none."""
+    run = next(iter(StoredRun(path).runs), StoredRun(path))
+    file = path if path.is_file() else run.model_file
+    record = checkpoint.peek(file) if file.is_file() else run.training_record
+    return str(record["model"].get("name", "")) if isinstance(record.get("model"), dict) else ""
+
+
+def adapt(model: nn.Module) -> nn.Module:
+    """Return a model with the weights of a plain module for which clips were made, and anything else as it is."""
+    if not isinstance(model, nn.Module) or (info := descriptions.get(model)) is None:
+        return model
+    with bring("model", info.name, lambda: model):
+        return build.build_model(info)
+
+
+def save_model(
+    model: nn.Module, path: Path | str, extra: Mapping[str, Any] | None = None, base: build.Base | None = None
+) -> None:
+    """Write weights and description to one safetensors file that `load_model` reads, without what ``base`` holds.
+
+    The model is one that medvid has built, or a module of your own for which `clips` has made the clips.
+    """
+    build.save_model(adapt(model), path, extra, base)
+
+
+def load_model(run_or_file: os.PathLike[str] | str, model: Network | None = None) -> nn.Module:
+    """Load a trained model from a run directory or a model file, in evaluation mode.
+
+    A network of your own needs its ``model`` again, as `train` took it. The result holds it as ``network``.
+
+    Raises:
+        CheckpointError: the file is absent, damaged, or not a model; or its weights do not fit.
+        PluginError: the plugin that offers the architecture is not installed, or your ``model`` is missing.
+    """
+    with bring_for(run_or_file, model):
+        return build.load_model(run_or_file)

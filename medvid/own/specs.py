@@ -1,0 +1,135 @@
+"""The names and specs of the objects that a program brings. Imports no torch."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import re
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from typing import Any
+
+from medvid_core.errors import PluginError
+from medvid_core.plugins import registry
+from medvid_core.specs import Candidate, Card, ClipSpec, LossSpec, MetricSpec, ModelSpec, Spec, TaskSpec, resolve
+
+PREFIX = "own-"
+
+_ADAPTERS = {
+    "model": "medvid.own.network:build_network",
+    "loss": "medvid.own.functions:FunctionLoss",
+    "metric": "medvid.own.functions:build_metric",
+}
+_ARGUMENTS = {"model": "model=build", "loss": "loss=my_loss", "metric": "metrics=[my_metric]"}
+
+_RECIPE = {"optimizer.lr": 2e-3, "schedule.name": "cosine", "schedule.unit": "step"}
+_CANDIDATE = Candidate(
+    summary="your own",
+    settings={"schedule.warmup": 0.05},
+    sides=(64, 96, 128, 160, 192, 224, 256),
+    refine="medvid.own.cost:measure_candidate",
+)
+
+_objects: dict[tuple[str, str], Any] = {}
+"""What the running call has brought, by kind and name."""
+
+_specs: dict[tuple[str, str], Spec] = {}
+"""Specs outlive the call, because a loaded model goes on asking for its own."""
+
+
+def is_own(name: str) -> bool:
+    """Whether a short or full name is that of a brought object."""
+    return name.startswith((PREFIX, f"python/{PREFIX}"))
+
+
+def choose_name(thing: Any, with_checksum: bool = False) -> str:
+    """Return the name of an object. With the checksum of its code, edited code does not go on with earlier runs."""
+    label = thing.name if isinstance(thing, ModelSpec) else getattr(thing, "__name__", type(thing).__name__)
+    name = PREFIX + "-".join(re.findall(r"[^\W_]+", label.lower()))
+    return f"{name}-{zlib.crc32(_describe(thing).encode()) % 16**6:06x}" if with_checksum else name
+
+
+def _describe(thing: Any) -> str:
+    """Return a function's code with the values that it encloses, or an object's layers and plain attributes."""
+    attributes = getattr(thing, "__dict__", {})
+    plain = {
+        key: value for key, value in attributes.items() if isinstance(value, int | float | str) and key != "training"
+    }
+    parts: list[object] = [
+        thing,
+        plain,
+        [each.tolist() for each in attributes.get("_buffers", {}).values() if each is not None],
+    ]
+    if inspect.isfunction(thing):
+        parts += [thing.__defaults__, inspect.getclosurevars(thing).nonlocals]
+        with suppress(OSError):  # code that was typed into a console has no source
+            parts.append(inspect.getsource(thing))
+    return re.sub(r" at 0x\w+", "", repr(parts))
+
+
+@contextmanager
+def bring(kind: str, name: str, thing: Any) -> Iterator[str]:
+    """Let the registry find an object until the block ends, and yield its short name."""
+    key = kind, name.rpartition("/")[2]
+    outer, spec = dict(_objects), _make_spec(*key, thing)
+    _objects[key] = thing
+    if _specs.get(key) != spec:
+        _specs[key] = spec
+    try:
+        yield key[1]
+    finally:
+        _objects.clear()
+        _objects.update(outer)
+
+
+def get_object(kind: str, name: str) -> Any:
+    """Return a brought object. PluginError: the running call has not brought it."""
+    if (key := (kind, name.rpartition("/")[2])) not in _objects:
+        instead = " An evaluation can do without it: set metrics=auto." if kind == "metric" else ""
+        raise PluginError(
+            f"The {kind} {key[1]!r} is code of your own, and medvid's files hold no code. Pass it again in Python, "
+            f"as {_ARGUMENTS[kind]}; the commands can use only what a plugin offers.{instead}"
+        )
+    return _objects[key]
+
+
+def find_spec(kind: str, name: str) -> Spec | None:
+    """Return the spec of a brought object. A loss or metric has one even if it is absent: a run can be read without."""
+    if kind not in _ADAPTERS or not is_own(name):
+        return None
+    if (key := (kind, name.rpartition("/")[2])) not in _specs:
+        _specs[key] = _make_spec(*key, get_object(*key) if kind == "model" else None)
+    return _specs[key]
+
+
+def _make_spec(kind: str, name: str, thing: Any) -> Spec:
+    tasks = tuple(spec.name for spec in registry().specs(TaskSpec))
+    build, card = f"{__name__}:{kind} {name}", Card(summary=f"A {kind} that a program has brought.")
+    if isinstance(thing, ModelSpec):
+        return replace(thing, name=name, build=build)
+    if kind == "loss":
+        return LossSpec(name=name, tasks=tasks, build=build, card=card)
+    if kind == "metric":
+        higher_is_better = getattr(thing, "higher_is_better", True)
+        return MetricSpec(name=name, tasks=tasks, build=build, higher_is_better=higher_is_better, card=card)
+    return ModelSpec(
+        name=name,
+        tasks=tasks,
+        build=build,
+        card=card,
+        clip=ClipSpec(frames=8, size=(128, 128), fixed_frames=True, fixed_size=True),
+        recipe=_RECIPE,
+        presets={"tiny": {"clip.frames": 2, "clip.size": (32, 32)}, "small": {"clip.frames": 4, "clip.size": (64, 64)}},
+        candidates=(_CANDIDATE,),
+        unused_parameters=("*",),  # which ones get no gradient is unknown
+    )
+
+
+def __getattr__(reference: str) -> Callable[..., Any]:
+    """Resolve the ``build`` of a spec from `_make_spec`."""
+    kind, _, name = reference.partition(" ")
+    if kind not in _ADAPTERS or not name:
+        raise AttributeError(reference)
+    return functools.partial(resolve(_ADAPTERS[kind]), name)

@@ -1,0 +1,67 @@
+"""Draw a prediction with Matplotlib, which every model's package brings through medvid-standard."""
+
+from __future__ import annotations
+
+import io
+import textwrap
+from collections.abc import Mapping, Sequence
+
+import matplotlib
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+from PIL import Image
+
+from medvid.prediction.colours import palette, to_hex
+from medvid_core.arrays import Floats
+
+MOST_NAMES = 12
+"""A legend or a bar chart names at most this many classes."""
+
+
+class PredictionFigure(Figure):
+    """A figure that a notebook shows, even if pyplot was never imported."""
+
+    def _repr_png_(self) -> bytes:
+        self.savefig(buffer := io.BytesIO(), format="png")
+        return buffer.getvalue()
+
+
+@matplotlib.rc_context({"text.parse_math": False, "axes.spines.top": False, "axes.spines.right": False})
+def plot_prediction(
+    lines: Sequence[str],
+    stills: Mapping[int, bytes],
+    curves: Mapping[str, Mapping[str, Floats]],
+    answers: Mapping[str, Mapping[str, float]],
+) -> Figure:
+    """Return a figure with some lines of text, a row of stills, curves over the frames, and bars of probabilities."""
+    count = max(1, bool(stills) + len(curves) + len(answers))
+    figure = PredictionFigure(figsize=(8, 0.8 + 2.3 * count), layout="constrained")
+    grid = figure.add_gridspec(count, 1)
+    rows = (grid[number] for number in range(count))
+    if stills:
+        cells = next(rows).subgridspec(1, len(stills))
+        for place, (frame, still) in enumerate(stills.items()):
+            axes = figure.add_subplot(cells[place], title=f"frame {frame}")
+            axes.imshow(Image.open(io.BytesIO(still)))
+            axes.set_axis_off()
+    for label, values in curves.items():
+        _draw_curves(figure.add_subplot(next(rows), ylabel=label), values)
+    for name, probabilities in answers.items():
+        likeliest = dict(sorted(probabilities.items(), key=lambda item: item[1])[-MOST_NAMES:])
+        axes = figure.add_subplot(next(rows), xlabel=f"probability of {name}", xlim=(0, 1))
+        axes.barh(list(likeliest), list(likeliest.values()))
+    title = "\n".join(textwrap.fill(line, 105) for line in lines)
+    figure.suptitle(title, x=0.01, horizontalalignment="left", fontsize=10)
+    return figure
+
+
+def _draw_curves(axes: Axes, curves: Mapping[str, Floats]) -> None:
+    colours = palette(len(curves) + 1)[1:]
+    marker = "." if max(map(len, curves.values())) <= 60 else ""
+    lines = [
+        axes.plot(values, color=to_hex(colours[place % len(colours)]), marker=marker)[0]
+        for place, values in enumerate(curves.values())
+    ]
+    axes.set_xlabel("frame")
+    axes.locator_params(axis="x", integer=True)
+    axes.legend(lines[:MOST_NAMES], list(curves)[:MOST_NAMES], loc="upper left", bbox_to_anchor=(1, 1), frameon=False)

@@ -1,0 +1,55 @@
+"""``predict --format nifti``: masks that a viewer lays over their NIfTI cine."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import nibabel
+import numpy as np
+
+from medvid_core.data import Case
+from medvid_core.errors import ConfigError, few
+from medvid_core.inference import Predicted, Request
+from medvid_standard.annotations.writing import mask_classes, masks_in
+from medvid_standard.formats.nifti import SLICE_READER
+
+FILE = "masks.nii.gz"
+
+
+class NiftiWriter:
+    """A `medvid_core.inference.results.Writer`. ConfigError: there are no masks, or a video is no NIfTI cine."""
+
+    def __init__(self, request: Request) -> None:
+        self.request = request
+        mask_classes(request, "nifti")
+        if others := [case.case_id for case, _ in request.cases if not _is_nifti(case)]:
+            raise ConfigError(
+                f"--format nifti takes its geometry from a NIfTI cine, and these videos are none: {few(others)}. Use "
+                "--format seg-nrrd, which also writes the frames as a volume."
+            )
+
+    def write(self, predicted: Predicted) -> None:
+        """Write the masks with the cine's shape and position. The header is new, so it names no patient."""
+        source = predicted.case.streams["video"]
+        cine: Any = nibabel.load(source.paths[0])
+        shape, to_slice = list(cine.shape), np.eye(4)
+        if source.reader == SLICE_READER:
+            shape[2], to_slice[2, 3] = 1, source.options[0]
+        masks = type(cine)(np.stack(list(masks_in(predicted))).T.reshape(shape), None)
+        for name in ("pixdim", "xyzt_units", "toffset"):
+            masks.header[name] = cine.header[name]
+        for read, write in ((cine.get_qform, masks.set_qform), (cine.get_sform, masks.set_sform)):
+            affine, code = read(coded=True)
+            if code:
+                write(affine @ to_slice, code)
+        masks.header.set_intent("label")
+        masks.header["descrip"] = "model-labelled masks"
+        nibabel.save(masks, predicted.folder / FILE)
+
+    def finish(self) -> None:
+        """Say how the files are opened."""
+        self.request.progress.say(f"nifti    open {FILE} as a segmentation of its cine; masks.json names the classes")
+
+
+def _is_nifti(case: Case) -> bool:
+    return case.streams["video"].reader in ("nifti", SLICE_READER)

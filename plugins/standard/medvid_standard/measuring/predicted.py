@@ -1,0 +1,36 @@
+"""What ``predict`` measures in the masks of a video: their scale, and the function of the left ventricle."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from medvid_core.arrays import Array
+from medvid_core.data import Case
+from medvid_core.specs import OutputSpec
+from medvid_standard.measuring import gate
+from medvid_standard.measuring.reasons import Reason
+from medvid_standard.vocabulary import term
+
+
+def measure_masks(case: Case, output: OutputSpec, read_mask: Callable[[int], Array], unlike: bool) -> dict[str, Any]:
+    """Return the columns of the hook ``medvid_measure``."""
+    spacing, unscaled = gate.scale_of(case, (read_mask(frame) > 0 for frame in range(case.frames)))
+    columns: dict[str, Any] = {"pixel_mm2": spacing[0] * spacing[1]} if spacing else {}
+    findings = [f"Areas are in pixels: {unscaled}."] if unscaled == Reason.REGIONS else []
+    cavities = [value for value, name in enumerate(output.mask_classes) if value and term(name) == term("lv")]
+    if len(cavities) == 1:
+        measured = gate.ventricle(case, lambda frame: read_mask(frame) == cavities[0], unlike)
+        readings = zip(("ejection_fraction_percent", "edv_ml", "esv_ml"), measured.function, strict=True)
+        columns |= {name: round(reading.value, 1) for name, reading in readings if not reading.reason}
+        columns |= zip(("end_diastole_frame", "end_systole_frame"), map(int, measured.beat.frames), strict=False)
+        findings += _describe_ventricle(case, measured)
+    return columns | ({"findings": " ".join(findings)} if findings else {})
+
+
+def _describe_ventricle(case: Case, measured: gate.Ventricle) -> list[str]:
+    ef, edv, esv = measured.function
+    if ef.reason:
+        return [f"No ejection fraction: {ef.reason}."]
+    volumes = "" if edv.reason else f", from {edv.value:.0f} ml at end diastole and {esv.value:.0f} ml at end systole"
+    return [f"Left ventricle: ejection fraction {ef.value:.0f} %{volumes}.", *measured.list_caveats(case)]

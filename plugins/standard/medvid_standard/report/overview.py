@@ -1,0 +1,69 @@
+"""The few numbers on a report's first screen: the result for each class, and for what is measured in masks."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from medvid_core.errors import counted
+from medvid_standard.render.tables import text_table
+from medvid_standard.render.text import UNDEFINED, as_float, number
+from medvid_standard.report.names import name_class, name_number
+from medvid_standard.report.rundata import RunData
+from medvid_standard.stats.intervals import Interval, bounds_of, cut, mean_interval
+
+MOST_ROWS = 12
+
+_OF_CLASSES = ("recall", "frame-f1", "auroc")
+_MEASURED = ("ejection-fraction", "ejection-fraction/biplane", "ejection-fraction/edv", "ejection-fraction/esv")
+
+
+def leave_out_classes(run: RunData, absent: Sequence[str]) -> RunData:
+    """Return a run whose headline is the mean over the other classes: an absent one scores 1 for being left empty."""
+    name = run.headline
+    columns = [f"{name}/{label}" for label in run.parts(name) if label not in absent]
+
+    def average(values: Mapping[str, Any]) -> dict[str, Any]:
+        known = [value for column in columns if not math.isnan(value := as_float(values.get(column)))]
+        return {**values, name: sum(known) / len(known) if known else math.nan}
+
+    baselines = {which: average(values) for which, values in (run.record.get("baselines") or {}).items() if values}
+    intervals = {key: ends for key, ends in (run.record.get("intervals") or {}).items() if key != name}
+    record = {**run.record, "results": average(run.record["results"]), "baselines": baselines, "intervals": intervals}
+    return replace(run, record=record, rows=[average(row) for row in run.rows])
+
+
+def overview_table(run: RunData, absent: Sequence[str]) -> str:
+    """Return the headline, its classes and the measurements, each with its interval."""
+    whose = f"{name_class(run, run.mask_classes[0])}: " if len(run.mask_classes) == 1 and not run.others else ""
+    titles = {run.headline: whose + name_number(run, run.headline)}
+    metric = next(filter(run.parts, (run.headline, *_OF_CLASSES)), "")
+    what = "Sensitivity" if metric == "recall" else name_number(run, metric)
+    labels = [label for label in run.parts(metric) if label not in absent]
+    titles |= {f"{metric}/{label}": f"{name_class(run, label)}: {what}" for label in labels[:MOST_ROWS]}
+    for column in filter(run.values, _MEASURED):
+        title = name_number(run, column).replace(" error", ": mean absolute error")
+        titles[column] = f"{title}, {counted(len(run.values(column)), 'case')}"
+    patients = counted(len({row.get("group_id") or row.get("case_id") for row in run.scored}), "patient")
+    rows = [[title, *_format_result(run, column)] for column, title in titles.items()]
+    return text_table(["", "result", f"95 % interval, {patients}"], rows)
+
+
+def _format_result(run: RunData, column: str) -> tuple[str, str]:
+    """Return a value and its interval."""
+    digits = 1 if column in _MEASURED and column != run.headline else 3
+    ends = (run.record.get("intervals") or {}).get(column)
+    if not ends and run.of_cases(column) and (interval := mean_interval_of(run, column)).groups >= 3:
+        ends = interval.low, interval.high
+    between = " to ".join(number(as_float(end), digits) for end in ends or ())
+    return number(run.result(column), digits), between or UNDEFINED
+
+
+def mean_interval_of(run: RunData, column: str = "") -> Interval:
+    """Return a mean over cases, by default the headline, with its 95 % interval over groups (patients)."""
+    column, values = column or run.headline, dict[str, list[float]]()
+    for row in run.scored:
+        values.setdefault(str(row.get("group_id") or row.get("case_id")), []).append(row.get(column, math.nan))
+    return cut(mean_interval(values), bounds_of(run.values(column), run.higher_is_better(column)))

@@ -1,0 +1,32 @@
+"""A report begins with the result for each class, and folds the rest away."""
+
+import re
+
+import numpy as np
+
+from medvid_standard.report.evidence import Evidence
+from medvid_standard.report.html import write_report
+from medvid_standard.report.rundata import read_run
+
+
+def unfolded(run_files, drawn):
+    page = write_report(read_run(run_files.write()), Evidence(pixels=np.diag(drawn))).read_text("utf-8")
+    return " ".join(re.sub("<[^>]*>", " ", page.partition("<body>")[2].partition("<details>")[0]).split())
+
+
+def test_each_class_has_its_name_and_its_interval(run_files):
+    run_files.record["results"] |= {"dice/lv": 0.83, "dice/wall": 0.77}
+    text = unfolded(run_files, [9, 9, 9])
+    assert "95 % interval, 8 patients Dice 0.800 0.712 to 0.888 Left ventricle (lv): Dice 0.830 0.742 to 0.918" in text
+    assert "case-3" not in text
+
+
+def test_the_headline_leaves_out_a_class_that_never_occurs(run_files):
+    values = {"dice": 0.53, "dice/lv": 0.06, "dice/wall": 1.0}
+    run_files.rows = [row | values for row in run_files.rows]
+    run_files.record |= {"results": values, "baselines": {"constant": {**values, "dice/lv": 0.1, "dice/wall": 0.0}}}
+    text = unfolded(run_files, [9, 9, 0])
+    assert "Result 0.060 mean Dice" in text
+    assert "No scored case shows wall" in text
+    assert "does not beat the best constant map (0.100)" in text
+    assert "0.53" not in text
