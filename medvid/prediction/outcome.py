@@ -78,6 +78,15 @@ class Prediction:
         """``mm²`` if the scale is known, and otherwise ``pixels``."""
         return "mm²" if "pixel_mm2" in self.measurements else "pixels"
 
+    def add_measurements(self, read_mask: Callable[[int], Array], unlike: bool) -> Prediction:
+        """Return a copy with what the plugins measure in the masks; see the hook ``medvid_measure``."""
+        answers = registry().manager.hook.medvid_measure(
+            case=self.case, output=masks_of(self.outputs), read_mask=read_mask, unlike=unlike
+        )
+        columns = {name: value for answer in answers for name, value in answer.items() if name != "findings"}
+        findings = tuple(answer["findings"] for answer in answers if "findings" in answer)
+        return replace(self, measurements=columns, findings=findings)
+
     def plot(self) -> Figure:
         """Draw some frames with their masks, the curves over time, and the answers. Save it with ``savefig``."""
         from medvid.prediction.plotting import plot_prediction
@@ -220,16 +229,6 @@ class Prediction:
             for frame, still in (self.stills or {}).items()
         )
         return f"<div>{figures}<table>{table}</table></div>"
-
-
-def add_measurements(prediction: Prediction, read_mask: Callable[[int], Array], unlike: bool) -> Prediction:
-    """Return a prediction with what the plugins measure in its masks; see the hook ``medvid_measure``."""
-    answers = registry().manager.hook.medvid_measure(
-        case=prediction.case, output=masks_of(prediction.outputs), read_mask=read_mask, unlike=unlike
-    )
-    columns = {name: value for answer in answers for name, value in answer.items() if name != "findings"}
-    findings = tuple(answer["findings"] for answer in answers if "findings" in answer)
-    return replace(prediction, measurements=columns, findings=findings)
 
 
 def gather_masks(

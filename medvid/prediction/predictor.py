@@ -22,7 +22,7 @@ from medvid.prediction.arrays import Frames, GivenPrompts, as_case, read_given, 
 from medvid.prediction.case_folders import CaseFolders, made_by
 from medvid.prediction.cautions import on_rates, unlike_training
 from medvid.prediction.loading import Loaded, load, unused_calibrations
-from medvid.prediction.outcome import Prediction, add_measurements, draw_stills, gather_masks
+from medvid.prediction.outcome import Prediction, draw_stills, gather_masks
 from medvid.prediction.studies import describe_pooling, use_pooling, warn_of_other_views
 from medvid.prediction.videos import Opened, open_videos, prepared
 from medvid.settings.datasets import check_words
@@ -321,7 +321,7 @@ class Predictor:
         classes = len(output.classes)
         masks, pixels, soft = gather_masks(self.masks(case, windows, prompts), case.frames, classes, mask_probabilities)
         found = self.conclude(case, windows, pixels)
-        found = add_measurements(found, masks.__getitem__, unlike=found.cautions != self.cautions())
+        found = found.add_measurements(masks.__getitem__, unlike=found.cautions != self.cautions())
         return replace(found, masks=masks, mask_probabilities=soft, stills=draw_stills(case, masks, classes))
 
     def conclude(

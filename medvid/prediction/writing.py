@@ -19,7 +19,6 @@ from medvid.own.network import Network
 from medvid.prediction.case_folders import MADE, CaseFolders
 from medvid.prediction.cautions import unlike_lines
 from medvid.prediction.colours import palette
-from medvid.prediction.outcome import add_measurements
 from medvid.prediction.predictor import CROP, Predictor, Videos
 from medvid.prediction.videos import Opened
 from medvid.settings.datasets import check_words
@@ -179,7 +178,7 @@ class _Job:
             found = self.predictor.conclude(case, self.windows, pixels, unlike)
         is_unlike = found.cautions != self.predictor.cautions()
         if files:
-            found = add_measurements(found, lambda frame: _read_mask(files[frame]), is_unlike)
+            found = found.add_measurements(lambda frame: _read_mask(files[frame]), is_unlike)
         if frames := found.frame_rows:
             write_rows(folder / StoredRun.FRAMES, frames)
         write_rows(folder / TABLE, [found.row])

@@ -8,7 +8,7 @@ import re
 import pytest
 from markdown.extensions.toc import slugify
 
-import medvid_core
+import medvid
 from medvid_core import hookspecs
 
 _LINK = re.compile(r"\]\(([^)\s]+)\)")
@@ -65,8 +65,8 @@ def test_the_api_reference_lists_what_is_exported(docs):
         return set(re.findall(r"^::: \S+\.(\w+)$", page, re.MULTILINE))
 
     page, guide = docs.source("python.md"), docs.rendered("write-a-plugin.md")
-    assert listed(page.partition("\n## Errors")[0]) <= set(medvid_core.__all__)
-    assert set(medvid_core.__all__) - listed(page) - listed(guide) == {"hookimpl"}
+    assert listed(page.partition("\n## Errors")[0]) <= set(medvid.__all__)
+    assert set(medvid.__all__) - listed(page) - listed(guide) == {"hookimpl"}
 
 
 def test_the_plugin_guide_explains_every_hook(docs):

@@ -72,7 +72,7 @@ def test_an_export_that_looks_like_class_folders_is_predicted_under_pseudonyms(c
     paths = {row["case_id"]: Path(row["path"]) for row in read_rows(Path("out/paths.csv"))}
     assert {paths[folder.name] for folder in folders} == set(Path("export").absolute().glob("*/*"))
     assert "Doe" not in "".join([*capfd.readouterr(), Path("out/predictions.csv").read_text()])
-    assert medvid_core.predict(model, Path("export").rename("moved"), "out", video=False) == []
+    assert medvid_core.predict(model, Path("export").rename("moved"), "out", video=False) == folders
 
 
 def test_prompts_name_a_file_by_as_much_of_its_path_as_tells_it_apart():

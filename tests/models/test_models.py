@@ -101,7 +101,10 @@ def test_a_module_of_unknown_origin_is_refused(tmp_path):
     for call in (describe, lambda module: save_model(module, tmp_path / "m.safetensors")):
         with pytest.raises(CheckpointError) as info:
             call(nn.Linear(1, 1))
-        assert str(info.value) == "This module was not made by medvid_core.create_model or load_model."
+        assert str(info.value) == (
+            "This module was not made by medvid_core.create_model or load_model, so its clips and classes are unknown. "
+            "Train it with medvid.train(module, data), or on medvid.clips(data, module); or offer it in a plugin."
+        )
     assert not list(tmp_path.iterdir())
 
 

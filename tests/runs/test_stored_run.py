@@ -32,7 +32,10 @@ def test_a_finished_run(tiny_run):
     assert (Path(run), os.fspath(run), str(run)) == (tiny_run, str(tiny_run), str(tiny_run))
     assert (run.model_file, run.config_file) == (tiny_run / "model.safetensors", tiny_run / "config.yaml")
     assert run.report == tiny_run / "report.html"
-    assert run.summary[0] == {"metric": "dice", "value": record["results"]["dice"]}
+    baselines = {f"baseline/{name}": record["baselines"][name]["dice"] for name in ("untrained", "constant")}
+    no_interval = {"low": math.nan, "high": math.nan}  # there are too few test patients
+    wanted = {"metric": "dice", "value": record["results"]["dice"], **no_interval, **baselines}
+    assert run.summary[0] == pytest.approx(wanted, nan_ok=True)
     assert [row["metric"] for row in run.summary] == list(record["results"])
     assert [row["case_id"] for row in run.cases] == run.splits["test"]
     assert sum(row["dice"] for row in run.cases) / len(run.cases) == pytest.approx(record["results"]["dice"])
@@ -44,6 +47,7 @@ def test_a_finished_run(tiny_run):
 
 def test_an_evaluation_has_numbers_but_ids_and_classes_stay_text(tmp_path):
     record = {"model": {"name": "a/b"}, "dataset": {"outputs": [GRADE]}, "results": {"accuracy": 0.5, "auc": None}}
+    record["intervals"] = {"accuracy": [0.25, 0.75]}
     cases = (
         "case_id,group_id,frames,true/grade,predicted/grade,p/grade/1,why,problem\n007,1,8,0,1,0.75,cut,\n8,1,9,,0,,,\n"
     )
@@ -56,7 +60,7 @@ def test_an_evaluation_has_numbers_but_ids_and_classes_stay_text(tmp_path):
     assert type(first["frames"]) is int
     assert math.isnan(second["p/grade/1"])
     assert run.frames == [{"case_id": "007", "frame": 0, "predicted/grade": "1"}]
-    assert run.summary[0] == {"metric": "accuracy", "value": 0.5}
+    assert run.summary[0] == {"metric": "accuracy", "value": 0.5, "low": 0.25, "high": 0.75}
     assert math.isnan(run.summary[1]["value"])
 
 
@@ -98,7 +102,8 @@ def test_what_is_no_path_is_refused():
 def test_a_notebook_gets_an_escaped_table(tmp_path):
     shown = folder(tmp_path, {"summary.json": {"model": {"name": "<b>"}, "results": {"<i>": 0.5}}})._repr_html_()
     assert "evaluation of &lt;b&gt;, done" in shown
-    assert "<table><tr><th>metric</th><th>value</th></tr><tr><td>&lt;i&gt;</td><td>0.5000</td></tr></table>" in shown
+    assert "<table><tr><th>metric</th><th>value</th><th>low</th><th>high</th></tr>" in shown
+    assert "<tr><td>&lt;i&gt;</td><td>0.5000</td><td>nan</td><td>nan</td></tr></table>" in shown
 
 
 def test_a_resumed_run_keeps_the_earlier_lines_of_its_log_as_they_are(tmp_path):

@@ -107,6 +107,17 @@ def test_an_edited_mask_is_kept_and_only_followed_itself(data, stand_in, mode):
     assert contents(out / "masks" / "b") == others
 
 
+def test_a_replaced_frame_is_followed_again_wherever_it_lies(data, stand_in):
+    """A folder's fingerprint takes only its first, middle and last frame."""
+    out = annotate(data, *SETTINGS)
+    others, changed = contents(out / "masks" / "b"), truth(2)
+    changed[2:8, 10] = 1
+    Image.fromarray((changed > 0).astype(np.uint8) * 200).save(data / "a" / "002.png")
+    annotate(data)
+    assert np.array_equal(masks(out)[1][2], changed)
+    assert contents(out / "masks" / "b") == others
+
+
 def test_a_mask_copied_from_another_frame_is_a_correction(data, stand_in):
     folder = annotate(data, *SETTINGS) / "masks" / "a"
     shutil.copy(folder / "000008.png", folder / "000009.png")

@@ -496,7 +496,7 @@ def test_slices_of_an_enhanced_file_refer_to_their_stored_frames(data, out):
     assert named == set(map(tuple, taken.values()))
 
 
-def test_stopped_predictions_resume_and_reports_grow(data, out, tmp_path, monkeypatch):
+def test_stopped_predictions_resume_and_reports_grow(data, out, tmp_path, monkeypatch, change_key):
     model, write, done = Known(MASKS), DicomWriter.write, []
 
     def stopping(self, predicted):
@@ -526,8 +526,11 @@ def test_stopped_predictions_resume_and_reports_grow(data, out, tmp_path, monkey
     second = pydicom.dcmread(only(out, "report"))
     before = second.PredecessorDocumentsSequence[0].ReferencedSeriesSequence[0].ReferencedSOPSequence[0]
     assert before.ReferencedSOPInstanceUID == first.SOPInstanceUID != second.SOPInstanceUID
+    change_key()
+    with pytest.raises(DataError, match="another header, view, spacing or pseudonym key"):
+        run()
     cine(data / "c.dcm", SOPInstanceUID=added.SOPInstanceUID, PatientName="CORRECTED^ANN")
-    with pytest.raises(DataError, match="another header"):
+    with pytest.raises(DataError, match="before the video's files were changed"):
         run()
     assert run(to=tmp_path / "other")
     assert errors("dciodvfy", only(out, "report")) == []

@@ -145,10 +145,9 @@ def test_prediction(medvid, stopped, tiny_run, tmp_path, capsys):
     rows = list(csv.DictReader((out / "predictions.csv").open()))
     assert [row["folder"] for row in rows] == sorted(folder.name for folder in out.glob("*/"))
     assert {name for name in rows[0] if "/" in name} == {
-        "frames/lv",
-        "pixels/lv",
-        "frames/myocardium",
-        "pixels/myocardium",
+        f"{column}/{name}"
+        for column in ("frames", "pixels", "largest_area_mm2", "smallest_area_mm2")
+        for name in ("lv", "myocardium")
     }
     assert not list(out.glob(".*"))
     assert json.loads((out / rows[0]["folder"] / "made.json").read_text())["model"]["name"] == "medvid-standard/unet"

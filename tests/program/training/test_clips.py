@@ -134,7 +134,7 @@ def test_prepared_streams_reach_a_classifier(tmp_path):
         ({}, "Say which model the clips are for"),
         ({"model": "unnet"}, "Did you mean 'unet'"),
         ({"model": "unet", "split": "validation"}, "Give split as 'train', 'val' or 'test'"),
-        ({"model": torch.nn.Identity()}, "was not made by"),
+        ({"model": 3}, "as a module, or as a function that builds one, not as int"),
         ({"model": "unet", "settings": {"clip.frame": 3}}, "Did you mean 'clip.frames'"),
     ],
 )

@@ -15,6 +15,7 @@ import torch
 from PIL import Image
 
 from medvid.training import trainer
+from medvid_core.errors import quoted
 from medvid_core.io import checkpoint
 from medvid_core.runs.record import Run
 from medvid_core.training import loop
@@ -224,7 +225,8 @@ def test_a_damaged_checkpoint_is_named(refused, whole, tmp_path):
 def test_resume_is_given_alone(refused, tiny_run, tmp_path):
     text = (
         "Give --resume alone, or with --data, --device, cache=DIR, train.cache_gb=N or train.workers=N: it uses the "
-        "run's own settings."
+        f"run's own settings. To train its model longer, start a new run: medvid-run --weights {quoted(tiny_run)} "
+        "train.epochs=N"
     )
     for more in (("--model", "unet"), ("seed=3",), ("--out", tmp_path)):
         assert refused("train", "--resume", tiny_run, *more) == text

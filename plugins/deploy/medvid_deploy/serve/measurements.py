@@ -52,7 +52,7 @@ def get_prediction(predicted: Predicted) -> Prediction:
     if isinstance(predicted.prediction, Prediction):
         return predicted.prediction
     masks = masks_of(predicted.outputs)
-    return Prediction(
+    found = Prediction(
         case=predicted.case,
         outputs=predicted.outputs,
         pixels=count_pixels(predicted)[:, : len(masks.mask_classes)] if masks else None,
@@ -60,6 +60,7 @@ def get_prediction(predicted: Predicted) -> Prediction:
         decisions=predicted.decisions,
         cautions=predicted.cautions,
     )
+    return found.add_measurements(lambda frame: read_mask(predicted.masks[frame]), predicted.unlike) if masks else found
 
 
 def pixel_area(predicted: Predicted) -> tuple[float | None, str]:

@@ -126,6 +126,8 @@ def _replaces_network(request: PlanRequest, candidate: Candidate) -> bool:
 def _describe_patches(schedule: Schedule, on_frames: Schedule) -> Choice:
     coarse = " x ".join(str(side // on_frames.candidate.output_stride) for side in on_frames.size)
     reason = f"on whole frames, the output would be {coarse}, where the masks keep a Dice of {on_frames.ceiling:.2f}"
+    if rules.is_for_detail(on_frames.candidate):  # no network for whole frames was in question
+        reason = "this network is made for patches"
     size = " x ".join(map(str, schedule.patch))
     return Choice(
         "patches", f"{size} pixels in training, and whole frames afterwards: {reason}", {"clip.patch": schedule.patch}

@@ -2,6 +2,7 @@
 
 import csv
 import json
+import shutil
 from pathlib import Path
 
 import numpy as np
@@ -139,6 +140,18 @@ def test_without_validation_the_probe_answers_alone_and_its_file_agrees(fading, 
         streamed, state = model.step({"video": batch["video"][:, frame : frame + 1]}, state)
     torch.testing.assert_close(streamed, model(batch), atol=1e-3, rtol=0)
     assert streamed["label"].softmax(1)[0, 1] > 0.7
+
+
+@pytest.mark.slow
+def test_a_probe_is_fitted_anew_for_other_classes(fading, tmp_path):
+    """The class that both runs have changes its meaning, so the first probe would be wrong on every video."""
+    fit = (*PROBED, "split.val=0", "train.max_steps=0")
+    main(words(fading, tmp_path / "first", *fit))
+    other = shutil.copytree(fading, tmp_path / "other")
+    manifest = other / "manifest.csv"
+    manifest.write_text(manifest.read_text().replace(",down,", ",fading,").replace(",up,", ",down,"))
+    main(words(other, tmp_path / "second", *fit, "--weights", str(tmp_path / "first")))
+    assert results(tmp_path / "second")[0].min() > 0.7
 
 
 @pytest.mark.slow

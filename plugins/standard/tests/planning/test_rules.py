@@ -202,19 +202,33 @@ def test_a_plan_adds_nothing_that_the_users_switch_forbids(model, word, follows,
     assert {name: getattr(config, name) for name in follows} == follows
 
 
-def test_a_trained_model_keeps_its_layers():
-    trained = planned(replace(MASKS, labelled=2))[1].model.config
+def go_on_from(trained, data):
+    """Return the plan and the configuration of a run that starts from a trained Vivim with this configuration."""
     own = {f"model.{name}": value for name, value in vars(trained).items()}
-    words = (
-        plugins.registry(),
-        "vivim",
-        "echo-phantom",
-        (),
-        None,
-        Weights(name="resnet18", source="", file="", terms="", settings=own),
-    )
-    plan = plan_for(PlanRequest(draft=compose(*words, Plan()), given={}, obtain=None), MASKS, LAPTOP)
-    assert compose(*words, plan).config.model.config == trained != planned(MASKS)[1].model.config
+    weights = Weights(name="resnet18", source="", file="", terms="", settings=own)
+    words = (plugins.registry(), "vivim", "echo-phantom", (), None, weights)
+    plan = plan_for(PlanRequest(draft=compose(*words, Plan()), given={}, obtain=None), data, LAPTOP)
+    return plan, compose(*words, plan).config
+
+
+def test_a_trained_model_keeps_its_layers_and_its_recipe():
+    before = planned(replace(MASKS, labelled=2))[1]
+    config = go_on_from(before.model.config, MASKS)[1]
+    assert config.model.config == before.model.config != planned(MASKS)[1].model.config
+    assert config.optimizer == before.optimizer
+
+
+def test_a_trained_model_that_no_plan_would_build_gets_the_recipe_of_its_plugin():
+    published = compose(plugins.registry(), "vivim", "echo-phantom", ("preset=full",)).config
+    config = go_on_from(published.model.config, MASKS)[1]
+    assert config.optimizer == published.optimizer != planned(MASKS)[1].optimizer
+
+
+def test_a_model_for_patches_goes_on_with_them_and_says_why():
+    thin = measured(half_lost_at=0.375)
+    plan, config = go_on_from(planned(thin)[1].model.config, thin)
+    assert config.clip.patch
+    assert reason(plan, "patches").endswith("this network is made for patches")
 
 
 def test_more_time_buys_more():

@@ -98,7 +98,7 @@ def test_full_report(run_files):
     assert page.tags.count("video") == 1
     assert page.tags.count("svg") == 4
     assert "frames 0 to 2 of 90 frames; frame rate unknown, shown at 12 frames per second" in words
-    assert "lv, predicted" in words
+    assert "Left ventricle (lv), predicted" in words
     assert "Left out case-99: the mask has value 7" in words
     assert "medvid-run --model toy" in words
     assert len(text) < 1_000_000
@@ -172,7 +172,7 @@ def test_one_case_without_validation(run_files):
     assert page.tags.count("svg") == 2
 
 
-@pytest.mark.parametrize(("split", "said"), [("val", "Optimistic: there were no test cases"), ("train", "Not a test:")])
+@pytest.mark.parametrize(("split", "said"), [("val", "Optimistic: these are the validation"), ("train", "Not a test:")])
 def test_cases_that_were_not_held_out(run_files, split, said):
     run_files.record["split"] = split
     assert said in report(run_files)[1]
