@@ -23,6 +23,7 @@ def benchmark_named(monkeypatch):
     return importlib.import_module
 
 
+@pytest.mark.slow
 def test_scan(benchmark_named, capsys):
     assert benchmark_named("scan").main(["--quick", "--rounds", "1", "--no-memory"]) == 0
     text = capsys.readouterr().out
@@ -52,6 +53,7 @@ def test_lung_ultrasound_scores_classes_alike_and_keeps_folds_apart(benchmark_na
     np.testing.assert_allclose(lung.logistic(np.eye(8), np.arange(8) % 2, np.arange(8) // 4), 0.5, atol=1e-3)
 
 
+@pytest.mark.slow
 def test_scaling(benchmark_named, capsys):
     words = ["--preset", "tiny", "--models", "unet", "--ways", "checkpointing", "--rounds", "1"]
     assert benchmark_named("scaling").main(words) == 0
@@ -66,6 +68,7 @@ def test_scan_tells_a_wrong_row(benchmark_named, monkeypatch, capsys):
     assert "**WRONG: mamba-ssm `selective_scan_ref`" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_extra_memory_grows_with_what_is_held(benchmark_named):
     scan = benchmark_named("scan")
     problem = scan.Problem(1, 256, 512, 16)
@@ -75,6 +78,7 @@ def test_extra_memory_grows_with_what_is_held(benchmark_named):
     assert held > 2 * problem.states * scan.unit(problem)  # decay and drive of every step and state
 
 
+@pytest.mark.slow
 def test_vivim(benchmark_named, capsys):
     vivim = benchmark_named("vivim")
     results = {}
@@ -101,6 +105,7 @@ def test_frames_per_second(benchmark_named):
     assert lines[2:] == ["| ours | 10.00 | 2.00 |", "| unet | 20.00 | – |"]
 
 
+@pytest.mark.slow
 def test_operations_of_vivim(benchmark_named):
     vivim = benchmark_named("vivim")
     plain, ours = (vivim.flops(variant, "tiny") for variant in vivim.VARIANTS)
@@ -118,6 +123,7 @@ def test_plain_mixer_with_given_chunks(benchmark_named):
     torch.testing.assert_close(plain.plain_mixer(mixer, tokens, 3), mixer(tokens, 3), rtol=1e-4, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_cost_against_length(benchmark_named, capsys):
     benchmark_named("sequence_length").main(["--quick", "--device", "cpu"])
     text = capsys.readouterr().out
@@ -202,6 +208,7 @@ def test_operations_of_attention_and_grouped_convolutions(benchmark_named):
     assert operations(lambda: attention(x, x, x).sum().backward()) == 3 * 2 * 2 * x.numel() * 6
 
 
+@pytest.mark.slow
 def test_learning_curve(benchmark_named, capsys, tmp_path):
     benchmark_named("learning_curve").main(["--steps", "2", "--plot", str(tmp_path / "curve.svg")])
     text = capsys.readouterr().out
@@ -209,6 +216,7 @@ def test_learning_curve(benchmark_named, capsys, tmp_path):
     assert (tmp_path / "curve.svg").is_file()
 
 
+@pytest.mark.slow
 def test_cached_flow(benchmark_named, capsys):
     benchmark_named("cached_flow").main(["--quick", "--rounds", "1"])
     out = capsys.readouterr().out
@@ -263,6 +271,7 @@ def test_export_gives_a_row_or_the_refusal(benchmark_named, capsys):
     assert "sam2-video cannot be exported" in text
 
 
+@pytest.mark.slow
 def test_reading(benchmark_named, tmp_path, capsys):
     reading = benchmark_named("reading")
     reading.write_inputs(tmp_path, 24, shrink=12)

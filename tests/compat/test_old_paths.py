@@ -192,6 +192,7 @@ def test_a_forwarded_name_does_not_hide_a_submodule(tmp_path, monkeypatch):
 # -- Fresh installations -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_moved_module_is_still_an_attribute_of_its_package():
     code = "import medvid_core.data.readers\nprint(medvid_core.api.__name__, medvid_core.data.readers.video.__name__)"
     assert python(code) == ["medvid.api", "medvid.media.video"]

@@ -126,6 +126,7 @@ def plugin(stored, monkeypatch):
     forget()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("plugin")
 def test_a_plugin_trains_with_its_data_loss_and_metric(checks, medvid):
     medvid(*checks["plugin"]["words"])

@@ -194,6 +194,7 @@ def test_an_unforeseen_error_names_the_case():
     assert str(info.value).endswith("could not be loaded: RuntimeError: the sky fell")
 
 
+@pytest.mark.slow
 def test_an_error_in_a_worker_is_as_clean_as_one_without(tmp_path):
     """The text of a truncated JPEG read in a spawned worker: no traceback in it, a DataError."""
     for t in range(3):

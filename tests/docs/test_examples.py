@@ -87,6 +87,7 @@ def run_blocks(walked, classifier, tmp_path, monkeypatch):
     return run
 
 
+@pytest.mark.slow
 def test_the_walk_through_writes_what_the_home_page_says(docs, walked):
     run, listing = walked / "runs/first", docs.text("docs/index.md").blocks("text")[0]
     listed = [list(run.glob(line.split()[0])) for line in listing.splitlines()]

@@ -91,6 +91,7 @@ def solved(output: OutputSpec, answer: Tensor, batch: Batch) -> bool:
     return torch.allclose(answer[known].double(), truth[known].double().view_as(answer[known]), rtol=0, atol=0.4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("model", "settings"), baselines())
 def test_a_baseline_learns_a_few_clips_by_heart(model, settings):
     output, steps = model.output, STEPS

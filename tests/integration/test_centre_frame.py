@@ -3,6 +3,7 @@
 import json
 from dataclasses import replace
 
+import pytest
 import torch
 
 from medvid import open_dataset
@@ -15,6 +16,7 @@ from medvid_core.inference.windows import Windows, segment_case
 from medvid_core.plugins import registry
 
 
+@pytest.mark.slow
 def test_vivim_is_scored_where_it_was_taught(medvid, tmp_path):
     """Of the presets those whose loss teaches the centre alone; the evaluation of a run repeats it, or is told."""
     blends = {}
@@ -36,6 +38,7 @@ def test_vivim_is_scored_where_it_was_taught(medvid, tmp_path):
     assert (tmp_path / "mean" / "cases.csv").read_text() != (tmp_path / "run" / "cases.csv").read_text()
 
 
+@pytest.mark.slow
 def test_overlap_is_judged_against_the_clips_of_the_model(medvid, refused, vtus, tmp_path):
     """Not those of the preset that its data would be trained with: longer clips, of which no centre is taken."""
     output = OutputSpec(name="mask", task="segmentation", classes=("nodule",))

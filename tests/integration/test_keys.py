@@ -65,6 +65,7 @@ def test_one_id_of_two_issuers_is_two_patients():
     assert len({dicom.probe(str(path)).patient for path in paths}) == 2
 
 
+@pytest.mark.slow
 def test_an_export_that_looks_like_class_folders_is_predicted_under_pseudonyms(capfd):
     outputs = [medvid_core.OutputSpec(name="label", task="classification", classes=("a", "b"))]
     model = medvid_core.create_model("cnn", outputs=outputs, preset="tiny")

@@ -65,6 +65,7 @@ def done(tmp_path_factory, forked) -> Path:
     return home
 
 
+@pytest.mark.slow
 def test_videos_without_annotation_are_drawn_and_said(done):
     parts = json.loads((done / "run" / "splits.json").read_text())
     assert len(parts["train"]) == LABELLED + BARE

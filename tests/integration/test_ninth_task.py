@@ -54,6 +54,7 @@ def table(path: Path) -> list[dict[str, str]]:
         return list(csv.DictReader(file))
 
 
+@pytest.mark.slow
 def test_it_is_trained_and_scored_with_its_own_loss_and_metric(done):
     """The metric is what the task measures by default."""
     record = json.loads((done / "run" / "run.json").read_text())
@@ -115,6 +116,7 @@ def test_models_are_compared_in_it(done):
     assert "deaf-meter" in text
 
 
+@pytest.mark.slow
 def test_its_command_is_one_of_medvid_run(done):
     program = ("-m", "medvid")
     rows = table(done / "run" / "frames.csv")

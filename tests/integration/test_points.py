@@ -43,6 +43,7 @@ def done(medvid, tmp_path_factory):
     return home, truth
 
 
+@pytest.mark.slow
 def test_they_are_learnt(done):
     """To a pixel or two, in mm; the place where they are on average is far worse."""
     record = json.loads((done[0] / "run" / "run.json").read_text())

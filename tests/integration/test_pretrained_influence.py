@@ -188,6 +188,7 @@ def synthetic():
                 yield pytest.param(spec, source, id=f"{spec.name}-{source}", marks=[pytest.mark.slow] * large)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("spec", "source"), list(synthetic()))
 def test_synthetic_weights(spec, source):
     make, settings = FILES.get((spec.name, source)) or FILES[spec.build.partition(".")[0], source]

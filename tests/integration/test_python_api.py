@@ -55,6 +55,7 @@ def test_the_short_name_offers_all_public_names():
         _ = medvid.trian
 
 
+@pytest.mark.slow
 def test_a_call_trains_as_the_command_does_and_leaves_no_trace(tiny_run, tmp_path, capfd):
     capfd.readouterr()
     with torch.no_grad():

@@ -112,6 +112,7 @@ def test_a_folder_of_that_name_is_no_package(monkeypatch, tmp_path):
         Tracker(compose(plugins.registry(), "unet").config)
 
 
+@pytest.mark.slow
 def test_help_listing_and_training_import_none_that_is_not_asked_for():
     code = (
         "import sys, medvid.training.trainer\n"
@@ -262,6 +263,7 @@ def test_observers_of_one_run_are_not_those_of_the_next(tmp_path):
     assert first.calls == []
 
 
+@pytest.mark.slow
 def test_a_run_outlives_its_tracker(medvid, monkeypatch, plain, tmp_path):
     class Unreachable(Tracker):
         package = "torch"
@@ -308,6 +310,7 @@ def assert_shown(run):
     assert set(shown) <= {"hp_metric"}
 
 
+@pytest.mark.slow
 def test_tensorboard_shows_steps_done_again_once(medvid, monkeypatch, tmp_path):
     pytest.importorskip("tensorboard")
     out = tmp_path / "run"

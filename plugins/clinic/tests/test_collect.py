@@ -88,6 +88,7 @@ def code(value, scheme="DCM"):
     return [item(CodeValue=value, CodingSchemeDesignator=scheme)]
 
 
+@pytest.mark.slow
 def test_every_file_is_what_its_maker_says(hospital, capsys):
     rows, files = collect(root=hospital / "export")
     truth = list(read_rows(hospital / "truth.csv"))
@@ -425,6 +426,7 @@ def test_the_printed_commands_work(name, capsys):
     assert len([path for path in Path("predictions").iterdir() if path.is_dir()]) == 7
 
 
+@pytest.mark.slow
 def test_processes_that_read_files_import_no_torch():
     assert "torch" not in heavy_after_import(("medvid_clinic.collect.records",))
 

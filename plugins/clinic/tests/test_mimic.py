@@ -42,6 +42,7 @@ def root(tmp_path, monkeypatch):
     return root
 
 
+@pytest.mark.slow
 def test_the_synthetic_data_set(hospital):
     root = hospital / "mimic-iv-echo" / "1.0"
     index = open_dataset(root)

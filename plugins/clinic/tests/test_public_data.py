@@ -252,6 +252,7 @@ def test_wrong_parts_are_refused(made, setting, said):
         opened(made / "cholect50", f"dataset.test={setting}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("learnt", "other", "left"),
     [

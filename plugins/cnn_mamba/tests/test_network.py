@@ -403,6 +403,7 @@ def test_forecast_leaves_its_encoder_alone():
     assert all(torch.equal(x, before[name]) for name, x in model.frames.encoder.state_dict().items())
 
 
+@pytest.mark.slow
 def test_forecast_learns_what_is_usual():
     """A pattern that alternates: the frame that breaks it scores higher than any other."""
     model = forecaster(motion=False)
@@ -436,6 +437,7 @@ def test_grades_start_in_order():
     assert grade.thresholds.tolist() == [1.0, 0.0, -1.0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["cnn-mamba", "cnn-transformer"])
 def test_heads_learn_eight_clips(name):
     model = ALL[name]()

@@ -137,6 +137,7 @@ def video(tmp_path_factory) -> Path:
     return folder
 
 
+@pytest.mark.slow
 def test_a_run_leaves_what_it_promises(asked):
     """Tables with the columns of their task, every usual metric, the trivial baselines, a report."""
     question, run = asked
@@ -167,6 +168,7 @@ def test_a_run_leaves_what_it_promises(asked):
     assert len(list((run / "overlays").glob("*.webm"))) == 2
 
 
+@pytest.mark.slow
 def test_evaluation_repeats_the_table_and_takes_another_phantom(asked, tmp_path):
     """The run's own test cases give the run's table; another seed draws other patients, of whom none was learnt."""
     question, run = asked
@@ -228,6 +230,7 @@ def manifest(clips: Path, name: str, anomaly, splits: str = "rrrrvvee") -> Path:
     return clips / name
 
 
+@pytest.mark.slow
 def test_labels_of_whole_videos_are_enough_for_anomaly(clips, tmp_path):
     """Weak supervision: the loss is that of videos, frames are scored and their labels stay unknown."""
     run = tmp_path / "run"
@@ -242,6 +245,7 @@ def test_labels_of_whole_videos_are_enough_for_anomaly(clips, tmp_path):
     assert all(row["score/anomaly"] and not row["true/anomaly"] for row in frames)
 
 
+@pytest.mark.slow
 def test_normal_videos_are_enough_for_anomaly(clips, tmp_path):
     """Normal-only: the training videos are normal; the surprise of the next frame is the score, never negative."""
     data = manifest(clips, "normal.csv", lambda n: n % 2 if n > 3 else 0)
@@ -312,6 +316,7 @@ def digest(path: Path) -> str:
     return found.hexdigest()
 
 
+@pytest.mark.slow
 def test_a_stopped_classification_goes_on_to_the_bit(monkeypatch, tmp_path):
     """Broken off before the fourth step, then resumed: weights, moving average, losses and table are the same."""
     whole, run, real = tmp_path / "whole", tmp_path / "run", loop.train_step

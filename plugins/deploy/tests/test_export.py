@@ -159,6 +159,7 @@ def script(folder, monkeypatch, tmp_path, capsys):
     return run
 
 
+@pytest.mark.slow
 def test_the_file_is_valid_and_describes_the_model(folder):
     assert [path.name for path in folder.parent.iterdir()] == ["out"]
     assert sorted(path.name for path in folder.iterdir()) == ["golden.npz", "model.onnx", "predict.py"]

@@ -92,6 +92,7 @@ def amend(file: str, **changes) -> None:
     Path(file).write_text(json.dumps(json.loads(Path(file).read_text()) | changes))
 
 
+@pytest.mark.slow
 def test_a_pulled_model_predicts_evaluates_and_trains_on(capsys):
     run("push run/calibrated.safetensors shared --intended-use 'Teaching.'")
     Path("shared/setup.py").write_text("raise SystemExit")

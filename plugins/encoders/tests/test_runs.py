@@ -73,6 +73,7 @@ def record(folder):
     return json.loads(Path(folder, "run.json").read_text())
 
 
+@pytest.mark.slow
 def test_pretraining_leaves_out_test_patients_and_starts_a_probe(echonet, capsys):
     run("pretrain", "--data", echonet, "--out", "first", *TINY)
     assert sum(record("first")["dataset"]["cases"].values()) == 3
@@ -86,6 +87,7 @@ def test_pretraining_leaves_out_test_patients_and_starts_a_probe(echonet, capsys
     torch.testing.assert_close(load_model("probe").encoder.network.state_dict(), learnt, atol=0, rtol=0)
 
 
+@pytest.mark.slow
 def test_own_files_bring_their_settings(echonet, refused):
     run("pretrain", "--data", echonet, "--out", "first", *TINY, "model.window=4", "clip.size=[48,48]", "clip.stride=2")
     words = ("--model", "probe", "--data", echonet, *QUICK, "--weights")
@@ -107,6 +109,7 @@ def test_only_trained_encoders_learn_more_slowly(capsys):
         assert f"optimizer.lr_scale={scale}" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_a_run_encodes_each_window_once_and_resumes_to_the_bit(echonet, monkeypatch, refused, capsys):
     calls, encode, step = [], OnEncoder.encode, loop.train_step
     monkeypatch.setattr(OnEncoder, "encode", lambda self, video: calls.append(len(video)) or encode(self, video))
@@ -243,6 +246,7 @@ def test_folds_and_processes_share_the_cache_and_explanations_bypass_it(echonet,
     run("compare", "one", "--resamples", "100", "--out", "compared")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sampling", ["random", "all"])
 def test_features_computes_exactly_what_the_training_reads(refused, sampling):
     words = ("--model", "probe", *TINY, "dataset.patients=5", f"clip.sampling={sampling}")

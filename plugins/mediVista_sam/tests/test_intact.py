@@ -183,6 +183,7 @@ def test_jitter_moves_frames_and_features_alike_and_logits_back():
     torch.testing.assert_close(jitter.undone(frames, x.shape)[middle], ramps[:, :1][middle], rtol=0, atol=1e-4)
 
 
+@pytest.mark.slow
 def test_the_frozen_encoder_sees_each_frame_once(tmp_path, monkeypatch):
     torch.save(layouts.meta_file(), tmp_path / "sam.pth")
     seen, levels = [], SamEncoder.levels

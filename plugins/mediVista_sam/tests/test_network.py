@@ -63,6 +63,7 @@ def logits(model, video, **more):
     return model({"video": video, **more})["mask"]
 
 
+@pytest.mark.slow
 @settings(max_examples=12, deadline=None)
 @given(
     st.sampled_from(WIRINGS),
@@ -96,6 +97,7 @@ def test_released_holds_what_reaches_the_output(variant):
     assert without_prompts == 5_964
 
 
+@pytest.mark.slow
 @WIRING
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_meta_device(wiring, variant):

@@ -247,6 +247,7 @@ def test_training_with_prompts_leaves_statistics_to_the_automatic_pass():
         assert torch.equal(x, other), name
 
 
+@pytest.mark.slow
 def test_prompts_are_drawn_in_training_alone():
     model = medivista(prompt_rate=1.0)
     torch.testing.assert_close(model(batch())["mask"], model({"video": batch()["video"]})["mask"])
@@ -260,6 +261,7 @@ def test_prompts_are_drawn_in_training_alone():
     assert not torch.equal(trained(1.0), trained(0.0))
 
 
+@pytest.mark.slow
 def test_prompts_work_with_checkpointing():
     plain, lean = (medivista(prompt_rate=1.0, checkpointing=on).train() for on in (False, True))
     for model in (plain, lean):

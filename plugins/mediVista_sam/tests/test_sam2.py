@@ -163,6 +163,7 @@ def test_equals_the_library_with_prompts_on_two_frames(one):
     assert (single[5] - found[5]).abs().max() > 1e-3
 
 
+@pytest.mark.slow
 def test_equals_the_library_on_a_clip_longer_than_its_memory(one):
     """What is forgotten on the way is what the library would not have looked at either."""
     clip, frame = video(frames=60), 30
@@ -172,6 +173,7 @@ def test_equals_the_library_on_a_clip_longer_than_its_memory(one):
         torch.testing.assert_close(found[number, 0], logits, rtol=0, atol=0)
 
 
+@pytest.mark.slow
 def test_memory_does_not_grow_with_the_clip(one, monkeypatch):
     """Of a hundred frames the pictures are made one by one, and a fixed number is remembered."""
     kept, asked = [], []
@@ -477,6 +479,7 @@ def test_training_reaches_encoder_memory_and_decoder(folder, kind):
         assert all(parameter.grad is None for parameter in head.parameters())
 
 
+@pytest.mark.slow
 def test_learns(folder):
     """A few steps on a clip halve the loss of the frames that were not prompted."""
     model = build_sam2_video(SAM2Config(weights=str(folder)), (ONE,)).train()

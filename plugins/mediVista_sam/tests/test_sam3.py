@@ -73,6 +73,7 @@ def by_hand(net, folder, frames):
     return masks, hidden
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strict", [False, True])
 def test_equals_the_library_by_hand(model, folder, strict):
     """Also when it withdraws objects that the detector does not confirm."""
@@ -107,6 +108,7 @@ def test_nothing_found_is_absent(model, monkeypatch):
     assert (run(model, pixels(2))[:, 1:] == ABSENT).all()
 
 
+@pytest.mark.slow
 def test_training_after_evaluation_leaves_the_tracker_alone(folder):
     model = build(folder)
     run(model, pixels(1))

@@ -66,6 +66,7 @@ class Largest(TorchDispatchMode):
         return result
 
 
+@pytest.mark.slow
 def test_no_matrix_of_all_tokens_exists(monkeypatch):
     monkeypatch.setitem(up_path.CHUNK, "cpu", 2**12)
     tensors = parts(2, 1024, 8)

@@ -66,6 +66,7 @@ def as_one_clip(model, video, prompts=()):
         return model(collate([{**sample, "prompts": given}]))["mask"][0].softmax(1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("clip", [{"frames": 4}, {"frames": 3, "stride": 2, "blend": "centre"}])
 def test_sam2_knows_no_windows(clip):
     model, prompts = build("sam2-video"), (Prompt(frame=5, label=1, box=BOX), Prompt(frame=2, label=2, box=BOX))
@@ -74,6 +75,7 @@ def test_sam2_knows_no_windows(clip):
     assert found[:, 1].std(0).max() > 0.01
 
 
+@pytest.mark.slow
 def test_sam3_knows_no_windows_and_forgets_nothing_that_it_needs(monkeypatch):
     model, kept = build("sam3-video"), []
     model.net.recondition_every_nth_frame, model.net.hotstart_delay = 3, 2

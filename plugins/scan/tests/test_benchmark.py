@@ -31,6 +31,7 @@ def quick(monkeypatch, tmp_path):
     monkeypatch.setattr(socket.socket, "connect", lambda *_: pytest.fail("nothing may be downloaded"))
 
 
+@pytest.mark.slow
 def test_the_page_has_every_measurement_and_replaces_no_other(medvid, capsys, tmp_path):
     (tmp_path / "medvid-benchmark.md").write_text("earlier")
     medvid("doctor", "--benchmark", "--preset", "tiny", "--models", "cnn-mamba", "--json")

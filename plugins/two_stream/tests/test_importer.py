@@ -170,6 +170,7 @@ def original_file(path, net):
     return read_state(path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"flow_trunk": "resnet50"}])
 def test_checkpoints_of_the_original(tmp_path, settings):
     """Nothing but RAFT is left out, and the outputs are those of the network that was saved."""

@@ -128,6 +128,7 @@ def test_builds_without_memory(trunk):
     assert {value.device.type for value in net.state_dict().values()} == {"meta"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("trunk", TORCHVISION_VIDEO)
 @pytest.mark.parametrize(("frames", "size"), [(1, 40), (5, 64)])
 @torch.no_grad()

@@ -32,6 +32,7 @@ def test_every_file_of_the_networks_is_compared():
     assert files - elsewhere == named
 
 
+@pytest.mark.slow
 def test_every_combination_of_the_original_is_compared():
     rows = {row.what.split(":")[0] for row in golden.fusion_rows()}
     fusions = ("different_loss", "sum_loss")

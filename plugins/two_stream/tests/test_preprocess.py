@@ -58,6 +58,7 @@ def details(prepared) -> dict:
     return json.loads((folder / "entry.json").read_text())["content"]["details"]
 
 
+@pytest.mark.slow
 def test_the_phantom_is_found_followed_and_told_from_the_wall(tmp_path):
     cases = open_dataset("gait-phantom", patients=3, assistants=0.0, videos_per_patient=[1, 1]).cases
     for case in cases:
@@ -78,6 +79,7 @@ def test_the_phantom_is_found_followed_and_told_from_the_wall(tmp_path):
         assert min(kept) > 0.95, "nobody is cut off"
 
 
+@pytest.mark.slow
 def test_the_patient_is_followed_not_the_assistant(tmp_path):
     """Both walk together, now beside one another, now as one blob; the assistant is taller and a step behind."""
     cases = open_dataset("gait-phantom", patients=6, assistants=1.0, videos_per_patient=[1, 1]).cases
@@ -402,6 +404,7 @@ def test_weights_of_another_network_are_refused(no_cache):
         Published("flow", "raft_small", ("dis",)).network(CPU)
 
 
+@pytest.mark.slow
 def test_every_detector_loads_a_file_of_its_layout(no_cache):
     """The light ones, from files that the test writes; never at random."""
     for key, name, more in (
@@ -417,6 +420,7 @@ def test_every_detector_loads_a_file_of_its_layout(no_cache):
         assert published.class_number("person") > 0
 
 
+@pytest.mark.slow
 def test_a_detector_that_sees_nobody_leaves_the_case_out(no_cache, tmp_path):
     """Through the whole stage, with a network from a file the test writes."""
     published = Published("person", "fasterrcnn_mobilenet_v3_large_fpn", ("background",))

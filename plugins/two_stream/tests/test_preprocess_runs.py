@@ -42,6 +42,7 @@ def record(folder: Path, name="run.json") -> dict:
     return json.loads((folder / name).read_text())["preprocess"]
 
 
+@pytest.mark.slow
 def test_training_computes_once(run, cache, tmp_path):
     first = record(run)
     assert (first["cases"], first["from_cache"], first["computed"]) == (4, 0, 4)

@@ -96,6 +96,7 @@ def test_edges_of_all_classes():
     assert edges_by_sobel(mask, 3)[0].any(1)[0].nonzero().flatten().tolist() == [2, 3, 5, 6]
 
 
+@pytest.mark.slow
 def test_the_released_affine_term_has_no_gradient(regressor):
     outputs, batch = example(1)
     loss = edge_loss("released", regressor)
@@ -107,6 +108,7 @@ def test_the_released_affine_term_has_no_gradient(regressor):
     assert notes == ["loss.edge=released: the affine term is constant, without gradient. loss.edge=paper gives it one."]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("classes", [1, 3])
 def test_the_papers_affine_term_has_one(regressor, classes):
     """It reaches the edge branch in every frame, is that of finite differences, and following it downhill lowers it."""
@@ -122,6 +124,7 @@ def test_the_papers_affine_term_has_one(regressor, classes):
     torch.testing.assert_close((up - down) / 2, (gradient * step).sum(), rtol=2e-2, atol=0)
 
 
+@pytest.mark.slow
 def test_the_papers_affine_term_by_its_parts(regressor):
     """0.3 times d(t, t) - 0.01 d(t, 1) of each frame t; the first one has its own distance alone."""
     outputs, batch = example(2, clips=1, frames=3)
@@ -164,6 +167,7 @@ def test_attention_pulls_to_foreground_away_from_predicted_edges():
     assert not gradients(loss, outputs, batch, "attention/bce")["edge"].any()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["released", "paper"])
 @pytest.mark.parametrize("frames", ["centre", "all"])
 def test_any_division_of_the_batch_gives_the_same(form, frames, regressor):
@@ -182,6 +186,7 @@ def test_any_division_of_the_batch_gives_the_same(form, frames, regressor):
         torch.testing.assert_close(whole[1][name], sum(sums))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["released", "paper"])
 def test_what_is_not_annotated_changes_nothing(form, regressor):
     outputs, batch = example(1 if form == "released" else 2)

@@ -58,6 +58,7 @@ def test_edge_output_and_grey_video():
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", ["mit_b0", "mit_b3", "mit_b5"])
 def test_meta_device_and_sizes_of_the_variants(variant):
     with torch.device("meta"):
@@ -257,6 +258,7 @@ def test_presets_build(preset):
     assert parameters < {"tiny": 20_000, "small": 1_000_000, "full": 60_000_000}[preset]
 
 
+@pytest.mark.slow
 def test_learns_two_clips():
     model = vivim(2)
     video = torch.randn(2, 2, 3, 32, 32)

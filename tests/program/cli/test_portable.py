@@ -43,6 +43,7 @@ def posix_only(text: str):
             yield from {*named} & {*MODULES}
 
 
+@pytest.mark.slow
 def test_nothing_that_only_posix_has_is_taken_for_granted():
     assert len(FILES) > 200
     found = {str(path.relative_to(ROOT)): [*posix_only(path.read_text("utf-8"))] for path in FILES}

@@ -101,6 +101,7 @@ def test_keys_alone_do_not_tell_origin_or_terms(theirs, name, checksum, tmp_path
     assert listed.terms.startswith("unknown")
 
 
+@pytest.mark.slow
 def test_terms_are_shown_and_stay_with_all_that_is_made_from_the_weights(theirs, medvid, refused, tmp_path, capsys):
     words = ("--model", "probe", "dataset.patients=8", "dataset.size=[32,32]", "train.max_steps=1", f"cache={tmp_path}")
     words += ("preset=tiny", "evaluate.overlays=0")

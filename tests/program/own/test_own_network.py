@@ -145,6 +145,7 @@ def test_functions_of_labels_see_only_the_known_ones():
         assert medvid.create_loss("own-trial", [LABEL]).mean(outputs, batch) == 3
 
 
+@pytest.mark.slow
 def test_cross_validation_and_comparison_take_it_and_notice_edited_code(vtus, tmp_path):
     data, settings = vtus(CASES), {**QUICK, "metrics": "dice"}
     folds = medvid.cross_validate(build, data, settings, folds=2, out=tmp_path / "cv")

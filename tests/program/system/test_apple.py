@@ -214,6 +214,7 @@ def test_times_keep_their_fractions_of_a_second(apple):
     assert (batch["targets"]["ef"].device, batch["targets"]["ef"].dtype) == (MPS, torch.float32)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "settings"),
     [

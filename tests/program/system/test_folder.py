@@ -101,6 +101,7 @@ def test_predictions_of_several_commands_share_a_folder_but_no_case(medvid, refu
     assert [path.name for path in out.glob("*/")] == ["b"]
 
 
+@pytest.mark.slow
 def test_a_new_run_takes_nothing_over_from_a_start_that_was_killed(medvid, tmp_path, monkeypatch):
     """It was divided otherwise: evaluate would take training cases for test cases."""
 

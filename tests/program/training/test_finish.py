@@ -38,6 +38,7 @@ def test_no_readable_test_case_leaves_the_model(refused, vtus, tmp_path):
     assert (run / "model.safetensors").exists()
 
 
+@pytest.mark.slow
 def test_scores_are_float32_whatever_the_precision_of_training(medvid, tmp_path):
     """The score at the end of a bfloat16 run is what ``evaluate`` finds for its model."""
     run = tmp_path / "run"

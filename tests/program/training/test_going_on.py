@@ -56,6 +56,7 @@ def test_another_task_keeps_all_but_the_head(tmp_path):
     assert said.endswith("of the network); new: a, b")
 
 
+@pytest.mark.slow
 def test_a_run_keeps_its_clips_unless_a_preset_is_given(tiny_run, vtus, tmp_path):
     data, quick = vtus(), ["train.max_steps=1", "evaluate.overlays=0"]
     run = medvid.train(data=data, weights=tiny_run, settings=quick, out=tmp_path / "run")

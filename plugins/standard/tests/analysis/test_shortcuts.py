@@ -113,6 +113,7 @@ def random_data(seed, numbers=False):
     return cases
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("output", [LABEL, OutputSpec(name="label", task="regression", classes=("label",))])
 def test_false_alarms_are_rare(output):
     alarms = [bool(found(random_data(seed, output != LABEL), output)) for seed in range(40)]

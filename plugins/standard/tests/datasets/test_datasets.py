@@ -892,6 +892,7 @@ def test_metadata_survives_quoting(clips, notes):
     assert [case.metadata["note"] for case in found.cases] == expected
 
 
+@pytest.mark.slow
 @needs_shared
 def test_polyp_by_manifest(tmp_path):
     folder = SHARED / "seg_colonoscopy_polyp"
@@ -976,6 +977,7 @@ def test_index_does_not_depend_on_the_order_of_the_file_system(objects, monkeypa
     assert vos.index(objects, VOSConfig()) == first
 
 
+@pytest.mark.slow
 def test_indexing_imports_no_torch():
     modules = "vtus, vos, videos, manifest, echo_phantom, echonet, cardiac_udc, class_folders, unlabelled"
     code = f"import sys; from medvid_standard.datasets import {modules}; sys.exit('torch' in sys.modules)"

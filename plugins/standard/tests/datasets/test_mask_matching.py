@@ -509,6 +509,7 @@ def test_black_files(tmp_path, layout, config, frames, masks):
     assert labelled(mask_sparse=True, mask_empty="unlabelled") == (0, 3)
 
 
+@pytest.mark.slow
 def test_stored_runs_keep_their_empty_images_and_the_header_counts_masks(tmp_path):
     for name in "abcdef":
         for frame, mask in enumerate(only(truth(), (0, 3), 0)):

@@ -58,6 +58,7 @@ def predicted(medvid, model, tmp_path):
     return run
 
 
+@pytest.mark.slow
 def test_frames_and_masks_in_one_folder(predicted, tmp_path):
     """With masks, without any, and one case by itself."""
     scan(tmp_path / "data" / "a")
@@ -115,6 +116,7 @@ def test_a_table_of_visits_is_read_as_in_training(tmp_path):
     assert manifest.unlabelled(tmp_path, config) == manifest.index(tmp_path, config)
 
 
+@pytest.mark.slow
 def test_videos_in_folders(predicted, tmp_path):
     """With masks beside some of them, in whatever folder; pictures that lie about are no video of their own."""
     data = tmp_path / "data"
@@ -140,6 +142,7 @@ def test_videos_in_folders(predicted, tmp_path):
     assert not skipped
 
 
+@pytest.mark.slow
 def test_explain_reads_them_likewise(medvid, refused, tmp_path):
     """In the layout of a data set, as the words or the run say."""
 
@@ -201,6 +204,7 @@ def test_several_layouts_and_other_settings(refused, model, vtus):
     )
 
 
+@pytest.mark.slow
 def test_the_settings_of_the_run_count(medvid, tmp_path):
     """Trained on classes of its own, a model finds them again without being told."""
     for name in "abcd":

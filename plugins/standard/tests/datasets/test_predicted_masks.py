@@ -184,6 +184,7 @@ def scored_frames(folder):
     return {row["case_id"]: int(row["scored_frames"]) for row in StoredRun(folder).table()}
 
 
+@pytest.mark.slow
 def test_only_drawn_frames_are_scored(project, medvid, capsys):
     root = project(SEVERAL)
     correct(root / "out" / "b" / "masks" / "00001.png", "RGB")

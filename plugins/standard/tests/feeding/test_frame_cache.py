@@ -363,6 +363,7 @@ def test_a_temporary_folder_in_memory_is_not_used(tmp_path, monkeypatch):
     assert folder._temporary_disk() == tmp_path.resolve()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [0, pytest.param(2, marks=pytest.mark.slow)])
 def test_a_run_decodes_less_and_ends_as_without_the_cache(medvid, tmp_path, decoded, capsys, workers):
     words = ("--model", "cnn", "--data", classes(tmp_path), "preset=tiny", "clip.frames=4", "augment.preset=light")
@@ -380,6 +381,7 @@ def test_a_run_decodes_less_and_ends_as_without_the_cache(medvid, tmp_path, deco
     assert not list((tmp_path / "cache").iterdir())
 
 
+@pytest.mark.slow
 def test_the_clips_of_ones_own_loop_are_kept_while_they_live(tmp_path, decoded):
     clips = medvid_core.clips(classes(tmp_path), "cnn", settings=["preset=tiny", f"cache={tmp_path / 'cache'}"])
     first, count = clips[0], len(decoded)

@@ -125,6 +125,7 @@ def results(run):
     return np.array(sure), "\n".join(json.loads(Path(run, "run.json").read_text())["notes"])
 
 
+@pytest.mark.slow
 def test_without_validation_the_probe_answers_alone_and_its_file_agrees(fading, tmp_path):
     main(words(fading, tmp_path / "run", *PROBED, "split.val=0", "train.max_steps=0"))
     sure, notes = results(tmp_path / "run")

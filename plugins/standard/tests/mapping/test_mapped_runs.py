@@ -48,6 +48,7 @@ def chambers(tmp_path):
     return "--data", data, "dataset.classes=[background,ra,LVmyo,cavity]"
 
 
+@pytest.mark.slow
 def test_the_worst_case_of_other_data_is_drawn(medvid, tiny_run, chambers, tmp_path):
     out = tmp_path / "e"
     medvid("evaluate", tiny_run, *chambers, "evaluate.map=[cavity:~lv]", "evaluate.overlays=1", "--out", out)
@@ -57,6 +58,7 @@ def test_the_worst_case_of_other_data_is_drawn(medvid, tiny_run, chambers, tmp_p
     assert (out / "evaluation.html").read_text("utf-8").count("<video") == 2
 
 
+@pytest.mark.slow
 def test_dice_is_that_of_the_predicted_masks(medvid, tiny_run, chambers, tmp_path, capsys):
     out = tmp_path / "e"
     medvid("evaluate", tiny_run, *chambers, "evaluate.map=[cavity:~lv]", "--out", out)

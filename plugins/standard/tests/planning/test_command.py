@@ -76,6 +76,7 @@ def test_a_file_without_a_preset_keeps_its_meaning(medvid, capsys, vtus, tmp_pat
     assert printed(medvid, capsys, *words, "preset=auto")["model.encoder"] == "resnet18"
 
 
+@pytest.mark.slow
 def test_a_planned_run_starts_from_its_weights_and_can_be_repeated(medvid, refused, capsys, vtus, served, tmp_path):
     run, again = tmp_path / "run", tmp_path / "again"
     medvid("--model", "vivim", "--data", vtus(), *QUICK, "optimizer.lr=1e-9", "schedule.final_lr=0", "--out", run)
@@ -95,6 +96,7 @@ def test_a_planned_run_starts_from_its_weights_and_can_be_repeated(medvid, refus
     assert (tmp_path / "scores" / "cases.csv").is_file()
 
 
+@pytest.mark.slow
 def test_offline_the_run_says_what_it_could_not_get(medvid, capsys, vtus, offline, tmp_path):
     medvid("--model", "unet", "--data", vtus(), *QUICK, "--out", tmp_path / "run")
     note = "could not get the weights resnet18, so expect a worse model. resnet18 cannot be downloaded: no connection."

@@ -333,8 +333,9 @@ def test_the_network_that_more_time_would_bring_is_the_one_that_it_brings(model)
 
 def test_fixed_clips_are_counted_for_each_video():
     """One video in four needs a second window. Its mean length needs two, which would promise far too many steps."""
-    data = replace(MASKS, videos=400, length=2, mean_length=2.25, labelled=2.25, lengths=(2, 2, 2, 3))
-    data = replace(data, test=0.0, val=0.0)
+    data = replace(
+        MASKS, videos=400, length=2, mean_length=2.25, labelled=2.25, lengths=(2, 2, 2, 3), test=0.0, val=0.0
+    )
     plan, config = planned(data, "preset=auto", "train.epochs=1", "train.batch_size=1", model="medivista-sam")
     assert (config.clip.frames, config.clip.sampling) == (2, "all")
     assert reason(plan, "schedule").startswith("1 epoch, about 500 steps of 1 clip")

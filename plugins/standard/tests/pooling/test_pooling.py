@@ -79,6 +79,7 @@ def test_a_classifier_of_views_is_not_pooled():
         choose_pooling(StudyConfig(pool="mean"), videos, [CLASS])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("output", "truths", "answers"),
     [

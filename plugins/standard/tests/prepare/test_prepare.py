@@ -113,6 +113,7 @@ WORKER = textwrap.dedent(
 )
 
 
+@pytest.mark.slow
 def test_two_runs_share_the_work(tmp_path, forked):
     """Neither goes in lockstep behind the other: both compute some, none is computed twice, both have all."""
     log = tmp_path / "log"
@@ -139,6 +140,7 @@ def many_cases() -> tuple[list[Case], Staged]:
     return [drawn(f"case {number}", number) for number in range(20)], many
 
 
+@pytest.mark.slow
 def test_other_processors_fill_the_same_cache(tmp_path):
     cases, many = many_cases()
     with helped(cases, many, tmp_path, 2) as done:

@@ -56,6 +56,7 @@ def test_words(spec, found, said):
     assert lines(found, [spec]) == said
 
 
+@pytest.mark.slow
 def test_text_is_wrapped_to_the_width():
     text = "order: physiologic (0.55), truly " + "x" * 90 + "\n\tend"
     rows = wrapped(text, 150)

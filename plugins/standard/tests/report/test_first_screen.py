@@ -3,6 +3,7 @@
 import re
 
 import numpy as np
+import pytest
 
 from medvid_standard.report.evidence import Evidence
 from medvid_standard.report.html import write_report
@@ -14,6 +15,7 @@ def unfolded(run_files, drawn):
     return " ".join(re.sub("<[^>]*>", " ", page.partition("<body>")[2].partition("<details>")[0]).split())
 
 
+@pytest.mark.slow
 def test_each_class_has_its_name_and_its_interval(run_files):
     run_files.record["results"] |= {"dice/lv": 0.83, "dice/wall": 0.77}
     text = unfolded(run_files, [9, 9, 9])

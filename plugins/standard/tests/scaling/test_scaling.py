@@ -51,6 +51,7 @@ def after_a_step(session):
     return session.network.state_dict()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "settings"), [("vivim", ECHO), ("cnn-mamba", ("preset=tiny", "dataset.patients=4"))], ids=["vivim", "cnn"]
 )
@@ -125,6 +126,7 @@ def test_trying_sizes_leaves_no_trace(session):
     torch.testing.assert_close(after_a_step(auto), after_a_step(fixed), rtol=0, atol=0)
 
 
+@pytest.mark.slow
 def test_a_resumed_run_keeps_its_batch_size(medvid, tmp_path, monkeypatch):
     run = tmp_path / "run"
     with monkeypatch.context() as patch, pytest.raises(SystemExit):  # noqa: PT012

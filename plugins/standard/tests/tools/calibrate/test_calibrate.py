@@ -109,6 +109,7 @@ def model(trained, monkeypatch):
     return "run/calibrated.safetensors"
 
 
+@pytest.mark.slow
 def test_a_repeat_removes_what_a_killed_one_left_even_if_it_is_refused(model, refused):
     left = Path("run", f".medvid-{files._host()}-0123abcd")
     left.mkdir()
@@ -120,6 +121,7 @@ def probabilities(table):
     return {row["case_id"]: [float(row[f"p/label/{c}"]) for c in "abc"] for row in read_rows(Path(table))}
 
 
+@pytest.mark.slow
 def test_evaluate_and_predict_calibrate_the_pooled_answer(model, medvid):
     (fit,) = describe(load_model(model)).calibration
     assert fit.cases.startswith("15 validation cases (15 patients)")
@@ -218,6 +220,7 @@ def test_two_processes_write_the_same_file(model, forked):
     assert (two.cases, two.slope) == (one.cases, pytest.approx(one.slope, rel=1e-4))
 
 
+@pytest.mark.slow
 def test_thresholds_and_prevalence_are_those_of_the_disease_not_of_normal(model, medvid):
     medvid("evaluate", model, "evaluate.map=[a:abnormal,b+c:normal]", "--out", "abnormal")
     (found,) = json.loads(Path("abnormal/summary.json").read_text())["probabilities"]

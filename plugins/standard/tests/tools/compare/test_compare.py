@@ -597,6 +597,7 @@ def test_the_load_of_the_machine_is_read_before_our_own(pair, tmp_path, monkeypa
     assert given == [0.25, 0.25]
 
 
+@pytest.mark.slow
 def test_time_is_drawn_only_where_it_was_measured(with_cost, pair, tmp_path):
     assert "Accuracy of every model against the time of a clip" in page(with_cost)
     without = compare(pair, tmp_path / "out", resamples=RESAMPLES)
@@ -641,6 +642,7 @@ def command(*words):
     cli.run(parser.parse_args([str(word) for word in words]))
 
 
+@pytest.mark.slow
 def test_models_are_trained_and_masks_compared(trained, tmp_path, capsys):
     """Two seeds on the same split; the values are those the runs report."""
     out, runs, said = trained
@@ -660,6 +662,7 @@ def test_models_are_trained_and_masks_compared(trained, tmp_path, capsys):
     assert "clips/s" not in row
 
 
+@pytest.mark.slow
 def test_finished_runs_are_kept_and_stopped_ones_go_on(trained):
     """Nothing is trained twice; a run that lost its end gets the same end again."""
     out, runs, _ = trained

@@ -61,6 +61,7 @@ def validated(medvid, forked, tmp_path_factory):
     return out
 
 
+@pytest.mark.slow
 def test_what_was_killed_goes_on(validated):
     """Every fold is a finished run, divided as the file says; no patient on two sides."""
     folds = Folds.read(validated / "folds.json")
@@ -119,6 +120,7 @@ def test_the_report_says_what_it_shows(validated):
     assert float(lines["pooled"]["dice"]) == pytest.approx(record(validated / "cv.json")["pooled"]["dice"]["value"])
 
 
+@pytest.mark.slow
 def test_the_folder_predicts_and_evaluates_as_one(medvid, refused, validated, tmp_path):
     """On data nobody saw; on its own data, of which all was learnt by some model, it is refused."""
     drawn = ("dataset.cases=6", "dataset.frames=4", "dataset.size=[32,32]")
@@ -149,6 +151,7 @@ def test_what_does_not_fit_is_refused(refused, validated, words, text):
     assert sorted(path.name for path in validated.iterdir()) == before
 
 
+@pytest.mark.slow
 def test_an_edited_file_is_verified(medvid, refused, validated, tmp_path):
     """In another place nothing is trained again; a case in two folds, or moved to another, is refused."""
     out = shutil.copytree(validated, tmp_path / "copy")
@@ -235,6 +238,7 @@ def test_other_weights_are_refused(refused, validated):
     assert "The weights file x does not exist." in refused("cv", *TINY, *SHORT, "--out", validated, "--weights", "x")
 
 
+@pytest.mark.slow
 def test_masks_are_looked_at_once(medvid, validated, tmp_path, monkeypatch):
     out = shutil.copytree(validated, tmp_path / "copy")
     monkeypatch.setattr("medvid.cohort.contents._SCANNED", {})
@@ -277,6 +281,7 @@ def test_the_settings_can_be_shown(medvid, capsys, tmp_path):
     assert not (tmp_path / "out").exists()
 
 
+@pytest.mark.slow
 def test_a_grid_is_chosen_by_validation_and_the_final_model_trained(medvid, capsys, tmp_path):
     """Two points on the first two of three folds given by a file; then all cases, for the mean best epoch."""
     names = [f"echo-{number:05d}" for number in range(6)]
@@ -316,6 +321,7 @@ def test_a_grid_is_chosen_by_validation_and_the_final_model_trained(medvid, caps
     assert Folds.read(out / "folds.json").test == tuple(tuple(fold["test"]) for fold in folds)
 
 
+@pytest.mark.slow
 def test_a_test_part_that_the_data_fix_is_held_out(medvid, vtus, tmp_path):
     """Training cases are folded; the test case is in no fold, and scores the final model and the mean of all."""
     out = tmp_path / "out"
@@ -332,6 +338,7 @@ def test_a_test_part_that_the_data_fix_is_held_out(medvid, vtus, tmp_path):
     assert [row["case_id"] for row in table(tmp_path / "score" / "cases.csv")] == list(folds.held_out)
 
 
+@pytest.mark.slow
 def test_patients_with_several_cases_have_results_of_their_own(medvid, tmp_path):
     """Three orders of the same frames per patient: the class differs within, so that a patient has none."""
     out = tmp_path / "out"

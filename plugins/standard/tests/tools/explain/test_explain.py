@@ -108,6 +108,7 @@ def test_grad_cam_from_the_command(medvid, refused, tmp_path, capsys):
     )
 
 
+@pytest.mark.slow
 def test_integrated_gradients_of_a_number(medvid, tmp_path):
     """A network over clips, which names the number itself; the maps add up to what the video adds to it."""
     pytest.importorskip("captum")
