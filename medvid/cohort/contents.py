@@ -48,6 +48,7 @@ class Content:
         digest: hash of the masks themselves; empty if there are none, or one cannot be read.
         key: see `Content.key_of`; empty if the index of the data set tells the content.
         problem: why a mask cannot be used; empty if all can.
+        filled: for masks, share of the annotated frames that contain any foreground class; None if it was not counted.
     """
 
     classes: frozenset[str]
@@ -57,6 +58,7 @@ class Content:
     digest: str = ""
     key: str = ""
     problem: str = ""
+    filled: float | None = None
 
     def to_dict(self) -> dict[str, Any]:
         """Return plain data."""
@@ -185,7 +187,8 @@ class MaskScanner:
                 _SCANNED[found] = replace(next(read), key=found)
             seen = _SCANNED[found] if isinstance(found, str) else found
             if (classes := add_classes(targets, *map(bool, seen.presence))) != seen.classes:
-                seen = Content(classes, seen.shares, seen.presence, seen.annotated, seen.digest, seen.key, seen.problem)
+                known = seen.shares, seen.presence, seen.annotated, seen.digest, seen.key, seen.problem, seen.filled
+                seen = Content(classes, *known)
             yield seen
 
 
@@ -223,7 +226,7 @@ def _scan_masks(case: Case, names: Sequence[str]) -> Content:
         annotated = ()
     places = np.linspace(0, len(annotated) - 1, min(len(annotated), MOST_MASKS)).astype(int)
     frames = [annotated[place] for place in places]
-    pixels, present, known = np.zeros(len(names)), np.zeros(len(names)), 0
+    pixels, present, known, filled = np.zeros(len(names)), np.zeros(len(names)), 0, 0
     digest = hashlib.sha256()
     if len(frames) < len(annotated):  # for the others, the file size counts
         digest.update(repr([stat_file(path)[0] for path in case.streams["mask"].paths]).encode())
@@ -234,6 +237,7 @@ def _scan_masks(case: Case, names: Sequence[str]) -> Content:
             counts = np.stack([np.count_nonzero(found == number, (1, 2)) for number in range(1, len(names) + 1)])
             pixels += counts.sum(1)
             present += (counts > 0).sum(1)
+            filled += int(counts.any(0).sum())
             known += found.size - int(np.count_nonzero(found == UNLABELLED))
             digest.update(found.tobytes())
     except DataError as error:  # a corrupt file costs its case
@@ -244,14 +248,20 @@ def _scan_masks(case: Case, names: Sequence[str]) -> Content:
         tuple((present / max(1, len(frames))).tolist()),
         len(annotated),
         digest.hexdigest(),
+        filled=filled / max(1, len(frames)),
     )
+
+
+def _estimate_empty_share(content: Content) -> float:
+    """Return the share of empty masks. Shards store only each class's presence, which gives the least it can be."""
+    return 1 - (min(1.0, sum(content.presence)) if content.filled is None else content.filled)
 
 
 def warn_of_empty_masks(cases: Sequence[Case], contents: Mapping[str, Content], settings: object) -> list[str]:
     """Return a warning if most masks are empty, unless the data set's ``settings`` say that this is meant."""
     seen = [contents[case.case_id] for case in cases if case.case_id in contents]
     count = sum(content.annotated for content in seen if content.presence)
-    empty = round(sum(content.annotated * (1 - max(content.presence)) for content in seen if content.presence))
+    empty = round(sum(content.annotated * _estimate_empty_share(content) for content in seen if content.presence))
     if 2 * empty <= count or getattr(settings, "mask_empty", "") == "absent":
         return []
     some = getattr(settings, "mask_sparse", False) or any(case.labelled is not None for case in cases)

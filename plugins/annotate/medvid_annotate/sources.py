@@ -119,7 +119,9 @@ def _annotated(video: AnnotatedVideo, labels: Mapping[str, int]) -> Keyframes:
             mask = None
             if is_complete:
                 mask = video.drawing.mask(frame, video.size, ("background", *labels))
-                mask = np.array([0, *labels.values()], np.uint8)[mask]
+                values = np.full(256, UNLABELLED, np.uint8)
+                values[: len(labels) + 1] = 0, *labels.values()
+                mask = values[mask]
         except DataError as error:
             raise DataError(f"{video.drawing.file}, frame {frame}: {error}") from error
         marks += ended.get(frame, ())

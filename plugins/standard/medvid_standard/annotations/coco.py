@@ -6,6 +6,7 @@ Tools list every image, so one without annotations is unlabelled, unless it is m
 from __future__ import annotations
 
 import functools
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path, PurePosixPath
@@ -13,9 +14,10 @@ from typing import Any
 
 import numpy as np
 
+from medvid.cohort import Remark
 from medvid_core.data import Case
 from medvid_core.errors import DataError
-from medvid_standard.annotations.drawings import Drawing
+from medvid_standard.annotations.drawings import IGNORE, Drawing
 from medvid_standard.annotations.files import AnnotationFile
 from medvid_standard.annotations.json_files import Uploads, checked, has_keys, load, number, polygon, size_in
 from medvid_standard.annotations.shapes import Box, Clicks, Geometry, Mask, Origin, Shape, Size
@@ -26,6 +28,7 @@ MODEL_LABELLED = "model_labelled"
 """A key of images and of the ``attributes`` of annotations: true if a model made them."""
 
 _FROM_0 = "the COCO file lists no frame 0: its frame numbers are taken to count from 0 nevertheless"
+_LEFT_OPEN = Remark("a track stands still after its last keyframe, where nobody drew it: those frames are unlabelled")
 
 
 def recognises(file: AnnotationFile, head: bytes) -> bool:
@@ -47,31 +50,58 @@ def read(file: AnnotationFile) -> Iterator[Drawing]:
             if entry["image_id"] not in images:
                 raise ValueError(f"an annotation is of the image {entry['image_id']!r}, which is not listed")
             entries[entry["image_id"]].append(entry)
-        labels = _labels(data)
+        labels, left_open = _labels(data), _list_left_open(entries)
         videos = {video["id"]: video for video in data.get("videos") or ()}
         uploads = Uploads(file)
         by_label_studio = isinstance(data.get("info"), dict) and data["info"].get("contributor") == "Label Studio"
         original = uploads.of_label_studio if by_label_studio else uploads.of_roboflow
-    base = Drawing(file=str(file), classes=tuple(dict.fromkeys(labels.values())))
+    subset = re.fullmatch(r"instances_(.+)\.json", file.name)  # its pictures are in images/SUBSET
+    base = Drawing(file=str(file), task=subset[1] if subset else "", classes=tuple(dict.fromkeys(labels.values())))
     of_videos: dict[Any, list[tuple[int, Drawing]]] = {}
     for key, image in images.items():
         with checked(file, f"the frame {image.get('file_name', key)}"):
-            size = size_in(file, image, "height", "width")
+            size = size_in(file, image, "height", "width") or _find_size_of_masks(file, entries[key])
             shapes = tuple(shape for entry in entries[key] for shape in _shapes(entry, labels, size))
             by_model = bool(image.get(MODEL_LABELLED)) and not shapes
             one = replace(base, size=size, frames={0: shapes} if shapes or by_model else {})
             one = replace(one, empty_by_model=frozenset([0] if by_model else []))
+            if key in left_open:
+                one = replace(one, frames={}, notes=(_LEFT_OPEN,))
             frame = image.get("frame_index", image.get("frame_id"))
             if frame is not None and _name(videos.get(image.get("video_id"), {})):
                 one = replace(one, image=image.get("file_name", "").replace("\\", "/"))
                 of_videos.setdefault(image["video_id"], []).append((round(number(frame)), one))
-            elif one.frames:
+            elif one.frames or "file_name" in image:  # the numbers of all images show from where they count
                 yield replace(one, image=original(image["file_name"].replace("\\", "/")))
     for key, frames in of_videos.items():
         with checked(file, f"the video {_name(videos[key])}"):
             length = videos[key].get("length")
-            video = replace(base, video=_name(videos[key]), length=None if length is None else round(number(length)))
+            video = replace(
+                base, task="", video=_name(videos[key]), length=None if length is None else round(number(length))
+            )
         yield replace(video, fit=functools.partial(_on_video, video, frames))
+
+
+def _find_size_of_masks(file: AnnotationFile, entries: Sequence[Entry]) -> Size | None:
+    sizes = (each["segmentation"]["size"] for each in entries if isinstance(each.get("segmentation"), dict))
+    return size_in(file, dict(zip("hw", next(sizes, ()), strict=False)), "h", "w")
+
+
+def _list_left_open(entries: Mapping[Any, Sequence[Entry]]) -> set[Any]:
+    """Return the images that have no keyframe, and on which CVAT has repeated the last outline of a track."""
+    frozen: dict[Any, list[Any]] = {}
+    last: dict[Any, Any] = {}
+    drawn_on = set()
+    for key, own in entries.items():
+        for entry in own:
+            about = entry["attributes"] if isinstance(entry.get("attributes"), dict) else {}
+            track, outline = (entry.get("category_id"), about.get("track_id")), entry.get("segmentation")
+            if about.get("keyframe") is not False:
+                drawn_on.add(key)
+                last[track], frozen[track] = outline, []
+            elif outline and outline == last.get(track):
+                frozen[track].append(key)
+    return {key for keys in frozen.values() for key in keys} - drawn_on
 
 
 def _name(video: Entry) -> str:
@@ -116,8 +146,8 @@ def _on_video(video: Drawing, images: Sequence[tuple[int, Drawing]], case: Case)
         notes = (_FROM_0,)
     size, frames, empty = images[0][1].size, dict[int, tuple[Shape, ...]](), set()
     for frame, (_, image) in zip(numbers, images, strict=True):
-        if image.size != size or (image.frames and frame in frames):
-            fault = "another size than the others" if image.size != size else "two entries"
+        if (image.size and size and image.size != size) or (image.frames and frame in frames):
+            fault = "two entries" if image.frames and frame in frames else "another size than the others"
             raise DataError(f"In {video.file}, frame {frame} of {video.video} has {fault}. Export it again.")
         if image.frames:
             frames[frame] = image.frames[0]
@@ -136,8 +166,10 @@ def _shapes(entry: Entry, labels: Mapping[Any, str], size: Size | None) -> Itera
     origin: Origin = "interpolated" if more.get("keyframe") is False else "drawn"
     if more.get(MODEL_LABELLED) in (True, "true"):
         origin = "model"
+    order = round(number(more.get("z_order") or 0))
+    label = IGNORE if entry.get("ignore") in (1, "1") else labels[entry["category_id"]]
     for geometry in _geometries(entry, size):
-        yield Shape(labels[entry["category_id"]], geometry, track="" if track is None else str(track), origin=origin)
+        yield Shape(label, geometry, track="" if track is None else str(track), origin=origin, order=order)
 
 
 def _geometries(entry: Entry, size: Size | None) -> Iterator[Geometry]:

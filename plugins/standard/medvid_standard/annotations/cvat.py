@@ -6,7 +6,8 @@ CVAT reads and writes this format in its server, not in a library. The rules fol
   one task to the next within a subset.
 - The format for video has tracks only. A single shape becomes a track of one keyframe, mostly followed by one that is
   ``outside`` and that nobody has set.
-- A track that does not end ``outside`` is repeated unchanged up to the last frame.
+- A track that does not end ``outside`` is repeated unchanged up to the last frame of its job.
+- CVAT writes every frame but the deleted ones. Other programs may write keyframes alone.
 """
 
 from __future__ import annotations
@@ -22,10 +23,10 @@ from typing import NamedTuple
 from xml.etree.ElementTree import Element
 
 from medvid.cohort import Remark
-from medvid_core.data import Case
+from medvid_core.data import Case, stem
 from medvid_core.errors import DataError
 from medvid_standard.annotations.cvat_xml import NO_OBJECT, geometry_of, origin_of, top_elements
-from medvid_standard.annotations.drawings import Drawing
+from medvid_standard.annotations.drawings import Drawing, Tag
 from medvid_standard.annotations.files import AnnotationFile
 from medvid_standard.annotations.interpolation import between
 from medvid_standard.annotations.shapes import Mask, Shape, Size
@@ -34,7 +35,7 @@ _START = re.compile(rb"<annotations(\s[^>]*)?>\s*(<!--.*?-->\s*)*<(version|meta|
 _FRAME = re.compile(r"frame_([0-9]{6,9})(\.png)?", re.IGNORECASE)
 _NO_AREAS = ("tag", "polyline", "cuboid", "skeleton", "rectangle", "points")
 """Types of labels, and elements, that make no class of masks."""
-_LEFT_OUT = Remark("lines, cuboids and skeletons enclose no pixels, and are left out")
+_MODELS_TAGS = Remark("tags that a model has set are left out")
 _RUNS_ON = Remark(
     "a track runs on after its last keyframe, where nobody drew it: those frames are unlabelled, unless something else "
     "was drawn on them. Set a keyframe on the last frame on which the shape is right"
@@ -47,7 +48,6 @@ class _Mark(NamedTuple):
 
     frame: int
     shape: Shape
-    z_order: int
     keyframe: bool = True
     outside: bool = False
 
@@ -64,7 +64,11 @@ class _Task:
         shown: its frames, if the file says.
         offset: what a project adds to the numbers of these frames.
         seams: the frames after the end of a job, where CVAT itself ends tracks.
+        subset: the part of its project that it belongs to.
+        is_complete: whether CVAT itself wrote the file, so that a frame which is missing was deleted.
+        listed: the frames that the format for images lists.
         tracks: their shapes in the order of frames.
+        tags: those of its frames, by the numbers in the file.
         empty: frame that is tagged as empty → whether by a model.
         notes: see `Drawing`.
     """
@@ -76,7 +80,11 @@ class _Task:
     shown: range | None = None
     offset: int = 0
     seams: frozenset[int] = frozenset()
+    subset: str = ""
+    is_complete: bool = False
+    listed: set[int] = field(default_factory=set)
     tracks: list[list[_Mark]] = field(default_factory=list)
+    tags: list[tuple[int, str]] = field(default_factory=list)
     empty: dict[int, bool] = field(default_factory=dict)
     notes: dict[str, None] = field(default_factory=dict)
 
@@ -116,15 +124,37 @@ def read(file: AnnotationFile) -> list[Drawing]:
     classes = tuple(label for label in declared if has_area.get(label, True))
     drawings = [replace(drawing, classes=classes) for drawing in drawings]
     for task in tasks.values():
-        if any(task.tracks) or task.empty:
-            about = Drawing(file=str(file), video=task.source, task=task.name, size=task.size, classes=classes)
+        about = Drawing(file=str(file), video=task.source, task=task.name, size=task.size, classes=classes)
+        if any(task.tracks) or task.empty or task.tags:
             drawings.append(replace(about, fit=functools.partial(_on_video, _without_offset(file, task), about)))
+        elif task.notes:
+            drawings.append(replace(about, notes=tuple(task.notes)))
     return drawings
+
+
+def list_saved_frames(file: AnnotationFile, subset: str) -> dict[str, range]:
+    """Return for each video of a project's subset the numbers of its saved frames; nothing for a single task.
+
+    Raises:
+        DataError: if the file is damaged.
+    """
+    meta = next((element for element in top_elements(file) if element.tag != "version"), None)
+    if meta is None or meta.find("project") is None:
+        return {}
+    with _reading(file, "the description of its tasks"):
+        tasks = [task for task in _tasks(meta).values() if task.is_video and (task.subset or "default") == subset]
+    videos = [stem(Path(task.source)) for task in tasks]
+    return {
+        video if video and videos.count(video) == 1 else task.name: range(task.offset, task.offset + task.shown.stop)
+        for video, task in zip(videos, tasks, strict=True)
+        if task.shown
+    }
 
 
 def _without_offset(file: AnnotationFile, task: _Task) -> _Task:
     """Return a task of a project with the frame numbers of its video. Some other programs write these at once."""
     frames = [*task.empty, *(mark.frame for track in task.tracks for mark in track if not mark.outside)]
+    frames += [frame for frame, _ in task.tags]
     first = min(frames, default=task.offset)
     is_own = first < task.offset and all(frame in (task.shown or ()) for frame in frames)
     if first < (offset := 0 if is_own else task.offset):
@@ -132,6 +162,8 @@ def _without_offset(file: AnnotationFile, task: _Task) -> _Task:
     return replace(
         task,
         offset=offset,
+        listed={frame - offset for frame in task.listed},
+        tags=[(frame - offset, label) for frame, label in task.tags],
         tracks=[[mark._replace(frame=mark.frame - offset) for mark in track] for track in task.tracks],
         empty={frame - offset: by_model for frame, by_model in task.empty.items()},
     )
@@ -179,6 +211,8 @@ def _tasks(meta: Element) -> dict[str, _Task]:
             shown=shown,
             offset=offset,
             seams=frozenset(start + (end + 1) * stride for end in ends),
+            subset=subset or "",
+            is_complete=meta.find("dumped") is not None,
         )
         offset += start + stride * count
     return tasks
@@ -191,14 +225,18 @@ def _track(file: AnnotationFile, track: Element, task: _Task) -> list[_Mark]:
             continue
         with _reading(file, f"frame {element.get('frame')}: the {element.tag} of track {track.get('id')}"):
             if (geometry := geometry_of(element)) is None:
-                task.notes[_LEFT_OUT] = None
+                task.notes[_describe_left_out(element, track.get("label"))] = None
                 continue
             keyframe, outside = element.get("keyframe", "1") == "1", element.get("outside") == "1"
             made = origin if keyframe or origin == "model" else "interpolated"
-            shape = Shape(track.attrib["label"], geometry, track=track.get("id", ""), origin=made)
-            frame, z_order = int(element.attrib["frame"]), int(element.get("z_order", 0))
-            marks.append(_Mark(frame, shape, z_order, keyframe, outside))
+            order = int(element.get("z_order", 0))
+            shape = Shape(track.attrib["label"], geometry, track=track.get("id", ""), origin=made, order=order)
+            marks.append(_Mark(int(element.attrib["frame"]), shape, keyframe, outside))
     return sorted(marks, key=lambda mark: mark.frame)
+
+
+def _describe_left_out(element: Element, label: str | None) -> Remark:
+    return Remark(f"the {element.tag}s of {label!r} enclose no pixels, and are left out")
 
 
 def _image(file: AnnotationFile, image: Element, task: _Task) -> Drawing | None:
@@ -208,37 +246,46 @@ def _image(file: AnnotationFile, image: Element, task: _Task) -> Drawing | None:
         size = (int(image.attrib["height"]), int(image.attrib["width"])) if "height" in image.attrib else None
         of_video = task.is_video is not False and bool(task.source or task.is_video) and _FRAME.fullmatch(name)
         frame = int(image.attrib["id"]) if of_video or not name else 0
-    marks, empty = [], []
+    marks, empty, tags = [], [], []
     for element in image:
         with _reading(file, f"{where}: a {element.tag} on {name}"):
-            if element.tag == "tag":
-                empty += [origin_of(element) == "model"] * _means_empty(element.attrib["label"])
-            elif (geometry := geometry_of(element)) is None:
-                task.notes[_LEFT_OUT] = None
+            if element.tag != "tag":
+                if (geometry := geometry_of(element)) is None:
+                    task.notes[_describe_left_out(element, element.get("label"))] = None
+                    continue
+                order = int(element.get("z_order", 0))
+                marks.append(
+                    _Mark(frame, Shape(element.attrib["label"], geometry, origin=origin_of(element), order=order))
+                )
+            elif _means_empty(element.attrib["label"]):
+                empty.append(origin_of(element) == "model")
+            elif origin_of(element) == "model":
+                task.notes[_MODELS_TAGS] = None
             else:
-                shape = Shape(element.attrib["label"], geometry, origin=origin_of(element))
-                marks.append(_Mark(frame, shape, int(element.get("z_order", 0))))
+                tags.append(element.attrib["label"])
     if of_video or not name:
         task.size = task.size or size
+        task.listed.add(frame)
         task.tracks += [[mark] for mark in marks]
+        task.tags += [(frame, label) for label in tags]
         task.empty |= {frame: all(empty)} if empty else {}
         return None
-    shapes = _back_to_front(marks, said_empty=bool(empty) and not all(empty))
+    shapes = _list_shapes(marks, said_empty=bool(empty) and not all(empty))
     return Drawing(
         file=str(file),
         image=name,
         task=task.name,
         size=size,
         frames={0: shapes} if shapes or empty else {},
+        tags=tuple(Tag(label, range(1)) for label in tags),
         empty_by_model=frozenset([0] if empty and all(empty) and not shapes else []),
         notes=tuple(task.notes),
     )
 
 
-def _back_to_front(marks: Sequence[_Mark], said_empty: bool) -> tuple[Shape, ...]:
+def _list_shapes(marks: Sequence[_Mark], said_empty: bool) -> tuple[Shape, ...]:
     """Return the shapes of a frame. If a person has tagged it as empty, what a model found there is wrong."""
-    ordered = sorted(marks, key=lambda mark: mark.z_order)
-    return tuple(mark.shape for mark in ordered if not (said_empty and mark.shape.origin == "model"))
+    return tuple(mark.shape for mark in marks if not (said_empty and mark.shape.origin == "model"))
 
 
 def _on_video(task: _Task, about: Drawing, case: Case) -> Drawing:
@@ -266,34 +313,48 @@ def _on_video(task: _Task, about: Drawing, case: Case) -> Drawing:
             marks.setdefault(mark.frame, [])
             ended[mark.frame] = ended.get(mark.frame, frozenset()) | {mark.shape.label}
     # a box that CVAT moves across a frame does not show that anybody looked at it
-    unseen = {f for f, each in marks.items() if not any(m.keyframe or m.shape.is_outline for _, m in each)} - {*ended}
+    passed = {f for f, each in marks.items() if not any(m.keyframe or m.shape.is_outline for _, m in each)} - {*ended}
     for number, track in enumerate(tracks):  # whoever drew on a frame saw these there, and left them
         for mark in track.running_on:
-            is_stale = mark.shape.is_outline and mark.frame in unseen
+            is_stale = mark.shape.is_outline and mark.frame in passed
             if mark.frame in marks and mark.frame not in task.empty and not is_stale:
                 marks[mark.frame].append((number, mark))
     frames = {
-        frame: _back_to_front([mark for _, mark in sorted(each, key=lambda m: m[0])], task.empty.get(frame) is False)
+        frame: _list_shapes([mark for _, mark in sorted(each, key=lambda m: m[0])], task.empty.get(frame) is False)
         for frame, each in sorted(marks.items())
     }
     by_model = {frame for frame in by_model if not frames[frame]}
     ended = {frame: labels for frame, labels in ended.items() if not frames[frame] and frame not in task.empty}
     notes = [*task.notes, *[_RUNS_ON] * any(track.running_on for track in tracks)]
+    tags, unseen = task.tags, _list_deleted(task, shown)
     if places:
-        if lacking := [frame for frame in frames if frame not in places]:
+        if lacking := [frame for frame in (*frames, *dict(tags)) if frame not in places]:
             raise DataError(f"{about.file}: frame {lacking[0]} was drawn on, but {case.case_id} has no image of it.")
         frames, by_model = {places[f]: shapes for f, shapes in frames.items()}, {places[f] for f in by_model}
         ended = {places[frame]: labels for frame, labels in ended.items()}
+        tags, unseen = [(places[f], label) for f, label in tags], {places[f] for f in unseen if f in places}
     elif shown.start > 0 or shown[-1] + shown.step < case.frames:
         notes.append(_PART)
     return replace(
         about,
         shown=None if places else task.shown,
+        unseen=frozenset(unseen),
         frames=frames,
+        tags=tuple(Tag(label, range(frame, frame + 1)) for frame, label in tags),
         empty_by_model=frozenset(by_model),
         ended=ended,
         notes=tuple(notes),
     )
+
+
+def _list_deleted(task: _Task, shown: range) -> set[int]:
+    """Return the frames that CVAT has left out of its list of images, or out of the course of a track."""
+    if not task.is_complete:
+        return set()
+    if task.listed:
+        return set(shown) - task.listed
+    pairs = (pair for track in task.tracks for pair in itertools.pairwise(track) if not pair[0].outside)
+    return {frame for one, other in pairs for frame in range(one.frame + shown.step, other.frame, shown.step)}
 
 
 def _places(task: _Task, about: Drawing, case: Case) -> Mapping[int, int]:
@@ -330,9 +391,16 @@ def _follow(marks: Sequence[_Mark], task: _Task, shown: range) -> _Track:
     track = _Track([], [], [])
     keys = [mark for mark in marks if mark.keyframe]
     end = keys[-1].frame if keys else shown.stop
-    track.visible.extend(mark for mark in marks if not mark.outside and mark.frame <= end)
-    track.running_on.extend(mark for mark in marks if not mark.outside and mark.frame > end)
-    keys_only = len(keys) == len(marks)  # otherwise a frame that is missing was deleted in CVAT
+    left_open = {  # CVAT ends these at the end of their job
+        frame
+        for one, other in itertools.pairwise(keys)
+        if other.outside and other.frame in task.seams
+        for frame in range(one.frame + 1, other.frame)
+    }
+    for mark in marks:
+        if not mark.outside:
+            (track.running_on if mark.frame > end or mark.frame in left_open else track.visible).append(mark)
+    keys_only = len(keys) == len(marks) and not task.is_complete
     for number, (one, other) in enumerate(itertools.pairwise(keys)):
         if one.outside:
             continue
@@ -340,7 +408,7 @@ def _follow(marks: Sequence[_Mark], task: _Task, shown: range) -> _Track:
         is_single = not inside and (number == 0 or keys[number - 1].outside)
         if other.outside and not is_single and other.frame not in task.seams and other.frame < shown.stop:
             track.gone.append(other)
-        for frame in inside if keys_only else ():
+        for frame in inside if keys_only and left_open.isdisjoint(inside) else ():
             if moved := between(
                 one.shape.geometry, other.shape.geometry, (frame - one.frame) / (other.frame - one.frame)
             ):

@@ -113,6 +113,8 @@ def _points(element: Element) -> tuple[Point, ...]:
 def _mask(element: Element) -> Mask:
     top, left, height, width = (int(_number(element.attrib[name])) for name in ("top", "left", "height", "width"))
     runs = [int(run) for run in element.attrib["rle"].split(",")]
+    if sum(runs) == (height + 1) * (width + 1):  # until March 2023, CVAT wrote both one too small
+        height, width = height + 1, width + 1
     if min(height, width, *runs) < 0 or sum(runs) != height * width or height * width > limits.FRAME_PIXELS:
         raise ValueError(f"its runs cover {sum(runs)} pixels, and its rectangle has {width} x {height}")
     return Mask(top, left, height, width, np.array(runs, "<u4").tobytes())

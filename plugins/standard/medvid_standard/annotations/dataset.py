@@ -1,7 +1,7 @@
 """The data set ``annotations``: videos, and the files that an annotation tool has exported for them.
 
-Masks are drawn from the shapes when they are read. Frames that nobody drew on are unlabelled. A table ``cases.csv`` may
-name the patient of each video, as in the layout ``ovarian``; DICOM files name theirs themselves.
+Masks are drawn from the shapes when they are read. Frames that nobody drew on are unlabelled. Tags become labels.
+A table ``cases.csv`` may name the patient of each video, as in the layout ``ovarian``; DICOM files name theirs.
 """
 
 from __future__ import annotations
@@ -20,9 +20,10 @@ from medvid_core.arrays import Array
 from medvid_core.data import UNLABELLED, Case, Index, Source
 from medvid_core.errors import ConfigError, DataError, did_you_mean, few
 from medvid_core.specs import OutputSpec
-from medvid_standard.annotations.drawings import BACKGROUND, Drawing
+from medvid_standard.annotations.drawings import BACKGROUND, IGNORE, Drawing
 from medvid_standard.annotations.files import candidates
 from medvid_standard.annotations.shapes import Shape
+from medvid_standard.annotations.tags import TagConfig, add_labels
 from medvid_standard.annotations.videos import (
     AnnotatedVideo,
     annotated_videos,
@@ -42,12 +43,15 @@ _MOST_OPENED = 1000
 """Files that `can_read` looks into, since it is asked about every folder: those of the upper folders."""
 _NOT_DRAWN = "no frame was drawn on"
 _NO_OUTLINE = "only boxes or clicks were drawn"
+_NO_SPLITS = Remark(
+    "the folders train, valid and test are no splits, since a video or patient lies in two of them or in none"
+)
 _BOXES = "frames with a box or clicks in place of an outline are unlabelled: medvid-run annotate makes masks of them"
 
 
 @dataclass(frozen=True, kw_only=True)
-class AnnotationsConfig:
-    """Which files are read, and how shapes become masks.
+class AnnotationsConfig(TagConfig):
+    """Which files are read, how shapes become masks, and how tags become labels.
 
     Attributes:
         annotations: a file, archive or folder to read instead of the annotation files among the videos. A relative
@@ -116,7 +120,7 @@ def unlabelled(root: Path | None, config: AnnotationsConfig) -> Index:
 
 
 def index(root: Path | None, config: AnnotationsConfig) -> Index:
-    """List the videos that have outlines; all annotation files are read, and the header of every video.
+    """List the videos that have outlines or tags; all annotation files are read, and the header of every video.
 
     Raises:
         DataError: if a file is damaged or does not fit its video, or nothing was outlined.
@@ -128,17 +132,26 @@ def index(root: Path | None, config: AnnotationsConfig) -> Index:
     skipped: dict[str, str] = {}
     paths: dict[str, str] = {}
     notes: list[str] = []
-    given = [_located(config.annotations, root)] if config.annotations else []
-    videos = annotated_videos(root, given, skipped=skipped, paths=paths, first_frame=config.mask_first_frame)
-    labels = _labels(videos, config, root, notes)
+    videos = _read_videos(root, config, skipped, paths, notes)
+    has_outlines = any(video.drawing.outlined for video in videos)
+    try:
+        videos, outputs = add_labels(videos, config, notes)
+    except DataError as error:
+        if not has_outlines or config.tags or config.labels or config.untagged:
+            raise
+        outputs = []
+        notes.append(Remark(f"the tags are left out. {str(error).rstrip('.')}"))
+    labels = _labels(videos, config, root, notes) if has_outlines or not outputs else {}
     classes = (BACKGROUND, *dict.fromkeys(labels.values()))
     cases, unwanted, lacking = [], {}, list[str]()
     patients = _with_patients([video.case for video in videos], root, list(skipped), notes)
     for video, case in zip(videos, patients, strict=True):
         drawing = _chosen(_without_incomplete(video.drawing, labels), labels, config)
-        if drawing.outlined:
+        if labels and drawing.outlined:
             cases.append(_with_masks(replace(video, case=case, drawing=drawing), classes))
             lacking += [f"{label} in {case.case_id}" for label in _lacking_between(drawing)]
+        elif case.targets or case.frame_targets:
+            cases.append(replace(case, labelled=() if labels else None, notes=(*case.notes, *drawing.notes)))
         else:
             unwanted[case.case_id] = _NO_OUTLINE if drawing.frames else _NOT_DRAWN
     if lacking:
@@ -146,15 +159,17 @@ def index(root: Path | None, config: AnnotationsConfig) -> Index:
             f"frames with an interpolated outline count as showing no class that is drawn only on other frames "
             f"({few(lacking)}): if it is visible there, draw it as a track too, or set dataset.interpolated=false"
         )
-    output = OutputSpec(name="mask", task="segmentation", classes=classes if len(classes) > 2 else classes[1:])
-    made = make_index(cases, (output,), skipped if cases else skipped | unwanted, root, LAYOUT, unwanted)
+    if labels:
+        outputs.insert(
+            0, OutputSpec(name="mask", task="segmentation", classes=classes if len(classes) > 2 else classes[1:])
+        )
+    made = make_index(cases, tuple(outputs), skipped if cases else skipped | unwanted, root, LAYOUT, unwanted)
     return replace(made, notes=(*made.notes, *notes), paths=paths)
 
 
 def chosen_videos(root: Path, config: AnnotationsConfig, skipped: dict[str, str]) -> list[AnnotatedVideo]:
     """Return every video with the labels that the settings choose, be they outlines or not. Errors: as in `index`."""
-    given = [_located(config.annotations, root)] if config.annotations else []
-    videos = annotated_videos(root, given, skipped=skipped, first_frame=config.mask_first_frame)
+    videos = _read_videos(root, config, skipped, {}, [])
     known = videos[0].drawing.classes if videos else ()
     asked = [name for name in config.classes if name.lower() != BACKGROUND]
     if config.mask_nonzero:
@@ -165,6 +180,14 @@ def chosen_videos(root: Path, config: AnnotationsConfig, skipped: dict[str, str]
         labels = {label: label for label in asked or known}
     classes, config = tuple(dict.fromkeys(labels.values())), replace(config, interpolated=True)
     return [replace(v, drawing=replace(_chosen(v.drawing, labels, config), classes=classes)) for v in videos]
+
+
+def _read_videos(
+    root: Path, config: AnnotationsConfig, skipped: dict[str, str], paths: dict[str, str], notes: list[str]
+) -> list[AnnotatedVideo]:
+    given = [_located(config.annotations, root)] if config.annotations else []
+    first, labels = config.mask_first_frame, (*config.classes, *config.labels)
+    return annotated_videos(root, given, skipped=skipped, paths=paths, first_frame=first, labels=labels, notes=notes)
 
 
 def _required(root: Path | None) -> Path:
@@ -183,14 +206,20 @@ def _located(text: str, root: Path) -> Path:
 
 
 def _with_patients(cases: Sequence[Case], root: Path, others: Sequence[str], notes: list[str]) -> list[Case]:
-    """Return the cases with what ``cases.csv`` says about them."""
+    """Return the cases with what ``cases.csv`` says about them, and with their splits only if these can be used."""
     table = read_cases(root if root.is_dir() else folder_of(root), [*(case.case_id for case in cases), *others], notes)
     found = []
     for case in cases:
         row = dict(table.get(case.case_id, {}))
         group, stratum, _ = (row.pop(name, "") for name in ("group_id", "stratum", "case_id"))
         found.append(replace(case, group_id=group or case.group_id, stratum=stratum, metadata={**case.metadata, **row}))
-    return found
+    splits = {case.split for case in found}
+    is_divided = len({(case.group_id, case.split) for case in found}) > len({case.group_id for case in found})
+    if {"train"} < splits and None not in splits and not is_divided:
+        return found
+    if len(splits) > 1:
+        notes.append(_NO_SPLITS)
+    return [replace(case, split=None) for case in found]
 
 
 def _labels(
@@ -205,10 +234,9 @@ def _labels(
             f"The annotations of {root} are boxes or clicks, and training needs masks. Make them with: medvid-run "
             f"annotate {root if ' ' not in str(root) else repr(str(root))}"
         )
-    if not known:
-        raise DataError(
-            f"Nothing was drawn on the videos at {root}. Name the exported file with dataset.annotations=PATH."
-        )
+    if not known or (notes and not any(video.drawing.frames for video in videos)):
+        why = f"This was found: {'; '.join(notes)}" if notes else "Name the exported file with dataset.annotations=PATH"
+        raise DataError(f"No outline or label was drawn on the videos at {root}. {why}.")
     asked = [name for name in config.classes if name.lower() != BACKGROUND]
     if config.mask_nonzero:
         if len(asked) > 1:
@@ -240,15 +268,17 @@ def _without_incomplete(drawing: Drawing, labels: dict[str, str]) -> Drawing:
 
 def _chosen(drawing: Drawing, labels: dict[str, str], config: AnnotationsConfig) -> Drawing:
     """Return a drawing with the shapes and frames that the settings choose, under the names of their classes."""
-    frames: dict[int, tuple[Shape, ...]] = {}
+    frames, names = dict[int, tuple[Shape, ...]](), {**labels, IGNORE: IGNORE}
     for frame, shapes in drawing.frames.items():
         # the outline of a label that is not used still hides what lies behind it
         kept = tuple(
-            replace(s, label=labels.get(s.label, BACKGROUND)) for s in shapes if s.label in labels or s.is_outline
+            replace(s, label=names.get(s.label, BACKGROUND)) for s in shapes if s.label in labels or s.is_outline
         )
-        is_empty = all(shape.label == BACKGROUND for shape in kept)
+        if kept and all(shape.label == IGNORE for shape in kept):  # nobody has said what the other pixels show
+            continue
+        is_empty = all(shape.label in (BACKGROUND, IGNORE) for shape in kept)
         if not config.interpolated and any(
-            s.origin == "interpolated" and (is_empty or s.label != BACKGROUND) for s in kept
+            s.origin == "interpolated" and (is_empty or s.label not in (BACKGROUND, IGNORE)) for s in kept
         ):
             continue
         if frame in drawing.ended and drawing.ended[frame].isdisjoint(labels) and config.mask_empty != "absent":
@@ -257,8 +287,8 @@ def _chosen(drawing: Drawing, labels: dict[str, str], config: AnnotationsConfig)
             frames[frame] = kept
     chosen = replace(drawing, frames=frames)
     if config.mask_empty == "absent" and chosen.outlined:
-        shown = range(drawing.length or 0) if drawing.shown is None else drawing.shown
-        undrawn: dict[int, tuple[Shape, ...]] = {frame: () for frame in shown if frame not in drawing.frames}
+        seen = drawing.list_seen_frames()
+        undrawn: dict[int, tuple[Shape, ...]] = {frame: () for frame in seen if frame not in drawing.frames}
         by_model = undrawn.keys() if chosen.outlined == chosen.model_labelled else ()
         return replace(drawing, frames=undrawn | frames, empty_by_model=drawing.empty_by_model.union(by_model))
     return chosen
@@ -266,7 +296,7 @@ def _chosen(drawing: Drawing, labels: dict[str, str], config: AnnotationsConfig)
 
 def _lacking_between(drawing: Drawing) -> list[str]:
     """Return the classes that are outlined in a video, but not on every frame with an interpolated outline."""
-    frames = [[s for s in drawing.frames[frame] if s.label != BACKGROUND] for frame in drawing.outlined]
+    frames = [[s for s in drawing.frames[frame] if s.label not in (BACKGROUND, IGNORE)] for frame in drawing.outlined]
     between = [{s.label for s in shapes} for shapes in frames if any(s.origin == "interpolated" for s in shapes)]
     used = {shape.label for shapes in frames for shape in shapes}
     return sorted(label for label in used if any(label not in there for there in between))

@@ -10,8 +10,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 
-import numpy as np
-
 from medvid_core.data import Case, image_size
 from medvid_core.errors import DataError
 from medvid_standard.annotations.drawings import Drawing
@@ -25,17 +23,23 @@ from medvid_standard.formats.placed_masks import class_areas
 
 _SOP_CLASSES = (b"1.2.840.10008.5.1.4.1.1.66.4", b"1.2.840.10008.5.1.4.1.1.66.7")
 """Segmentation Storage and Label Map Segmentation Storage."""
+_META_BYTES = 256
+"""A file states its own class within so many bytes."""
 
 
 def recognises(file: AnnotationFile, head: bytes) -> bool:
     """See `medvid_standard.annotations.files.Format`."""
+    if file.member:
+        return any(uid in head[:_META_BYTES] for uid in _SOP_CLASSES)
     with suppress(DataError):  # other objects name these classes where they refer to a Segmentation
-        return not file.member and any(uid in head for uid in _SOP_CLASSES) and dicom.is_segmentation(str(file.path))
+        return any(uid in head for uid in _SOP_CLASSES) and dicom.is_segmentation(str(file.path))
     return False
 
 
 def read(file: AnnotationFile) -> Iterator[Drawing]:
     """See `medvid_standard.annotations.files.Format`."""
+    if file.member:
+        raise DataError(f"{file} is in an archive, from which DICOM Segmentations are not read. Unpack it.")
     with _named(file):
         found = dicom_seg.header(str(file.path))
     classes = tuple(dict.fromkeys(found.labels.values()))
@@ -64,7 +68,7 @@ def _on_video(file: AnnotationFile, base: Drawing, case: Case) -> Drawing:
                     track=str(n),
                     origin="model" if n in found.automatic else "drawn",
                 )
-                for n in sorted(areas, key=lambda n: -np.count_nonzero(areas[n]))  # where they overlap, the smaller one
+                for n in areas
             )
             if (parts or found.predicted) and not shapes and found.automatic >= found.labels.keys():
                 empty.add(frame)

@@ -3,16 +3,39 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 from numpy.typing import NDArray
 
-from medvid_core.data import Case
+from medvid_core.data import UNLABELLED, Case
 from medvid_standard.annotations.shapes import Shape, Size
 
 BACKGROUND = "background"
 """The label of shapes that cut holes into those behind them. It is no class of objects."""
+
+IGNORE = "__ignore__"
+"""The label of shapes whose pixels are unlabelled. It is no class either."""
+
+
+def normalise_label(label: str) -> str:
+    """Return `BACKGROUND` or `IGNORE` for their spellings, such as ``_background_``, and other labels as they are."""
+    return {"background": BACKGROUND, "ignore": IGNORE}.get(label.strip("_ ").lower(), label)
+
+
+@dataclass(frozen=True)
+class Tag:
+    """A label that has no place in the picture.
+
+    Attributes:
+        label: the name of its class.
+        frames: those that have it; None for the video as a whole.
+        by_player: whether they are counted at the rate of Label Studio's player, which the file does not state.
+    """
+
+    label: str
+    frames: range | None = None
+    by_player: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -31,11 +54,13 @@ class Drawing:
         uids: instead, the pseudonyms of the SOP Instance UIDs of the DICOM files that it was drawn on.
         task: what the tool calls the video or its folder of frames; it decides if the other names fit several or none.
         shown: the frames that the tool showed, if the file says; the video must have them all.
+        unseen: the frames among these that it left out, such as deleted ones.
         size: height and width that the file claims; None if it does not say.
         length: the number of frames of the video that the file claims; None if it does not say.
         classes: the names that the file declares, in its order, whether they are used or not.
-        frames: frame, from 0 → its shapes, from the back to the front. A frame without shapes was marked as showing no
-            object; a frame that is left out is unlabelled.
+        frames: frame, from 0 → its shapes, which `joined` sorts from the back to the front. A frame without shapes was
+            marked as showing no object; a frame that is left out is unlabelled.
+        tags: the labels of its frames and of the whole video.
         empty_by_model: the frames without shapes on which a model, not a person, found nothing.
         ended: frame that has no shapes only because tracks end there → their labels. It says nothing of other labels.
         notes: what was assumed or left out, see `Case.notes`.
@@ -49,14 +74,38 @@ class Drawing:
     uids: tuple[str, ...] = ()
     task: str = ""
     shown: range | None = None
+    unseen: frozenset[int] = frozenset()
     size: Size | None = None
     length: int | None = None
     classes: tuple[str, ...] = ()
     frames: Mapping[int, tuple[Shape, ...]] = field(default_factory=dict)
+    tags: tuple[Tag, ...] = ()
     empty_by_model: frozenset[int] = frozenset()
     ended: Mapping[int, frozenset[str]] = field(default_factory=dict)
     notes: tuple[str, ...] = ()
     fit: Callable[[Case], Drawing] | None = None
+
+    @property
+    def is_blank(self) -> bool:
+        """Whether the file only lists this video or image."""
+        return not self.frames and not self.tags and self.fit is None
+
+    def list_seen_frames(self) -> list[int]:
+        """Return the frames that the person who drew could see."""
+        shown = range(self.length or 0) if self.shown is None else self.shown
+        return [frame for frame in shown if frame not in self.unseen]
+
+    def rename(self, names: Mapping[str, str]) -> Drawing:
+        """Return the drawing with other labels for some of its shapes and tags."""
+        if not names:
+            return self
+        frames = {
+            frame: tuple(replace(shape, label=names.get(shape.label, shape.label)) for shape in shapes)
+            for frame, shapes in self.frames.items()
+        }
+        ended = {frame: frozenset(names.get(each, each) for each in labels) for frame, labels in self.ended.items()}
+        tags = tuple(replace(tag, label=names.get(tag.label, tag.label)) for tag in self.tags)
+        return replace(self, frames=frames, ended=ended, tags=tags)
 
     @property
     def outlined(self) -> tuple[int, ...]:
@@ -78,15 +127,18 @@ class Drawing:
     def mask(self, frame: int, size: Size, classes: Sequence[str]) -> NDArray[np.uint8]:
         """Return the class of each pixel [H,W] by the outlines of a frame; those of other classes are left out.
 
+        Pixels that are to be ignored are `UNLABELLED`.
+
         Args:
             frame: from 0.
             size: height and width of the video.
             classes: their names, beginning with the background.
         """
         found = np.zeros(size, np.uint8)
+        values = {BACKGROUND: 0, IGNORE: UNLABELLED, **{name: value for value, name in enumerate(classes)}}
         for shape in self.frames.get(frame, ()):
-            if shape.is_outline and shape.label in (BACKGROUND, *classes):
-                found[shape.geometry.pixels(size)] = classes.index(shape.label) if shape.label in classes else 0
+            if shape.is_outline and shape.label in values:
+                found[shape.geometry.pixels(size)] = values[shape.label]
         return found
 
 

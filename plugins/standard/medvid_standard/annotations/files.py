@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import os
+import re
 import zipfile
 import zlib
 from collections import deque
@@ -32,6 +33,7 @@ The ending ``""`` stands for files without a known one, as DICOM files often are
 """
 HEAD_BYTES = 65536
 
+_KEY = re.compile(rb'"[A-Za-z_]{1,24}"\s*:')
 _UNREADABLE = (OSError, EOFError, zipfile.BadZipFile, zlib.error)
 _RESULTS = frozenset((StoredRun.RECORD, StoredRun.CV, "made.json"))
 """Files that mark the folder of a run or of a prediction."""
@@ -67,7 +69,10 @@ class Format(Protocol):
     """The module of a format. It imports its library only when it reads."""
 
     def recognises(self, file: AnnotationFile, head: bytes) -> bool:
-        """Whether a file with one of its endings is in this format, given its first `HEAD_BYTES`; never raises."""
+        """Whether a file with one of its endings is in this format, given its first `HEAD_BYTES`; never raises.
+
+        Of a longer JSON file, ``head`` may instead hold the keys that have been read so far.
+        """
 
     def read(self, file: AnnotationFile) -> Iterable[Drawing]:
         """Return a drawing for each video or image that the file names.
@@ -145,8 +150,21 @@ def recognised(path: Path) -> Iterator[Found]:
 
 
 def _recognised(file: AnnotationFile, stream: IO[bytes]) -> list[Found]:
-    head = stream.read(HEAD_BYTES)
-    return [(file, name) for name in _formats_for(file.name) if format_named(name).recognises(file, head)][:1]
+    for head in _read_keys(stream) if file.name.lower().endswith(".json") else [stream.read(HEAD_BYTES)]:
+        if names := [name for name in _formats_for(file.name) if format_named(name).recognises(file, head)]:
+            return [(file, names[0])]
+    return []
+
+
+def _read_keys(stream: IO[bytes]) -> Iterator[bytes]:
+    """Yield the keys of a JSON file whenever there are new ones: one outline may fill any number of bytes."""
+    keys, rest = set[bytes](), b""
+    while block := stream.read(HEAD_BYTES):
+        text = rest + block.replace(b"\0", b"")  # editors on Windows may have saved it as UTF-16
+        if new := set(_KEY.findall(text)) - keys:
+            keys |= new
+            yield b"".join(keys)
+        rest = text[-100:]
 
 
 def read_drawings(file: AnnotationFile, format_name: str) -> list[Drawing]:

@@ -27,7 +27,7 @@ _FARTHEST = 1e7
 
 
 def has_keys(head: bytes, *keys: str) -> bool:
-    """Whether the beginning of a JSON text has all these keys, at any depth."""
+    """Whether a part of a JSON text has all these keys, at any depth."""
     return all(re.search(b'"' + key.encode() + rb'"\s*:', head) for key in keys)
 
 

@@ -16,9 +16,10 @@ from urllib.parse import parse_qs, unquote, urlsplit
 
 import numpy as np
 
+from medvid.cohort import Remark
 from medvid_core.data import Case, image_size
 from medvid_core.errors import DataError
-from medvid_standard.annotations.drawings import Drawing
+from medvid_standard.annotations.drawings import Drawing, Tag
 from medvid_standard.annotations.files import AnnotationFile
 from medvid_standard.annotations.json_files import Uploads, checked, has_keys, load, number, picture, polygon, size_in
 from medvid_standard.annotations.shapes import Box, Clicks, Ellipse, Geometry, Mask, Origin, Pixels, Shape, Size
@@ -40,6 +41,10 @@ class _Region(NamedTuple):
     value: Entry
     label: str
     origin: Origin
+
+
+_PLACED = frozenset(("x", "points", "rle", "imageDataURL", "vertices", "sequence"))
+"""Keys of the results that have a place in the picture."""
 
 
 def recognises(file: AnnotationFile, head: bytes) -> bool:
@@ -70,10 +75,14 @@ def _task(file: AnnotationFile, task: Entry, uploads: Uploads) -> Iterator[Drawi
     chosen = max(reversed(done or predicted), key=lambda e: (bool(e.get("ground_truth")), e.get("updated_at") or ""))
     base = Drawing(file=str(file), notes=(_SEVERAL,) if len(done) > 1 else ())
     by_name: dict[str, list[_Region]] = {}
-    for region in _regions(chosen["result"], by_model=not done):
+    results, notes = chosen.get("result") or (), dict.fromkeys(base.notes)
+    regions = list(_regions(results, not done, notes))
+    base = replace(base, notes=tuple(notes))
+    yield from _list_tags(base, task["data"], results if done else (), uploads)
+    for region in regions:
         names = _media(task["data"], region.result.get("to_name", ""), uploads)
         by_name.setdefault(names[region.result.get("item_index") or 0], []).append(region)
-    if not chosen["result"]:
+    if not results:
         empty = replace(base, frames={0: ()}, empty_by_model=frozenset(() if done else (0,)))
         names = _media(task["data"], "", uploads)
         yield from (replace(empty, image=name) for name in names if reader_by_name(name) == "frames")
@@ -81,22 +90,54 @@ def _task(file: AnnotationFile, task: Entry, uploads: Uploads) -> Iterator[Drawi
         if tracks := [region for region in regions if "sequence" in region.value]:
             video = replace(base, video=name, classes=tuple(dict.fromkeys(track.label for track in tracks)))
             yield replace(video, fit=functools.partial(_on_video, file, video, tracks))
-        else:
-            with checked(file, f"the frame {name}"):
-                yield _on_image(file, replace(base, image=name), regions)
+        elif all(region.result.get("original_width") for region in regions):
+            yield _on_image(file, replace(base, image=name), regions)
+        else:  # the API and some backends store no size
+            yield replace(base, image=name, fit=functools.partial(_on_image, file, replace(base, image=name), regions))
 
 
-def _regions(results: Sequence[Entry], by_model: bool) -> Iterator[_Region]:
-    """Yield what has a place in the picture; choices, text and relations have none."""
+def _regions(results: Sequence[Entry], by_model: bool, notes: dict[str, None]) -> Iterator[_Region]:
+    """Yield what has a place in the picture. Its class is its label, or else the choice that was made for it."""
     joined: dict[Any, list[Entry]] = {}
     for place, result in enumerate(results):
         joined.setdefault(result.get("id") or place, []).append(result)
     for parts in joined.values():
         value = {key: each for part in parts for key, each in (part.get("value") or {}).items()}
-        if value.keys() & {"x", "points", "rle", "imageDataURL", "vertices", "sequence"}:
-            labels = [label for key, each in value.items() if key.endswith("labels") for label in each or ()]
+        if value.keys() & _PLACED:
+            names = [name for part in parts for name in _list_names(part.get("value") or {}, "labels")]
+            names += [name for part in parts for name in _list_names(part.get("value") or {}, "choices", "taxonomy")]
+            label, *others = dict.fromkeys(names or ["object"])
+            if others:
+                notes[Remark(f"a region has one class: the choice or label {others[0]!r} of {label!r} is left out")] = (
+                    None
+                )
             untouched = by_model or all(part.get("origin") == "prediction" for part in parts)
-            yield _Region(parts[0], value, str(labels[0]) if labels else "object", "model" if untouched else "drawn")
+            yield _Region(parts[0], value, label, "model" if untouched else "drawn")
+
+
+def _list_names(value: Entry, *endings: str) -> list[str]:
+    """Return the names under the keys with these endings; of a path in a taxonomy, the last."""
+    names = (name for key, each in value.items() if key.endswith(endings) for name in each or ())
+    return [str(name[-1] if isinstance(name, list) else name) for name in names]
+
+
+def _list_tags(base: Drawing, data: Entry, results: Sequence[Entry], uploads: Uploads) -> Iterator[Drawing]:
+    """Yield the labels of the timeline, and the choices that were made for a whole video or image."""
+    of_regions = {result.get("id") for result in results if (result.get("value") or {}).keys() & _PLACED} - {None}
+    for result in results:
+        value = result.get("value") or {}
+        labels = _list_names(value, "timelinelabels", "choices", "taxonomy")
+        if not labels or value.keys() & _PLACED or result.get("id") in of_regions:
+            continue
+        names = _media(data, result.get("to_name", ""), uploads)
+        spans = [range(round(number(r["start"])) - 1, round(number(r["end"]))) for r in value.get("ranges") or ()]
+        for name in names if result.get("item_index") is None else [names[result["item_index"]]]:
+            if reader_by_name(name) == "frames":
+                yield replace(base, image=name, tags=tuple(Tag(label, range(1)) for label in labels))
+            elif spans:
+                yield replace(base, video=name, tags=tuple(Tag(label, s, True) for label in labels for s in spans))
+            else:
+                yield replace(base, video=name, tags=tuple(map(Tag, labels)))
 
 
 def _media(data: Entry, key: str, uploads: Uploads) -> list[str]:
@@ -122,15 +163,18 @@ def _path(url: str, uploads: Uploads) -> str:
     return uploads.of_label_studio(path) if "upload/" in path else path
 
 
-def _on_image(file: AnnotationFile, base: Drawing, regions: Sequence[_Region]) -> Drawing:
+def _on_image(file: AnnotationFile, base: Drawing, regions: Sequence[_Region], case: Case | None = None) -> Drawing:
+    """Return the shapes of an image. Regions that do not state its size get that of its video, ``case``."""
     shapes, size, notes = [], None, base.notes
     for result, value, label, origin in regions:
         if "vertices" in value:
             notes = (*base.notes, _UNREAD)
             continue
-        if (size := size_in(file, result, "original_height", "original_width")) is None:
-            raise KeyError("original_width")
-        shapes.append(Shape(label, _geometry(file, value, size), origin=origin))
+        with checked(file, f"the frame {base.image}"):
+            size = size_in(file, result, "original_height", "original_width")
+            if (size := size or (image_size(case.streams["video"]) if case else None)) is None:
+                raise KeyError("original_height")
+            shapes.append(Shape(label, _geometry(file, value, size), origin=origin))
     return replace(base, size=size, frames={0: tuple(shapes)} if shapes else {}, notes=notes)
 
 

@@ -11,20 +11,18 @@ from typing import Any
 import numpy as np
 
 from medvid_core.data.readers.frames import SUFFIXES
-from medvid_standard.annotations.drawings import Drawing
+from medvid_standard.annotations.drawings import Drawing, Tag
 from medvid_standard.annotations.files import AnnotationFile
 from medvid_standard.annotations.json_files import checked, has_keys, load, number, picture, polygon, size_in
 from medvid_standard.annotations.shapes import Box, Clicks, Ellipse, Geometry, Mask, Point, Shape
 
 _LINES = ("line", "linestrip")
-_NO_AREA = "lines drawn in labelme enclose no area, and are left out"
-_IGNORED = "shapes labelled __ignore__ in labelme are left out"
 _EMPTY = "a labelme file without shapes means that its frame shows no object: delete it if the frame is unlabelled"
 
 
 def recognises(file: AnnotationFile, head: bytes) -> bool:
     """See `medvid_standard.annotations.files.Format`."""
-    keys = (("shapes", "imagePath"), ("shapes", "label", "points", "shape_type"), ("imageData", "flags"))
+    keys = (("shapes", "imagePath"), ("shapes", "label", "points"), ("imageData", "flags"))
     return any(has_keys(head, *each) for each in keys)
 
 
@@ -32,20 +30,20 @@ def read(file: AnnotationFile) -> Iterator[Drawing]:
     """See `medvid_standard.annotations.files.Format`."""
     data = load(file)
     with checked(file):
-        image, entries = _image(file, data["imagePath"]), list(data["shapes"])
+        image, entries = _image(file, data.get("imagePath") or f"{file.name[:-5]}.png"), list(data["shapes"])
         size = size_in(file, data, "imageHeight", "imageWidth")
-        empty = not entries and not any((data.get("flags") or {}).values())  # flags alone classify the image
+        tags = tuple(Tag(str(name), range(1)) for name, is_set in (data.get("flags") or {}).items() if is_set)
+        empty = not entries and not tags  # flags alone classify the image
     shapes, notes = [], [_EMPTY] if empty else []
     for place, entry in enumerate(entries, 1):
         with checked(file, f"shape {place} of the frame {PurePosixPath(image).name}"):
             label, group = str(entry["label"]), entry.get("group_id")
-            if entry.get("shape_type") in _LINES or label == "__ignore__":
-                notes.append(_IGNORED if label == "__ignore__" else _NO_AREA)
+            if entry.get("shape_type") in _LINES:
+                notes.append(f"the lines of {label!r} enclose no pixels, and are left out")
                 continue
-            label = "background" if label == "_background_" else label
             shapes.append(Shape(label, _geometry(file, entry), track="" if group is None else str(group)))
     frames = {0: tuple(shapes)} if shapes or empty else {}
-    yield Drawing(file=str(file), image=image, size=size, frames=frames, notes=tuple(dict.fromkeys(notes)))
+    yield Drawing(file=str(file), image=image, size=size, frames=frames, tags=tags, notes=tuple(dict.fromkeys(notes)))
 
 
 def _image(file: AnnotationFile, stated: str) -> str:

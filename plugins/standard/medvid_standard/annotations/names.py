@@ -2,7 +2,7 @@
 
 Tools record the paths of another computer, so names are compared from their end, without ending and ignoring case.
 Among videos that fit equally well, the name of the task decides, then the name and place of the annotation file. If
-nothing does, that is an error.
+nothing does, that is an error. Names only propose the frame of a saved picture: `evidence` goes first.
 """
 
 from __future__ import annotations
@@ -11,7 +11,8 @@ import functools
 import os
 import re
 import unicodedata
-from collections.abc import Iterable, Sequence
+import zipfile
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -19,16 +20,21 @@ from urllib.parse import unquote
 
 from medvid.cohort import Remark
 from medvid_core.data import Case, stem
+from medvid_core.data.readers.frames import SUFFIXES
 from medvid_core.errors import DataError, few
 from medvid_standard.annotations.drawings import Drawing
 from medvid_standard.annotations.files import AnnotationFile
+from medvid_standard.annotations.picture_clips import CONTAINERS, parse_picture_name
 from medvid_standard.datasets import mask_numbers
 from medvid_standard.formats import series
 
 Name = tuple[str, ...]
 """The folders of a path, then its last name without ending."""
 
-_NUMBERED = re.compile(r"(.*?)[-_. ]*(?:(?<![a-z])(?:frame|frm|image|img)[-_ ]?)?([0-9]{1,9})")
+_CVAT_ARCHIVE = re.compile(r"task_(.+?)(?:_annotations|_dataset)?[-_][0-9]{4}(?:_[0-9]{2}){5}[-_].*")
+_CVAT_FRAME = re.compile(r"frame_[0-9]{6}")
+_OF_EXPORTS = frozenset(("annotations", "labels", *CONTAINERS))
+"""Folders inside an export, which is named by the folder above them."""
 _ADDED = re.compile(r"[-_. ](xml|json|zip|nrrd|seg|segmentation|annotations?|labels?|masks?|cvat|coco)$")
 _BY_PLACE = "the annotation file does not name this video: it was matched by its own name or place"
 _OTHER_FOLDER = Remark("the annotation file names another folder for this video: it was matched by the file's name")
@@ -45,6 +51,9 @@ class Part:
         frame: for the drawing of an image, the frame that it is.
         in_name: whether ``frame`` is a number in the image's name, which may count from 1.
         notes: what was assumed.
+        picture: the image's file, if it is at hand and its name says that it was saved from the video.
+        on_picture: the same drawing in the clip of pictures that holds this file.
+        compared: whether ``frame`` was found by comparing pictures with the video.
     """
 
     file: AnnotationFile
@@ -53,6 +62,9 @@ class Part:
     frame: int | None = None
     in_name: bool = False
     notes: tuple[str, ...] = ()
+    picture: AnnotationFile | None = None
+    on_picture: Part | None = None
+    compared: bool = False
 
 
 class Finder:
@@ -68,6 +80,7 @@ class Finder:
         self.cases, self.first_frame, self.alone = cases, first_frame, alone
         self.places = [_name(_origin(case)) for case in cases]
         self.ids = [_name(case.case_id) for case in cases]
+        self._archives: dict[Path, dict[str, list[str]]] = {}
         self.by_name: dict[str, set[int]] = {}
         for number, names in enumerate(zip(self.places, self.ids, strict=True)):
             for name in filter(None, names):
@@ -101,16 +114,16 @@ class Finder:
             DataError: if a name fits several videos equally well.
         """
         parts, lost = [], []
+        only = len({(each.video, each.task, each.image) for each in drawings if not each.is_blank}) == 1
         for drawing in drawings:
-            is_blank = not drawing.frames and drawing.fit is None
             try:
-                found = self._parts(file, drawing, only=len(drawings) == 1)
+                found = self._parts(file, drawing, only)
             except DataError:
-                if is_blank:
+                if drawing.is_blank:
                     continue
                 raise
             parts += found
-            if not found and not is_blank:
+            if not found and not drawing.is_blank:
                 lost.append(drawing)
         # if a file has p/1.png and q/2.png, and only the folder p is there, the latter is no frame of it
         fits = [self._common_folders(part) for part in parts]
@@ -121,7 +134,7 @@ class Finder:
         for part, (common, named) in zip(parts, fits, strict=True):
             if common >= min(named, most[part.video]):
                 own.append(part)
-            elif part.drawing.frames or part.drawing.fit:
+            elif not part.drawing.is_blank:
                 lost.append(part.drawing)
         return own, lost
 
@@ -148,40 +161,66 @@ class Finder:
         return []
 
     def _of_image(self, file: AnnotationFile, drawing: Drawing) -> list[Part]:
+        """Return the picture's own clip; or, with the picture as evidence, the video that its name leads to."""
         name = _name(drawing.image)
-        likely = (
-            [name[-2:]] if len(name) > 1 else [(*each[-1:], *name) for each in (_name(drawing.task), _folder(file))]
-        )
+        pictures = self._find_pictures(name, file, drawing)
+        video, number = (parse_picture_name(name[-1]) if name else None) or (None, None)
+        is_bare = video == "" and _OF_EXPORTS.issuperset(name[:-1])
+        videos, notes = [], tuple[str, ...]()
+        if is_bare:
+            videos = self._named(_name(drawing.task), file, drawing, True) or self._named_like(file, drawing, True)
+            if videos and file.member and len(name) == 1:  # every export has a frame_000000.png
+                pictures = [each for each in pictures if self.places[each.video][-1:] == self.places[videos[0]][-1:]]
+            if not videos and not pictures:
+                videos, notes = list(filter(self._is_whole, self._beside(file))), (Remark(_BY_PLACE),)
+        elif video is not None:
+            videos = self._named((*name[:-1], *_name(video)), file, drawing, True)
+        picture = self._find_in_archive(name, file) if videos else None
+        if len(pictures) > 1 and not picture:
+            raise self._several(drawing, f"the image {drawing.image}", [each.video for each in pictures])
+        if not videos:
+            return pictures
+        own = pictures[0] if len(pictures) == 1 else None
+        if own and not picture:
+            picture = AnnotationFile(Path(self.cases[own.video].streams["video"].paths[own.frame or 0]))
+        return [Part(file, drawing, videos[0], number, in_name=True, notes=notes, picture=picture, on_picture=own)]
+
+    def _find_pictures(self, name: Name, file: AnnotationFile, drawing: Drawing) -> list[Part]:
+        """Return the frames of folders whose files fit the name of an image best."""
+        near = (_name(drawing.task), _folder(file), _name(str(file.path))[:-1])
+        likely = [name[-2:]] if len(name) > 1 else [(*each[-1:], *name) for each in near]
         # all folders may have a 0001.png, and are compared only if the likely ones have none
         ends = [*(end for end in likely if len(end) > 1), name[-1:]]
         files = next((self._by_image[end] for end in ends if end in self._by_image), [])
-        fitting = [(video, frame) for video, frame, _ in files]
-        best = _best([self._rank(name, path, video, file, drawing) for video, _, path in files])
-        numbered = _NUMBERED.fullmatch(name[-1]) if name else None
-        of_video = (*name[:-1], *_name(numbered[1])) if numbered else ()
-        in_folder = bool(best) and _common_end(name, files[best[0]][2]) > 1
-        whole = [] if in_folder else self._whole(self._named(of_video, file, drawing))
-        if numbered and whole and not (best and _common_end((*_folder(file), *name), files[best[0]][2]) > 1):
-            return [Part(file, drawing, whole[0], int(numbered[2]), in_name=True)]
-        if len(best) > 1:
-            raise self._several(drawing, f"the image {drawing.image}", [fitting[each][0] for each in best])
-        if best:
-            notes = (_OTHER_FOLDER,) if len(name) > 1 and not in_folder else ()
-            return [Part(file, drawing, *fitting[best[0]], notes=notes)]
-        if numbered and not numbered[1] and name[:-1] in ((), ("images",)):  # nothing but a number
-            videos = self._named(_name(drawing.task), file, drawing) or self._named_like(file, drawing)
-            notes = () if videos else (Remark(_BY_PLACE),)
-            whole = self._whole(videos or self._beside(file))
-            return [Part(file, drawing, video, int(numbered[2]), in_name=True, notes=notes) for video in whole[:1]]
-        return []
+        best = [files[each] for each in _best([self._rank(name, path, v, file, drawing) for v, _, path in files])]
+        return [
+            Part(
+                file, drawing, video, frame, notes=(_OTHER_FOLDER,) if _common_end(name, path) == 1 < len(name) else ()
+            )
+            for video, frame, path in best
+        ]
 
-    def _whole(self, videos: Iterable[int]) -> list[int]:
-        """Return the videos whose frames are no images with names of their own."""
-        return [video for video in videos if self.cases[video].streams["video"].reader != "frames"]
+    def _find_in_archive(self, name: Name, file: AnnotationFile) -> AnnotationFile | None:
+        """Return the one picture of this name that was exported into the same archive as the annotations."""
+        if file.member and file.path not in self._archives:
+            pictures = self._archives[file.path] = {}
+            with zipfile.ZipFile(file.path) as archive:
+                for member in (each for each in archive.namelist() if each.lower().endswith(SUFFIXES)):
+                    pictures.setdefault(_name(member)[-1], []).append(member)
+        members, folder = self._archives.get(file.path, {}).get(name[-1], []), _name(file.member)[:-1]
+        best = _best([(_common_end(name, path), _common_end(folder[::-1], path[::-1])) for path in map(_name, members)])
+        return AnnotationFile(file.path, members[best[0]]) if len(best) == 1 else None
 
-    def _named(self, name: Name, file: AnnotationFile, drawing: Drawing) -> list[int]:
-        """Return the video of this name; for a volume of masks, which places itself, all the slices of that file."""
-        videos = sorted(self.by_name.get(name[-1], ())) if name else []
+    def _is_whole(self, video: int) -> bool:
+        """Whether the frames of a video are no images with names of their own."""
+        return self.cases[video].streams["video"].reader != "frames"
+
+    def _named(self, name: Name, file: AnnotationFile, drawing: Drawing, whole: bool = False) -> list[int]:
+        """Return the video of this name; for a volume of masks, which places itself, all the slices of that file.
+
+        With ``whole``, folders of frames do not count.
+        """
+        videos = [v for v in sorted(self.by_name.get(name[-1], ())) if not whole or self._is_whole(v)] if name else []
         ranks = [
             max(self._rank(name, path, v, file, drawing) for path in (self.places[v], self.ids[v])) for v in videos
         ]
@@ -191,19 +230,22 @@ class Finder:
             raise self._several(drawing, f"the video {'/'.join(name)}", best)
         return best
 
-    def _named_like(self, file: AnnotationFile, drawing: Drawing) -> list[int]:
-        """Return the video after which an annotation file, its archive or its folder is named."""
-        for own in (file.name, file.path.name, file.path.parent.name):
+    def _named_like(self, file: AnnotationFile, drawing: Drawing, whole: bool = False) -> list[int]:
+        """Return the video after which an annotation file, its archive or a folder of its export is named."""
+        above = next((folder.name for folder in file.path.parents if folder.name.lower() not in _OF_EXPORTS), "")
+        for own in (file.name, *_name(file.member)[-2::-1], file.path.name, file.path.parent.name, above):
             name = "".join(_name(own))
+            if name not in self.by_name and (exported := _CVAT_ARCHIVE.fullmatch(name)):
+                name = "".join(_name(exported[1]))
             while name not in self.by_name and (added := _ADDED.search(name)):
                 name = "".join(_name(name[: added.start()]))
-            if videos := self._named((name,), file, drawing):
+            if videos := self._named((name,), file, drawing, whole):
                 return videos
         return []
 
     def _beside(self, file: AnnotationFile) -> list[int]:
         """Return the only video in the folder of an annotation file or, if none is there, the only one of all."""
-        folder = _folder(file)
+        folder = _name(str(file.path))[:-1]
         videos = [video for video, place in enumerate(self.places) if place[: len(folder)] == folder]
         videos = videos or list(range(len(self.cases)))
         return videos if self.alone and len(videos) == 1 else []
@@ -215,6 +257,7 @@ class Finder:
         return (
             _common_end(name, path),
             max(_common_end(task, each) for each in (self.ids[video], self.places[video], self.places[video][:-1])),
+            self._is_whole(video),  # rather than the pictures that were saved from it
             max(_common_end((*folder, *name), path), _common_end((*own, *name), path)),
             _common_end(folder[::-1], path[::-1]),
         )
@@ -238,10 +281,29 @@ class Finder:
         """Return the parts of one video, with the numbers in the names of images turned into frames from 0.
 
         Where they may count from 0 or from 1, they count from ``usual``, as those of the other videos do.
+
+        Raises:
+            DataError: if that leaves it open, or the images may be every Nth frame, numbered anew.
         """
-        fitting = self.counted_from(parts)
-        first = self.first_frame if self.first_frame >= 0 else usual if fitting is None else fitting
-        notes = (mask_numbers.COUNTED_FROM_0,) if first is None else ()
+        drawn = [part for part in parts if part.in_name and not part.drawing.is_blank]
+        first = self.first_frame if self.first_frame >= 0 else self.counted_from(parts)
+        first, notes = usual if first is None else first, tuple[str, ...]()
+        if drawn and self.first_frame < 0:
+            case, numbers = self.cases[drawn[0].video], {part.frame or 0 for part in parts if part.in_name}
+            where, remedy = f"{drawn[0].file}: {drawn[0].drawing.image} and its like", f"the frames of {case.case_id}"
+            is_cvats = all(_CVAT_FRAME.fullmatch(_name(part.drawing.image)[-1]) for part in drawn)
+            if mask_numbers.may_be_renumbered(numbers, case.frames) and not (is_cvats and first == 0):
+                raise DataError(
+                    f"{where} are numbered without a gap, and are too few to be {remedy}. If only every Nth frame was "
+                    "saved, put the pictures beside the video. If they are its first frames, set "
+                    f"dataset.mask_first_frame={min(numbers)}."
+                )
+            if first is None and not is_cvats:
+                raise DataError(
+                    f"{where} may count {remedy} from 0 or from 1. Put the pictures beside the video, or say which "
+                    "with dataset.mask_first_frame=0 or 1."
+                )
+            notes = (mask_numbers.COUNTED_FROM_0,) if first is None else ()
         return [
             replace(part, frame=part.frame - (first or 0), notes=(*part.notes, *notes))
             if part.in_name and part.frame is not None
@@ -267,7 +329,8 @@ def _name(text: str) -> Name:
 
 @functools.lru_cache(maxsize=1)
 def _folder(file: AnnotationFile) -> Name:
-    return _name(str(file.path))[:-1]
+    """Return the folders of a file, with those inside its archive."""
+    return (*_name(str(file.path))[:-1], *_name(file.member)[:-1])
 
 
 def _common_end(one: Name, other: Name) -> int:

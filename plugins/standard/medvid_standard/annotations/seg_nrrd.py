@@ -8,8 +8,6 @@ from collections.abc import Iterator
 from dataclasses import replace
 from urllib.parse import unquote
 
-import numpy as np
-
 from medvid_core.data import Case, Source, image_size
 from medvid_core.errors import DataError
 from medvid_core.io import safe_names
@@ -65,7 +63,6 @@ def _on_video(base: Drawing, path: str, case: Case) -> Drawing:
 def _drawn(base: Drawing, found: Header, video: Source, count: int, size: Size) -> Drawing:
     frames, empty = {}, set()
     for frame, areas, by_model in labelled(found, place_nrrd(found, video, count, size), count):
-        areas.sort(key=lambda each: -np.count_nonzero(each[1]))  # where they overlap, the smaller one is kept
         frames[frame] = tuple(
             Shape(one.name, Mask.of(inside), track=f"{one.layer}-{one.value}", origin="model" if by_model else "drawn")
             for one, inside in areas

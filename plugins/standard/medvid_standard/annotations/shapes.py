@@ -172,6 +172,7 @@ class Shape:
         geometry: where it is.
         track: tells the objects of a class apart, and is the same on all frames of one; empty if the file does not say.
         origin: who made it.
+        order: the place that its file states for it, such as CVAT's ``z_order``; higher is nearer to the front.
     """
 
     label: str
@@ -179,6 +180,20 @@ class Shape:
     _: KW_ONLY
     track: str = ""
     origin: Origin = "drawn"
+    order: int = 0
+
+    @property
+    def area(self) -> float:
+        """About how many pixels its outline encloses; 0 for boxes and clicks."""
+        match self.geometry:
+            case Polygon(packed=packed):
+                x, y = np.frombuffer(packed, "<f8").reshape(-1, 2).T
+                return abs(float(x @ np.roll(y, 1) - y @ np.roll(x, 1))) / 2
+            case Ellipse(radius_x=across, radius_y=down):
+                return math.pi * abs(across * down)
+            case Mask(runs=runs):
+                return float(np.frombuffer(runs, "<u4")[1::2].sum())
+        return 0.0
 
     @property
     def is_outline(self) -> bool:

@@ -2,23 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from medvid.cohort import pseudonym
-from medvid_core.data import Case, Index, image_size
+from medvid.cohort import Remark, pseudonym
+from medvid_core.data import Case, Index, image_size, stem
 from medvid_core.data.readers.frames import SUFFIXES as IMAGES
-from medvid_core.errors import DataError
-from medvid_standard.annotations.drawings import BACKGROUND, Drawing
-from medvid_standard.annotations.files import FORMATS, Found, candidates, is_result, read_drawings, recognised
+from medvid_core.errors import DataError, few
+from medvid_standard.annotations.drawings import BACKGROUND, IGNORE, Drawing, normalise_label
+from medvid_standard.annotations.evidence import place_by_pictures
+from medvid_standard.annotations.files import (
+    FORMATS,
+    AnnotationFile,
+    Found,
+    candidates,
+    is_result,
+    read_drawings,
+    recognised,
+)
 from medvid_standard.annotations.joining import joined
 from medvid_standard.annotations.names import Finder, Part
+from medvid_standard.annotations.picture_clips import divide_folder, join_splits, parse_picture_name
 from medvid_standard.annotations.shapes import Size
 from medvid_standard.datasets.folders import list_files, list_folders
-from medvid_standard.datasets.media import clip_reader, list_clips
+from medvid_standard.datasets.media import list_clips
 from medvid_standard.datasets.unlabelled import listed
-from medvid_standard.formats import dicom
+from medvid_standard.tables.spellings import listed as list_spellings
+from medvid_standard.tables.spellings import spellings
 
 _NO_VIDEO = "it has shapes on a video or image that is not there: add that, or name the file after its video"
 _UNREADABLE = "it may hold annotations, and cannot be read: export or copy it again"
@@ -47,6 +58,8 @@ def annotated_videos(
     skipped: dict[str, str] | None = None,
     paths: dict[str, str] | None = None,
     first_frame: int = -1,
+    labels: Sequence[str] = (),
+    notes: list[str] | None = None,
 ) -> list[AnnotatedVideo]:
     """Return every video in a folder with what was drawn on it, also those on which nothing was.
 
@@ -57,63 +70,132 @@ def annotated_videos(
             reason. Without it, a video that is not there is an error.
         paths: receives `Index.paths`.
         first_frame: the number of a video's first frame in the names of images; -1: 0 or 1, whichever fits.
+        labels: names that the user has given. Other spellings become these, and they stay apart however alike they are.
+        notes: receives what the user should know about files and shapes that belong to no video.
 
     Raises:
         DataError: if an annotation file is damaged, does not fit its video, or fits several; or none fits any.
     """
-    path = path.absolute()
+    path, notes = path.absolute(), [] if notes is None else notes
     is_annotation = holds_annotations(path)
     given = [*([path] if is_annotation and not annotations else []), *(each.absolute() for each in annotations)]
     one_video = path.is_file() and not is_annotation
     index = list_videos(path)
-    problems: dict[Path, str] = {}
-    files = _given(given) if given else _discovered(path.parent if one_video else path, not one_video, problems)
-    finder = Finder(index.cases, first_frame, alone=bool(given) or not one_video)
-    parts: dict[int, list[Part]] = {}
-    missing: dict[str, str] = {}
-    concealed: dict[str, str] = {}  # DICOM files, and so their annotation files, are often named after patients
-    reasons: dict[str, str] = {}
+    left_out = _LeftOut(index)
+    files = _given(given) if given else _discovered(path.parent if one_video else path, not one_video, left_out)
+    finder, parts = Finder(index.cases, first_frame, alone=bool(given) or not one_video), list[Part]()
     for file, format_name in files:
-        found, lost = finder.place(file, read_drawings(file, format_name))
-        for part in found:
-            parts.setdefault(part.video, []).append(part)
+        drawings = read_drawings(file, format_name)
+        notes += [note for drawing in drawings if drawing.is_blank for note in drawing.notes if note not in notes]
+        found, lost = finder.place(file, drawings)
+        parts += found
         for drawing in lost:
-            name = drawing.video or drawing.image
-            key = f"{name} in {file.name}" if name and not drawing.uids else pseudonym("file", file.name)
-            if drawing.uids:
-                concealed[key], reasons[key] = str(file), "it is a Segmentation of DICOM files that are not there"
-            elif index.paths:
-                key = pseudonym("file", key)
-                concealed[key], reasons[key] = f"{file} ({name})" if name else str(file), _NO_VIDEO
-            missing.setdefault(key, _not_found(drawing, path))
+            left_out.add_drawing(file, drawing, path)
+    is_empty = all(part.drawing.is_blank for part in parts)
     # the files beside one video may well be those of others
-    if missing and ((given and not parts) if one_video else (skipped is None or not parts)):
-        raise DataError(next(iter(missing.values())))
-    classes = _classes([part.drawing for number in sorted(parts) for part in parts[number]])
-    videos, unreadable = [], dict(index.skipped)
-    firsts = set(map(finder.counted_from, parts.values())) - {None}
-    usual = firsts.pop() if len(firsts) == 1 else None
-    for number, case in enumerate(index.cases):
+    if left_out.missing and ((given and is_empty) if one_video else (skipped is None or is_empty)):
+        raise DataError(next(iter(left_out.missing.values())))
+    videos, unreadable = _join_parts(parts, finder, dict(index.skipped))
+    if skipped is not None:
+        skipped.update(unreadable if one_video else unreadable | left_out.missing | left_out.reasons)
+    if paths is not None:
+        paths.update({**index.paths, **left_out.concealed})
+    if left_out.unknown and not one_video:
+        named = f"{len(left_out.unknown)} file(s)" if index.paths else few(left_out.unknown)
+        notes.append(Remark(f"{named}: not read, since they are in no known format of annotations"))
+    return _unify_spellings(videos, labels, notes)
+
+
+def _join_parts(
+    parts: Sequence[Part], finder: Finder, unreadable: dict[str, str]
+) -> tuple[list[AnnotatedVideo], dict[str, str]]:
+    """Return each video with its drawing, and the reason for each that cannot be read."""
+    sizes: dict[int, Size] = {}
+    for number, case in enumerate(finder.cases):
         try:
-            size = image_size(case.streams["video"])
+            sizes[number] = image_size(case.streams["video"])
         except DataError as error:
             unreadable[case.case_id] = str(error)
-            continue
-        own = finder.numbered(parts.get(number, []), usual)
-        videos.append(AnnotatedVideo(case, size, joined(own, case, size)))
-    used = _classes([video.drawing for video in videos])  # some files tell their classes only when they are fitted
-    classes = tuple(dict.fromkeys((*classes, *used)))
-    for damaged, why in problems.items():
-        if index.paths:
-            key = pseudonym("file", damaged.name)
-            concealed[key], reasons[key] = str(damaged), _UNREADABLE
+    by_name = _group(part for part in parts if part.video in sizes)
+    trusts_numbers = finder.first_frame >= 0
+    placed = _group(p for n, own in by_name.items() for p in place_by_pictures(own, finder.cases[n], trusts_numbers))
+    saved = {part.on_picture.video for part in parts if part.on_picture} - placed.keys()  # copies of a video's frames
+    firsts = set(map(finder.counted_from, placed.values())) - {None}
+    usual = firsts.pop() if len(firsts) == 1 else None
+    videos = [
+        AnnotatedVideo(case, sizes[n], joined(finder.numbered(placed.get(n, []), usual), case, sizes[n]))
+        for n, case in enumerate(finder.cases)
+        if n in sizes and n not in saved
+    ]
+    return videos, unreadable
+
+
+def _group(parts: Iterable[Part]) -> dict[int, list[Part]]:
+    groups: dict[int, list[Part]] = {}
+    for part in parts:
+        groups.setdefault(part.video, []).append(part)
+    return groups
+
+
+def _unify_spellings(videos: Sequence[AnnotatedVideo], given: Sequence[str], notes: list[str]) -> list[AnnotatedVideo]:
+    """Return the videos with one spelling of each class and tag, the given or the commonest, and with all classes."""
+    drawings, meant = [video.drawing for video in videos], dict[str, str]()
+    shapes = [shape.label for drawing in drawings for own in drawing.frames.values() for shape in own]
+    for texts in ([*shapes, *_classes(drawings)], [tag.label for drawing in drawings for tag in drawing.tags]):
+        for group in spellings([*texts, *given]):
+            named, written = [text for text in group if text in given], [text for text in group if text in texts]
+            if len(named) < 2:
+                meant |= dict.fromkeys(written, name := (named or group)[0])
+                if len(written) > 1:
+                    notes.append(
+                        f"{list_spellings(written)} are taken for one, {name!r}; if they are classes of their own, "
+                        "list all in dataset.classes, or tags in dataset.labels"
+                    )
+    classes = tuple(dict.fromkeys(meant.get(name, name) for name in _classes(drawings)))
+    return [replace(video, drawing=replace(video.drawing.rename(meant), classes=classes)) for video in videos]
+
+
+@dataclass
+class _LeftOut:
+    """The annotations that cannot be used. Beside DICOM files, which are often named after patients, names are hidden.
+
+    Attributes:
+        index: the videos.
+        missing: name of a drawing whose video is not there → the whole reason.
+        reasons: name → the reason to show instead, or that for a file which cannot be read.
+        concealed: pseudonym → file.
+        unknown: the JSON and XML files that are in no known format.
+    """
+
+    index: Index
+    missing: dict[str, str] = field(default_factory=dict)
+    reasons: dict[str, str] = field(default_factory=dict)
+    concealed: dict[str, str] = field(default_factory=dict)
+    unknown: list[str] = field(default_factory=list)
+
+    def add_drawing(self, file: AnnotationFile, drawing: Drawing, folder: Path) -> None:
+        name = drawing.video or drawing.image
+        key = f"{name} in {file.name}" if name and not drawing.uids else pseudonym("file", file.name)
+        if drawing.uids:
+            self.concealed[key], self.reasons[key] = str(file), "it is a Segmentation of DICOM files that are not there"
+        elif self.index.paths:
+            key = pseudonym("file", key)
+            self.concealed[key], self.reasons[key] = f"{file} ({name})" if name else str(file), _NO_VIDEO
+        self.missing.setdefault(key, self._blame_video(drawing) or _not_found(drawing, folder))
+
+    def _blame_video(self, drawing: Drawing) -> str:
+        """Return why the video or folder of a drawing cannot be read, if it is there."""
+        name = Path((drawing.video or drawing.image).replace("\\", "/"))
+        names = {stem(name), name.parent.name, *(parse_picture_name(stem(name)) or ())[:1]} - {""}
+        why = next((why for video, why in self.index.skipped.items() if stem(Path(video)) in names), "")
+        return why and f"{drawing.file} has shapes on {name.name}, whose video cannot be read: {why}"
+
+    def add_damaged(self, path: Path, why: str) -> None:
+        if self.index.paths:
+            key = pseudonym("file", path.name)
+            self.concealed[key], self.reasons[key] = str(path), _UNREADABLE
         else:
-            reasons[damaged.name] = why
-    if skipped is not None:
-        skipped.update(unreadable if one_video else unreadable | missing | reasons)
-    if paths is not None:
-        paths.update({**index.paths, **concealed})
-    return [replace(video, drawing=replace(video.drawing, classes=classes)) for video in videos]
+            self.reasons[path.name if path.name not in self.reasons else f"{path.parent.name}/{path.name}"] = why
 
 
 def holds_annotations(path: Path) -> bool:
@@ -141,7 +223,7 @@ def list_videos(path: Path) -> Index:
     root = folder_of(path) if holds_annotations(path) else path
     is_frames = root.is_dir() and bool(list_files(root, IMAGES)) and not list_clips(root, volumes=True)
     try:
-        index = listed(root, nested=True, volumes=True)
+        index = listed(root, nested=True, volumes=True, divide=divide_folder)
     except DataError as error:
         if not root.is_dir():
             raise
@@ -153,19 +235,15 @@ def list_videos(path: Path) -> Index:
         index = Index(cases=(), outputs=())
     cases = [case for case in index.cases if not _in_result(Path(case.streams["video"].paths[0]), root)]
     if is_frames and not cases:  # beside other videos, such images are previews or screenshots
-        return listed(root)
-    if is_frames and any(holds_annotations(image.with_suffix(".json")) for image in list_files(root, IMAGES)):
-        cases = [*listed(root).cases, *cases]  # but not if they were drawn on
-    skipped = {name: why for name, why in index.skipped.items() if not _is_segmentation(index.paths.get(name, ""))}
-    return replace(index, cases=tuple(cases), skipped=skipped)
+        index = listed(root, divide=divide_folder)
+        cases = list(index.cases)
+    elif is_frames and any(holds_annotations(image.with_suffix(".json")) for image in list_files(root, IMAGES)):
+        cases = [*listed(root, divide=divide_folder).cases, *cases]  # but not if they were drawn on
+    return replace(index, cases=tuple(join_splits(cases, root) if root.is_dir() else cases))
 
 
 def _in_result(file: Path, root: Path) -> bool:
     return any(is_result(root / folder) for folder in file.relative_to(root).parents[:-1])
-
-
-def _is_segmentation(path: str) -> bool:
-    return Path(path).is_file() and clip_reader(Path(path)) == "dicom" and dicom.is_segmentation(path)
 
 
 def _given(places: Sequence[Path]) -> list[Found]:
@@ -181,14 +259,17 @@ def _given(places: Sequence[Path]) -> list[Found]:
     return list(dict.fromkeys(files))
 
 
-def _discovered(folder: Path, deep: bool, problems: dict[Path, str]) -> list[Found]:
-    """Return the annotation files of a folder; archives that cannot be opened go into ``problems``."""
+def _discovered(folder: Path, deep: bool, left_out: _LeftOut) -> list[Found]:
+    """Return the annotation files of a folder, and note those that cannot be opened or have no known format."""
     files: list[Found] = []
     for path in candidates(folder, deep=deep):
         try:
-            files += recognised(path)
+            files += (found := list(recognised(path)))
         except DataError as error:
-            problems[path] = str(error)
+            left_out.add_damaged(path, str(error))
+        else:
+            if not found and path.suffix.lower() in (".json", ".xml", ".zip"):
+                left_out.unknown.append(path.relative_to(folder).as_posix())
     return files
 
 
@@ -209,4 +290,6 @@ def _classes(drawings: Sequence[Drawing]) -> tuple[str, ...]:
     """Return the declared classes in the order of their files, then all others in alphabetical order."""
     declared = [name for classes in dict.fromkeys(drawing.classes for drawing in drawings) for name in classes]
     used = {shape.label for drawing in drawings for shapes in drawing.frames.values() for shape in shapes}
-    return tuple(name for name in dict.fromkeys((*declared, *sorted(used))) if name.lower() != BACKGROUND)
+    return tuple(
+        name for name in dict.fromkeys((*declared, *sorted(used))) if normalise_label(name) not in (BACKGROUND, IGNORE)
+    )

@@ -176,7 +176,7 @@ def medvid_datasets() -> list[DatasetSpec]:
         ),
         DatasetSpec(
             name="annotations",
-            tasks=DENSE_TASKS,
+            tasks=(*DENSE_TASKS, "classification", "multilabel", "frame_classification"),
             can_read=f"{drawn}:can_read",
             generic=True,
             sidecars=True,

@@ -34,8 +34,8 @@ FILE = ("filename", "filepath", "path", "video", "videofile", "videopath", "clip
 _PATHS = ("file", "mask", "points", "frame_labels")
 _IDS = {"group_id": "patient", "study_id": "study"}
 KNOWN = (*_PATHS, *_IDS, "label", "anomaly", "case_id", "split", "fps", "spacing_mm", "stratum", "view", "visit_time")
-_SPLITS = {"train": "train", "training": "train", "test": "test", "testing": "test"}
-_SPLITS |= dict.fromkeys(("val", "valid", "validation", "validate", "dev"), "val")
+SPLITS = {"train": "train", "training": "train", "test": "test", "testing": "test"}
+SPLITS |= dict.fromkeys(("val", "valid", "validation", "validate", "dev"), "val")
 
 MOST_COLUMNS = 100
 """Most columns of metadata that are tried: each one makes the tests of all others stricter and longer."""
@@ -208,12 +208,12 @@ def _put(rows: Mapping[int, dict[str, str]], name: str, texts: Mapping[int, str]
 
 def _splits(column: TableColumn) -> dict[int, str]:
     for number, text in column.texts.items():
-        if text.lower() not in _SPLITS:
+        if text.lower() not in SPLITS:
             raise DataError(
                 f"{column.table}, row {number}: the split {text.lower()!r} is not train, val or test."
-                f"{did_you_mean(text.lower(), _SPLITS.values())}"
+                f"{did_you_mean(text.lower(), SPLITS.values())}"
             )
-    return {number: _SPLITS[text.lower()] for number, text in column.texts.items()}
+    return {number: SPLITS[text.lower()] for number, text in column.texts.items()}
 
 
 def _ids(column: TableColumn, kind: str, rows: Mapping[int, Mapping[str, str]]) -> dict[int, str]:

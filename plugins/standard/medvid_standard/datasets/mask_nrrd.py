@@ -15,7 +15,7 @@ from medvid_core.data import Source
 from medvid_core.errors import DataError
 from medvid_standard.datasets.mask_places import images_of
 from medvid_standard.formats import nifti, nrrd
-from medvid_standard.formats.nrrd_segments import OFFSET, Placement, damaged, reference, time_axis
+from medvid_standard.formats.nrrd_segments import OFFSET, Placement, damaged, read_times, reference, time_axis
 from medvid_standard.formats.nrrd_storage import Header, header
 from medvid_standard.formats.planes import NEAR, turn_between
 
@@ -44,6 +44,7 @@ def place_nrrd(found: Header, video: Source, frames: int, size: tuple[int, int])
         DataError: it has another size or length, or lies elsewhere.
     """
     path, grid, target = found.file[0], grid_of(found), _affine_of(video, frames)
+    items = _list_item_frames(found, video, frames)
     if target is not None and found.affine is not None:
         affine, deep = target[0], target[1] and time_axis(found) is None
         steps = (np.linalg.inv(affine) @ found.affine)[:3]
@@ -52,7 +53,7 @@ def place_nrrd(found: Header, video: Source, frames: int, size: tuple[int, int])
             steps[2] = grid.steps[2] if abs(steps[2] @ (*start, 1)) <= NEAR else np.nan
             deep = True
         sizes_agree = grid.lengths is None or not deep or sorted(grid.lengths) == sorted((*size, frames))
-        if sizes_agree and (placement := _placed(found, steps, frames, size, deep)):
+        if sizes_agree and (placement := _placed(found, steps, frames, size, deep, items)):
             return placement
         if grid.is_placed and not _is_default(affine):
             raise DataError(
@@ -64,7 +65,7 @@ def place_nrrd(found: Header, video: Source, frames: int, size: tuple[int, int])
     lengths = grid.lengths or wanted
     for order in ((0, 1, 2), *(_TIME_FIRST if whole else ())):
         fits = tuple(lengths[axis] for axis in order) == wanted
-        if fits and (placement := _placed(found, grid.steps[list(order)], frames, size, whole)):
+        if fits and (placement := _placed(found, grid.steps[list(order)], frames, size, whole, items)):
             return placement
     stated = grid.lengths or tuple(found.sizes[axis] for axis in found.spatial)
     count = stated[2] if (time := time_axis(found)) is None else found.sizes[time]
@@ -115,8 +116,26 @@ def _affine_of(video: Source, frames: int) -> tuple[Array, bool] | None:
     return None if plane is None else (np.linalg.inv(plane.to_pixels()), False)
 
 
-def _placed(found: Header, steps: Array, frames: int, size: tuple[int, int], deep: bool) -> Placement | None:
-    """Return the placement by a matrix [3,4] from a voxel to column, row and depth; None if it does not fit."""
+def _list_item_frames(found: Header, video: Source, frames: int) -> Sequence[int]:
+    """Return the frame of each item of a sequence. One with fewer items than frames is placed by its index values."""
+    times = read_times(found)
+    if times is None or len(times) >= frames or video.reader != "nrrd":
+        return range(frames)
+    if (of_video := read_times(header(video.paths[0]))) is None:
+        return range(frames)
+    gaps = np.abs(times[:, None] - of_video)
+    nearest = tuple(gaps.argmin(1).tolist())
+    are_on_frames = gaps.min(1).max() <= np.abs(np.diff(of_video)).min() / 4 and len(set(nearest)) == len(nearest)
+    return nearest if are_on_frames else range(frames)
+
+
+def _placed(
+    found: Header, steps: Array, frames: int, size: tuple[int, int], deep: bool, items: Sequence[int]
+) -> Placement | None:
+    """Return the placement by a matrix [3,4] from a voxel to column, row and depth; None if it does not fit.
+
+    ``items`` are the frames of a sequence's items.
+    """
     if not np.isfinite(steps).all():
         return None
     across = int(np.argmax(np.abs(steps[2, :3])))
@@ -136,8 +155,8 @@ def _placed(found: Header, steps: Array, frames: int, size: tuple[int, int], dee
         inside = min(placed[0], placed[-1]) >= 0 and max(placed[0], placed[-1]) < frames
         return Placement(axes[x], axes[y], axes[across], placed, None, turn) if on_frames and inside else None
     number = min(max(round(-start / step), 0), lengths[across] - 1)
-    if abs(start + number * step) > NEAR or (1 if time is None else found.sizes[time]) != frames:
+    if abs(start + number * step) > NEAR or (1 if time is None else found.sizes[time]) != len(items):
         return None
     if time is None:
         return Placement(axes[x], axes[y], axes[across], range(-number, lengths[across] - number), None, turn)
-    return Placement(axes[x], axes[y], time, range(frames), (axes[across], number), turn)
+    return Placement(axes[x], axes[y], time, items, (axes[across], number), turn)

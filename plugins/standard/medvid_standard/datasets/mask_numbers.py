@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 
 from medvid_core.data import stem
@@ -90,6 +90,11 @@ def first_frame(numbers: Sequence[int], frames: int) -> int | None:
     return 0 if min(numbers) == 0 else 1 if max(numbers) == frames else None
 
 
+def may_be_renumbered(numbers: Collection[int], frames: int) -> bool:
+    """Whether numbers look like those of every Nth frame, counted anew: without a gap, and ending in the first half."""
+    return min(numbers) <= 1 and 2 < len(numbers) == max(numbers) - min(numbers) + 1 <= (frames + 1) // 2
+
+
 def by_number(
     masks: Sequence[Path], frames: int, video: Path, *, sparse: bool, first: int, remedy: str
 ) -> tuple[tuple[str, ...], tuple[str, ...]]:
@@ -127,7 +132,7 @@ def by_number(
         )
     paths = {number - start: str(path) for path, number in zip(masks, numbers, strict=True)}
     notes: tuple[str, ...] = (COUNTED_FROM_0,) if known is None else ()
-    if min(numbers) <= 1 and 2 < len(numbers) == max(numbers) - min(numbers) + 1 <= (frames + 1) // 2:
+    if may_be_renumbered(numbers, frames):
         notes += (_RENUMBERED,)
     return tuple(paths.get(frame, "") for frame in range(frames)), notes
 

@@ -199,8 +199,9 @@ def _of_nrrd(video: Source, frames: int, path: str, plan: MaskPlan) -> _Match:
         )
     volume = Volume(plan.source("nrrd", ()), size, placement=place_nrrd(found, video, frames, size))
     source = _stacked(VOLUME, (path,), volume, plan)
-    if not segments:
-        return _Match(source)
+    if not segments:  # the frames between the items of a sequence were never drawn on
+        has_gaps = nrrd_segments.time_axis(found) is not None and len(volume.placement.frames) < frames
+        return _Match(source, tuple(sorted(volume.placement.frames)) if has_gaps else None)
     drawn = {frame: by_model for frame, _, by_model in nrrd_segments.labelled(found, volume.placement, frames)}
     labelled = None if len(drawn) == frames or plan.empty == "absent" else tuple(drawn)
     return _Match(source, labelled, by_model=tuple(frame for frame in drawn if drawn[frame]))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -27,7 +27,10 @@ from medvid_standard.datasets.media import (
 )
 from medvid_standard.datasets.ovarian import list_frames
 from medvid_standard.datasets.videos import LAYOUT, VideosConfig
-from medvid_standard.formats import series
+from medvid_standard.formats import dicom, series
+
+Divide = Callable[[Media], list[Media]]
+"""Returns the clips that a folder of pictures holds."""
 
 
 def index(root: Path | None, config: VideosConfig) -> Index:
@@ -45,13 +48,13 @@ def is_loose(path: Path, settings: Sequence[str]) -> bool:
     return not named and path.exists() and not datasets_for(registry(), path)
 
 
-def listed(path: Path, nested: bool = False, volumes: bool = False) -> Index:
+def listed(path: Path, nested: bool = False, volumes: bool = False, divide: Divide = lambda media: [media]) -> Index:
     """List what `find_cases` finds, with DICOM under pseudonyms: exports name files and folders after patients.
 
     A pseudonym stands for the study and the path within ``path``, so it stays the same if the folder is moved.
     The NRRD files of a folder count if it has no other clips, or with ``volumes``.
     """
-    found, unreadable = _find(path, nested, volumes)
+    found, unreadable = _find(path, nested, volumes, divide)
     base = path if path.is_dir() else path.parent
     cases, skipped, paths, groups = [], {}, {}, dict[str, str]()
 
@@ -103,7 +106,7 @@ def find_cases(path: Path, nested: bool = False) -> tuple[list[Case], dict[str, 
 
 
 def _find(
-    path: Path, nested: bool, volumes: bool = False
+    path: Path, nested: bool, volumes: bool = False, divide: Divide = lambda media: [media]
 ) -> tuple[list[tuple[Case, Media]], dict[str, tuple[str, Media]]]:
     """As `find_cases`, with the files of each case and of each reason."""
     if not path.exists():
@@ -112,14 +115,15 @@ def _find(
     if path.is_file():
         clips = locate_all(path.parent, path.name)
     elif not nested and not disc and list_files(path, frames.SUFFIXES):
-        media = _of_frames(path)
-        return [(media.case(path.name), media)], {}
+        return [(media.case(path.name), media) for media in divide(_of_frames(path))], {}
     else:
         clips = [] if disc else list(_videos(path, nested, volumes))
         if all(media.reader in series.DICOM_READERS and media.paths[0].parent != path for media in clips):
             clips = [media for media in _videos(path, nested=True) if media.reader in series.DICOM_READERS]
         if not (clips or disc or volumes):
             clips = list(_videos(path, nested, volumes=True))
+        clips = [media for media in clips if media.reader != "dicom" or not dicom.is_segmentation(str(media.paths[0]))]
+        clips = [each for media in clips for each in (divide(media) if media.reader == "frames" else [media])]
     clips = join_folders(clips)
     if not clips:
         raise DataError(

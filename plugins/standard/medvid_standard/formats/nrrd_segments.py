@@ -48,7 +48,7 @@ class Placement:
     x: int
     y: int
     time: int
-    frames: range
+    frames: Sequence[int]
     plane: tuple[int, int] | None = None
     turn: Turn = field(default_factory=Turn)
 
@@ -65,6 +65,16 @@ def time_axis(found: Header) -> int | None:
     if indexed or len(others) > 1 or (others and "Segment0_ID" not in found.fields):
         return (indexed or others)[-1]
     return None
+
+
+def read_times(found: Header) -> Array | None:
+    """Return the index values of a sequence; None if it has none, or they are no numbers."""
+    axis = time_axis(found)
+    try:
+        values = np.array(found.fields[f"axis {axis} index values"].split(), float)
+    except (KeyError, ValueError):
+        return None
+    return values if axis is not None and len(values) == found.sizes[axis] else None
 
 
 def segments(found: Header) -> list[Segment]:

@@ -128,6 +128,27 @@ def test_label_maps(tmp_path, layout):
     assert_truth(tmp_path, ("background", "Segment_1", "Segment_2"))
 
 
+@pytest.mark.parametrize("by_manifest", [False, True])
+def test_the_gaps_in_a_sequence_are_unlabelled(tmp_path, by_manifest):
+    fields = placed(OBLIQUE, after=1) | SEQUENCE
+    nrrd.write(str(tmp_path / "clip.seq.nrrd"), noise().T[:, :, None], fields)
+    items = truth()[[1, 3]].T[:, :, None]
+    nrrd.write(str(tmp_path / "clip-label.seq.nrrd"), items, fields | {"axis 3 index values": "40 120"})
+    if not by_manifest:
+        return assert_truth(tmp_path, ("background", "Segment_1", "Segment_2"))
+    (tmp_path / "manifest.csv").write_text("file,mask\nclip.seq.nrrd,clip-label.seq.nrrd")
+    (case,) = manifest.index(tmp_path, manifest.ManifestConfig(classes=("background", "a", "b"))).cases
+    assert case.labelled == (1, 3)
+    np.testing.assert_array_equal(read_masks(case.streams["mask"], [1, 3]), truth()[[1, 3]])
+
+
+def test_a_label_map_beside_its_segmentation_is_read_once(tmp_path):
+    clip(tmp_path, "nifti")
+    as_slicer_saves(tmp_path / "clip.seg.nrrd", OBLIQUE)
+    nrrd.write(str(tmp_path / "clip-label.nrrd"), truth().T, placed(OBLIQUE))
+    assert_truth(tmp_path)
+
+
 def test_a_manifest_may_name_a_segmentation(tmp_path):
     clip(tmp_path, "nifti")
     as_slicer_saves(tmp_path / "m.seg.nrrd", OBLIQUE, crop=True)

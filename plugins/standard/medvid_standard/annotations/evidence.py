@@ -1,0 +1,126 @@
+"""Find the frames of a video from which pictures were saved, by comparing their pixels."""
+
+from __future__ import annotations
+
+import zipfile
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+from PIL import Image
+
+from medvid_core.arrays import Array
+from medvid_core.data import Case, image_size, portions, read_images
+from medvid_core.errors import DataError
+from medvid_standard.annotations.files import AnnotationFile
+from medvid_standard.annotations.names import Part
+
+SIDE = 64
+"""Pictures are compared at this size, where the artefacts of JPEG have faded and neighbouring frames still differ."""
+
+MOST_DISTANCE = 0.1
+"""The mean squared difference of standardised pictures beyond which they are different ones: a correlation of 0.95."""
+
+_LEAST_SPREAD = 4.0
+"""Grey levels. The noise of a flatter picture is not magnified."""
+
+
+def place_by_pictures(parts: Sequence[Part], case: Case, trusts_numbers: bool) -> list[Part]:
+    """Return the parts of a video, each on the frame that its picture shows, if that picture is at hand.
+
+    If a picture shows none of the frames, all shapes stay on their pictures, which are then a clip of their own.
+
+    Args:
+        parts: those whose names lead to this video.
+        case: the video.
+        trusts_numbers: whether the user has said how the numbers in the names count.
+
+    Raises:
+        DataError: the frame of a shape remains unknown.
+    """
+    seen = [part for part in parts if part.picture and not part.drawing.is_blank]
+    if not seen:
+        return list(parts)
+    unseen = [part for part in parts if part.in_name and (part.drawing.is_blank or not part.picture)]
+    others = [part for part in parts if not part.in_name]
+    numbers = [part.frame or 0 for part in seen]
+    frames = find_frames([part.picture for part in seen if part.picture], numbers, case)
+    if None in frames:
+        stray = seen[frames.index(None)]
+        if all(part.on_picture for part in parts if part.in_name and not part.drawing.is_blank):
+            note = f"its pictures differ from the frames of the video {case.case_id}, so they are a clip of their own"
+            return [*others, *(replace(part.on_picture, notes=(note,)) for part in (*seen, *unseen) if part.on_picture)]
+        if trusts_numbers:
+            return list(parts)
+        raise DataError(
+            f"{stray.file}: the picture {stray.drawing.image} is no frame of the video {case.case_id}. Unpack the "
+            "pictures to train on them; or, if the numbers in their names are frames all the same, say from where they "
+            "count with dataset.mask_first_frame=0 or 1."
+        )
+    placed = [
+        replace(part, frame=frame, in_name=False, compared=True) for part, frame in zip(seen, frames, strict=True)
+    ]
+    offsets = {number - (frame or 0) for number, frame in zip(numbers, frames, strict=True)}
+    if offsets in ({0}, {1}):  # the numbers are those of frames, so they also hold for the other pictures
+        placed += [replace(p, frame=(p.frame or 0) - min(offsets), in_name=False, compared=True) for p in unseen]
+    elif lost := [part for part in unseen if not part.drawing.is_blank]:
+        raise DataError(
+            f"{lost[0].file}: the picture {lost[0].drawing.image} is not there, and the numbers of the others are not "
+            f"those of their frames in {case.case_id}. Add the picture."
+        )
+    return [*others, *placed]
+
+
+def find_frames(pictures: Sequence[AnnotationFile], numbers: Sequence[int], case: Case) -> list[int | None]:
+    """Return the frame that each picture shows, or None; among equal frames, the one nearest to its number.
+
+    The whole video is decoded only if the numbers, counted from 0 or from 1, turn out not to be the frames.
+
+    Raises:
+        DataError: a picture or the video cannot be read.
+    """
+    small = np.stack(list(_read_pictures(pictures, image_size(case.streams["video"]))))
+    near = sorted({frame for number in numbers for frame in range(number - 2, number + 2) if 0 <= frame < case.frames})
+    for frames in (near, range(case.frames)):
+        distances, found = _find_nearest(small, np.array(numbers), case, frames)
+        if (distances <= MOST_DISTANCE).all() and set(numbers - found) in ({0}, {1}) and len(set(numbers)) > 2:
+            break
+    return [int(frame) if distance <= MOST_DISTANCE else None for distance, frame in zip(distances, found, strict=True)]
+
+
+def _find_nearest(small: Array, numbers: Array, case: Case, frames: Sequence[int]) -> tuple[Array, Array]:
+    """Return for each shrunken picture [N,P] its least distance to one of the frames, and that frame."""
+    source = replace(case.streams["video"], as_recorded=True)  # saved pictures show the burned-in text too
+    best, found, squares = np.full(len(small), np.inf), np.zeros(len(small), int), np.square(small).sum(1)
+    for some in portions(source, frames):
+        for frame, pixels in zip(some, read_images(source, some), strict=True):
+            shrunken = _shrink(Image.fromarray(pixels))
+            distances = (squares - 2 * small @ shrunken + shrunken @ shrunken) / SIDE**2
+            is_nearer = (distances < best) | ((distances == best) & (abs(frame - numbers) < abs(found - numbers)))
+            best[is_nearer], found[is_nearer] = distances[is_nearer], frame
+    return best, found
+
+
+def _read_pictures(pictures: Sequence[AnnotationFile], size: tuple[int, int]) -> Iterator[Array]:
+    """Yield each picture shrunken; all NaN if it has another size, since its shapes would not fit the video."""
+    with ExitStack() as stack:
+        archives: dict[Path, zipfile.ZipFile] = {}  # opening one takes longer than reading a picture
+        for picture in pictures:
+            try:
+                if picture.member and picture.path not in archives:
+                    archives[picture.path] = stack.enter_context(zipfile.ZipFile(picture.path))
+                with archives[picture.path].open(picture.member) if picture.member else picture.open() as stream:
+                    image = Image.open(stream)
+                    yield _shrink(image) if image.size == size[::-1] else np.full(SIDE**2, np.nan, np.float32)
+            except (OSError, SyntaxError, zipfile.BadZipFile, Image.DecompressionBombError) as error:
+                raise DataError(f"The picture {picture} cannot be read ({error}). Export or copy it again.") from error
+
+
+def _shrink(image: Image.Image) -> Array:
+    """Return the grey values of a small copy, without their mean and spread, which programs change in saving."""
+    grey = image.convert("RGB").convert("F") if image.mode == "P" else image.convert("F")
+    values = np.asarray(grey.resize((SIDE, SIDE), Image.Resampling.BOX)).ravel()
+    standardised: Array = (values - values.mean()) / max(float(values.std()), _LEAST_SPREAD)
+    return standardised

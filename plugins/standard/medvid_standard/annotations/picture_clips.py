@@ -1,0 +1,109 @@
+"""Make one clip of the pictures of each video, however an annotation tool has dealt them into folders."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from medvid_core.data import Case, stem
+from medvid_standard.annotations import cvat
+from medvid_standard.annotations.files import AnnotationFile, recognised
+from medvid_standard.datasets.manifest_rows import SPLITS
+from medvid_standard.datasets.media import Media
+
+CONTAINERS = frozenset(("images", "image", "imgs", "img", "frames", "pictures", "default", "data", *SPLITS))
+"""Names of folders that say nothing about the video or the patient of their pictures."""
+
+_NUMBERED = re.compile(r"(.*?)[-_. ]*(?:(?<![a-z])(?:frame|frm|image|img)[-_ ]?)?([0-9]{1,9})", re.IGNORECASE)
+_ADDED_BY_TOOLS = re.compile(r"^[0-9a-f]{8}-(?=.*[0-9])|_[A-Za-z]{3,4}\.rf\.\w+$")
+"""What Label Studio puts before the name of an upload, and Roboflow after it."""
+_VIDEO_ENDING = re.compile(r"[_.](mp4|avi|mov|mkv|webm|wmv|mpg)$", re.IGNORECASE)
+
+
+def parse_picture_name(name: str) -> tuple[str, int] | None:
+    """Return the video and the number in a name without ending, such as ``scan1_frame_0012``; None without a number."""
+    found = _NUMBERED.fullmatch(_ADDED_BY_TOOLS.sub("", name))
+    return (_VIDEO_ENDING.sub("", found[1]), int(found[2])) if found else None
+
+
+def divide_folder(media: Media) -> list[Media]:
+    """Return a clip for each video that the pictures of a folder are from, by their CVAT project or their names."""
+    folder, parsed = media.paths[0].parent, [parse_picture_name(path.stem) for path in media.paths]
+    if not (named := [each for each in parsed if each is not None]) or len(named) < len(parsed):
+        return [media]
+    tasks = _list_cvat_tasks(folder)
+    videos: dict[str, list[tuple[int, Path]]] = {}
+    for path, (video, number) in zip(media.paths, named, strict=True):
+        task = next((name for name, frames in tasks.items() if number in frames), "")
+        videos.setdefault(video or task, []).append((number, path))
+    are_names = bool(tasks) or _is_dealt(folder) or (1 < len(videos) <= len(named) / 2 and all(map(_is_name, videos)))
+    if not are_names or list(videos) == [""]:
+        return [media]
+    return [
+        replace(media, paths=tuple(path for _, path in sorted(pictures)), label=video)
+        for video, pictures in videos.items()
+    ]
+
+
+def _is_name(text: str) -> bool:
+    """Whether what stands before a number may name a video, as the minutes in ``12-30-01`` and ``t1_05`` do not."""
+    return bool(re.search(r"[^\W\d_]{2}|^[^\W\d_]$", text))
+
+
+def _is_dealt(folder: Path) -> bool:
+    """Whether a folder holds the pictures of a split, such as ``train`` or ``train/images``."""
+    return folder.name.lower() in SPLITS or (folder.name.lower() in CONTAINERS and folder.parent.name.lower() in SPLITS)
+
+
+def _list_cvat_tasks(folder: Path) -> dict[str, range]:
+    """Return the numbers of each video's pictures, if this is ``images/SUBSET`` of a CVAT project."""
+    export = folder.parent.parent / "annotations.xml"
+    if folder.parent.name != "images" or not export.is_file() or not any(recognised(export)):
+        return {}
+    return cvat.list_saved_frames(AnnotationFile(export), folder.name)
+
+
+def join_splits(cases: Sequence[Case], root: Path) -> list[Case]:
+    """Return the cases with the split that their folder names, and with patients that are no such folders.
+
+    Pictures of one video that lie in several splits become one clip, which has no split.
+    """
+    videos: dict[str, list[Case]] = {}
+    for case in (_name_split_and_patient(case, root) for case in cases):
+        is_dealt = case.split is not None and case.streams["video"].reader == "frames"
+        videos.setdefault(f"/{_strip(case.case_id)}" if is_dealt else case.case_id, []).append(case)
+    taken = {case.case_id for case in cases}
+    return [case for name, same in videos.items() for case in _join(same, name[1:] or root.name, taken)]
+
+
+def _strip(name: str) -> str:
+    return "/".join(part for part in name.split("/") if part.lower() not in CONTAINERS)
+
+
+def _name_split_and_patient(case: Case, root: Path) -> Case:
+    source = case.streams["video"]
+    folder = Path(source.paths[0]).parent
+    split = next((SPLITS[name.lower()] for name in folder.relative_to(root).parts if name.lower() in SPLITS), None)
+    was_divided = source.reader == "frames" and case.group_id != case.case_id
+    if was_divided and (folder == root or folder.name.lower() in CONTAINERS):
+        return replace(case, split=split, group_id=_strip(case.case_id) or root.name)
+    return replace(case, split=split, group_id=_strip(case.group_id) or root.name) if split else case
+
+
+def _join(cases: list[Case], name: str, taken: set[str]) -> list[Case]:
+    """Return one clip of all pictures, unless a number lies in two of the clips, which are then different videos."""
+    if len(cases) == 1 or any(case.split is None for case in cases):
+        return cases
+    parsed = [{path: parse_picture_name(stem(Path(path))) for path in case.streams["video"].paths} for case in cases]
+    numbers = [{path: found[1] for path, found in each.items() if found} for each in parsed]
+    number_of = {path: number for each in numbers for path, number in each.items()}
+    are_apart = len(set(number_of.values())) == sum(len(set(each.values())) for each in numbers)
+    if not are_apart or len(number_of) < sum(case.frames for case in cases):
+        return cases
+    paths = sorted(number_of, key=lambda path: (number_of[path], os.path.basename(path)))
+    return [
+        Media("frames", tuple(map(Path, paths))).case(cases[0].case_id if name in taken else name, cases[0].group_id)
+    ]

@@ -1,0 +1,150 @@
+"""Make labels of videos and of frames from tags: those of CVAT, labelme's flags, and Label Studio's choices."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+
+from medvid.cohort import Remark
+from medvid_core.data import Case
+from medvid_core.errors import ConfigError, DataError, did_you_mean, few
+from medvid_core.specs import OutputSpec
+from medvid_standard.annotations.drawings import Tag
+from medvid_standard.annotations.videos import AnnotatedVideo
+from medvid_standard.datasets.folders import class_order
+from medvid_standard.datasets.labels import FRAME_LABEL
+
+_WHOLE = Remark(
+    "the tags of each video stand on one frame or on all, so they are the label of the video. For labels of frames, "
+    "set dataset.tags=frames"
+)
+_PLAYER = (
+    "Label Studio counts the frames of a timeline at the frameRate of the labelling configuration, 24 by default, and "
+    "does not export it. It is taken to be each video's own rate: give it with dataset.timeline_fps"
+)
+
+
+@dataclass(frozen=True, kw_only=True)
+class TagConfig:
+    """How tags become labels.
+
+    Attributes:
+        tags: what the tags of frames label: ``video``, ``frames``, or ``none`` to leave all tags out. By default, the
+            video, if those of each video stand on one frame or on all.
+        labels: the tags to use, in order. Default: all.
+        untagged: the class of the frames that the tool showed and nobody has tagged. By default they are unlabelled.
+        timeline_fps: the ``frameRate`` of Label Studio's labelling configuration; 0: that of each video.
+    """
+
+    tags: str = ""
+    labels: tuple[str, ...] = ()
+    untagged: str = ""
+    timeline_fps: float = 0.0
+
+
+def add_labels(
+    videos: Sequence[AnnotatedVideo], config: TagConfig, notes: list[str]
+) -> tuple[list[AnnotatedVideo], list[OutputSpec]]:
+    """Return the videos with the targets that their tags give, and the outputs; no outputs if there are no tags.
+
+    Raises:
+        ConfigError: a setting does not fit the tags. DataError: the tags give nothing to learn, or do not fit a video.
+    """
+    if config.tags not in ("", "video", "frames", "none"):
+        raise ConfigError(f"dataset.tags={config.tags} must be video, frames or none.")
+    found = class_order({tag.label for video in videos for tag in video.drawing.tags})
+    if unknown := [name for name in config.labels if name not in (*found, config.untagged)]:
+        raise ConfigError(
+            f"dataset.labels: the files have no tag {unknown[0]!r}, but {few(found, 20) or 'none'}."
+            f"{did_you_mean(unknown[0], found)}"
+        )
+    if config.tags == "none" or not found:
+        return list(videos), []
+    names, cases, outputs = config.labels or found, [video.case for video in videos], []
+    tags = [[_count_in_video(t, v.case, config) for t in v.drawing.tags if t.label in names] for v in videos]
+    if not config.timeline_fps and any(tag.by_player for video in videos for tag in video.drawing.tags):
+        notes.append(_PLAYER)
+    are_whole = not (config.tags or config.untagged) and all(map(_describe_whole_video, tags, videos))
+    if are_whole and any(tag.frames is not None for own in tags for tag in own):
+        notes.append(_WHOLE)
+    if are_whole or config.tags == "video":
+        tags = [[Tag(tag.label) for tag in own] for own in tags]
+    of_videos = [{tag.label for tag in own if tag.frames is None} for own in tags]
+    if classes := _list_classes(names, set[str]().union(*of_videos)):
+        is_exclusive = all(len(own) <= 1 for own in of_videos)
+        outputs.append(
+            OutputSpec(name="label", task="classification" if is_exclusive else "multilabel", classes=classes)
+        )
+        cases = [_label_video(case, own, outputs[0]) for case, own in zip(cases, of_videos, strict=True)]
+    if used := {tag.label for own in tags for tag in own if tag.frames is not None}:
+        classes = _list_classes((config.untagged, *names), {*used, config.untagged} - {""})
+        outputs.append(OutputSpec(name=FRAME_LABEL, task="frame_classification", classes=classes))
+        cases = [_label_frames(*each, classes, config.untagged) for each in zip(cases, tags, videos, strict=True)]
+    return [replace(video, case=case) for video, case in zip(videos, cases, strict=True)], outputs
+
+
+def _count_in_video(tag: Tag, case: Case, config: TagConfig) -> Tag:
+    """Return a tag with the frames of its video. Label Studio's player may show one frame more than there is."""
+    if tag.frames is None or not tag.by_player:
+        return tag
+    ratio = case.fps / config.timeline_fps if case.fps and config.timeline_fps else 1.0
+    start, stop = (math.ceil(frame * ratio - 1e-6) for frame in (tag.frames.start, tag.frames.stop))
+    if stop > case.frames + math.ceil(ratio):
+        raise DataError(
+            f"The timeline label {tag.label!r} ends with frame {tag.frames.stop}, but the video {case.case_id} has "
+            f"{case.frames} frames. Give the frameRate of the labelling configuration with dataset.timeline_fps."
+        )
+    return replace(tag, frames=range(min(start, case.frames - 1), min(max(stop, start + 1), case.frames)))
+
+
+def _describe_whole_video(tags: Sequence[Tag], video: AnnotatedVideo) -> bool:
+    """Whether all tags of a video stand on the same single frame, or on all frames that the tool showed."""
+    frames: dict[str, set[int]] = {}
+    for tag in tags:
+        if tag.by_player:
+            return False
+        if tag.frames is not None:
+            frames.setdefault(tag.label, set()).update(tag.frames)
+    tagged = set[int]().union(*frames.values())
+    return all(own == tagged for own in frames.values()) and (
+        len(tagged) <= 1 or tagged.issuperset(video.drawing.list_seen_frames())
+    )
+
+
+def _list_classes(order: Iterable[str], used: set[str]) -> tuple[str, ...]:
+    """Return the used names in order. DataError: there is only one, so nothing could be told apart."""
+    if len(used) == 1:
+        raise DataError(
+            f"All tags and timeline labels are {min(used)!r}, and a label needs two classes. If the other frames are a "
+            "class too, name it with dataset.untagged=NAME."
+        )
+    return tuple(name for name in dict.fromkeys(order) if name in used)
+
+
+def _label_video(case: Case, tags: set[str], output: OutputSpec) -> Case:
+    if not tags:
+        return case
+    if output.task == "classification":
+        return replace(case, targets={output.name: output.classes.index(min(tags))})
+    return replace(case, targets={output.name: tuple(float(name in tags) for name in output.classes)})
+
+
+def _label_frames(
+    case: Case, tags: Sequence[Tag], video: AnnotatedVideo, classes: Sequence[str], untagged: str
+) -> Case:
+    """Return a case with the class of each frame. A video that nobody has tagged stays unlabelled."""
+    of_frame: dict[int, str] = {}
+    for tag in tags:
+        for frame in tag.frames or ():
+            if of_frame.setdefault(frame, tag.label) != tag.label:
+                raise DataError(
+                    f"Frame {frame} of {case.case_id} has the tags {of_frame[frame]!r} and {tag.label!r}, but a frame "
+                    "has one class. Choose tags that exclude each other with dataset.labels=[…]."
+                )
+    if not of_frame:
+        return case
+    if untagged:
+        of_frame = dict.fromkeys(video.drawing.list_seen_frames(), untagged) | of_frame
+    values = tuple(float(classes.index(of_frame[f])) if f in of_frame else math.nan for f in range(case.frames))
+    return replace(case, frame_targets={FRAME_LABEL: values})
