@@ -133,7 +133,8 @@ def index(root: Path | None, config: AnnotationsConfig) -> Index:
     paths: dict[str, str] = {}
     notes: list[str] = []
     videos = _read_videos(root, config, skipped, paths, notes)
-    has_outlines = any(video.drawing.outlined for video in videos)
+    frames = [shapes for video in videos for shapes in video.drawing.frames.values()]
+    has_outlines = any(not shapes or any(shape.is_outline for shape in shapes) for shapes in frames)
     try:
         videos, outputs = add_labels(videos, config, notes)
     except DataError as error:

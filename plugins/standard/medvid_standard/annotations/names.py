@@ -283,25 +283,20 @@ class Finder:
         Where they may count from 0 or from 1, they count from ``usual``, as those of the other videos do.
 
         Raises:
-            DataError: if that leaves it open, or the images may be every Nth frame, numbered anew.
+            DataError: if the images may be every Nth frame, numbered anew.
         """
         drawn = [part for part in parts if part.in_name and not part.drawing.is_blank]
         first = self.first_frame if self.first_frame >= 0 else self.counted_from(parts)
         first, notes = usual if first is None else first, tuple[str, ...]()
         if drawn and self.first_frame < 0:
             case, numbers = self.cases[drawn[0].video], {part.frame or 0 for part in parts if part.in_name}
-            where, remedy = f"{drawn[0].file}: {drawn[0].drawing.image} and its like", f"the frames of {case.case_id}"
             is_cvats = all(_CVAT_FRAME.fullmatch(_name(part.drawing.image)[-1]) for part in drawn)
             if mask_numbers.may_be_renumbered(numbers, case.frames) and not (is_cvats and first == 0):
                 raise DataError(
-                    f"{where} are numbered without a gap, and are too few to be {remedy}. If only every Nth frame was "
-                    "saved, put the pictures beside the video. If they are its first frames, set "
+                    f"{drawn[0].file}: {drawn[0].drawing.image} and the other images are numbered without a gap, and "
+                    f"are too few to be the frames of {case.case_id}. If only every Nth frame was saved, put the "
+                    "pictures beside the video. If they are its first frames, set "
                     f"dataset.mask_first_frame={min(numbers)}."
-                )
-            if first is None and not is_cvats:
-                raise DataError(
-                    f"{where} may count {remedy} from 0 or from 1. Put the pictures beside the video, or say which "
-                    "with dataset.mask_first_frame=0 or 1."
                 )
             notes = (mask_numbers.COUNTED_FROM_0,) if first is None else ()
         return [

@@ -26,8 +26,9 @@ from medvid_standard.annotations.names import Finder, Part
 from medvid_standard.annotations.picture_clips import divide_folder, join_splits, parse_picture_name
 from medvid_standard.annotations.shapes import Size
 from medvid_standard.datasets.folders import list_files, list_folders
-from medvid_standard.datasets.media import list_clips
+from medvid_standard.datasets.media import Media, list_clips
 from medvid_standard.datasets.unlabelled import listed
+from medvid_standard.formats.dicom import is_segmentation
 from medvid_standard.tables.spellings import listed as list_spellings
 from medvid_standard.tables.spellings import spellings
 
@@ -223,7 +224,7 @@ def list_videos(path: Path) -> Index:
     root = folder_of(path) if holds_annotations(path) else path
     is_frames = root.is_dir() and bool(list_files(root, IMAGES)) and not list_clips(root, volumes=True)
     try:
-        index = listed(root, nested=True, volumes=True, divide=divide_folder)
+        index = listed(root, nested=True, volumes=True, divide=_find_clips)
     except DataError as error:
         if not root.is_dir():
             raise
@@ -235,11 +236,18 @@ def list_videos(path: Path) -> Index:
         index = Index(cases=(), outputs=())
     cases = [case for case in index.cases if not _in_result(Path(case.streams["video"].paths[0]), root)]
     if is_frames and not cases:  # beside other videos, such images are previews or screenshots
-        index = listed(root, divide=divide_folder)
+        index = listed(root, divide=_find_clips)
         cases = list(index.cases)
     elif is_frames and any(holds_annotations(image.with_suffix(".json")) for image in list_files(root, IMAGES)):
-        cases = [*listed(root, divide=divide_folder).cases, *cases]  # but not if they were drawn on
+        cases = [*listed(root, divide=_find_clips).cases, *cases]  # but not if they were drawn on
     return replace(index, cases=tuple(join_splits(cases, root) if root.is_dir() else cases))
+
+
+def _find_clips(media: Media) -> list[Media]:
+    """Return the clips in a file or a folder of pictures. A DICOM Segmentation is an annotation, and holds none."""
+    if media.reader == "frames":
+        return divide_folder(media)
+    return [] if media.reader == "dicom" and is_segmentation(str(media.paths[0])) else [media]
 
 
 def _in_result(file: Path, root: Path) -> bool:

@@ -27,10 +27,10 @@ from medvid_standard.datasets.media import (
 )
 from medvid_standard.datasets.ovarian import list_frames
 from medvid_standard.datasets.videos import LAYOUT, VideosConfig
-from medvid_standard.formats import dicom, series
+from medvid_standard.formats import series
 
 Divide = Callable[[Media], list[Media]]
-"""Returns the clips that a folder of pictures holds."""
+"""Returns the clips that a file or a folder of pictures holds."""
 
 
 def index(root: Path | None, config: VideosConfig) -> Index:
@@ -122,8 +122,7 @@ def _find(
             clips = [media for media in _videos(path, nested=True) if media.reader in series.DICOM_READERS]
         if not (clips or disc or volumes):
             clips = list(_videos(path, nested, volumes=True))
-        clips = [media for media in clips if media.reader != "dicom" or not dicom.is_segmentation(str(media.paths[0]))]
-        clips = [each for media in clips for each in (divide(media) if media.reader == "frames" else [media])]
+        clips = [each for media in clips for each in divide(media)]
     clips = join_folders(clips)
     if not clips:
         raise DataError(

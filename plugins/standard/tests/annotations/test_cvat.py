@@ -246,11 +246,7 @@ def test_images_that_were_saved_from_a_video_are_its_frames(root, name):
 
     assert labelled([0, 5]) == ((0, 5), False)
     assert labelled([5, 12]) == ((4, 11), False)
-    if name.startswith("frame_"):  # CVAT itself counts from 0
-        assert labelled([5]) == ((5,), True)
-    else:
-        with pytest.raises(DataError, match=r"from 0 or from 1.*dataset\.mask_first_frame=0 or 1"):
-            labelled([5])
+    assert labelled([5]) == ((5,), True)
     assert labelled([5], mask_first_frame=1) == ((4,), False)
 
 
