@@ -188,10 +188,10 @@ def test_a_dicom_cine_gets_overlay_and_measurements_in_units_and_loses_its_name(
     page = answer(finder(), Clip("clip", as_dicom(tmp_path, (*WIDTHS, 15, 16), FrameTime=170, PixelSpacing=[1.5, 1.0])))
     text, first = words(page), frames_of(page)[0]
     assert f"lv {ellipse(12).sum() * 0.015:.1f} {ellipse(16).sum() * 0.015:.1f} 6 " in text
-    fraction, largest = re.search(r"(\d+) % ejection fraction (\d+) ml end diastole, frame 1 ", text).groups()
+    fraction, largest = re.search(r"(\d+) % ejection fraction (\d+) ml end diastole, frame 0 ", text).groups()
     assert int(fraction) == pytest.approx(100 * (1 - (12 / 16) ** 2), abs=3)
     assert int(largest) == pytest.approx(4 / 3 * np.pi * 16**2 * 42 / 1000, rel=0.06)
-    assert "end systole, frame 3" in text
+    assert "end systole, frame 2" in text
     assert "largest, cm²" in text
     assert "does not name its view" in text
     assert text.endswith("Marks outside the sector are blacked out")

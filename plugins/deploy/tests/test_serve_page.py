@@ -135,7 +135,7 @@ def look(page, frame: int) -> np.ndarray:
     """Move the slider to a frame, and return what is on the screen, [128,128,3]."""
     page.wait_for_function("document.querySelector('.screen video')?.readyState > 1")
     page.get_by_label("Frame").fill(str(frame))
-    page.get_by_text(f"frame {frame + 1} of 4").wait_for()
+    page.get_by_text(f"frame {frame} of 0–3").wait_for()
     page.wait_for_function("(v => !v.seeking && v.paused && v.readyState > 1)(document.querySelector('video'))")
     picture = Image.open(io.BytesIO(page.locator(".screen").screenshot())).convert("RGB")
     return np.asarray(picture.resize((128, 128), Image.Resampling.BOX)).astype(int)
@@ -269,7 +269,7 @@ def test_point_at_it_behind_a_password(browser, tmp_path):
         none, one = expected(), expected({"points": [point]})
         assert abs(int(one.sum((1, 2)).max()) - int(none.sum((1, 2)).max())) > 0.03 * none.sum((1, 2)).max()
         shows(one)
-        expect(page.get_by_text("frame 2 of 4")).to_be_visible()
+        expect(page.get_by_text("frame 1 of 0–3")).to_be_visible()
         assert np.abs(look(page, 1)[90, 40] - palette(1)[1]).max() < 30
         assert np.abs(look(page, 3)[90, 40] - palette(1)[1]).max() > 60
 

@@ -149,7 +149,7 @@ def _ventricle(case: Case, measured: Any) -> str:
         return _quiet(f"No ejection fraction: {ef.reason}.")
     tiles = [tag("div", tag("b", f"{ef.value:.0f} %") + "ejection fraction")]
     for name, frame, volume in zip(("end diastole", "end systole"), frames, volumes, strict=True):
-        shown = f"frame {frame + 1}"
+        shown = f"frame {frame}"
         size, where = (shown, name) if volume.reason else (f"{volume.value:.0f} {volume.unit}", f"{name}, {shown}")
         tiles.append(tag("button", tag("b", size) + where, data_seek=frame, title="Show this frame"))
     said = caveats(case, measured)
@@ -160,7 +160,7 @@ def _ventricle(case: Case, measured: Any) -> str:
 def _over_time(curves: Curves, case: Case, label: str, levels: Sequence[str] = (), legend: bool = True) -> str:
     """Return curves, with a cursor that ``page.js`` moves; with ``levels``, their values are indices of these names."""
     in_seconds = bool(case.fps and not case.times_s)
-    times = np.arange(case.frames) / (case.fps or 1) if in_seconds else np.arange(1, case.frames + 1)
+    times = np.arange(case.frames) / (case.fps or 1) if in_seconds else np.arange(case.frames)
 
     def drawn(axes: Any) -> None:
         style: dict[str, Any] = {"drawstyle": "steps-mid"} if levels else {"marker": "o" if case.frames == 1 else ""}

@@ -31,7 +31,7 @@ function follow() {
   const now = frame();
   const say = (node, text) => node.textContent === text || (node.textContent = text);
   one("[type=range]").value = now;
-  say(one(".controls output"), `frame ${now + 1} of ${about("frames")}`);
+  say(one(".controls output"), `frame ${now} of 0–${about("frames") - 1}`);
   say(one(".play"), video.paused ? "Play" : "Pause");
   for (const mark of all("[data-frame]")) mark.classList.toggle("now", Number(mark.dataset.frame) === now);
   for (const curve of all(".curve")) {
