@@ -136,6 +136,7 @@ def test_what_one_frame_says(benchmark_named, capsys):
     assert "| nothing | 0.2" in capsys.readouterr().out
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_the_questions_of_the_motion_phantom(benchmark_named, capsys, tmp_path):
     benchmark_named("questions").main(["--quick", "--questions", "order,progression", "--out", str(tmp_path)])
@@ -156,6 +157,7 @@ def test_the_segment_is_scored_by_patient(benchmark_named, tmp_path):
     assert found["b"] == pytest.approx({"cavity": 1, "false": 5})
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_the_segment_that_stands_still(benchmark_named, capsys, tmp_path):
     segments = benchmark_named("segments")
@@ -165,6 +167,7 @@ def test_the_segment_that_stands_still(benchmark_named, capsys, tmp_path):
     assert (tmp_path / "drawn.webp").is_file()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_wirings_on_every_vendor(benchmark_named, capsys, tmp_path):
     benchmark_named("wirings").main(["--quick", "--variants", "paper;unet", "--out", str(tmp_path)])
@@ -174,6 +177,7 @@ def test_wirings_on_every_vendor(benchmark_named, capsys, tmp_path):
         assert len([line for line in text.splitlines() if line.startswith(f"| {variant} ")]) >= 2, variant
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_gait(benchmark_named, tmp_path, capsys):
     gait = benchmark_named("gait")
@@ -190,6 +194,7 @@ def test_interval_of_accuracy_is_over_patients(benchmark_named):
     assert (found.value, found.low, found.high, found.groups) == (0.5, 0.0, 1.0, 4)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_whole_systems(benchmark_named, capsys):
     words = ["--quick", "--rounds", "1", "--threads", "1", "--models", "vivim", "--precision", "bf16"]
@@ -224,6 +229,7 @@ def test_cached_flow(benchmark_named, capsys):
     assert "| evaluation |" in out
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_pretraining_is_compared_with_the_labels_alone(benchmark_named, tmp_path, capsys):
     pretraining = benchmark_named("pretraining")
@@ -232,6 +238,7 @@ def test_pretraining_is_compared_with_the_labels_alone(benchmark_named, tmp_path
     assert [row.split(" | ")[0] for row in rows[2:]] == [f"| {name}" for name in pretraining.ROWS]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_the_feature_cache_leaves_the_result_alone(benchmark_named, capsys):
     benchmark_named("cached_features").main(["--encoder", "videomae-tiny", "--patients", "8", "--epochs", "1"])
@@ -239,6 +246,7 @@ def test_the_feature_cache_leaves_the_result_alone(benchmark_named, capsys):
     assert errors == pytest.approx([errors[0]] * 3, abs=0.01)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_layouts(benchmark_named, tmp_path, capsys):
     benchmark_named("layouts").main(["--out", str(tmp_path), "--patients", "4", "--steps", "1"])
@@ -250,6 +258,7 @@ def test_layouts(benchmark_named, tmp_path, capsys):
     ]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_poolings_are_compared_with_the_mean(benchmark_named, tmp_path, capsys):
     pooling = benchmark_named("pooling")
@@ -258,6 +267,7 @@ def test_poolings_are_compared_with_the_mean(benchmark_named, tmp_path, capsys):
     assert [row.split(" | ")[0] for row in rows[2:]] == [f"| {name}" for name in pooling.POOLS]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_export_gives_a_row_or_the_refusal(benchmark_named, capsys):
     threads = torch.get_num_threads()

@@ -15,6 +15,7 @@ def large_data(monkeypatch):
     return importlib.import_module("large_data")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_it_runs(large_data, capsys):
     assert large_data.main(["--rows", "2000", "--resume", "2000", "--files", "20", "--sides", "48"]) == 0

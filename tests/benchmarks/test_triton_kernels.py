@@ -10,6 +10,7 @@ import pytest
 SCRIPT = Path(__file__).parents[2] / "benchmarks" / "triton_kernels.py"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_the_gradient_kernel_spills_nothing(monkeypatch, tmp_path):
     pytest.importorskip("triton", "3.9", reason="how registers are allocated depends on the compiler's version")

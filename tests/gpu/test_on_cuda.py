@@ -76,6 +76,7 @@ def seen(folder):
     return dict(zip(COMMANDS, on_standin(folder, "-m", "on_cuda", *commands), strict=True))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", COMMANDS)
 def test_the_command_runs_on_the_gpu(seen, name):
     assert not seen[name]["error"], seen[name]["said"] + seen[name]["error"]
@@ -83,6 +84,7 @@ def test_the_command_runs_on_the_gpu(seen, name):
     assert seen[name]["elsewhere"] == [["torch.float32", False, False]]  # only steps take the faster kernels
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", PLANS | OTHERS)
 def test_a_step_waits_for_the_gpu_once(seen, name):
     _, *later = seen[name]["waits"]  # the first step checks the network's outputs
@@ -101,6 +103,7 @@ def test_plans_take_bf16_and_the_autotuner(seen, folder, name):
     assert "validation" in seen[name]["said"].partition("\nstep ")[2]
 
 
+@pytest.mark.exhaustive
 def test_other_settings_reach_the_kernels(seen):
     assert ["torch.float16", False, False] in seen["edges"]["in_steps"]
     assert ["torch.float32", True, False] in seen["gaps"]["in_steps"]
@@ -132,6 +135,7 @@ with standin.cuda():
 """
 
 
+@pytest.mark.exhaustive
 def test_the_standin_notices_mistakes_and_counts_from_the_host_reach_the_gpu(tmp_path):
     found, run = on_standin(tmp_path, "-c", MISTAKES % f"--model unet preset=tiny loss=dice-ce {SHORT} {ECHO}")
     assert found == ["refused", "refused", 1, 1, 1, 1, 0, 0]

@@ -473,6 +473,7 @@ def test_damaged_files_are_read_or_named(tmp_path, reader, kind, count):
     check(tmp_path, reader, kind, count)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "count"),

@@ -43,6 +43,7 @@ def order(medvid, tmp_path_factory):
     return out
 
 
+@pytest.mark.exhaustive
 def test_cnn_mamba_tells_orders_of_the_same_frames_apart(order):
     record = json.loads((order / "run.json").read_text())
     assert record["dataset"]["name"] == "motion-phantom"
@@ -51,6 +52,7 @@ def test_cnn_mamba_tells_orders_of_the_same_frames_apart(order):
         assert record["baselines"][baseline]["accuracy"] < 0.5
 
 
+@pytest.mark.exhaustive
 def test_a_network_without_time_cannot(medvid, tmp_path):
     """The mean over frames does not know their order: whatever is trained, a third of the cases is right."""
     medvid("--model", "cnn", "dataset.patients=20", "train.epochs=1", "evaluate.overlays=0", "--out", tmp_path / "run")

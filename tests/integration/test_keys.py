@@ -105,6 +105,7 @@ medvid_core.predict("run", "export", "out", video=False)
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_processes_must_share_one_key(medvid, forked):
     medvid(*WORDS, "--out", "run")
@@ -112,6 +113,7 @@ def test_processes_must_share_one_key(medvid, forked):
     assert [Path("out", row["case_id"]).is_dir() for row in read_rows(Path("out/paths.csv"))] == [True] * 24
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_evaluate_compare_and_cv_with_another_key(medvid, change_key, capsys):
     def said(*words):

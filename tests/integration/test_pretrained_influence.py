@@ -200,6 +200,7 @@ def test_synthetic_weights(spec, source):
     assert_influence(model, source, drawn(like, 1), drawn(like, 2), describe(model).size)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("spec", "weights"),
@@ -220,6 +221,7 @@ def test_published_weights(spec, weights):
     assert_influence(model, weights.source, state, turned(state), info.size if info.clip.fixed_size else (224, 224))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_a_wiring_that_bypasses_sams_first_layer_is_caught():
     spec = model_spec("medivista-sam")

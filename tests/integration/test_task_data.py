@@ -151,6 +151,7 @@ def test_the_chambers_of_cardiac_udc(medvid, cardiac_udc, tmp_path):
 # --- tables and folders --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.exhaustive
 @needs_shared
 @pytest.mark.slow
 def test_lung_ultrasound_by_patient(medvid, tmp_path):

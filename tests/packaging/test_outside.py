@@ -68,6 +68,7 @@ def test_a_model_from_wheels_trains(user, wheels):
     assert Path("run/report.html").stat().st_size > 10_000
 
 
+@pytest.mark.exhaustive
 def test_a_model_from_git_trains(user, git_url):
     user.install(f"{git_url}#subdirectory=plugins/vivim")
     user.medvid(*TINY, "model.scan_backend=torch")  # spares compiling the kernels again
@@ -84,6 +85,7 @@ def test_the_core_alone_names_the_packages_that_it_lacks(user, git_url):
     assert "data collect" in user.medvid("data", "collect", "--help")
 
 
+@pytest.mark.exhaustive
 def test_a_pulled_model_gives_equal_masks(user, wheels):
     words = "--model vivim dataset.cases=7 dataset.frames=6 train.max_steps=12 evaluate.overlays=0 --out run"
     main(words.split())

@@ -36,6 +36,7 @@ def losses(run) -> list[float]:
     return [line["loss"] for line in lines if line["kind"] == "train"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("unshare"), reason="a small /dev/shm cannot be mounted here")
 def test_little_shared_memory_changes_nothing(command, medvid, tmp_path):

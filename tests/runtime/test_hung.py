@@ -69,6 +69,7 @@ def contents(run):
     return repr(lines), [{name: tensor.numpy().tobytes() for name, tensor in file.items()} for file in files]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "call", "how", "said"),
@@ -154,6 +155,7 @@ main(sys.argv[1:])
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_the_main_process_saves_while_another_hangs(forked, tmp_path):
     words = (*WORDS, "train.batch_size=2", "train.evaluate_every=100", "--out", "run")

@@ -69,6 +69,7 @@ def test_two_processes_train_as_one(together, tiny_run):
     assert (together / "splits.json").read_text() == (tiny_run / "splits.json").read_text()
 
 
+@pytest.mark.exhaustive
 def test_two_processes_leave_out_the_same_clips(medvid, vtus, tmp_path, by_two):
     """One finds a frame damaged, the other has clips of the same case in the same step."""
     root = vtus([("Train", name) for name in "abcd"] + [("Test", "t")])
@@ -97,6 +98,7 @@ def test_evaluation_by_two_processes_gives_the_same_table(medvid, tiny_run, tmp_
     assert printed == 1  # by one process
 
 
+@pytest.mark.exhaustive
 def test_processes_part_before_they_end(tmp_path):
     """A process group left standing aborts the interpreter at its end, now and then."""
     script = tmp_path / "script.py"
@@ -112,6 +114,7 @@ def test_processes_part_before_they_end(tmp_path):
     assert [(tmp_path / f"{rank}.txt").read_text() for rank in range(2)] == ["parted", "parted"]
 
 
+@pytest.mark.exhaustive
 def test_another_number_of_processes_than_expected_is_refused(tmp_path, by_two):
     done = by_two(*WORDS, "--expect-processes", 3, "--out", tmp_path / "run", check=False)
     assert done.returncode != 0
@@ -122,6 +125,7 @@ def test_another_number_of_processes_than_expected_is_refused(tmp_path, by_two):
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.exhaustive
 def test_processes_score_the_network_that_is_saved(tmp_path, by_two, forked):
     """Batch statistics differ between processes; validation scores the main one's, which are kept."""
     words = ("--model", "vivim", *WORDS[2:], "train.batch_size=4", "train.max_steps=2", "evaluate.at=model")
@@ -173,6 +177,7 @@ main(sys.argv[1:])
 """
 
 
+@pytest.mark.exhaustive
 def test_processes_wait_outside_nccl_and_may_name_other_parts_of_the_loss(forked, tmp_path):
     """The default group is NCCL's on GPUs, where a wait of ten minutes ends the job."""
     (tmp_path / "watched.py").write_text(WATCHED)

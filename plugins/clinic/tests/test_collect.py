@@ -362,6 +362,7 @@ def test_only_changed_files_are_read_again(monkeypatch, change_key):
     assert collect()[0]["a"]["group_id"] != first[0]["a"]["group_id"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_several_processes_without_a_cache_find_the_same(monkeypatch, capsys):
     names = [write(f"{k}", 1 + k % 9).name for k in range(40)]
@@ -407,6 +408,7 @@ def test_folders_of_patients_are_not_taken_for_classes(refusal):
     assert len(open_dataset("export", classes=("p0", "p1", "p2")).cases) == 6
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["EF", "label"])
 def test_the_printed_commands_work(name, capsys):

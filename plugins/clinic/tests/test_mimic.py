@@ -121,6 +121,7 @@ def test_mistakes(root):
         open_dataset(root)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_training_and_prediction(root):
     main(["--model", "cnn", "--data", str(root), "preset=tiny", "train.max_steps=1", "--out", "run"])

@@ -276,6 +276,7 @@ def test_no_output_identifies_anyone(run, tmp_path, caplog, recwarn):
     print(f"{len(search.words)} identifiers: none in {files} files and {search.pictures} pictures")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_control_without_the_protection_leaks_are_found(run, tmp_path, monkeypatch):
     bare = hashlib.sha256(b"FAKE-0001").hexdigest()
@@ -301,6 +302,7 @@ def test_control_without_the_protection_leaks_are_found(run, tmp_path, monkeypat
     assert len(found["planted.csv"]) == 4
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_ids_that_name_a_patient_are_packed_only_on_request(run, tmp_path):
     rows = [{**row, "group_id": "FAKE-0001", "split": ""} for row in read_rows(tmp_path / "masks.csv")]
@@ -315,6 +317,7 @@ def test_ids_that_name_a_patient_are_packed_only_on_request(run, tmp_path):
         read_images(replace(index.cases[0].streams["video"], as_recorded=True), [0])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_cached_features_do_not_depend_on_the_name(run, tmp_path):
     """They cannot be searched, so they are made again from the same cine without its text."""

@@ -278,6 +278,7 @@ def test_operations_learnt_in_one_data_set_are_not_scored_in_the_other(
     assert len(list(read_rows(tmp_path / "own/cases.csv"))) == 2
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "settings"), [("autolaparo", ()), ("cholec80", ("dataset.tools=true",))])
 def test_a_new_operation_is_predicted_at_one_frame_a_second(made, tmp_path, name, settings, capsys):
@@ -290,6 +291,7 @@ def test_a_new_operation_is_predicted_at_one_frame_a_second(made, tmp_path, name
     assert "trained at 1 fps, far from the rate of monday (30)" in capsys.readouterr().err
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize(("model", "metric", "per_cm"), [("unet-points", "length-error", 10), ("cnn", "mae", 1)])
 def test_thickness_is_scored_from_points_and_from_numbers(made, tmp_path, model, metric, per_cm):
@@ -316,6 +318,7 @@ def test_children_are_scored_by_study(made, tmp_path):
     assert tables[0] == pytest.approx({key: tables[1][key] for key in tables[0]})
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("name", MAKERS)
 def test_conformance(made, tmp_path, name, forked):

@@ -597,6 +597,7 @@ def test_the_command_on_a_still_and_a_cine_without_times(data, out, unet):
     assert_valid(out)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_two_processes_write_one_report(data, out, unet, forked):
     for name in "abc":
@@ -637,6 +638,7 @@ def test_the_synthetic_export(hospital, unet, tmp_path, format):
     assert "Different PatientID" in errors("dcentvfy", *files)[0]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.skipif(not REAL.is_dir(), reason="needs ../shared/data beside the repository")
 def test_real_cines(unet, tmp_path):

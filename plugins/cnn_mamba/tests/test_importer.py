@@ -262,6 +262,7 @@ def test_dinov2_is_refused_for_another_encoder():
         import_dinov2({}, create_model("cnn", outputs=VIEW, preset="tiny"))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_dinov2_by_name_gives_the_features_of_transformers(tmp_path):
     transformers = pytest.importorskip("transformers")

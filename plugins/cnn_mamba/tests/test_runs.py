@@ -341,6 +341,7 @@ def test_a_stopped_classification_goes_on_to_the_bit(monkeypatch, tmp_path):
     assert (run / "cases.csv").read_bytes() == (whole / "cases.csv").read_bytes()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("question", ["order", "phase"])
 def test_two_processes_train_and_score_as_one(question, tmp_path, forked):

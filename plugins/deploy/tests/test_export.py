@@ -352,6 +352,7 @@ def test_a_refusal_is_one_line_and_leaves_nothing(odd, way, words, tmp_path, cap
     assert [path.name for path in tmp_path.iterdir()] == ["model.safetensors"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("way", "shape", "words"), [("len", "1, 4", "batch size is fixed"), ("even", "batch, 4", "clip length is fixed")]
@@ -366,6 +367,7 @@ def test_an_axis_that_cannot_vary_is_fixed_and_named(odd, way, shape, words, tmp
     assert "research only" in text
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_the_tolerance_can_be_chosen(odd, tmp_path, capsys):
     save_model(odd("wrong"), tmp_path / "model.safetensors")
@@ -377,6 +379,7 @@ def test_the_tolerance_can_be_chosen(odd, tmp_path, capsys):
     assert predict.Model(tmp_path / "out/model.onnx").about["tolerance"] == 0.1
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_large_weights_lie_beside_the_graph_and_covariates_are_inputs(odd, tmp_path, monkeypatch):
     monkeypatch.setattr(write, "ONE_FILE_BYTES", 1000)

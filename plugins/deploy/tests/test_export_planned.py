@@ -16,6 +16,7 @@ PYRAMID = dict.fromkeys(
 TWO_PATHS = {"frozen": True, "linear_probe": True, "probe_stride": 2, "motion": True, "motion_size": 16}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "output", "settings"),

@@ -78,6 +78,7 @@ def test_any_length_and_batch(function, part, scans):
             np.testing.assert_allclose(found, right, atol=1e-5 * right.abs().max().item())
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_chunks_of_a_fixed_length_carry_a_state_that_hardly_decays():
     torch.manual_seed(0)
@@ -88,6 +89,7 @@ def test_chunks_of_a_fixed_length_carry_a_state_that_hardly_decays():
         np.testing.assert_allclose(found, right, atol=1e-5 * right.abs().max().item())
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_steps_keep_their_precision_from_tiny_to_huge():
     def steps(_, x):
@@ -100,6 +102,7 @@ def test_steps_keep_their_precision_from_tiny_to_huge():
     np.testing.assert_allclose(found, nn.functional.softplus(x.double()), rtol=2e-6)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_a_softmax_over_the_classes_of_maps_is_spelled_out():
     module, x = Calls(lambda _, x: (x.softmax(-3), x.softmax(-1))).eval(), 200 * torch.randn(2, 3, 4, 5)
@@ -110,6 +113,7 @@ def test_a_softmax_over_the_classes_of_maps_is_spelled_out():
     np.testing.assert_allclose(found, np.stack(module(x)), atol=1e-6)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_the_scan_works_without_onnx():
     code = (

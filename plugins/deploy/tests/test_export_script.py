@@ -146,6 +146,7 @@ def test_masks(both, name, changes, words, capsys):
     assert "video [batch, frames, " in capsys.readouterr().out
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_masks_of_sam_intact(both):
     found, folder = both(taught(built("medivista-sam", [MASK], {"wiring": "sam"})))
@@ -154,6 +155,7 @@ def test_masks_of_sam_intact(both):
     assert (found["mask"] != wanted).sum() <= 2
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_calibrated_classes_numbers_and_one_causal_pass(both):
     fits = tuple(
@@ -170,6 +172,7 @@ def test_calibrated_classes_numbers_and_one_causal_pass(both):
         predict.Model("export/model.onnx").predict({"video": np.load("frames.npy")})
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_a_linear_probe_on_a_few_windows(both):
     model = built("cnn-mamba", [KIND], {"frozen": True, "linear_probe": True, "motion": True}, stride=2, windows=1)
@@ -179,6 +182,7 @@ def test_a_linear_probe_on_a_few_windows(both):
     np.testing.assert_allclose(found["kind"], wanted, atol=1e-3)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_points_in_a_video_shorter_than_a_clip(both):
     tip = OutputSpec(name="tip", task="points", classes=("apex",))
@@ -187,6 +191,7 @@ def test_points_in_a_video_shorter_than_a_clip(both):
     np.testing.assert_allclose(found["tip"][:, 0], wanted, atol=1e-3)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_the_folds_of_a_cross_validation_are_averaged(both, tmp_path):
     for seed in range(2):
@@ -197,6 +202,7 @@ def test_the_folds_of_a_cross_validation_are_averaged(both, tmp_path):
     np.testing.assert_allclose(found["ef"], column(folder / "prediction.csv", "predicted/ef")[0], atol=1e-4)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_two_stream_takes_mask_flow_and_joints(tmp_path):
     """The export compares the script with medvid on these streams, which need resizing."""
@@ -209,6 +215,7 @@ def test_two_stream_takes_mask_flow_and_joints(tmp_path):
         predict.Model(tmp_path / "out/model.onnx").predict({"video": np.zeros((3, 8, 8), np.uint8)})
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_frames_for_an_encoder_are_not_resized_in_another_way(tmp_path):
     done = export(built("probe", [KIND]), tmp_path / "out")
@@ -219,6 +226,7 @@ def test_frames_for_an_encoder_are_not_resized_in_another_way(tmp_path):
     assert model.predict({"video": np.zeros((3, 32, 32), np.uint8)})["kind"].sum() == pytest.approx(1)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_a_causal_model_of_fixed_length_says_that_it_blends(tmp_path):
     done = export(built("snn", [PHASE]), tmp_path / "out")

@@ -192,6 +192,7 @@ def test_refusals(refused, echonet):
     assert "one with a decoder: videomae-s" in refused("pretrain", "encoder=echoprime")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["echoprime", "panecho", "echonet"])
 def test_from_a_published_file_to_the_ejection_fraction(name, echonet):
@@ -212,6 +213,7 @@ def test_from_a_published_file_to_the_ejection_fraction(name, echonet):
     assert torch.equal(next(trained.parameters()), next(iter(read_state("file.pt").values())))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_sizes_are_the_published_ones():
     millions = {"vjepa2-l": 304, "vjepa2-h": 632, "vjepa2-g": 1012, "videomae-s": 22, "videomae-b": 86, "echoclip": 88}
@@ -221,11 +223,13 @@ def test_sizes_are_the_published_ones():
             assert round(sum(weight.numel() for weight in build_encoder(ENCODERS[name]).parameters()) / 1e6) == count
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_the_plugin_conforms():
     subprocess.run([sys.executable, "-m", "pytest", "-q", "--medvid-plugin", "medvid-encoders"], check=True)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_folds_and_processes_share_the_cache_and_explanations_bypass_it(echonet, forked):
     def entries():

@@ -75,6 +75,7 @@ def test_a_new_network_gives_the_masks_of_transformers(classes, config):
     assert not model({"video": video})["mask"].any()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @torch.no_grad()
 def test_a_box_gives_the_mask_of_the_real_sam():

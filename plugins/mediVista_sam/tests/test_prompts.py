@@ -273,6 +273,7 @@ def test_prompts_work_with_checkpointing():
             torch.testing.assert_close(other.grad, x.grad, rtol=1e-4, atol=1e-6, msg=name)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.usefixtures("two_threads")
 def test_prompts_can_be_learnt():

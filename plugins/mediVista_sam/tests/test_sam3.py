@@ -135,6 +135,7 @@ def test_missing_files_are_refused(folder, tmp_path):
         build(tmp_path / "copy")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_a_run_keeps_its_words(folder, tmp_path):
     words = ["preset=tiny", "dataset.cases=5", "dataset.frames=4", "evaluate.overlays=0", "train.max_steps=1"]

@@ -128,6 +128,7 @@ def test_options_are_checked_first(refused):
     assert "cannot be written" in refused("doctor", "--benchmark", "--out", "nowhere/page.md")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_a_process_that_dies_costs_only_its_row():
     (row,) = ISOLATED(Row(subject="vivim"), os._exit, 9)

@@ -100,6 +100,7 @@ def test_in_loading_workers(method: str) -> None:
         torch.set_num_threads(threads)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_two_processes_compile_at_once(tmp_path: Path) -> None:
     """Into one empty folder; what they leave there is whole, and used by the next."""
@@ -111,6 +112,7 @@ def test_two_processes_compile_at_once(tmp_path: Path) -> None:
     assert {path.name: path.stat().st_mtime_ns for path in tmp_path.rglob("*.nb?")} == files
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_no_folder_can_be_written(tmp_path: Path) -> None:
     """The process compiles for itself alone; above all, nothing is left in the package, or taken from there."""
@@ -119,6 +121,7 @@ def test_no_folder_can_be_written(tmp_path: Path) -> None:
     assert not list(Path(medvid_scan.__file__).parent.rglob("*.nb?"))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_a_damaged_cache_is_made_anew(tmp_path: Path) -> None:
     assert output(start(tmp_path)) == answer()
@@ -165,6 +168,7 @@ def test_default_type_and_device_change_nothing(kind: torch.dtype) -> None:
     assert answer() == scanned
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_compiling_under_another_default_type(tmp_path: Path) -> None:
     """Constants of the machine code are of float32 whatever the default is at that moment."""

@@ -199,12 +199,14 @@ def test_growing_states(device: str) -> None:
     assert last.isinf().all()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("sizes", [(1, 2, 20, 16, 80), (1, 1, 9, 64, 66), (1, 1, 1, 1, 4200)])
 def test_larger(device: str, sizes: tuple[int, ...]) -> None:
     assert_agrees(problem(*sizes), shuffled(sizes[1], sizes[-1]))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_more_elements_than_int32_counts(device: str) -> None:
     """A tensor of more than 2^31 elements: its last batch entry alone gives the same."""
@@ -279,6 +281,7 @@ def test_in_the_interpreter() -> None:
     interpret()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.skipif(interpreted(), reason="this is it")
 def test_larger_in_the_interpreter() -> None:
@@ -356,6 +359,7 @@ def compile_all(monkeypatch: pytest.MonkeyPatch, target: tuple[Any, ...], dtype:
         assert compiled.asm["cubin" if target[0] == "cuda" else "hsaco"], kernel
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.skipif(interpreted(), reason="the interpreter compiles nothing")
 def test_kernels_compile_for_hopper(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -363,6 +367,7 @@ def test_kernels_compile_for_hopper(monkeypatch: pytest.MonkeyPatch) -> None:
     compile_all(monkeypatch, ("cuda", 90, 32), torch.float32, True)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.skipif(interpreted(), reason="the interpreter compiles nothing")
 @pytest.mark.parametrize(("dtype", "full"), [(torch.bfloat16, True), (torch.float16, False)])

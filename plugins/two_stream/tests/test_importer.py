@@ -210,6 +210,7 @@ def test_checkpoints_that_do_not_fit():
         import_upstream({**state, "model_rgb.extra": torch.ones(1)}, two_stream(compat=True))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("model", ["multi", "single", "multi_single"])
 def test_a_checkpoint_with_all_809_keys(model):

@@ -143,6 +143,7 @@ def test_trunks_of_torchvision(trunk, frames, size):
     torch.testing.assert_close(alone["gait"], outputs["gait"][1:], rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("trunk", TORCHVISION_VIDEO)
 @torch.no_grad()

@@ -17,6 +17,7 @@ golden = load_module(Path(__file__).with_name("golden.py"))
 SLOW = ("slow_r50_streams", "baselines, multicue_concat")  # of full width, on pictures of 224 pixels
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "fixture", [pytest.param(name, marks=pytest.mark.slow if name in SLOW else ()) for name in golden.FIXTURES]
 )

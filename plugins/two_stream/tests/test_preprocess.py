@@ -281,6 +281,7 @@ def test_a_network_of_classes_marks_only_the_person_followed(no_cache, tmp_path,
     assert not masks[:, :, -8:].any()
 
 
+@pytest.mark.exhaustive
 @needs_videos
 @pytest.mark.slow
 def test_the_woman_who_walks_not_the_man_who_jumps(tmp_path):
@@ -311,6 +312,7 @@ def test_the_originals_choice_and_crops():
             assert torch.equal(found, tensors[f"{name}_antialias_{antialias}"]), (name, antialias)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_raft_gives_the_originals_flow():
     """The original's wrapper on weights made of a hash; 1e-3 pixels."""

@@ -117,6 +117,7 @@ def test_a_model_that_needs_flow_says_how_to_get_it(tmp_path, capsys):
     assert "no chosen preprocessor makes. Set preprocess=gait." in capsys.readouterr().err
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_processes_share_the_work(tmp_path, forked):
     """Two processes compute every case once between them."""

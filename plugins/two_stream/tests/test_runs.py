@@ -94,6 +94,7 @@ def test_the_original_s_arguments_by_name():
     assert (config.trunk, config.fusion, config.compat) == ("resnet50", "sum", True)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @torch.no_grad()
 def test_the_full_network():
@@ -123,6 +124,7 @@ CHANCE = 0.5 - 0.2, 0.5 + 0.2
 """Where the accuracy of a guess on 42 patients lies in 99 of 100 draws, if a patient's two videos agree."""
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("cue", ["static", "dynamic"])
 @pytest.mark.usefixtures("two_threads")

@@ -271,6 +271,7 @@ def test_a_change_of_size_between_two_reads(tmp_path):
         video.read(path, [30])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_overlapping_windows_decode_nearly_every_frame_once(sound, decoded, kind):

@@ -178,6 +178,7 @@ def test_a_damaged_summary_is_named():
         differing({pictures.STATISTICS: {"colour": {"mean": [0]}}}, statistics([RED]))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_from_packed_phantoms_to_other_pictures(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

@@ -156,6 +156,7 @@ PLANNED = [
 """Parts that the preset ``tiny`` leaves out."""
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "settings"), [*((spec.name, {}) for spec in registry().specs(ModelSpec)), *PLANNED])
 def test_every_model_runs_at_sizes_that_do_not_divide(apple, name, settings):

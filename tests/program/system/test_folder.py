@@ -130,6 +130,7 @@ main()
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_three_runs_at_once_give_three_results(tmp_path, forked):
     """As a job array starts them, without --out."""

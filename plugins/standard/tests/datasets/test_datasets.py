@@ -916,6 +916,7 @@ def test_polyp_by_manifest(tmp_path):
         read_masks(plain, some, size=(480, 640))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @needs_shared
 def test_every_polyp_mask(tmp_path):

@@ -392,6 +392,7 @@ def test_the_clips_of_ones_own_loop_are_kept_while_they_live(tmp_path, decoded):
     assert not list((tmp_path / "cache").iterdir())
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_two_processes_end_as_without_the_cache(forked, tmp_path):
     words = ("-m", "medvid", "--model", "cnn", "--data", str(classes(tmp_path)), "preset=tiny", "clip.frames=4")

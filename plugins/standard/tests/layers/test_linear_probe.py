@@ -184,6 +184,7 @@ def test_training_calibrates_the_model_file_and_folds_may_differ(fading, tmp_pat
     torch.testing.assert_close(Graph(Ensemble([one, other]))(batch)[0], wanted)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_two_processes_fit_the_probe_of_one(fading, tmp_path, forked):
     more = (*PROBED, "split.val=0.3", "train.max_steps=0", "train.calibrate=true")

@@ -80,6 +80,7 @@ def test_dice_is_that_of_the_predicted_masks(medvid, tiny_run, chambers, tmp_pat
     assert "ejection-fraction/edv/bias" in printed
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize(("before", "resumed"), [("cavity:lv", True), ("ra:lv", False)])
 def test_a_stopped_evaluation_goes_on_under_the_same_rules(medvid, tiny_run, chambers, capsys, before, resumed):
@@ -156,6 +157,7 @@ def test_other_tasks(medvid, tmp_path, task, columns, words, metric):
     assert np.isfinite(summary(tmp_path / "e")["results"][metric])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_an_ensemble_in_one_process_and_in_two(medvid, chambers, tmp_path, forked):
     small = ("preset=tiny", "dataset.cases=8", "dataset.frames=4", "dataset.size=[32,32]", "train.max_steps=2")

@@ -173,6 +173,7 @@ def test_views_are_never_ignored_in_silence(words, medvid, refused):
     assert "8 video(s) name no such view" in notes("videos/summary.json")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_a_refit_notices_other_parts(words, medvid):
     medvid(*words, "dataset.label_column=site", "--out", "run")
@@ -183,6 +184,7 @@ def test_a_refit_notices_other_parts(words, medvid):
     assert "too optimistic" in notes("other/run.json")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_attention_does_not_depend_on_the_cache_of_features(words, medvid, monkeypatch):
     uneven = {"w": torch.ones(fitted.WIDTH, 1), "std": torch.ones(1)}
@@ -193,6 +195,7 @@ def test_attention_does_not_depend_on_the_cache_of_features(words, medvid, monke
     assert Path("cold/clips.csv").read_text() == Path("warm/clips.csv").read_text()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("pool", ["views", "attention"])
 def test_folds_comparisons_and_processes(pool, words, medvid, refused, forked):

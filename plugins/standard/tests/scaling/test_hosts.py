@@ -251,6 +251,7 @@ def assert_resumes(hosts, run, undisturbed):
     return said
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("dead", "left"), [("birch", "alder"), ("alder", "birch")])
 def test_a_host_that_loses_power_is_named_and_the_run_resumes(hosts, undisturbed, dead, left):
     """No packet tells the other host. Its own kernel counts the silence, however busy the machine is."""
@@ -267,6 +268,7 @@ def test_a_host_that_loses_power_is_named_and_the_run_resumes(hosts, undisturbed
     assert "resumes  at step" in assert_resumes(hosts, dead, undisturbed)
 
 
+@pytest.mark.exhaustive
 def test_a_killed_process_is_named(hosts):
     started = hosts.paused(f"{LONG} --out killed", "birch")
     (worker,) = psutil.Process(started["birch"].pid).children()
@@ -275,6 +277,7 @@ def test_a_killed_process_is_named(hosts):
     assert "error: Process 1 on host birch (10.77.0.2) was killed" in hosts.said("alder")
 
 
+@pytest.mark.exhaustive
 def test_a_schedulers_signal_to_every_process_loses_no_step(hosts, undisturbed):
     """It also ends the loading processes, and reaches the others twice: torchrun passes it on."""
     started = hosts.paused(f"{LONG} train.workers=1 --out timed", "birch")
@@ -288,6 +291,7 @@ def test_a_schedulers_signal_to_every_process_loses_no_step(hosts, undisturbed):
     assert "resumes  at step 32" in assert_resumes(hosts, "timed", undisturbed)
 
 
+@pytest.mark.exhaustive
 def test_hosts_that_differ_are_refused(hosts, vtus):
     """Birch has a folder of its own, and under the same path other data."""
     (hosts.folder / "local").mkdir()
@@ -306,6 +310,7 @@ def test_hosts_that_differ_are_refused(hosts, vtus):
     assert not any((hosts.folder / "local").iterdir())
 
 
+@pytest.mark.exhaustive
 def test_the_slurm_script_of_the_guide_starts_and_resumes(hosts):
     """A function stands in for srun, and passes its command on to both hosts."""
     guide = (Path(__file__).parents[4] / "docs/how-to/several-processes.md").read_text("utf-8")

@@ -150,6 +150,7 @@ def test_one_process_says_that_it_does_not_shard(session):
     )
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("g++"), reason="needs a C++ compiler")
 def test_a_compiled_run_learns_the_same_and_saves_the_same_names(medvid, tmp_path):
@@ -171,6 +172,7 @@ def test_a_compiled_run_learns_the_same_and_saves_the_same_names(medvid, tmp_pat
     )
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_a_missing_compiler_is_a_sentence(command, tmp_path):
     words = [*command, "--model", "unet", *ECHO, "train.max_steps=1", "--out", tmp_path / "run"]

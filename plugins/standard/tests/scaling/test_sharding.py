@@ -82,6 +82,7 @@ def logged(run, key):
     return [line[key] for line in lines if key in line]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("model", MODELS)
 @pytest.mark.parametrize("what", ["weights", "optimizer"])
 def test_each_process_holds_only_its_part(runs, model, what):
@@ -93,6 +94,7 @@ def test_each_process_holds_only_its_part(runs, model, what):
         assert process[what]["own"] >= process[what]["whole"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("model", MODELS)
 def test_sharding_changes_no_result(runs, model):
     sharded, copies = runs / f"{model}-true", runs / f"{model}-false"
@@ -105,6 +107,7 @@ def test_sharding_changes_no_result(runs, model):
         assert {name: each.shape for name, each in ours.items()} == {name: each.shape for name, each in theirs.items()}
 
 
+@pytest.mark.exhaustive
 def test_only_the_weights_that_some_process_uses_are_updated(runs):
     """With prompts in four of ten clips, the processes use different weights, and some steps leave a few unused."""
     slots = (load_file(runs / f"medivista-sam-{on}" / "checkpoints/last.safetensors") for on in ("true", "false"))
@@ -120,6 +123,7 @@ def test_a_sharded_run_resumes_to_the_bit(runs):
         torch.testing.assert_close(resumed, straight, rtol=0, atol=0)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.skipif(torch.cuda.device_count() < 2, reason="needs two GPUs")
 def test_on_gpus_the_weights_are_dtensors(tmp_path, forked):
     by_two(forked, tmp_path, training("probe", "train.shard=true train.precision=bf16 --out run"), gpus=True)

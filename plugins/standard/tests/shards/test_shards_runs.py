@@ -99,6 +99,7 @@ def kill(process, when):
     process.wait()
 
 
+@pytest.mark.exhaustive
 def test_a_kill_and_an_outage_change_nothing(original, served, forked, medvid, refused, tmp_path):
     run = tmp_path / "remote"
     words = [*WORDS, "--data", served.url, "--out", run, "train.workers=1", "train.save_every_s=0"]
@@ -115,6 +116,7 @@ def test_a_kill_and_an_outage_change_nothing(original, served, forked, medvid, r
     assert result(run) == result(original)
 
 
+@pytest.mark.exhaustive
 def test_an_outage_saves_the_run_and_an_altered_case_is_left_out(original, served, medvid, refused, tmp_path, capsys):
     served.left = 16
     refused(*WORDS, "--data", served.url, "--out", "run")
@@ -126,6 +128,7 @@ def test_an_outage_saves_the_run_and_an_altered_case_is_left_out(original, serve
     assert "has been altered" in next(iter(record(tmp_path / "run")["damaged"].values()))
 
 
+@pytest.mark.exhaustive
 def test_two_processes_and_a_killed_one_pack_the_same_bytes(forked, medvid, tmp_path):
     words = ["data", "pack", "echo-phantom", "dataset.cases=12", "dataset.size=[64,64]", "--cases-per-shard", "1"]
     medvid(*words, "--out", tmp_path / "one")

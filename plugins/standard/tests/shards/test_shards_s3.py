@@ -58,6 +58,7 @@ def s3(tmp_path, monkeypatch):
     server.shutdown()
 
 
+@pytest.mark.exhaustive
 def test_pack_and_train_through_outages_as_from_the_folder(s3, vtus, medvid, refused, tmp_path, capsys):
     words = ("data", "pack", vtus(CASES), "--cases-per-shard", 2)
     medvid(*words, "--out", "packed")
@@ -89,6 +90,7 @@ def test_pack_and_train_through_outages_as_from_the_folder(s3, vtus, medvid, ref
     assert not any(b"HIDDEN" in content for content in (*written, *stored.values(), said.encode()))
 
 
+@pytest.mark.exhaustive
 def test_a_wrong_address_or_a_lost_shard_gets_a_sentence(s3, vtus, medvid, refused):
     root = vtus(CASES)
     assert f"There is no {layout.HEAD} at {URL}" in refused(*WORDS, "--data", URL)

@@ -213,6 +213,7 @@ def test_only_the_runs_validation_cases_and_nothing_overwritten(model, medvid, r
     assert "not the validation cases" in refused("calibrate", "run", "--data", theirs, "--name", "theirs")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_two_processes_write_the_same_file(model, forked):
     forked.run_two("-m", "medvid", "calibrate", "run", "--name", "two")

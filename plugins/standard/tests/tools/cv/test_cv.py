@@ -352,6 +352,7 @@ def test_patients_with_several_cases_have_results_of_their_own(medvid, tmp_path)
     assert len({row["group_id"] for row in rows}) == 2
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_two_processes_validate_as_one(validated, tmp_path, forked):
     """The same folds, and the same results but for rounding."""
