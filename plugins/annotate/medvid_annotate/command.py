@@ -1,7 +1,8 @@
 """Spread a few outlined frames, boxes or clicks over whole videos with SAM 2.1, and write a data set to train on.
 
-The drawings come from annotation files or sparse masks in FOLDER, or from --prompts. Repeat the command to resume it,
-or after a correction: only what has changed is computed again.
+The drawings come from annotation files or sparse masks in FOLDER, or from --prompts. With --model, a trained model
+proposes masks for the videos that nobody has drawn on. Repeat the command to resume it, or after a correction: only
+what has changed is computed again.
 """
 
 from __future__ import annotations
@@ -21,6 +22,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("settings", metavar="key=value", nargs="*", help=how)
     parser.add_argument("--out", metavar="DIR", type=Path, help="the data set to write (default: FOLDER-annotated)")
     parser.add_argument("--prompts", metavar="FILE", type=Path, help="points, boxes and masks (JSON), as for predict")
+    proposes = "a run, a model file or a cross-validation: it proposes masks for videos without drawings"
+    parser.add_argument("--model", metavar="RUN", type=Path, help=proposes)
     parser.add_argument("--format", metavar="NAME", default="", help="also write this format, such as cvat")
     weights = "of SAM 2.1 (default: sam2.1-hiera-tiny; see: medvid-run plugins weights)"
     parser.add_argument("--weights", metavar="NAME|FILE", default="", help=weights)
@@ -34,7 +37,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> None:
     """Carry out ``annotate``."""
     from medvid_annotate.project import Project
-    from medvid_annotate.spreading import spread_all
+    from medvid_annotate.spreading import propose_all, spread_all
 
     listener = server.open_port(arguments)
     project = Project(
@@ -46,6 +49,8 @@ def run(arguments: argparse.Namespace) -> None:
         image_size=arguments.image_size,
         agreed=arguments.yes,
     )
+    if arguments.model:
+        propose_all(project, arguments.model)
     if listener:
         server.show(project, listener)
     else:

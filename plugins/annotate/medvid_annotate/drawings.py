@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 from scipy import ndimage
@@ -34,6 +34,7 @@ class Mark:
         points: the clicks.
         positive: whether each click lies on the object.
         stays_away: an object that is not on this frame stays away until it is drawn again.
+        corrects: bool [H,W]: a model's mask that the clicks correct. Away from them, it stays as it is.
     """
 
     label: int
@@ -43,6 +44,7 @@ class Mark:
     points: tuple[Point, ...] = ()
     positive: tuple[bool, ...] = ()
     stays_away: bool = False
+    corrects: Array | None = None
 
     @property
     def track(self) -> Track:
@@ -67,6 +69,8 @@ class Mark:
         masks = [mark.mask for mark in marks if mark.label == self.label and mark.mask is not None]
         if not self.is_hint or not masks:
             return False
+        if self.corrects is not None:
+            return any((mask & self.corrects).any() for mask in masks)
         if inside := [point for point, positive in zip(self.points, self.positive, strict=True) if positive]:
             return any(_window(m, x - _NEAR, y - _NEAR, x + _NEAR, y + _NEAR).any() for m in masks for x, y in inside)
         if self.box is None:
@@ -111,6 +115,20 @@ class Drawing:
         labels = [label for label in np.unique(self.mask).tolist() if label not in outlined]
         return (*(Mark(label, mask=self.mask == label) for label in labels), *self.marks)
 
+    def limit_to(self, labels: Iterable[int]) -> Drawing:
+        """Return what a drawing with a ``mask`` says about some classes, leaving any other class unknown."""
+        if self.mask is None:
+            return self
+        marks = self.all_marks()
+        return Drawing((*marks, *(Mark(label) for label in labels if all(mark.label != label for mark in marks))))
+
+    def renumber(self, table: Array) -> Drawing | None:
+        """Return it with the label ``table[n]`` for each label n, and without those that become 0; None if empty."""
+        marks = tuple(replace(mark, label=int(table[mark.label])) for mark in self.marks if table[mark.label])
+        if self.mask is None:
+            return Drawing(marks) if marks else None
+        return Drawing(marks, table[self.mask])
+
     def over(self, other: Drawing) -> Drawing:
         """Return this drawing with the marks of another for the objects that it says nothing about.
 
@@ -144,7 +162,7 @@ class Drawing:
         height, width = size
         if self.mask is None and not self.marks:
             raise DataError(f"{where}: the drawing is empty. Give a mask, a box or clicks.")
-        for mask in (self.mask, *(mark.mask for mark in self.marks)):
+        for mask in (self.mask, *(mark.mask for mark in self.marks), *(mark.corrects for mark in self.marks)):
             if mask is not None and mask.shape != size:
                 shape = " x ".join(map(str, mask.shape[::-1]))
                 raise DataError(f"{where}: the mask has {shape} pixels, the frame {width} x {height}.")

@@ -42,15 +42,21 @@ class Fusion:
         self._areas: dict[tuple[int, tuple[Track, ...]], float] = {}
         self._before: Array | None = None
 
-    def mask(self, frame: int, drawing: Drawing | None) -> tuple[Array, float, str]:
+    def mask(
+        self, frame: int, drawing: Drawing | None, proposed: tuple[Array, float] | None = None
+    ) -> tuple[Array, float, str]:
         """Return the classes [H,W] of a frame, their doubt from 0 to 1, and its main reason.
 
         Probabilities are averaged, with more weight on the nearer keyframe. What a person outlined lies on top.
+        ``proposed`` are a trained model's classes and their doubt; they count for the classes that nobody has drawn.
         """
         if drawing is not None and drawing.is_complete and drawing.mask is not None:
             self._before = drawing.mask
             return drawing.mask, 0.0, ""
+        marks = drawing.all_marks() if drawing else ()
         mask, best = np.zeros(self.size, np.uint8), np.full(self.size, 0.5, np.float32)
+        if proposed is not None:
+            mask = np.where(np.isin(proposed[0], [mark.label for mark in marks]), mask, proposed[0])
         judged: dict[int, list[dict[str, float]]] = {}
         for track in self.plan.tracks:
             origins = self.plan.origins(track, frame)
@@ -66,9 +72,11 @@ class Fusion:
             for gone in (origin for origin in origins if not origin.sources and (probability > 0.5).any()):
                 doubts["absent"] = sides[0].distance / (sides[0].distance + abs(gone.keyframe.frame - frame))
             judged.setdefault(track[0], []).append(doubts)
-        for mark in drawing.all_marks() if drawing else ():
+        for mark in marks:
             if mark.mask is not None:
                 mask[mark.mask] = mark.label
+        if proposed is not None:
+            return mask, proposed[1], REASONS["proposed"]
         if self._before is not None:
             for label, each in judged.items():
                 for doubts in each:

@@ -60,7 +60,7 @@ def digest_of(drawing: Drawing | None) -> str:
     if drawing is None:
         return ""
     marks = [[m.track, m.mask, m.box, m.points, m.positive, m.stays_away] for m in drawing.marks]
-    return hash_of([marks, drawing.mask])
+    return hash_of([marks, drawing.mask, *(m.corrects for m in drawing.marks if m.corrects is not None)])
 
 
 @dataclass(frozen=True)
@@ -81,13 +81,19 @@ class Origin:
 class Plan:
     """The keyframes of a video, and how far each is followed.
 
+    Args:
+        keyframes: in any order.
+        frames: the length of the video.
+        follows: whether objects are followed at all; if not, each drawing counts for its own frame alone.
+
     Attributes:
         keyframes: by their rising frames.
         tracks: all that some keyframe shows.
         passes: keyframe and direction → the frames to visit, beginning with the keyframe.
     """
 
-    def __init__(self, keyframes: Sequence[Keyframe], frames: int) -> None:
+    def __init__(self, keyframes: Sequence[Keyframe], frames: int, follows: bool = True) -> None:
+        self.follows = follows
         self.keyframes = {keyframe.frame: keyframe for keyframe in sorted(keyframes, key=lambda each: each.frame)}
         self.tracks = sorted({track for keyframe in keyframes for track in keyframe.present})
         self._anchors = {
@@ -113,6 +119,8 @@ class Plan:
         sides = [(anchors[place - 1], 1)] if place else []
         if anchors[place : place + 1] == [frame]:
             sides = [(frame, 1)]
+        elif not self.follows:
+            sides = []
         elif place < len(anchors) and not (place and self.keyframes[anchors[place - 1]].absent.get(track)):
             sides.append((anchors[place], -1))
         return [Origin(self.keyframes[at], way, self.keyframes[at].sources(track) or ()) for at, way in sides]

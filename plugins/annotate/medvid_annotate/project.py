@@ -6,26 +6,31 @@ import threading
 import zipfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import asdict, dataclass, fields, replace
+from dataclasses import dataclass
+from itertools import repeat
 from pathlib import Path
 from typing import Any, Literal
 
 from medvid.cohort import CaseFiles
+from medvid_annotate.classes import add_class
 from medvid_annotate.drawings import Drawing, Size
 from medvid_annotate.fusion import Fusion
 from medvid_annotate.model import Tracker
 from medvid_annotate.opening import open_folder
 from medvid_annotate.plan import Keyframe, Plan, digest_of
-from medvid_annotate.review import Doubt, worst_frames
+from medvid_annotate.proposals import Proposal, Proposer
+from medvid_annotate.review import VIDEOS_TABLE, Doubt, RankedVideo, Review, write_table
 from medvid_annotate.sources import Keyframes, read_sources
 from medvid_annotate.store import Store, checksum
 from medvid_annotate.tracking import Found, Frames, follow, pass_length, read_step, write_pass
 from medvid_core.arrays import Array
-from medvid_core.data import UNLABELLED, Case, hash_of, image_size, read_images
+from medvid_core.data import Case, hash_of, image_size, read_images
 from medvid_core.errors import DataError, StoppedError, did_you_mean
-from medvid_core.io import NoLocksError, locked, write_paths, write_rows, write_text
+from medvid_core.io import NoLocksError, locked, write_paths
 
 Origin = Literal["drawn", "model-labelled", "unlabelled"]
+Watcher = Callable[[int, int, dict[int, Array]], object]
+"""It is given a frame, its distance from the keyframe, and the mask of each class that is followed, by label."""
 
 
 @dataclass(frozen=True)
@@ -71,6 +76,7 @@ class Project:
         skipped: id of each video that cannot be used → the reason.
         notes: what else the user should know.
         tracker: SAM 2; it is loaded when it is first needed, or by ``tracker.load()``.
+        lock: it is held while files change.
     """
 
     def __init__(
@@ -87,15 +93,16 @@ class Project:
     ) -> None:
         self.folder = open_folder(Path(folder), None if out is None else Path(out), settings, prompts)
         self.tracker = Tracker.chosen(self.folder, weights, image_size, agreed, model)
-        self.out, self._lock = self.folder.path, threading.RLock()
+        self.out, self.lock = self.folder.path, threading.RLock()
         self.videos: dict[str, Video] = {}
         self.skipped: dict[str, str] = {}
         self.notes: list[str] = []
         self._sources: dict[str, Keyframes] = {}
-        self._reviews: dict[str, tuple[tuple[int, ...], list[Doubt]]] = {}
-        self._open()
+        self._reviews: dict[str, tuple[tuple[int, ...], Review]] = {}
+        self.read_source()
 
-    def _open(self) -> None:
+    def read_source(self) -> None:
+        """List the videos, and what the user's own files have drawn on them."""
         index, skipped = self.folder.list_source(), dict[str, str]()
         sources = read_sources(self.folder, index, skipped)
         for name, case in self.folder.place(index.cases).items():
@@ -115,19 +122,11 @@ class Project:
         return tuple(self.folder.classes)
 
     def add_class(self, name: str) -> int:
-        """Add a class unless it exists, and return its label."""
-        name = name.strip()
-        if not name or not name.isprintable() or name.lower() == "background":
-            raise DataError(f"{name!r} cannot name a class. Name what you will draw, such as nodule.")
-        with self._lock:
-            if name not in self.classes:
-                if len(self.classes) + 1 >= UNLABELLED:
-                    raise DataError(f"Masks hold {UNLABELLED - 1} classes at most.")
-                self.folder.classes.append(name)
-                self.folder.save()
-            return self.classes.index(name) + 1
+        """Add a class unless it exists, and return its label. It is unknown on the frames that were drawn before."""
+        return add_class(self, name)
 
-    def _store(self, video: str, frame: int = 0) -> Store:
+    def store(self, video: str, frame: int = 0) -> Store:
+        """Return the files of a video, which must have this frame."""
         if video not in self.videos:
             raise DataError(f"There is no video {video!r}.{did_you_mean(video, self.videos)}")
         if not 0 <= frame < (frames := self.videos[video].frames):
@@ -136,13 +135,13 @@ class Project:
 
     def image(self, video: str, frame: int) -> Array:
         """Return a frame, uint8 [H,W,3]."""
-        self._store(video, frame)
+        self.store(video, frame)
         image: Array = read_images(self.videos[video].case.streams["video"], [frame])[0]
         return image
 
     def mask(self, video: str, frame: int) -> tuple[Array | None, Origin]:
         """Return the class of each pixel, uint8 [H,W], and who made it; None if the frame has no mask."""
-        store, drawing = self._store(video, frame), self.drawing(video, frame)
+        store, drawing = self.store(video, frame), self.drawing(video, frame)
         found = store.read_mask(frame)
         if found and checksum(found[0]) != found[1] and store.edited(frame, _checksums(store)) is not None:
             return found[0], "drawn"
@@ -152,40 +151,43 @@ class Project:
 
     def origins(self, video: str) -> list[Origin]:
         """Return who made the mask of each frame."""
-        masked = set(self._store(video).masked())
+        masked = set(self.store(video).masked())
         drawn = {frame for frame, keyframe in self.plan(video).keyframes.items() if keyframe.is_complete}
         frames = range(self.videos[video].frames)
         return ["drawn" if each in drawn else "model-labelled" if each in masked else "unlabelled" for each in frames]
 
     def keyframes(self, video: str) -> list[int]:
         """Return the frames on which a person drew anything."""
-        return sorted({*self._store(video).drawn(), *self._sources[video]} & {*range(self.videos[video].frames)})
+        return sorted({*self.store(video).drawn(), *self._sources[video]} & {*range(self.videos[video].frames)})
 
-    def _from_source(self, video: str, frame: int) -> Drawing | None:
+    def source_drawing(self, video: str, frame: int) -> Drawing | None:
+        """Return what the user's own files have drawn on a frame."""
         return load() if (load := self._sources[video].get(frame)) else None
 
     def drawing(self, video: str, frame: int) -> Drawing | None:
         """Return what a person drew on a frame; what was outlined here goes before the user's own files."""
-        if (kept := self._store(video, frame).read_drawing(frame)) is None:
-            return self._from_source(video, frame)
-        own, replaced = kept
-        if own.is_complete or (source := self._from_source(video, frame)) is None:
+        own, replaced = self.store(video, frame).read_drawing(frame) or (None, "")
+        if (own is not None and own.is_complete) or (source := self.source_drawing(video, frame)) is None:
             return own
-        return (own if digest_of(source) == replaced else own.with_outlines(source)).over(source)
+        if own is not None and digest_of(source) != replaced:
+            own = own.with_outlines(source)
+        if unknown := set(self.folder.added) - self.folder.named:
+            source = source.limit_to(label for label, name in enumerate(self.classes, 1) if name not in unknown)
+        return source if own is None else own.over(source)
 
     def draw(self, video: str, frame: int, drawing: Drawing | None) -> None:
         """Set what a person drew on a frame. None removes it, which leaves what the user's own files have there."""
-        store = self._store(video, frame)
+        store = self.store(video, frame)
         if drawing is not None:
             drawing.check(store.size, len(self.classes), f"{video}, frame {frame}")
-        with self._lock:
+        with self.lock:
             if (
                 drawing is not None
                 and drawing.mask is None
                 and (edit := store.edited(frame, _checksums(store))) is not None
             ):
                 drawing = drawing.over(Drawing(mask=edit))
-            store.write_drawing(frame, drawing, digest_of(self._from_source(video, frame)))
+            store.write_drawing(frame, drawing, digest_of(self.source_drawing(video, frame)))
             drawing, record = self.drawing(video, frame), store.record()
             drawn, by_model = (set(record.get(kind, ())) for kind in ("drawn", "model_labelled"))
             checksums = {key: value for key, value in _checksums(store).items() if key != str(frame)}
@@ -205,7 +207,7 @@ class Project:
 
     def preview(self, video: str, frame: int, drawing: Drawing) -> Array:
         """Return the class of each pixel [H,W] by this drawing alone; nothing is saved."""
-        size = self._store(video, frame).size
+        size = self.store(video, frame).size
         drawing.check(size, len(self.classes), f"{video}, frame {frame}")
         keyframe, frames = Keyframe.of(0, drawing), range(frame, frame + 1)
         images = Frames(self.videos[video].case, size, frames)
@@ -214,8 +216,8 @@ class Project:
 
     def adopt_edits(self, video: str) -> list[int]:
         """Take the masks that someone has edited in the output folder for drawings, and return their frames."""
-        store, adopted = self._store(video), []
-        with self._lock:
+        store, adopted = self.store(video), []
+        with self.lock:
             checksums = _checksums(store)
             for frame in store.masked():
                 if frame < self.videos[video].frames and (mask := store.edited(frame, checksums)) is not None:
@@ -225,35 +227,67 @@ class Project:
 
     def conflicts(self, video: str) -> list[int]:
         """Return the frames that were drawn here, and have changed in the user's own files since."""
-        store = self._store(video)
+        store = self.store(video)
         own = ((frame, store.read_drawing(frame)) for frame in store.drawn())
         return [
             frame
             for frame, kept in own
             if kept
-            and digest_of(self._from_source(video, frame)) not in ("", kept[1], digest_of(self.drawing(video, frame)))
+            and digest_of(self.source_drawing(video, frame)) not in ("", kept[1], digest_of(self.drawing(video, frame)))
         ]
 
     def plan(self, video: str) -> Plan:
         """Return what is to be followed in a video."""
         drawings = ((frame, self.drawing(video, frame)) for frame in self.keyframes(video))
-        return Plan([Keyframe.of(frame, each) for frame, each in drawings if each], self.videos[video].frames)
+        keyframes = [Keyframe.of(frame, each) for frame, each in drawings if each]
+        return Plan(keyframes, self.videos[video].frames, follows=self.proposal(video) is None)
+
+    def proposal(self, video: str) -> Proposal | None:
+        """Return what a trained model has proposed for a video, if anything."""
+        return Proposal.open(self.store(video))
+
+    def wants_proposal(self, video: str, proposer: Proposer) -> bool:
+        """Whether nobody has drawn on a video, or its masks are another model's proposal."""
+        with self.lock:
+            self.adopt_edits(video)
+            self._forget_changed_frames(video)
+            if proposal := self.proposal(video):
+                is_same = (proposal.model, proposal.labels) == (proposer.identity, proposer.labels)
+                return not (is_same and proposal.file.exists())
+            return not self.keyframes(video) and not self.store(video).record().get("drawn")
+
+    def propose(self, video: str, proposer: Proposer) -> None:
+        """Keep a trained model's masks of a video. `spread` then gives them to all frames that nobody has drawn on."""
+        with self._reserved(video):
+            proposal = proposer.propose(self.videos[video].case, self.store(video))
+            with self.lock:
+                self.store(video).update_record(proposal=proposal.describe(), **self._find_files(video).describe())
+
+    def discard_proposal(self, video: str) -> None:
+        """Remove the proposed masks of a video, so that its drawings are followed instead."""
+        store = self.store(video)
+        with self.lock:
+            if self.proposal(video):
+                self.adopt_edits(video)
+                store.forget_proposal()
+                store.remove_model_labels()
 
     def _key(self, video: str, *parts: object) -> str:
         """Return a hash of what a result depends on."""
         return hash_of([self.videos[video].case.recording, self.tracker.identity, *parts])[:32]
 
     def _plan_key(self, video: str, plan: Plan) -> str:
-        return self._key(video, {frame: keyframe.digest for frame, keyframe in plan.keyframes.items()})
+        digests = {frame: keyframe.digest for frame, keyframe in plan.keyframes.items()}
+        return self._key(video, digests, *([] if plan.follows else [self.store(video).record()["proposal"]]))
 
     def _pass_file(self, video: str, plan: Plan, frame: int, direction: int) -> Path:
-        return self._store(video).work / f"{self._key(video, frame, direction, plan.keyframes[frame].digest)}.zip"
+        return self.store(video).work / f"{self._key(video, frame, direction, plan.keyframes[frame].digest)}.zip"
 
     def is_current(self, video: str, plan: Plan | None = None) -> bool:
         """Whether the masks of a video are those of its present drawings."""
-        store, plan = self._store(video), plan or self.plan(video)
+        store, plan = self.store(video), plan or self.plan(video)
         record, masked = store.record(), store.masked()
-        if not plan.keyframes:
+        if plan.follows and not plan.keyframes:
             return not masked
         if self._find_files(video).differ_from(record):
             return False
@@ -264,11 +298,12 @@ class Project:
         return CaseFiles(self.videos[video].case.restrict_to(()))
 
     def _forget_changed_frames(self, video: str) -> None:
-        """Drop what was followed in frames that have been replaced since."""
-        store, files = self._store(video), self._find_files(video)
+        """Drop what was followed or proposed in frames that have been replaced since."""
+        store, files = self.store(video), self._find_files(video)
         if files.differ_from(store.record()):
             for path in store.work.glob("*.zip"):
                 path.unlink()
+            store.forget_proposal()
             store.update_record(key="", **files.describe())
 
     def pending(self, video: str, plan: Plan) -> list[range]:
@@ -281,6 +316,7 @@ class Project:
         video: str,
         progress: Callable[[int, int], object] = lambda done, total: None,
         cancelled: Callable[[], bool] = lambda: False,
+        watch: Watcher | None = None,
     ) -> bool:
         """Give every frame of a video a mask, computing only what its drawings have changed.
 
@@ -288,6 +324,7 @@ class Project:
             video: its name.
             progress: is told the number of frames that SAM 2 has seen, and has to see in all.
             cancelled: is asked after every frame. Finished passes are kept, and the masks stay as they were.
+            watch: is shown each frame's masks as they are found, before the directions are joined.
 
         Returns:
             Whether it was finished.
@@ -297,7 +334,7 @@ class Project:
         """
         with self._reserved(video), suppress(StoppedError):
             while True:  # until nobody has drawn meanwhile
-                with self._lock:
+                with self.lock:
                     self.adopt_edits(video)
                     self._forget_changed_frames(video)
                     plan = self.plan(video)
@@ -306,12 +343,12 @@ class Project:
                     if not (pending := self.pending(video, plan)):
                         self._write_masks(video, plan)
                         continue
-                self._follow(video, plan, pending, progress, cancelled)
+                self._follow(video, plan, pending, progress, cancelled, watch)
         return False
 
     @contextmanager
     def _reserved(self, video: str) -> Iterator[None]:
-        (work := self._store(video).work).mkdir(parents=True, exist_ok=True)
+        (work := self.store(video).work).mkdir(parents=True, exist_ok=True)
         with ExitStack() as held:
             with suppress(NoLocksError):
                 if not held.enter_context(locked(work / ".lock")):
@@ -325,12 +362,15 @@ class Project:
         passes: Sequence[range],
         progress: Callable[[int, int], object],
         cancelled: Callable[[], bool],
+        watch: Watcher | None,
     ) -> None:
         done, total, model = 0, sum(map(len, passes)), self.tracker.load()
 
-        def watched(found: Iterator[Found]) -> Iterator[Found]:
+        def watched(found: Iterator[Found], frames: range) -> Iterator[Found]:
             nonlocal done
-            for each in found:
+            for step, each in enumerate(found):
+                if watch:
+                    watch(frames[step], step, each.masks(plan.keyframes[frames.start].present, self.videos[video].size))
                 progress(done := done + 1, total)
                 if cancelled():
                     raise StoppedError
@@ -342,12 +382,12 @@ class Project:
             if drawing is None or digest_of(drawing) != plan.keyframes[frames.start].digest:
                 return
             images = Frames(self.videos[video].case, self.videos[video].size, frames)
-            found = watched(follow(model, images, frames, drawing))
+            found = watched(follow(model, images, frames, drawing), frames)
             write_pass(self._pass_file(video, plan, frames.start, frames.step), found)
 
     def _write_masks(self, video: str, plan: Plan) -> None:
         """Replace the masks of a video; it gives up at a file that has just been edited."""
-        store, case = self._store(video), self.videos[video].case
+        store, case = self.store(video), self.videos[video].case
         files = {start: self._pass_file(video, plan, *start) for start in plan.passes}
         archives: dict[tuple[int, int], zipfile.ZipFile] = {}
 
@@ -357,13 +397,15 @@ class Project:
             return read_step(archives[frame, direction], step)
 
         drawn = [frame for frame, keyframe in plan.keyframes.items() if keyframe.is_complete]
-        frames = range(case.frames) if plan.tracks else drawn  # without any object, nothing is known of the others
+        proposal = self.proposal(video)
+        frames = range(case.frames) if plan.tracks or proposal else drawn  # else nothing is known of the others
+        proposed = proposal.read() if proposal else repeat(None)
         fusion, before, checksums, doubts = Fusion(plan, store.size, found), _checksums(store), {}, {}
         store.update_record(unfinished=True)
         try:
             for frame in frames:
                 drawing = self.drawing(video, frame) if frame in plan.keyframes else None
-                mask, doubt, reason = fusion.mask(frame, drawing)
+                mask, doubt, reason = fusion.mask(frame, drawing, next(proposed))
                 if store.edited(frame, before) is not None:
                     return
                 checksums[str(frame)] = store.write_mask(frame, mask)
@@ -393,32 +435,35 @@ class Project:
 
     def doubts(self, video: str) -> dict[int, tuple[float, str]]:
         """Return the doubt of each model-labelled frame, from 0 to 1, and its main reason."""
-        record = self._store(video).record()
+        record = self.store(video).record()
         texts = {frame: record.get("doubts", {}).get(str(frame), "0") for frame in record.get("model_labelled", ())}
         return {frame: (float(text.partition(" ")[0]), text.partition(" ")[2]) for frame, text in texts.items()}
 
     def review(self, video: str | None = None) -> list[Doubt]:
         """Return the frames to review, of one video or of all, worst first."""
         names = list(self.videos) if video is None else [video]
-        return sorted((each for name in names for each in self._review(name)), key=lambda each: -each.doubt)
+        return sorted((each for name in names for each in self._review(name).frames), key=lambda each: -each.doubt)
 
-    def _review(self, video: str) -> list[Doubt]:
-        path = self.folder.record_file(self._store(video).name)
+    def _review(self, video: str) -> Review:
+        path = self.folder.record_file(self.store(video).name)
         version = (
             (status.st_mtime_ns, status.st_ino, status.st_size) if path.exists() and (status := path.stat()) else ()
         )
         if video not in self._reviews or self._reviews[video][0] != version:
-            self._reviews[video] = version, list(worst_frames(video, self.videos[video].frames, self.doubts(video)))
+            frames = self.videos[video].frames
+            self._reviews[video] = version, Review.of(video, frames, self.doubts(video), bool(self.proposal(video)))
         return self._reviews[video][1]
 
+    def rank_videos(self) -> list[RankedVideo]:
+        """Return the videos whose masks a trained model has proposed, worst first."""
+        ranked = (self._review(video).rank for video in self.videos)
+        return sorted(filter(None, ranked), key=lambda each: -each.doubt)
+
     def write_review(self) -> Path:
-        """Write `review` as a table, and return its path."""
-        path = self.out / "review.csv"
-        if rows := [asdict(replace(each, doubt=round(each.doubt, 3))) for each in self.review()]:
-            write_rows(path, rows)
-        else:
-            write_text(path, ",".join(column.name for column in fields(Doubt)) + "\n")
-        return path
+        """Write `review` and `rank_videos` as tables, and return the path of the first."""
+        if (ranked := self.rank_videos()) or (self.out / VIDEOS_TABLE).exists():
+            write_table(self.out / VIDEOS_TABLE, RankedVideo, ranked)
+        return write_table(self.out / "review.csv", Doubt, self.review())
 
 
 def _checksums(store: Store) -> dict[str, str]:

@@ -3,9 +3,15 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, fields
+from pathlib import Path
+from statistics import fmean
 
+from medvid_core.arrays import Array
+from medvid_core.io import write_rows, write_text
+
+VIDEOS_TABLE = "review-videos.csv"
 REASONS = {
     "disagree": "forwards and backwards disagree",
     "lost": "the object is lost or has left",
@@ -13,6 +19,7 @@ REASONS = {
     "unsure": "SAM 2 is unsure of the outline",
     "size": "its size differs from the drawn one",
     "jump": "the mask jumps",
+    "proposed": "the model is unsure of the outline",
     "far": "far from a drawn frame",
 }
 
@@ -40,6 +47,53 @@ class Doubt:
     reason: str
     first: int
     last: int
+
+
+@dataclass(frozen=True)
+class RankedVideo:
+    """A video whose masks a trained model has proposed.
+
+    Attributes:
+        video: its name.
+        doubt: the mean over its model-labelled frames.
+        frame: the most doubtful of these.
+    """
+
+    video: str
+    doubt: float
+    frame: int
+
+
+@dataclass(frozen=True)
+class Review:
+    """What to look at in one video: its doubtful ``frames``, and its ``rank`` if its masks were proposed."""
+
+    frames: list[Doubt]
+    rank: RankedVideo | None = None
+
+    @classmethod
+    def of(cls, video: str, frames: int, doubts: Mapping[int, tuple[float, str]], is_proposed: bool) -> Review:
+        """Return the review of a video, given the doubt and its reason for each model-labelled frame."""
+        listed = list(worst_frames(video, frames, doubts))
+        if not (is_proposed and doubts):
+            return cls(listed)
+        worst = max(doubts, key=lambda frame: doubts[frame][0])
+        return cls(listed, RankedVideo(video, fmean(doubt for doubt, _ in doubts.values()), worst))
+
+
+def write_table(path: Path, kind: type[Doubt | RankedVideo], rows: Sequence[Doubt | RankedVideo]) -> Path:
+    """Write rows of one kind, and return the path."""
+    if rows:
+        write_rows(path, [asdict(row) | {"doubt": round(row.doubt, 4)} for row in rows])
+    else:
+        write_text(path, ",".join(column.name for column in fields(kind)) + "\n")
+    return path
+
+
+def estimate_loss(probability: Array) -> float:
+    """Return the Dice that a mask is expected to lose, if each pixel belongs to the object with this probability."""
+    mask = probability > 0.5
+    return float(1 - 2 * probability[mask].sum() / (probability.sum() + mask.sum())) if mask.any() else 1.0
 
 
 def combined(doubts: Mapping[str, float]) -> float:

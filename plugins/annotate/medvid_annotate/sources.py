@@ -39,6 +39,7 @@ def read_sources(folder: AnnotatedFolder, index: Index, skipped: dict[str, str])
             frames = range(case.frames) if case.labelled is None else case.labelled
             found[case.case_id] = {frame: partial(_stored, case, frame, table) for frame in frames}
     for name, prompts in folder.read_prompts(index.cases).items():
+        folder.named |= {folder.classes[prompt.label - 1] for prompt in prompts}
         for frame in {prompt.frame for prompt in prompts}:
             here = [prompt for prompt in prompts if prompt.frame == frame]
             found[name][frame] = partial(_prompted, here, len(folder.classes), found[name].get(frame))
@@ -46,8 +47,9 @@ def read_sources(folder: AnnotatedFolder, index: Index, skipped: dict[str, str])
 
 
 def _labels(folder: AnnotatedFolder, names: Sequence[str]) -> dict[str, int]:
-    """Return the value of each class in the folder's masks. Values never change, so new classes come last."""
+    """Return the value of each class in the folder's masks. New classes come last."""
     folder.classes += [name for name in names if name not in folder.classes]
+    folder.named |= set(names)
     if len(folder.classes) >= UNLABELLED:
         raise DataError(f"Masks hold {UNLABELLED - 1} classes at most. Choose some with dataset.classes=[…].")
     return {name: folder.classes.index(name) + 1 for name in names}

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from pathlib import Path
 
 from medvid_annotate.export import export
 from medvid_annotate.project import Project
+from medvid_annotate.proposals import Proposer
+from medvid_annotate.review import VIDEOS_TABLE
 from medvid_core.errors import DataError, StoppedError, counted, few, quoted
 from medvid_core.plugins import registry
 from medvid_core.runtime import Progress
@@ -15,6 +18,42 @@ from medvid_core.specs import WriterSpec
 _TIMED = range(8, 13)
 """The frames that are timed for the estimate: before them, SAM 2's memory is not full, and it is faster."""
 _SHOWN = 5
+
+
+def propose_all(project: Project, run: Path) -> None:
+    """Have a trained model propose masks for the videos that nobody has drawn on.
+
+    Raises:
+        MedvidError: the model cannot be used. DataError: some videos failed; the others are finished first.
+        StoppedError: after Ctrl-C.
+    """
+    proposer, progress, failed = Proposer(run, project.folder), Progress(), dict[str, str]()
+    for note in proposer.notes:
+        progress.say(f"note     {note}")
+    proposed, unlike = 0, []
+    try:
+        with progress:
+            for name in progress.track(list(project.videos), "videos"):
+                try:
+                    if project.wants_proposal(name, proposer):
+                        project.propose(name, proposer)
+                        project.spread(name)
+                        proposed += 1
+                        unlike += [name] if proposer.is_unfamiliar(project.videos[name].case) else []
+                except DataError as error:
+                    failed[name] = str(error)
+    except KeyboardInterrupt:
+        raise StoppedError("Stopped. To resume, repeat the command.") from None
+    progress.say(f"proposed masks for {counted(proposed, 'more video')}, by {run}")
+    if unlike:
+        progress.say(f"caution  unlike the pictures that the model was trained on: {few(unlike)}")
+    _raise_failures(failed, "got no masks from the model")
+
+
+def _raise_failures(failed: dict[str, str], what: str) -> None:
+    if failed:
+        reasons = "\n".join(f"{name}: {reason}" for name, reason in failed.items())
+        raise DataError(f"{counted(len(failed), 'video')} {what}.\n{reasons}")
 
 
 def spread_all(project: Project, format_name: str = "") -> None:
@@ -41,9 +80,7 @@ def spread_all(project: Project, format_name: str = "") -> None:
     except KeyboardInterrupt:
         raise StoppedError(f"Stopped. To resume, type: medvid-run annotate {quoted(project.out)}") from None
     _summarise(project, progress, [name for name in project.videos if name not in failed])
-    if failed:
-        reasons = "\n".join(f"{name}: {reason}" for name, reason in failed.items())
-        raise DataError(f"{counted(len(failed), 'video')} could not be spread.\n{reasons}")
+    _raise_failures(failed, "could not be spread")
     if writer is not None:
         progress.say(f"export   {export(project, writer, progress)}")
     progress.say(f"next     medvid-run --model vivim --data {quoted(project.out)}")
@@ -64,7 +101,7 @@ def _survey(project: Project, progress: Progress, failed: dict[str, str]) -> dic
                     f"drawn here counts, until you delete its file in {project.out / 'drawn' / name}"
                 )
             plan = project.plan(name)
-            if not plan.keyframes:  # earlier masks stay: their annotation file may only be missing
+            if plan.follows and not plan.keyframes:  # earlier masks stay: their annotation file may only be missing
                 bare.append(name)
             elif not project.is_current(name, plan):
                 work[name] = sum(map(len, project.pending(name, plan)))
@@ -73,7 +110,7 @@ def _survey(project: Project, progress: Progress, failed: dict[str, str]) -> dic
     if not work and len(bare) == len(project.videos):
         raise DataError(
             f"Nothing was drawn on the videos at {project.folder.source}. Put the file that your annotation tool "
-            "exported beside them, give --prompts FILE, or draw in your browser with --page."
+            "exported beside them, give --prompts FILE or --model RUN, or draw in your browser with --page."
         )
     if bare:
         progress.say(f"note     nothing was drawn on {counted(len(bare), 'video')}: {few(bare)}")
@@ -111,3 +148,8 @@ def _summarise(project: Project, progress: Progress, names: list[str]) -> None:
     progress.say(f"review   {counted(len(doubts), 'doubtful frame')} in {project.write_review()}")
     for doubt in doubts[:_SHOWN]:
         progress.say(f"         {doubt.video}, frame {doubt.frame}: {doubt.reason}")
+    if ranked := project.rank_videos():
+        first = ", ".join(each.video for each in ranked[:_SHOWN])
+        progress.say(f"first    correct {first}; all proposed videos are ranked in {project.out / VIDEOS_TABLE}")
+    if origins and "drawn" not in origins:
+        progress.say("note     validation and test score drawn frames only: accept or correct some with --page")

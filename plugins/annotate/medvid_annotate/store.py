@@ -48,6 +48,11 @@ class Store:
         """The folder of what SAM 2 has computed. It may be deleted."""
         return self.folder.path / "work" / self.name
 
+    @property
+    def proposal_file(self) -> Path:
+        """The file of the masks that a trained model has proposed."""
+        return self.folder.path / "proposed" / f"{self.name}.zip"
+
     def record(self) -> dict[str, Any]:
         """Return the record; see `AnnotatedFolder.record_file`. It also has the ``checksums`` of the masks."""
         return read_json(self.folder.record_file(self.name))
@@ -58,19 +63,33 @@ class Store:
         path.parent.mkdir(parents=True, exist_ok=True)
         write_json(path, self.record() | entries)
 
+    def forget_proposal(self) -> None:
+        """Remove what a trained model has proposed; the masks that were made of it stay."""
+        if self.record().get("proposal"):
+            self.update_record(key="", proposal=None)
+        self.proposal_file.unlink(missing_ok=True)
+
+    def remove_model_labels(self) -> None:
+        """Remove the masks of all frames but the drawn ones."""
+        frames = self.record().get("model_labelled", ())
+        self.update_record(key="", model_labelled=[], doubts={})
+        for frame in frames:
+            self.folder.mask_file(self.name, frame).unlink(missing_ok=True)
+
     def masked(self) -> list[int]:
         """Return the frames that have a file with a mask."""
         return _frames(self.folder.mask_file(self.name, 0).parent, "png")
 
-    def read_mask(self, frame: int) -> tuple[Array, str] | None:
+    def read_mask(self, frame: int, classes: int = 0) -> tuple[Array, str] | None:
         """Return the classes [H,W] in the file of a frame, and the checksum that we left in it; None: there is none.
 
-        Image editors reorder palettes or drop them, so colours count.
+        Image editors reorder palettes or drop them, so colours count. ``classes`` is their number, if the file was
+        written with another than the folder has.
 
         Raises:
             DataError: it is damaged, has another size, or has a colour of no class.
         """
-        path, classes = self.folder.mask_file(self.name, frame), len(self.folder.classes)
+        path, classes = self.folder.mask_file(self.name, frame), classes or len(self.folder.classes)
         where, height, width = f"{path}, the mask of frame {frame},", *self.size
         try:
             with Image.open(io.BytesIO(path.read_bytes())) as image:
@@ -141,7 +160,7 @@ class Store:
         path = self._drawing_file(frame)
         if drawing is None:
             return path.unlink(missing_ok=True)
-        marks = [asdict(mark) | {"mask": _encoded(mark.mask)} for mark in drawing.marks]
+        marks = [asdict(m) | {"mask": _encoded(m.mask), "corrects": _encoded(m.corrects)} for m in drawing.marks]
         path.parent.mkdir(parents=True, exist_ok=True)
         return write_json(path, {"marks": marks, "mask": _encoded(drawing.mask), "over": over})
 
@@ -173,7 +192,7 @@ def _decoded(text: str | None) -> Array | None:
 
 
 def _mark(content: dict[str, Any]) -> Mark:
-    mask, box = _decoded(content["mask"]), content["box"]
+    mask, box, corrects = _decoded(content["mask"]), content["box"], _decoded(content.get("corrects"))
     return Mark(
         int(content["label"]),
         int(content["object"]),
@@ -182,4 +201,5 @@ def _mark(content: dict[str, Any]) -> Mark:
         tuple((float(x), float(y)) for x, y in content["points"]),
         tuple(map(bool, content["positive"])),
         bool(content["stays_away"]),
+        None if corrects is None else corrects > 0,
     )

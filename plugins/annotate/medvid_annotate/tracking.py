@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import io
+import threading
 import zipfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +15,8 @@ import numpy as np
 import torch
 from scipy import ndimage
 
-from medvid_annotate.drawings import Drawing, Mark, Track
+from medvid_annotate.drawings import Drawing, Mark, Size, Track
+from medvid_annotate.refining import refine
 from medvid_core.arrays import Array
 from medvid_core.data import Case, portions, read_images
 from medvid_core.errors import DataError
@@ -26,6 +29,8 @@ _SPECK = 0.05
 _MOST_PIECES = 8
 _STEP = 0.25
 """Logits are stored as multiples of this, in a byte."""
+_NETWORK = threading.Lock()
+"""It is held while SAM 2 computes a frame: PyTorch ends the process if two threads use Apple's GPU at once."""
 
 
 @dataclass(frozen=True)
@@ -43,7 +48,12 @@ class Found:
     def probability(self, places: Sequence[int], size: tuple[int, int]) -> Array:
         """Return for each pixel [H,W] the probability that it belongs to one of these tracks."""
         logits = torch.from_numpy(self.logits[list(places)].astype(np.float32) * _STEP)
-        return torch.nn.functional.interpolate(logits[None], size, mode="bilinear")[0].amax(0).sigmoid().numpy()
+        return _enlarge(logits, size).amax(0).sigmoid().numpy()
+
+    def masks(self, tracks: Sequence[Track], size: Size) -> dict[int, Array]:
+        """Return the mask [H,W] of each class, by its label, given the N tracks."""
+        places = {label: [n for n, track in enumerate(tracks) if track[0] == label] for label, _ in tracks}
+        return {label: self.probability(own, size) > 0.5 for label, own in places.items()}
 
 
 class Frames:
@@ -68,12 +78,19 @@ def follow(model: Any, image: Callable[[int], torch.Tensor], frames: range, draw
     """Yield what becomes of the objects that are drawn on the first of some frames, frame by frame."""
     prompts: list[dict[str, Any]] = []
     members: dict[Track, list[int]] = {}
-    for mark in drawing.all_marks():
-        for prompt in _prompts(mark) if mark.is_present else ():
+    refined: dict[Track, Array] = {}
+    for mark in (mark for mark in drawing.all_marks() if mark.is_present):
+        if mark.corrects is not None:
+            refined[mark.track] = refine(mark, partial(_segment, model, image, frames[0], mark.corrects.shape))
+        for prompt in _prompts(mark if mark.corrects is None else replace(mark, mask=refined[mark.track])):
             members.setdefault(mark.track, []).append(len(prompts))
-            prompts.append({"class": len(prompts) + 1, "frame": frames[0], **prompt})
-    for seen in model.follow(image, frames, prompts):
-        logits, present, quality = (each.float().cpu() for each in (seen.logits, seen.present.sigmoid(), seen.quality))
+            prompts.append(prompt)
+    for step, (logits, present, quality) in enumerate(_run(model, image, frames, prompts)):
+        if refined and not step:  # SAM 2 returns a given mask at its own low resolution
+            logits = _enlarge(logits, next(iter(refined.values())).shape)
+            for track, mask in refined.items():
+                given = [number for number in members[track] if "mask" in prompts[number]]
+                logits[given] = torch.where(torch.from_numpy(mask), 10.0, -10.0)
         joined = torch.stack([logits[own].amax(0) for own in members.values()])
         steps = ((joined / _STEP).abs().ceil() * joined.sign()).clamp(-127, 127)  # rounding keeps the sign
         scores = []
@@ -83,12 +100,36 @@ def follow(model: Any, image: Callable[[int], torch.Tensor], frames: range, draw
         yield Found(steps.to(torch.int8).numpy(), np.array(scores, np.float32))
 
 
+def _run(
+    model: Any, image: Callable[[int], torch.Tensor], frames: range, prompts: Sequence[dict[str, Any]]
+) -> Iterator[list[torch.Tensor]]:
+    """Yield for each frame the logits, presence and quality of each prompt's object, on the CPU."""
+    numbered = [{"class": number, "frame": frames[0], **prompt} for number, prompt in enumerate(prompts, 1)]
+    with _NETWORK:
+        steps = model.follow(image, frames, numbered)
+    for _ in frames:
+        with _NETWORK:
+            seen = next(steps)
+            found = [each.float().cpu() for each in (seen.logits, seen.present.sigmoid(), seen.quality)]
+        yield found
+
+
+def _segment(model: Any, image: Callable[[int], torch.Tensor], frame: int, size: Size, hints: Sequence[Mark]) -> Array:
+    """Return the mask of each of some boxes or clicks, bool [N,H,W]."""
+    logits, _, _ = next(_run(model, image, range(frame, frame + 1), [_prompts(hint)[0] for hint in hints]))
+    return (_enlarge(logits, size) > 0).numpy()
+
+
+def _enlarge(logits: torch.Tensor, size: Size) -> torch.Tensor:
+    return torch.nn.functional.interpolate(logits[None], size, mode="bilinear")[0]
+
+
 def _prompts(mark: Mark) -> list[dict[str, Any]]:
     """Return a prompt for each object of a mark: SAM 2 loses parts of an object that lie far apart."""
     if mark.mask is None:
         clicks = {"points": torch.tensor(mark.points).float(), "labels": torch.tensor(mark.positive).long()}
         return [(clicks if mark.points else {}) | ({"box": torch.tensor(mark.box).float()} if mark.box else {})]
-    if mark.object:
+    if mark.object or not mark.mask.any():
         return [{"mask": torch.tensor(mark.mask)}]
     pieces, _ = ndimage.label(mark.mask, np.ones((3, 3)))
     areas = np.bincount(pieces.ravel())[1:]

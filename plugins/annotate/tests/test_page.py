@@ -1,6 +1,8 @@
 """The page without a browser: its tools, two tabs, and who is let in."""
 
+import re
 import sys
+import threading
 import time
 from fractions import Fraction
 from types import SimpleNamespace
@@ -139,11 +141,58 @@ def test_what_is_drawn_while_following_stays(editor, tmp_path):
         use(editor, "inside", (20, 10), frame=7)
 
 
+def test_masks_appear_while_they_are_followed(editor, tmp_path):
+    use(editor, "box", (10, 8), (18, 16))
+    (tmp_path / "hold").touch()
+    editor.follow(0)
+    while editor.following.state()["done"] < 3:
+        time.sleep(0.01)
+    state = editor.state("", 0)
+    assert state["origins"] == "pmmuuuuu"
+    assert re.fullmatch(r"clip0: 3 of 8 frames, about \d+ \w+ left", state["job"]["text"])
+    assert from_runs(editor.frame(0, 2)["layers"][0]["runs"], SIZE)[8:16, 12:20].all()
+    assert editor.frame(1, 2)["layers"][0]["runs"] is None
+    with pytest.raises(DataError, match="before you delete a class"):
+        editor.delete_class(1)
+
+
+def test_a_click_waits_for_the_frame_that_is_being_followed(editor, monkeypatch):
+    inside, counts = set(), []
+
+    def follow(image, frames, prompts):
+        for _ in frames:
+            inside.add(threading.get_ident())
+            time.sleep(0.03)
+            counts.append(len(inside))
+            inside.discard(threading.get_ident())
+            yield SimpleNamespace(logits=torch.ones(1, *SIZE), present=torch.ones(1), quality=torch.ones(1))
+
+    monkeypatch.setattr(Tracker, "load", lambda self: SimpleNamespace(follow=follow))
+    use(editor, "box", (10, 8), (18, 16))
+    editor.follow(0)
+    while editor.following.running:
+        editor.segment(0, 0)
+    assert len(counts) > 8
+    assert set(counts) == {1}
+
+
+def test_an_edit_for_a_deleted_class_does_not_go_to_the_next(editor):
+    editor.add_class("vessel")
+    stale = editor.frame(0, 0)
+    editor.delete_class(1)
+    with pytest.raises(DataError, match="just been deleted"):
+        use(editor, "brush", (5.5, 5.5), shown=stale)
+    assert use(editor, "brush", (5.5, 5.5))["origin"] == "drawn"
+
+
 def test_corrections_and_undo(editor):
     assert followed(editor) == "pmmmm?mm"
     assert [item["frame"] for item in editor.state("", 0)["review"]] == [5]
-    (x, y, inside), click = use(editor, "outside", (19.5, 15.5), frame=2)["points"]
-    assert (inside, 12 < x < 18, 8 < y < 14, click) == (True, True, True, (19.5, 15.5, False))
+    before = from_runs(editor.frame(0, 2)["layers"][0]["runs"], SIZE)
+    assert use(editor, "outside", (19.5, 15.5), frame=2)["points"] == [(19.5, 15.5, False)]
+    editor.segment(0, 2)
+    changed = from_runs(editor.frame(0, 2)["layers"][0]["runs"], SIZE) != before
+    assert (changed[15, 19], changed[:13].any(), changed[:, :17].any()) == (True, False, False)
     spread = editor.frame(0, 5)["layers"][0]["runs"]
     assert use(editor, "accept", frame=5)["runs"] == spread
     assert use(editor, "nothing", frame=5)["runs"] == [48 * 64]

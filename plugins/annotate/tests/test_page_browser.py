@@ -110,6 +110,26 @@ def test_from_videos_without_annotations_to_a_data_set(browser, tmp_path):
         page.keyboard.type("nodule <b>\n")
         tab.expect("#classes [aria-current=true]").to_have_text("nodule <b>")
 
+        page.fill("#class-name", "mistake")
+        tab.keys("Enter")
+        tab.expect("#classes [aria-current=true]").to_have_text("mistake")
+        page.click("#rename")
+        page.keyboard.type("vessel\n")
+        tab.expect("#classes [aria-current=true]").to_have_text("vessel")
+        page.click("#delete")
+        page.click("#agree")
+        tab.expect("#classes button").to_have_text(["nodule <b>"])
+
+        def background():
+            screen = Image.open(io.BytesIO(page.locator("#stage").screenshot())).convert("RGB")
+            return screen.getpixel((screen.width * 3 // 4, screen.height // 2))
+
+        page.fill("#contrast", "150")
+        assert background() == pytest.approx((26,) * 3, abs=2)
+        page.fill("#contrast", "100")
+        assert background() == pytest.approx((60,) * 3, abs=2)
+        page.focus("#stage")
+
         # Where the square is seen, it is hit: with pixels twice as wide as high, zoomed and moved.
         left, top, right, bottom = tab.red()
         assert (right - left) / (bottom - top) == pytest.approx(2, abs=0.05)

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from medvid_standard.annotations import AnnotatedVideo
     from medvid_standard.prompts.read import Prompt
 
-__all__ = ["AnnotatedFolder"]
+__all__ = ["HEAD", "AnnotatedFolder"]
 
 FORMAT = 1
 HEAD = "annotated.json"
@@ -62,6 +62,8 @@ class AnnotatedFolder:
         classes: their names, without the background; the first has the value 1 in masks.
         model: the ``weights`` and the ``image_size`` that were last chosen; a path is saved as a relative one.
         videos: name of a video's folder → its ``case_id`` and ``recording``.
+        added: the classes that were added here. They are unknown on the frames that are drawn in the source.
+        named: the classes that the source or the prompts name, once these have been read; it is not saved.
     """
 
     path: Path
@@ -71,6 +73,8 @@ class AnnotatedFolder:
     classes: list[str] = field(default_factory=list)
     model: dict[str, Any] = field(default_factory=dict)
     videos: dict[str, dict[str, str]] = field(default_factory=dict)
+    added: list[str] = field(default_factory=list)
+    named: set[str] = field(default_factory=set)
 
     @classmethod
     def open(cls, path: Path) -> AnnotatedFolder | None:
@@ -98,6 +102,7 @@ class AnnotatedFolder:
                     safe_names([name])[0]: {key: str(video[key]) for key in ("case_id", "recording")}
                     for name, video in head["videos"].items()
                 },
+                list(map(str, head.get("added", ()))),
             )
         except (KeyError, TypeError, ValueError, AttributeError) as error:
             raise DataError(f"{path / HEAD} is damaged ({error!r}). Restore it from a copy.") from error
@@ -110,7 +115,7 @@ class AnnotatedFolder:
             place = self._relative(weights)  # its dots tell it from a published name
             model["weights"] = place if place.startswith("../") or Path(place).is_absolute() else f"./{place}"
         known = {"settings": self.settings, "classes": self.classes, "model": model, "videos": self.videos}
-        write_json(self.path / HEAD, {"format": FORMAT, **places, **known})
+        write_json(self.path / HEAD, {"format": FORMAT, **places, **known, "added": self.added})
 
     def _relative(self, path: Path) -> str:
         try:
@@ -179,6 +184,12 @@ class AnnotatedFolder:
                 self.classes.append(name)
         self.classes = self.classes or ["foreground"]
         return read_prompts(self.prompts, cases, self.output())
+
+    def find_label(self, name: str) -> int:
+        """Return the value in masks of the class with this name, however it is spelt; 0 if there is none."""
+        from medvid_standard.tables.spellings import name_key
+
+        return next((label for label, own in enumerate(self.classes, 1) if name_key(own) == name_key(name)), 0)
 
     def output(self) -> OutputSpec:
         """Return the masks as an output of a model."""

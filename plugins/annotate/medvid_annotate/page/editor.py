@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import threading
 from collections import defaultdict, deque
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 
 from medvid.prediction import palette, to_hex
+from medvid_annotate.classes import delete_class, rename_class
 from medvid_annotate.drawings import Drawing
 from medvid_annotate.page.edits import Canvas, Edit, outlines
 from medvid_annotate.page.following import Following, sentence
@@ -18,7 +21,6 @@ from medvid_annotate.page.pixels import to_runs
 from medvid_annotate.plan import digest_of
 from medvid_annotate.project import Project, Video
 from medvid_annotate.review import LEAST_DOUBT, Doubt
-from medvid_annotate.store import Store
 from medvid_core.errors import DataError, counted, few, quoted
 
 MOST_STEPS = 50
@@ -47,6 +49,7 @@ class _Timeline:
     origins: str
     doubts: dict[int, tuple[float, str]]
     is_current: bool
+    is_proposed: bool
 
 
 class Editor:
@@ -56,6 +59,7 @@ class Editor:
         self.project, self.following = project, Following()
         self._videos, self._pictures, self._lock = list(project.videos.values()), Pictures(), threading.RLock()
         self._revision = 0
+        self._renumbered = 0  # the revision at which a class was last deleted
         self._authors: dict[Place, tuple[str, int]] = {}  # the tab that changed a frame last, and the revision then
         self._steps: dict[tuple[str, bool], deque[_Step]] = defaultdict(lambda: deque(maxlen=MOST_STEPS))
         self._previews: dict[Place, tuple[str, dict[int, list[int]]]] = {}
@@ -82,7 +86,7 @@ class Editor:
                 parts = [
                     counted(self._videos[video].frames, "frame"),
                     marked and f"{marked} marked",
-                    masked and "followed",
+                    masked and ("proposed" if project.proposal(name) else "followed"),
                 ]
                 self._listed[video] = " · ".join(str(part) for part in parts if part), project.review(name)
             except DataError as error:
@@ -97,7 +101,9 @@ class Editor:
                 marks = {frame: "?" for frame, (doubt, _) in doubts.items() if doubt >= LEAST_DOUBT}
                 marks |= dict.fromkeys(project.keyframes(name), "p")
                 origins = "".join(own if own == "d" else marks.get(at, own) for at, own in enumerate(letters))
-                self._timelines[video] = _Timeline(origins, doubts, project.is_current(name))
+                self._timelines[video] = _Timeline(
+                    origins, doubts, project.is_current(name), bool(project.proposal(name))
+                )
             return self._timelines[video]
 
     def state(self, tab: str, video: int) -> Json:
@@ -106,13 +112,15 @@ class Editor:
         with self._lock:
             try:
                 timeline = self._timeline(video)
-                origins, advice = timeline.origins, _advice(timeline)
+                origins, advice, is_proposed = timeline.origins, _advice(timeline), timeline.is_proposed
             except DataError as error:  # the other videos can still be worked on
-                origins, advice = "u" * frames, sentence(error)
+                origins, advice, is_proposed = "u" * frames, sentence(error), False
+            reached = {frame for frame, _ in self.following.found(self._videos[video].name)}
+            origins = "".join("m" if own == "u" and at in reached else own for at, own in enumerate(origins))
             listed = [self._listing(number) for number in range(len(self._videos))]
             review = [(number, each) for number, (_, doubts) in enumerate(listed) for each in doubts]
             review.sort(key=lambda pair: -pair[1].doubt)
-            colours = palette(len(classes) + 1)
+            colours, numbers = palette(len(classes) + 1), {each.name: at for at, each in enumerate(self._videos)}
             return {
                 "folder": self.project.out.name,
                 "revision": self._revision,
@@ -125,6 +133,8 @@ class Editor:
                     {"video": at, "frame": each.frame, "reason": each.reason} for at, each in review[:MOST_LISTED]
                 ],
                 "doubtful": len(review),
+                "ranked": [{"video": numbers[each.video], "frame": each.frame} for each in self.project.rank_videos()],
+                "proposed": is_proposed,
                 "origins": origins,
                 "advice": advice,
                 "undo": bool(self._steps.get((tab, True))),
@@ -151,11 +161,14 @@ class Editor:
         drawing = Drawing(mask=mask) if origin == "drawn" else canvas.whole
         drawn = outlines(drawing, canvas.size, canvas.classes)
         digest, preview = self._previews.get((video, frame), ("", {}))
+        found = self.following.found(name)
         is_ready, layers = timeline.is_current or digest == digest_of(drawing), []
         for label in range(1, canvas.classes + 1):
             hints = [mark for mark in (drawing.marks if drawing else ()) if mark.label == label and mark.is_hint]
             pixels = drawn.get(label, None if mask is None else mask == label)
             runs = None if pixels is None else to_runs(pixels)
+            if label not in drawn and not hints:
+                runs = found.get((frame, label), runs)
             clicks = (each for mark in hints for each in zip(mark.points, mark.positive, strict=True))
             layers.append(
                 {
@@ -179,7 +192,7 @@ class Editor:
 
     def _canvas(self, video: int, frame: int) -> Canvas:
         project, each = self.project, self._video(video, frame)
-        own, whole = Store(project.folder, each.name, each.size).read_drawing(frame), project.drawing(each.name, frame)
+        own, whole = project.store(each.name).read_drawing(frame), project.drawing(each.name, frame)
         return Canvas(own[0] if own else None, whole, each.size, each.case.shown_aspect, len(project.classes))
 
     def _adopted(self, video: int, frame: int) -> Canvas:
@@ -206,6 +219,8 @@ class Editor:
     def edit(self, edit: Edit, video: int, frame: int) -> None:
         """Apply a tool to a frame, and store the result."""
         with self._lock:
+            if edit.revision < self._renumbered:
+                raise DataError("A class has just been deleted. Look at the frame, and try again.")
             canvas, (author, revision) = self._adopted(video, frame), self._authors.get((video, frame), (edit.tab, 0))
             if author != edit.tab and revision > edit.revision and not canvas.adds_to(edit):
                 raise DataError("This frame has just been changed in another tab. Look at it, and try again.")
@@ -227,9 +242,41 @@ class Editor:
 
     def add_class(self, name: str) -> Json:
         """Add a class unless it exists, and return its label."""
-        with self._lock:
-            self._revision += 1
+        if name.strip() in self.project.classes:
             return {"label": self.project.add_class(name)}
+        with self._changing_classes():
+            return {"label": self.project.add_class(name)}
+
+    def rename_class(self, name: str, label: int) -> None:
+        """Give a class another name."""
+        with self._lock:
+            rename_class(self.project, label, name)
+            self._revision += 1
+
+    def delete_class(self, label: int) -> Json:
+        """Remove a class from all videos, and return where the drawings are kept as they were."""
+        if self.following.running:
+            raise DataError("A video is being followed. Wait for it, or stop it, before you delete a class.")
+        with self._changing_classes():
+            backup = delete_class(self.project, label)
+            self._renumbered = self._revision + 1
+            return {"backup": str(backup)}
+
+    @contextmanager
+    def _changing_classes(self) -> Iterator[None]:
+        """Afterwards, forget all that was known for the old classes; edits made with them cannot be undone."""
+        with self._lock:
+            yield
+            self._revision += 1
+            for kept in (self._steps, self._previews, self._listed, self._timelines):
+                kept.clear()
+
+    def discard_proposal(self, video: int) -> None:
+        """Remove the masks that a trained model has proposed for a video."""
+        if self.following.running:
+            raise DataError("A video is being followed. Wait for it, or stop it, before you discard masks.")
+        self.project.discard_proposal(self._video(video).name)
+        self._changed(video)
 
     def follow(self, video: int) -> None:
         """Start spreading a video."""
@@ -239,7 +286,7 @@ class Editor:
 
         def work(progress: Any, cancelled: Any) -> None:
             try:
-                self.project.spread(name, progress, cancelled)
+                self.project.spread(name, progress, cancelled, self.following.watch)
             finally:
                 self._changed(video)
 
@@ -249,7 +296,7 @@ class Editor:
         """Write the review list, and return what the data set holds and the command that trains on it."""
         project = self.project
         timelines = {each.name: self._timeline(number) for number, each in enumerate(self._videos)}
-        records = [Store(project.folder, each.name, each.size).record() for each in self._videos]
+        records = [project.store(each.name).record() for each in self._videos]
         drawn, spread = ([len(record.get(kind, ())) for record in records] for kind in ("drawn", "model_labelled"))
         if not (videos := int(np.count_nonzero(np.add(drawn, spread)))):
             raise DataError("No frame has a mask to train on yet. Mark an object, and follow it through its video.")
@@ -264,6 +311,9 @@ class Editor:
 
 
 def _advice(timeline: _Timeline) -> str:
+    if timeline.is_proposed:
+        state = "" if timeline.is_current else " Your latest marks have not been applied yet."
+        return f"A trained model proposed these masks. A correction changes only its own frame.{state}"
     if not timeline.is_current:
         return "Your latest marks have not been followed yet."
     return "The masks are up to date." if timeline.origins.strip("u") else "Mark the object on one frame first."

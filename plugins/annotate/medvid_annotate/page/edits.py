@@ -12,11 +12,10 @@ from typing import Annotated, Literal
 import msgspec
 import numpy as np
 from numpy.typing import NDArray
-from scipy import ndimage
 
 from medvid_annotate.drawings import Drawing, Mark, Size
 from medvid_annotate.page.pixels import Pixels, from_runs, stroke
-from medvid_core.data import UNLABELLED, Point
+from medvid_core.data import UNLABELLED
 from medvid_core.errors import DataError
 
 _Coordinate = Annotated[float, msgspec.Meta(ge=-1e7, le=1e7)]
@@ -137,7 +136,10 @@ class Canvas:
         return Drawing(tuple(mark for mark in marks if mark.label not in (edit.label, *others)), mask)
 
     def _prompted(self, edit: Edit) -> Drawing:
-        """Add a click to the nearest object of the class. A box goes to the object it touches, or is a new one."""
+        """Add a click to the nearest object of the class, or else let it correct the model's mask.
+
+        A box goes to the object that it touches, or is a new one.
+        """
         if edit.label in self._outlines() and self._shown(edit, edit.label).any():
             raise DataError(
                 "This outline is drawn, so clicks do not replace it. Correct it with brush and eraser, or choose "
@@ -148,11 +150,12 @@ class Canvas:
         nearest = min((mark for mark in marks if mark.is_hint), key=lambda mark: _gap(mark, x, y, u, v), default=None)
         if edit.tool == "box":
             nearest = nearest if nearest and not _gap(nearest, x, y, u, v) else None
-            new = replace(nearest or Mark(edit.label), box=(x, y, u, v))
+            new = replace(nearest or Mark(edit.label), box=(x, y, u, v), corrects=None)
         else:
-            new = nearest or Mark(edit.label)
-            if nearest is None and edit.tool == "outside":  # SAM 2 must also be told what remains
-                new = replace(new, points=(_deepest(self._shown(edit, edit.label), x, y),), positive=(True,))
+            shown = self._shown(edit, edit.label)
+            if nearest is None and edit.tool == "outside" and not shown.any():
+                raise DataError("Click inside the object first, or drag a box around it.")
+            new = nearest or Mark(edit.label, corrects=shown if shown.any() else None)
             new = replace(new, points=(*new.points, (x, y)), positive=(*new.positive, edit.tool == "inside"))
         # the mark of "Nothing here" stays, or the outline that it took away would come back from the user's file
         kept = [mark for mark in marks if mark is not nearest and (mark.is_present or not mark.object)]
@@ -167,12 +170,3 @@ def _gap(mark: Mark, left: float, top: float, right: float, bottom: float) -> fl
     inside = [point for point, positive in zip(mark.points, mark.positive, strict=True) if positive]
     xs, ys = zip(*([*inside, *((mark.box[:2], mark.box[2:]) if mark.box else ())] or mark.points), strict=True)
     return math.hypot(max(min(xs) - right, left - max(xs), 0), max(min(ys) - bottom, top - max(ys), 0))
-
-
-def _deepest(mask: Pixels, x: float, y: float) -> Point:
-    """Return the pixel of a mask that is farthest from its edge and from a click."""
-    if not mask.any():
-        raise DataError("Click inside the object first, or drag a box around it.")
-    rows, columns = np.indices(mask.shape)
-    depth = np.minimum(ndimage.distance_transform_edt(np.pad(mask, 1))[1:-1, 1:-1], np.hypot(columns - x, rows - y) / 2)
-    return float(columns.flat[depth.argmax()]), float(rows.flat[depth.argmax()])

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import threading
+import time
 import traceback
+from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-from medvid_core.errors import ConfigError, MedvidError, trouble
+from medvid_annotate.page.pixels import Pixels, to_runs
+from medvid_core.errors import ConfigError, MedvidError, counted, trouble
 
 Work = Callable[[Callable[[int, int], None], Callable[[], bool]], None]
 """It is given ``progress`` and ``cancelled``, as `Project.spread` is."""
+_TIMED = 10
+"""The time left is estimated from so many of the last frames."""
 
 
 def sentence(error: Exception) -> str:
@@ -30,6 +35,8 @@ class Following:
         self._thread: threading.Thread | None = None
         self._lock, self._stop = threading.Lock(), threading.Event()
         self._name, self._problem, self._counts, self._turn = "", "", (0, 0), 0
+        self._times: deque[float] = deque(maxlen=_TIMED)
+        self._found: dict[tuple[int, int], tuple[int, list[int]]] = {}  # frame and label → distance and runs
 
     @property
     def running(self) -> bool:
@@ -54,11 +61,31 @@ class Following:
     def _run(self, work: Work) -> None:
         def report(done: int, total: int) -> None:
             self._counts = done, total
+            self._times.append(time.monotonic())
 
         try:
             work(report, self._stop.is_set)
         except Exception as error:
             self._problem = sentence(error)
+        self._found = {}
+        self._times.clear()
+
+    def watch(self, frame: int, distance: int, masks: dict[int, Pixels]) -> None:
+        """Keep the masks that have just been found, unless a nearer keyframe has reached their frame."""
+        for label, mask in masks.items():
+            if distance <= self._found.get((frame, label), (distance,))[0]:
+                self._found[frame, label] = distance, to_runs(mask)
+
+    def found(self, name: str) -> dict[tuple[int, int], list[int]]:
+        """Return the runs of the masks found so far, by frame and label, if this video is being followed."""
+        return {place: runs for place, (_, runs) in self._found.copy().items()} if name == self._name else {}
+
+    def _describe_time_left(self, frames: int) -> str:
+        if len(times := self._times.copy()) < 3:
+            return ""
+        seconds = frames * (times[-1] - times[0]) / (len(times) - 1)
+        left = counted(round(seconds / 60), "minute") if seconds > 90 else counted(max(1, round(seconds)), "second")
+        return f", about {left} left"
 
     def stop(self, wait: bool = False) -> None:
         """End the work after the frame at hand."""
@@ -69,6 +96,7 @@ class Following:
     def state(self) -> dict[str, Any]:
         """Return what the page shows."""
         (done, total), stopping = self._counts, self._stop.is_set()
-        text = "stopping…" if stopping else f"{done} of {total} frames" if done else "starting the model…"
+        counts = f"{done} of {total} frames{self._describe_time_left(total - done)}"
+        text = "stopping…" if stopping else counts if done else "starting the model…"
         shown = {"running": self.running, "stopping": stopping, "turn": self._turn, "done": done, "total": total}
         return shown | {"text": f"{self._name}: {text}", "problem": self._problem}

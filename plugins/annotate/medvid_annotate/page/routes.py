@@ -56,9 +56,12 @@ def application(editor: Editor, token: str) -> ASGIApp:
         _route("POST", frame, editor.edit, Edit),
         _route("POST", f"{frame}/segment", editor.segment),
         _route("POST", "/api/classes", lambda new: editor.add_class(new.name), _NewClass),
+        _route("POST", "/api/classes/{label:int}", lambda new, label: editor.rename_class(new.name, label), _NewClass),
+        _route("POST", "/api/classes/{label:int}/delete", editor.delete_class),
         _route("POST", "/api/undo", lambda view: editor.retrace(view.tab, back=True), _View),
         _route("POST", "/api/redo", lambda view: editor.retrace(view.tab, back=False), _View),
         _route("POST", "/api/videos/{video:int}/follow", editor.follow),
+        _route("POST", "/api/videos/{video:int}/discard", editor.discard_proposal),
         _route("POST", "/api/stop", editor.following.stop),
         _route("POST", "/api/save", editor.save),
     ]

@@ -5,7 +5,7 @@ import { Timeline } from "./timeline.js";
 
 const $ = (id) => document.getElementById(id);
 const HINTS = {
-  inside: "Click inside the object. A right click marks what does not belong to it.",
+  inside: "Click inside the object, or on what its mask misses. A right click marks what does not belong to it.",
   outside: "Click on what does not belong to the object.",
   box: "Drag a box around the object. A box elsewhere marks a second one.",
   brush: "Paint to add to the mask. It then counts as drawn.",
@@ -75,7 +75,8 @@ const loadState = latest(async () => {
   if (offline) complain(null);
   offline = false;
   if (project.job.problem && before && (before.job.running || before.job.turn !== project.job.turn)) complain(project.job.problem);
-  if (before && before.revision !== project.revision) loadFrame();
+  chosen.label = Math.max(0, Math.min(chosen.label, project.classes.length - 1)); // another tab may have deleted it
+  if (before && (before.revision !== project.revision || before.job.done !== project.job.done || before.job.running !== project.job.running)) loadFrame();
   showProject();
 });
 
@@ -188,7 +189,11 @@ function say(element, text) {
 function showProject() {
   const { videos, classes, review, job } = project, here = project.video === chosen.video, { frames } = videos[chosen.video];
   say($("folder"), project.folder);
-  fill($("videos"), videos.map(({ name, note }, video) => ({ title: name, note, current: video === chosen.video, action: () => go({ video }) })));
+  const ranks = new Map(project.ranked.map(({ video, frame }, place) => [video, { frame, words: ` · priority ${place + 1}` }]));
+  fill($("videos"), videos.map(({ name, note }, video) => ({
+    title: name, note: note + (ranks.get(video)?.words ?? ""), current: video === chosen.video,
+    action: () => go({ video, frame: video === chosen.video ? chosen.frame : ranks.get(video)?.frame ?? 0 }),
+  })));
   fill($("classes"), classes.map(({ name, colour }, label) => ({ title: name, colour, current: label === chosen.label, action: () => go({ label }) })));
   fill($("review"), review.map((item, number) => ({
     title: `${videos[item.video].name}, frame ${item.frame}`, note: item.reason, current: same(item, chosen), action: () => toReview(number),
@@ -197,7 +202,10 @@ function showProject() {
   $("no-review").hidden = review.length > 0;
   $("undo").disabled = !project.undo;
   $("redo").disabled = !project.redo;
+  $("rename").disabled = $("delete").disabled = !classes.length;
   $("follow").hidden = job.running;
+  $("discard").hidden = job.running || !(here && project.proposed);
+  say($("follow"), here && project.proposed ? "Apply my marks" : "Follow the objects");
   $("stop").hidden = $("progress").hidden = !job.running;
   $("stop").disabled = job.stopping;
   if (job.done) Object.assign($("progress"), { max: job.total, value: job.done });
@@ -268,6 +276,33 @@ function pause() {
   $("play").textContent = "Play";
 }
 
+/** Ask before a change, and make it if the person agrees. With a `text`, they may edit it, and `work` receives it. */
+function confirmed({ title, consequence, verb, text }, work) {
+  say($("question-title"), title);
+  say($("consequence"), consequence);
+  say($("agree"), verb);
+  Object.assign($("answer"), { hidden: text === undefined, value: text ?? "" });
+  Object.assign($("question"), { returnValue: "", onclose: () => $("question").returnValue && change(() => work($("answer").value)) });
+  $("question").showModal();
+  $("answer").select();
+}
+
+function renameClass(label) {
+  const { name } = project.classes[label];
+  confirmed({ title: `Rename ${name}`, consequence: "The new name holds for all videos.", verb: "Rename", text: name },
+    (name) => ask(`classes/${label + 1}`, { name }));
+}
+
+function deleteClass(label) {
+  const consequence = "Its marks and masks go from all videos, and Undo cannot bring them back. A copy of your drawings stays in the output folder.";
+  confirmed({ title: `Delete ${project.classes[label].name}?`, consequence, verb: "Delete" }, () => ask(`classes/${label + 1}/delete`, {}));
+}
+
+function discardProposal(video) {
+  const consequence = "The model's masks go from this video, and your own marks stay. You can then follow them through the video.";
+  confirmed({ title: "Discard the proposal?", consequence, verb: "Discard" }, () => ask(`videos/${video}/discard`, {}));
+}
+
 const step = (by) => (pause(), go({ frame: chosen.frame + by }));
 const CLICKS = {
   "zoom-in": () => stage.zoom(1.5), "zoom-out": () => stage.zoom(1 / 1.5), fit: () => stage.zoom(0),
@@ -277,6 +312,9 @@ const CLICKS = {
   nothing: () => mayEdit() && edit({ tool: "nothing" }),
   clear: () => mayEdit() && edit({ tool: "clear" }),
   follow: (_, { video } = chosen) => change(() => ask(`videos/${video}/follow`, {})),
+  discard: () => discardProposal(chosen.video),
+  rename: () => renameClass(chosen.label),
+  delete: () => deleteClass(chosen.label),
   stop: () => change(() => ask("stop", {})),
   help: () => $("keys").showModal(),
   copy: () => navigator.clipboard.writeText($("command").textContent).then(() => say($("copy"), "Copied"), complain),
@@ -293,6 +331,9 @@ for (const button of $("tools").children) button.onclick = () => useTool(button.
 $("problem").lastChild.onclick = () => complain(null);
 $("size").oninput = () => resizeBrush(0);
 $("overlay").onchange = () => Object.assign(stage, { overlay: $("overlay").checked }).draw();
+for (const id of ["opacity", "brightness", "contrast"]) {
+  ($(id).oninput = () => Object.assign(stage, { [id]: $(id).valueAsNumber / 100 }).draw())(); // a reload may keep the slider
+}
 $("frame").onchange = () => (pause(), go({ frame: $("frame").valueAsNumber }));
 $("new-class").onsubmit = (event) => {
   event.preventDefault();
@@ -326,7 +367,7 @@ const WAYS = { arrowleft: [-1, 0], arrowright: [1, 0], arrowup: [0, -1], arrowdo
 function actionOf({ key, target, shiftKey, altKey, ctrlKey, metaKey }) {
   key = key?.toLowerCase();
   if ((ctrlKey || metaKey) && key === "s") return press("save");
-  if (target.matches("#class-name, #frame") || (target.matches("#size") && key in WAYS)) return null;
+  if (target.matches("#class-name, #frame") || (target.matches("[type=range]") && key in WAYS)) return null;
   if (target.matches("button, input") && (key === " " || key === "enter")) return null;
   // Control with Alt is how some keyboards type brackets.
   if (metaKey || (ctrlKey && !altKey)) return { z: () => retrace(shiftKey ? "redo" : "undo"), y: () => retrace("redo") }[key];

@@ -46,6 +46,9 @@ export class Stage {
   brush = 16; // diameter, in heights of a pixel
   colour = "#fff";
   overlay = true;
+  opacity = 0.25; // of the area of a mask
+  brightness = 1; // this and the contrast change only what is shown
+  contrast = 1;
   picture = null; // {image, layers: [{colour, runs, points, boxes, chosen}]}
   waiting = []; // gestures that the server has not answered yet
   #video = null;
@@ -54,6 +57,7 @@ export class Stage {
   #byKeys = false;
   #gesture = null;
   #panning = null;
+  #lastAdjusted = null;
 
   /** `mayStart(tool)` says whether a gesture may begin, and `finished(gesture)` receives it. */
   constructor(canvas, mayStart, finished) {
@@ -192,6 +196,21 @@ export class Stage {
     if (this.tool.endsWith("side")) this.#up();
   }
 
+  /** Return the frame with the chosen brightness and contrast. Safari's canvas has no filters, so a table does it. */
+  #adjusted() {
+    const { brightness, contrast, picture: { image } } = this, last = this.#lastAdjusted;
+    if (brightness === 1 && contrast === 1) return image;
+    if (last?.image === image && last.brightness === brightness && last.contrast === contrast) return last.canvas;
+    const canvas = new OffscreenCanvas(image.width, image.height), pen = canvas.getContext("2d");
+    pen.drawImage(image, 0, 0);
+    const pixels = pen.getImageData(0, 0, image.width, image.height), { data } = pixels;
+    const table = Uint8ClampedArray.from({ length: 256 }, (_, value) => (value * brightness - 128) * contrast + 128);
+    for (let at = 0; at < data.length; at++) if (at % 4 < 3) data[at] = table[data[at]];
+    pen.putImageData(pixels, 0, 0);
+    this.#lastAdjusted = { image, brightness, contrast, canvas };
+    return canvas;
+  }
+
   draw() {
     const { pen } = sharp(this.canvas);
     if (!this.picture) return;
@@ -204,11 +223,11 @@ export class Stage {
     };
     pen.imageSmoothingEnabled = down < 4;
     pen.imageSmoothingQuality = "high";
-    pen.drawImage(this.picture.image, left, top, width * across, height * down);
+    pen.drawImage(this.#adjusted(), left, top, width * across, height * down);
     pen.lineCap = pen.lineJoin = "round";
     for (const layer of this.overlay ? this.picture.layers : []) {
       layer.shapes ??= shapes(layer.runs ?? [], width, height);
-      Object.assign(pen, { fillStyle: layer.colour, strokeStyle: layer.colour, lineWidth: 1.5, globalAlpha: 0.25 });
+      Object.assign(pen, { fillStyle: layer.colour, strokeStyle: layer.colour, lineWidth: 1.5, globalAlpha: this.opacity });
       pen.fill(placed(layer.shapes.area));
       pen.globalAlpha = 1;
       pen.stroke(placed(layer.shapes.outline));

@@ -1,0 +1,127 @@
+"""The masks that a trained model proposes for videos that nobody has drawn on."""
+
+from __future__ import annotations
+
+import io
+import zipfile
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from medvid.prediction import Predictor, foreground
+from medvid_annotate.review import estimate_loss
+from medvid_annotate.store import Store
+from medvid_core.arrays import Array
+from medvid_core.data import Case
+from medvid_core.errors import ConfigError, DataError, few
+from medvid_core.io import whole
+from medvid_core.models import weights_hash
+from medvid_core.tasks import masks_of
+from medvid_standard.annotated import AnnotatedFolder
+
+
+@dataclass(frozen=True)
+class Proposal:
+    """A model's masks of one video.
+
+    Attributes:
+        file: it holds the mask of each frame, in the model's own class numbers, and the doubt about it.
+        model: a hash of the model.
+        labels: the label in the project of each of the model's classes; 0 leaves a class out.
+    """
+
+    file: Path
+    model: str
+    labels: list[int]
+
+    @classmethod
+    def open(cls, store: Store) -> Proposal | None:
+        """Return the proposal for a video, if it has one."""
+        about = store.record().get("proposal")
+        return cls(store.proposal_file, about["model"], about["labels"]) if about else None
+
+    def describe(self) -> dict[str, Any]:
+        """Return what the record of the video keeps about it."""
+        return {"model": self.model, "labels": self.labels}
+
+    def read(self) -> Iterator[tuple[Array, float]]:
+        """Yield the labels [H,W] of each frame, and the doubt about them.
+
+        Raises:
+            DataError: the file is missing or damaged.
+        """
+        table = np.array(self.labels, np.uint8)
+        try:
+            with zipfile.ZipFile(self.file) as archive:
+                for name in archive.namelist():
+                    content = io.BytesIO(archive.read(name))
+                    yield table[np.load(content)], float(np.load(content))
+        except Exception as error:  # of zipfile, zlib and NumPy
+            raise DataError(f"{self.file} cannot be read. Delete it, and repeat the command with --model.") from error
+
+
+class Proposer:
+    """A trained model whose classes are matched with those of a folder. A folder without classes gets the model's.
+
+    Args:
+        run: the model's run, file or cross-validation.
+        folder: the output folder.
+
+    Attributes:
+        identity: a hash of the model.
+        labels: the label in the folder of each of the model's classes; 0 leaves a class out.
+        notes: what the user should know.
+
+    Raises:
+        ConfigError: the model predicts no masks, or none of the folder's classes. CheckpointError: it cannot be loaded.
+    """
+
+    def __init__(self, run: Path | str, folder: AnnotatedFolder) -> None:
+        self._predictor = Predictor.load(run)
+        if (output := masks_of(self._predictor.info.outputs)) is None:
+            raise ConfigError(f"{run} predicts no masks. Give --model the run of a segmentation model.")
+        self.identity = weights_hash(self._predictor.model)
+        names = list(foreground(output.classes).values())
+        if not folder.classes:
+            folder.classes, folder.added = list(names), list(names)
+            folder.save()
+        self.labels = [0, *map(folder.find_label, names)]
+        self.notes = list(self._predictor.cautions(decides=False))
+        if len(names) == len(folder.classes) == 1 and not self.labels[1]:
+            self.labels[1] = 1
+            self.notes.append(f"the model's only class, {names[0]}, is taken for {folder.classes[0]}")
+        if not any(self.labels):
+            raise ConfigError(
+                f"{run} predicts {few(names)}, but the classes here are {few(folder.classes)}. Rename the classes, or "
+                "give a new folder as --out."
+            )
+        if extra := [name for name, label in zip(names, self.labels[1:], strict=True) if not label]:
+            self.notes.append(f"{few(extra)} of the model is no class here, and is left out")
+        if missing := [name for label, name in enumerate(folder.classes, 1) if label not in self.labels]:
+            self.notes.append(f"the model does not know {few(missing)}, which its masks therefore lack")
+
+    def is_unfamiliar(self, case: Case) -> bool:
+        """Whether a video is unlike the model's training pictures."""
+        return bool(self._predictor.unlike(case))
+
+    def propose(self, case: Case, store: Store) -> Proposal:
+        """Write the masks of a video to its file of proposals, which appears once it is complete.
+
+        Raises:
+            DataError: the video cannot be read.
+        """
+        videos = self._predictor.open([replace(case.restrict_to(()), targets={}, points={})])
+        (prepared,) = videos
+        wanted = [value for value, label in enumerate(self.labels) if label]
+        store.proposal_file.parent.mkdir(exist_ok=True)
+        with whole(store.proposal_file) as temporary, zipfile.ZipFile(temporary, "w", zipfile.ZIP_DEFLATED) as archive:
+            for block in self._predictor.masks(prepared, videos.windows):
+                for (frame, mask), maps in zip(block.masks(), block.probabilities.numpy(), strict=True):
+                    losses = [estimate_loss(each) for each in (maps[wanted] if len(maps) > 1 else maps)]
+                    np.save(content := io.BytesIO(), mask)
+                    np.save(content, np.mean(losses))
+                    archive.writestr(str(frame), content.getvalue())
+        return Proposal(store.proposal_file, self.identity, self.labels)

@@ -1,0 +1,127 @@
+"""A trained model proposes masks for the videos that nobody has drawn on."""
+
+import csv
+
+import numpy as np
+import pytest
+import torch
+from PIL import Image
+
+import medvid
+from medvid.cli.main import main
+from medvid_annotate.classes import delete_class
+from medvid_annotate.drawings import Drawing, Mark
+from medvid_annotate.page.editor import Editor
+from medvid_annotate.project import Project
+from medvid_core.inference import FrameBlock
+from medvid_core.specs import OutputSpec
+
+SIZE = (16, 24)
+BRIGHTNESS = {"clear": (255, 255, 255), "faint": (255, 140, 200), "drawn": (255, 255, 255)}
+
+
+def square(frame):
+    mask = np.zeros(SIZE, bool)
+    mask[4:10, 2 + frame : 8 + frame] = True
+    return mask
+
+
+def save(path, classes=("background", "square"), task="segmentation", seed=0):
+    torch.manual_seed(seed)
+    name, output = "unet" if task == "segmentation" else "cnn", "mask" if task == "segmentation" else "label"
+    medvid.save_model(medvid.create_model(name, outputs=[OutputSpec(name=output, task=task, classes=classes)]), path)
+    return path
+
+
+@pytest.fixture
+def videos(tmp_path, stand_in, monkeypatch):
+    """Three videos, and models for which the brightness of a pixel is the probability of their last class."""
+    for name, levels in BRIGHTNESS.items():
+        (folder := tmp_path / "videos" / name).mkdir(parents=True)
+        for frame, level in enumerate(levels):
+            Image.fromarray((square(frame) * level + (name == "drawn") * ~square(frame)).astype(np.uint8)).save(
+                folder / f"{frame}.png"
+            )
+
+    def masks(self, case, windows):
+        grey = torch.stack([torch.tensor(np.array(Image.open(path))) for path in case.streams["video"].paths]) / 255
+        maps = torch.zeros(case.frames, len(self.info.outputs[0].classes), *SIZE)
+        maps[:, 0], maps[:, -1] = 1 - grey, grey
+        yield FrameBlock(list(range(case.frames)), maps, torch.eye(3), SIZE)
+
+    monkeypatch.setattr(medvid.Predictor, "masks", masks)
+    return tmp_path / "videos"
+
+
+def annotate(videos, *words):
+    main(["annotate", str(videos), *map(str, words)])
+    return Project(videos)
+
+
+def test_undrawn_videos_get_model_labelled_masks_and_a_rank(videos, tmp_path, capsys):
+    project, own = Project(videos), square(0).astype(np.uint8)
+    project.add_class("Square")
+    project.draw("drawn", 0, Drawing(mask=own))
+    project = annotate(videos, "--model", save(tmp_path / "a.safetensors"))
+    assert [bool(project.proposal(name)) for name in BRIGHTNESS] == [True, True, False]
+    assert all(np.array_equal(project.mask("faint", frame)[0], square(frame)) for frame in range(3))
+    cases = {case.case_id: case.model_labelled for case in medvid.open_dataset(project.out).cases}
+    assert cases == {"clear": (0, 1, 2), "faint": (0, 1, 2), "drawn": (1, 2)}
+    with (project.out / "review-videos.csv").open(encoding="utf-8-sig") as table:
+        assert [(row["video"], row["frame"]) for row in csv.DictReader(table)] == [("faint", "1"), ("clear", "0")]
+    assert [(each.video, each.frame) for each in project.review()] == [("faint", 1)]
+
+    capsys.readouterr()
+    annotate(videos, "--model", tmp_path / "a.safetensors")
+    assert "masks for 0 more videos" in "".join(capsys.readouterr())
+    annotate(videos, "--model", save(tmp_path / "b.safetensors", seed=1))
+    assert "masks for 2 more videos" in "".join(capsys.readouterr())
+
+
+def test_a_correction_changes_only_its_frame_until_the_proposal_is_discarded(videos, tmp_path, stand_in):
+    project = annotate(videos, "--model", save(tmp_path / "a.safetensors"))
+    assert project.classes == ("square",)
+    project.draw("clear", 0, Drawing.nothing(SIZE))
+    project.draw("clear", 2, Drawing((Mark(1, points=((4.0, 4.0),), positive=(False,), corrects=square(2)),)))
+    project = annotate(videos)
+    assert [int(project.mask("clear", frame)[0].sum()) for frame in range(3)] == [0, 36, 30]
+    assert set(stand_in.seen) == {2}
+
+    project.draw("clear", 0, None)
+    project.spread("clear")
+    assert np.array_equal(project.mask("clear", 0)[0], square(0))
+    editor = Editor(project)
+    assert editor.state("", 0)["proposed"]
+    editor.discard_proposal(0)
+    assert (editor.state("", 0)["proposed"], editor.state("", 0)["origins"]) == (False, "uup")
+    project.spread("clear")
+    assert set(stand_in.seen) == {0, 1, 2}
+
+
+def test_classes_are_matched_by_name_and_may_be_deleted(videos, tmp_path, capsys):
+    project = Project(videos)
+    for name in ("vessel", "square"):
+        project.add_class(name)
+    project = annotate(videos, "--model", save(tmp_path / "a.safetensors", ("background", "wall", "square")))
+    said = "".join(capsys.readouterr())
+    assert "wall of the model is no class here" in said
+    assert "does not know vessel" in said
+    assert np.array_equal(project.mask("clear", 1)[0], 2 * square(1))
+    delete_class(project, 1)
+    assert np.array_equal(annotate(videos).mask("clear", 1)[0], square(1))
+
+
+def test_a_replaced_frame_ends_the_proposal(videos, tmp_path):
+    annotate(videos, "--model", model := save(tmp_path / "a.safetensors"))
+    Image.fromarray(square(9).astype(np.uint8) * 255).save(videos / "clear" / "1.png")
+    assert np.array_equal(annotate(videos, "--model", model).mask("clear", 1)[0], square(9))
+
+
+@pytest.mark.parametrize(
+    ("task", "said"), [("classification", "predicts no masks"), ("segmentation", "but the classes here are nodule")]
+)
+def test_a_model_that_does_not_fit_gets_a_sentence(videos, tmp_path, capsys, task, said):
+    Project(videos).add_class("nodule")
+    with pytest.raises(SystemExit):
+        annotate(videos, "--model", save(tmp_path / "a.safetensors", ("background", "lv", "la"), task))
+    assert said in capsys.readouterr().err
