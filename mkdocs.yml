@@ -62,6 +62,8 @@ nav:
       - Command line: reference/cli.md
       - Configuration: reference/configuration.md
       - Models: reference/models.md
+      - Annotation formats: reference/annotation-formats.md
+      - The folder of annotate: reference/annotate.md
       - Losses and metrics: reference/losses-and-metrics.md
       - Limits: reference/limits.md
       - Compatibility: reference/compatibility.md

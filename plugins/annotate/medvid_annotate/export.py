@@ -8,6 +8,7 @@ from pathlib import Path
 
 from medvid_annotate.model import MODEL
 from medvid_annotate.project import Project
+from medvid_core.data import hash_of
 from medvid_core.inference import Predicted, Request
 from medvid_core.io import read_json, write_json
 from medvid_core.models import ModelInfo, sha256
@@ -29,8 +30,9 @@ def export(project: Project, spec: WriterSpec, progress: Progress) -> Path:
     videos = [video for video in project.videos.values() if "unlabelled" not in project.origins(video.name)]
     cases = [(replace(video.case.restrict_to(()), targets={}, points={}), out / video.name) for video in videos]
     provided, size = registry().find("model", MODEL), (project.tracker.image_size,) * 2
+    proposers = sorted({proposal.model for video in videos if (proposal := project.proposal(video.name))})
     model = ModelInfo(
-        name=provided.full_name,
+        name=f"a trained model and {provided.full_name}" if proposers else provided.full_name,
         version=provided.version,
         config={},
         outputs=outputs,
@@ -38,7 +40,8 @@ def export(project: Project, spec: WriterSpec, progress: Progress) -> Path:
         frames=1,
         size=(size[0], size[1]),
     )
-    made = {"model": model.name, "weights": project.tracker.identity["weights"], "settings": {}}
+    weights = hash_of([project.tracker.identity["weights"], *proposers])
+    made = {"model": {"name": model.name, "version": model.version, "weights": weights}, "settings": {}}
     _set_aside_if_changed(out, progress)
     out.mkdir(exist_ok=True)
     request = Request(out=out, cases=cases, model=model, made=made, prepared=False, progress=progress)
