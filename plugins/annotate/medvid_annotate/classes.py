@@ -29,46 +29,57 @@ def add_class(project: Project, name: str) -> int:
             return folder.classes.index(name) + 1
         if len(folder.classes) + 1 >= UNLABELLED:
             raise DataError(f"Masks hold {UNLABELLED - 1} classes at most.")
-        for store in map(project.store, project.videos):
-            for frame in store.drawn():
-                if (kept := store.read_drawing(frame)) and kept[0].mask is not None:
-                    store.write_drawing(frame, kept[0].limit_to(range(1, len(folder.classes) + 1)), kept[1])
-            if drawn := (record := store.record()).get("drawn"):
-                store.update_record(key="", drawn=[], model_labelled=sorted({*drawn, *record["model_labelled"]}))
+        limit_drawings(project, len(folder.classes))
         folder.classes.append(name)
         folder.added.append(name)
         folder.save()
         return len(folder.classes)
 
 
+def limit_drawings(project: Project, classes: int) -> None:
+    """Let all that was drawn in the output folder speak only of its first classes, because there is a new one."""
+    for store in map(project.store, project.videos):
+        project.adopt_edits(store.name)
+        for frame in store.drawn():
+            if (kept := store.read_drawing(frame)) and kept[0].mask is not None:
+                store.write_drawing(frame, kept[0].limit_to(range(1, classes + 1)), kept[1])
+        if drawn := (record := store.record()).get("drawn"):
+            store.update_record(key="", drawn=[], model_labelled=sorted({*drawn, *record["model_labelled"]}))
+
+
 def rename_class(project: Project, label: int, name: str) -> None:
-    """Give a class another name.
+    """Give a class another name. If that is a class of the user's own files, the two become one.
 
     Raises:
-        DataError: the user's own files name this class, or another class has the name.
+        DataError: the user's own files name this class, or another class of the project has the name.
     """
     name, folder = _check_name(name), project.folder
     with project.lock:
-        old = _check_own(project, label, "rename")
-        if folder.find_label(name) not in (0, label):
-            raise DataError(f"There is already a class {name}. Choose another name.")
+        old = _check_own(project, label, "rename", "give it the new name here too")
+        if (other := folder.find_label(name)) not in (0, label):
+            if folder.classes[other - 1] not in folder.named:
+                raise DataError(f"There is already a class {name}. Choose another name.")
+            delete_class(project, label, into=other)
+            return
         folder.classes[label - 1] = name
         folder.added = [name if each == old else each for each in folder.added]
         folder.save()
 
 
-def delete_class(project: Project, label: int) -> Path:
+def delete_class(project: Project, label: int, into: int = 0) -> Path:
     """Remove a class from all drawings and masks, and return the folder that keeps the drawings as they were.
 
-    Later classes move up by one. If this is interrupted, the masks are unfinished until they are spread again.
+    Its marks go to the class ``into``, if one is given. Later classes move up by one. If this is interrupted, the masks
+    are unfinished until they are spread again.
 
     Raises:
         DataError: the user's own files name this class, or a drawing or mask is damaged.
     """
     folder, table = project.folder, np.arange(256, dtype=np.uint8)
     with project.lock:
-        name = _check_own(project, label, "delete")
-        table[label], table[label + 1 : UNLABELLED] = 0, table[label : UNLABELLED - 1].copy()
+        name = _check_own(project, label, "delete", "delete it here too")
+        table[label + 1 : UNLABELLED] -= 1
+        table[label] = table[into]
         for video in project.videos:
             project.adopt_edits(video)
         backup = next(path for n in count(1) if not (path := project.out / f"before-deleting-{n}").exists())
@@ -106,14 +117,14 @@ def _check_name(name: str) -> str:
     return name
 
 
-def _check_own(project: Project, label: int, verb: str) -> str:
+def _check_own(project: Project, label: int, verb: str, afterwards: str) -> str:
     """Return the name of a class that would not come back from the user's own files."""
     if not 1 <= label <= len(project.classes):
         raise DataError(f"There is no class {label}, as there are {len(project.classes)}.")
     if (name := project.classes[label - 1]) in project.folder.named:
         raise DataError(
             f"The class {name} comes from your own files, which annotate never changes. To {verb} it, do so there and "
-            "start annotate again. Then delete the old class here."
+            f"start annotate again. Then {afterwards}."
         )
     return name
 
@@ -141,7 +152,7 @@ def _complete(drawing: Drawing, labels: set[int], size: tuple[int, int]) -> Draw
     marks = drawing.marks
     if drawing.mask is not None or any(mark.is_hint for mark in marks) or {mark.label for mark in marks} != labels:
         return drawing
-    mask = np.zeros(size, np.uint8)
+    mask = drawing.make_canvas(size)
     for mark in marks:
         if mark.mask is not None:
             mask[mark.mask] = mark.label

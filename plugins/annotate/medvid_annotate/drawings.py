@@ -92,10 +92,12 @@ class Drawing:
         marks: single objects, from the back to the front.
         mask: the class of every pixel of the frame, uint8 [H,W]; all zero for "nothing here". Unless there are boxes or
             clicks as well, the frame counts as drawn, and this is its mask.
+        ignored: without a ``mask``, the pixels that are to stay unlabelled, bool [H,W].
     """
 
     marks: tuple[Mark, ...] = ()
     mask: Array | None = None
+    ignored: Array | None = None
 
     @classmethod
     def nothing(cls, size: Size) -> Drawing:
@@ -120,13 +122,24 @@ class Drawing:
         if self.mask is None:
             return self
         marks = self.all_marks()
-        return Drawing((*marks, *(Mark(label) for label in labels if all(mark.label != label for mark in marks))))
+        absent = (Mark(label) for label in labels if all(mark.label != label for mark in marks))
+        return Drawing((*marks, *absent), ignored=self.find_ignored())
+
+    def find_ignored(self) -> Array | None:
+        """Return the pixels that are to stay unlabelled, bool [H,W]; None if there are none."""
+        ignored = self.ignored if self.mask is None else self.mask == UNLABELLED
+        return ignored if ignored is not None and ignored.any() else None
+
+    def make_canvas(self, size: Size) -> Array:
+        """Return a mask to paint classes on: it is background, apart from the pixels that stay unlabelled."""
+        ignored = self.find_ignored()
+        return np.zeros(size, np.uint8) if ignored is None else ignored * np.uint8(UNLABELLED)
 
     def renumber(self, table: Array) -> Drawing | None:
         """Return it with the label ``table[n]`` for each label n, and without those that become 0; None if empty."""
         marks = tuple(replace(mark, label=int(table[mark.label])) for mark in self.marks if table[mark.label])
         if self.mask is None:
-            return Drawing(marks) if marks else None
+            return Drawing(marks, ignored=self.ignored) if marks else None
         return Drawing(marks, table[self.mask])
 
     def over(self, other: Drawing) -> Drawing:
@@ -140,7 +153,8 @@ class Drawing:
         outlines = [old for old in theirs if old.mask is not None and not _speaks_of(settled, old)]
         if not (own := [mark for mark in self.marks if not mark.repeats(outlines)]):
             return other
-        return Drawing((*(old for old in theirs if old in outlines or not _speaks_of(own, old)), *own))
+        kept = (old for old in theirs if old in outlines or not _speaks_of(own, old))
+        return Drawing((*kept, *own), ignored=other.ignored if self.ignored is None else self.ignored)
 
     def with_outlines(self, other: Drawing) -> Drawing:
         """Return this drawing with the outlines of another for the classes that it leaves to the model."""

@@ -12,6 +12,7 @@ from medvid_annotate.plan import Origin, Plan
 from medvid_annotate.review import REASONS, combined
 from medvid_annotate.tracking import Found
 from medvid_core.arrays import Array
+from medvid_core.data import UNLABELLED
 
 _HALFWAY = 100
 """At this many frames from the nearest drawing, distance alone gives a doubt of one half."""
@@ -72,6 +73,8 @@ class Fusion:
             for gone in (origin for origin in origins if not origin.sources and (probability > 0.5).any()):
                 doubts["absent"] = sides[0].distance / (sides[0].distance + abs(gone.keyframe.frame - frame))
             judged.setdefault(track[0], []).append(doubts)
+        if drawing is not None and drawing.ignored is not None:
+            mask[drawing.ignored] = UNLABELLED
         for mark in marks:
             if mark.mask is not None:
                 mask[mark.mask] = mark.label

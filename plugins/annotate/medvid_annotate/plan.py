@@ -60,7 +60,8 @@ def digest_of(drawing: Drawing | None) -> str:
     if drawing is None:
         return ""
     marks = [[m.track, m.mask, m.box, m.points, m.positive, m.stays_away] for m in drawing.marks]
-    return hash_of([marks, drawing.mask, *(m.corrects for m in drawing.marks if m.corrects is not None)])
+    optional = (*(m.corrects for m in drawing.marks), drawing.ignored)
+    return hash_of([marks, drawing.mask, *(each for each in optional if each is not None)])
 
 
 @dataclass(frozen=True)

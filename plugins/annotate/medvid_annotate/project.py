@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from medvid.cohort import CaseFiles
-from medvid_annotate.classes import add_class
+from medvid_annotate.classes import add_class, limit_drawings
 from medvid_annotate.drawings import Drawing, Size
 from medvid_annotate.fusion import Fusion
 from medvid_annotate.model import Tracker
@@ -104,8 +104,9 @@ class Project:
     def read_source(self) -> None:
         """List the videos, and what the user's own files have drawn on them."""
         index, skipped = self.folder.list_source(), dict[str, str]()
+        classes = len(self.classes)
         sources = read_sources(self.folder, index, skipped)
-        for name, case in self.folder.place(index.cases).items():
+        for name, case in self.folder.place([case for case in index.cases if case.case_id in sources]).items():
             try:
                 self.videos[name] = Video(name, case, image_size(case.streams["video"]))
                 self._sources[name] = sources[case.case_id]
@@ -113,6 +114,8 @@ class Project:
                 skipped[case.case_id] = str(error)
         self.skipped = {**index.skipped, **skipped}
         self.out.mkdir(parents=True, exist_ok=True)
+        if 0 < classes < len(self.classes):
+            limit_drawings(self, classes)
         self.folder.save()
         self.notes = [write_paths(self.out, index.paths)] if index.paths else []
 

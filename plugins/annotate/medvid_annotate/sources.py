@@ -24,11 +24,15 @@ Keyframes = dict[int, Callable[[], Drawing | None]]
 def read_sources(folder: AnnotatedFolder, index: Index, skipped: dict[str, str]) -> dict[str, Keyframes]:
     """Return the keyframes of each case, and add their classes to the folder's.
 
+    A folder of pictures that were saved from one of the videos is left out, unless it was a video here before.
+
     Raises:
         DataError: a file is damaged or does not fit its video.
     """
     found: dict[str, Keyframes] = {case.case_id: {} for case in index.cases}
-    for video in folder.read_annotations(skipped) or ():
+    if (videos := folder.read_annotations(skipped)) is not None:
+        found = {each["case_id"]: {} for each in folder.videos.values()} | {name: {} for name in skipped}
+    for video in videos or ():
         labels = _labels(folder, video.drawing.classes)
         found[video.case.case_id] = _annotated(video, labels)
     if (output := masks_of(index.outputs)) is not None:
@@ -38,7 +42,7 @@ def read_sources(folder: AnnotatedFolder, index: Index, skipped: dict[str, str])
         for case in (case.drop_model_labels() for case in index.cases if "mask" in case.streams):
             frames = range(case.frames) if case.labelled is None else case.labelled
             found[case.case_id] = {frame: partial(_stored, case, frame, table) for frame in frames}
-    for name, prompts in folder.read_prompts(index.cases).items():
+    for name, prompts in folder.read_prompts([case for case in index.cases if case.case_id in found]).items():
         folder.named |= {folder.classes[prompt.label - 1] for prompt in prompts}
         for frame in {prompt.frame for prompt in prompts}:
             here = [prompt for prompt in prompts if prompt.frame == frame]
@@ -48,11 +52,13 @@ def read_sources(folder: AnnotatedFolder, index: Index, skipped: dict[str, str])
 
 def _labels(folder: AnnotatedFolder, names: Sequence[str]) -> dict[str, int]:
     """Return the value of each class in the folder's masks. New classes come last."""
-    folder.classes += [name for name in names if name not in folder.classes]
-    folder.named |= set(names)
+    spellings = {name: folder.classes[label - 1] for name in names if (label := folder.find_label(name))}
+    own = {name: spellings[name] for name in spellings if name not in folder.classes and spellings[name] not in names}
+    folder.classes += [name for name in names if name not in (*own, *folder.classes)]
+    folder.named |= {own.get(name, name) for name in names}
     if len(folder.classes) >= UNLABELLED:
         raise DataError(f"Masks hold {UNLABELLED - 1} classes at most. Choose some with dataset.classes=[…].")
-    return {name: folder.classes.index(name) + 1 for name in names}
+    return {name: folder.classes.index(own.get(name, name)) + 1 for name in names}
 
 
 def _stored(case: Case, frame: int, table: np.ndarray[Any, Any]) -> Drawing | None:

@@ -147,7 +147,8 @@ class Store:
         path = self._drawing_file(frame)
         try:
             content = parse_json(path.read_bytes())
-            drawing = Drawing(tuple(map(_mark, content["marks"])), _decoded(content["mask"]))
+            marks, ignored = tuple(map(_mark, content["marks"])), _decoded(content.get("ignored"))
+            drawing = Drawing(marks, _decoded(content["mask"]), None if ignored is None else ignored > 0)
             drawing.check(self.size, len(self.folder.classes), f"{path}, frame {frame}")
             return drawing, str(content["over"])
         except FileNotFoundError:
@@ -162,7 +163,8 @@ class Store:
             return path.unlink(missing_ok=True)
         marks = [asdict(m) | {"mask": _encoded(m.mask), "corrects": _encoded(m.corrects)} for m in drawing.marks]
         path.parent.mkdir(parents=True, exist_ok=True)
-        return write_json(path, {"marks": marks, "mask": _encoded(drawing.mask), "over": over})
+        masks = {"mask": _encoded(drawing.mask), "ignored": _encoded(drawing.ignored)}
+        return write_json(path, {"marks": marks, **masks, "over": over})
 
 
 def checksum(mask: Array) -> str:

@@ -119,3 +119,44 @@ def test_a_class_of_the_users_files_is_changed_there(videos):
     for change in (lambda: rename_class(project, 1, "nodule"), lambda: delete_class(project, 1)):
         with pytest.raises(DataError, match="left comes from your own files"):
             change()
+
+
+def test_corrections_follow_a_class_that_is_renamed_in_the_users_file(videos):
+    outline_in_a_file(videos)
+    Project(videos).draw("a", 3, Drawing(mask=paint(right=1)))
+    file = videos / "annotations.xml"
+    file.write_text(file.read_text().replace('"left"', '"Left"'))
+    assert Project(videos).classes == ("left",)
+    file.write_text(file.read_text().replace('"Left"', '"nodule"'))
+    project = Project(videos)
+    assert project.origins("a")[3] == "model-labelled"
+    rename_class(project, 1, "nodule")
+    assert project.classes == ("nodule",)
+    for frame, wanted in ((0, paint(left=1)), (3, paint(right=1))):
+        mask, origin = project.mask("a", frame)
+        assert (mask.tolist(), origin) == (wanted.tolist(), "drawn")
+
+
+def test_ignored_pixels_and_edited_files_outlast_a_new_class(project):
+    project.draw("a", 0, Drawing(mask=paint(left=1, right=255)))
+    project.draw("a", 3, Drawing(mask=paint(left=1)))
+    Image.fromarray(paint(right=1)).save(project.folder.mask_file("a", 3))
+    project.add_class("vessel")
+    project.spread("a")
+    assert project.origins("a") == ["model-labelled"] * 5
+    assert np.array_equal(project.mask("a", 0)[0], paint(left=1, right=255))
+    delete_class(project, 2)
+    assert np.array_equal(project.drawing("a", 0).mask, paint(left=1, right=255))
+    assert np.array_equal(project.drawing("a", 3).mask, paint(right=1))
+
+
+def test_saved_pictures_are_no_video_of_their_own(tmp_path):
+    (folder := tmp_path / "videos" / "saved").mkdir(parents=True)
+    frames = [Image.fromarray(np.roll(paint(left=255), frame, 1)) for frame in range(5)]
+    frames[0].save(folder.parent / "a.gif", save_all=True, append_images=frames[1:])
+    frames[4].save(folder / "a_0.png")
+    outline_in_a_file(folder.parent)
+    file = folder.parent / "annotations.xml"
+    file.write_text(file.read_text().replace("a/0.png", "a_0.png"))
+    project = Project(folder.parent)
+    assert {name: project.keyframes(name) for name in project.videos} == {"a": [4]}

@@ -249,18 +249,26 @@ class Editor:
 
     def rename_class(self, name: str, label: int) -> None:
         """Give a class another name."""
+        if self.project.folder.find_label(name) not in (0, label):  # the two may become one
+            with self._removing_class():
+                rename_class(self.project, label, name)
+            return
         with self._lock:
             rename_class(self.project, label, name)
             self._revision += 1
 
     def delete_class(self, label: int) -> Json:
         """Remove a class from all videos, and return where the drawings are kept as they were."""
+        with self._removing_class():
+            return {"backup": str(delete_class(self.project, label))}
+
+    @contextmanager
+    def _removing_class(self) -> Iterator[None]:
         if self.following.running:
             raise DataError("A video is being followed. Wait for it, or stop it, before you delete a class.")
         with self._changing_classes():
-            backup = delete_class(self.project, label)
+            yield
             self._renumbered = self._revision + 1
-            return {"backup": str(backup)}
 
     @contextmanager
     def _changing_classes(self) -> Iterator[None]:

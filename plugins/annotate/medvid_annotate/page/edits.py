@@ -15,7 +15,6 @@ from numpy.typing import NDArray
 
 from medvid_annotate.drawings import Drawing, Mark, Size
 from medvid_annotate.page.pixels import Pixels, from_runs, stroke
-from medvid_core.data import UNLABELLED
 from medvid_core.errors import DataError
 
 _Coordinate = Annotated[float, msgspec.Meta(ge=-1e7, le=1e7)]
@@ -82,11 +81,15 @@ class Canvas:
             raise DataError("There is no such class. Reload the page.")
         if len(edit.path) < {"inside": 1, "outside": 1, "brush": 1, "eraser": 1, "box": 2}.get(edit.tool, 0):
             raise DataError(f"The tool {edit.tool} needs a place on the frame.")
-        if edit.tool == "clear":
-            return self._without(edit.label)
         if edit.tool == "accept":
             return self._accepted(edit)
-        return self._prompted(edit) if edit.tool in ("inside", "outside", "box") else self._painted(edit)
+        if edit.tool == "clear":
+            drawing = self._without(edit.label)
+        else:
+            drawing = self._prompted(edit) if edit.tool in ("inside", "outside", "box") else self._painted(edit)
+        if drawing is None or drawing.mask is not None or self.own is None:
+            return drawing
+        return replace(drawing, ignored=self.own.find_ignored())
 
     def adds_to(self, edit: Edit) -> bool:
         """Whether an edit keeps all that is drawn, even what its author has not seen."""
@@ -109,8 +112,7 @@ class Canvas:
 
     def _base(self) -> NDArray[np.uint8]:
         """Return a mask to paint on, with the pixels that the drawing has no class for."""
-        drawn = self.whole.mask if self.whole else None
-        return np.zeros(self.size, np.uint8) if drawn is None else ((drawn == UNLABELLED) * UNLABELLED).astype(np.uint8)
+        return (self.whole or Drawing()).make_canvas(self.size)
 
     def _accepted(self, edit: Edit) -> Drawing:
         mask = self._base()

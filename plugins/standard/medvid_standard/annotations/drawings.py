@@ -51,6 +51,7 @@ class Drawing:
             neither this nor ``image`` nor ``uids``, it is matched by its own name and place.
         image: instead, the name of its one image, whose shapes are those of frame 0. That is a file in a folder of
             frames, or a frame of a video file that was saved as ``NAME/000012.png`` or ``NAME_000012.png``.
+        holds_image: whether the file holds a copy of that image, as labelme's do.
         uids: instead, the pseudonyms of the SOP Instance UIDs of the DICOM files that it was drawn on.
         task: what the tool calls the video or its folder of frames; it decides if the other names fit several or none.
         shown: the frames that the tool showed, if the file says; the video must have them all.
@@ -75,6 +76,7 @@ class Drawing:
     task: str = ""
     shown: range | None = None
     unseen: frozenset[int] = frozenset()
+    holds_image: bool = field(default=False, kw_only=True)
     size: Size | None = None
     length: int | None = None
     classes: tuple[str, ...] = ()

@@ -21,13 +21,15 @@ _UNNAMED = re.compile(r"Segment_[0-9]+")
 """What the values of a label map are called."""
 
 
-def joined(parts: Sequence[Part], case: Case, size: Size) -> Drawing:
+def joined(parts: Sequence[Part], case: Case, size: Size, meant: Mapping[str, str] | None = None) -> Drawing:
     """Return one drawing of all that was drawn on a video. What a person drew replaces what a model made.
+
+    ``meant`` gives the label that another spelling stands for.
 
     Raises:
         DataError: if a drawing does not fit the video, or two say different things about one class on one frame.
     """
-    drawings = _drop_label_maps([_fitted(part, case, size) for part in parts], size)
+    drawings = _drop_label_maps([_fitted(part, case, size).rename(meant or {}) for part in parts], size)
     of_frame: dict[int, list[Drawing]] = {}
     for drawing in drawings:
         for frame in drawing.frames:

@@ -70,7 +70,9 @@ def _task(file: AnnotationFile, task: Entry, uploads: Uploads) -> Iterator[Drawi
     given = task.get("annotations") or task.get("completions") or ()
     done = [each for each in given if not each.get("was_cancelled") and not each.get("skipped")]
     predicted = [each for each in task.get("predictions") or () if isinstance(each, dict)]  # or else only their ids
-    if not done and (given or not predicted):
+    if not done and (given or not predicted):  # the numbers of all images show from where they count
+        names = _media(task.get("data") or {}, "", uploads)
+        yield from (Drawing(file=str(file), image=name) for name in names if reader_by_name(name) == "frames")
         return
     chosen = max(reversed(done or predicted), key=lambda e: (bool(e.get("ground_truth")), e.get("updated_at") or ""))
     base = Drawing(file=str(file), notes=(_SEVERAL,) if len(done) > 1 else ())

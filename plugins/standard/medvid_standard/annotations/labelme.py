@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import posixpath
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from pathlib import PurePosixPath
 from typing import Any
 
@@ -43,7 +44,8 @@ def read(file: AnnotationFile) -> Iterator[Drawing]:
                 continue
             shapes.append(Shape(label, _geometry(file, entry), track="" if group is None else str(group)))
     frames = {0: tuple(shapes)} if shapes or empty else {}
-    yield Drawing(file=str(file), image=image, size=size, frames=frames, tags=tags, notes=tuple(dict.fromkeys(notes)))
+    drawing = Drawing(file=str(file), image=image, holds_image=bool(data.get("imageData")), size=size)
+    yield replace(drawing, frames=frames, tags=tags, notes=tuple(dict.fromkeys(notes)))
 
 
 def _image(file: AnnotationFile, stated: str) -> str:

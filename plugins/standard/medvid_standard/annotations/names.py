@@ -24,7 +24,7 @@ from medvid_core.data.readers.frames import SUFFIXES
 from medvid_core.errors import DataError, few
 from medvid_standard.annotations.drawings import Drawing
 from medvid_standard.annotations.files import AnnotationFile
-from medvid_standard.annotations.picture_clips import CONTAINERS, parse_picture_name
+from medvid_standard.annotations.picture_clips import CONTAINERS, UPLOAD_PREFIX, parse_picture_name
 from medvid_standard.datasets import mask_numbers
 from medvid_standard.formats import series
 
@@ -164,7 +164,7 @@ class Finder:
         """Return the picture's own clip; or, with the picture as evidence, the video that its name leads to."""
         name = _name(drawing.image)
         pictures = self._find_pictures(name, file, drawing)
-        video, number = (parse_picture_name(name[-1]) if name else None) or (None, None)
+        video, number = (self._parse_picture_name(name[-1]) if name else None) or (None, None)
         is_bare = video == "" and _OF_EXPORTS.issuperset(name[:-1])
         videos, notes = [], tuple[str, ...]()
         if is_bare:
@@ -183,7 +183,21 @@ class Finder:
         own = pictures[0] if len(pictures) == 1 else None
         if own and not picture:
             picture = AnnotationFile(Path(self.cases[own.video].streams["video"].paths[own.frame or 0]))
+        elif not picture:
+            picture = file if drawing.holds_image else self._find_beside(file, drawing, videos[0])
         return [Part(file, drawing, videos[0], number, in_name=True, notes=notes, picture=picture, on_picture=own)]
+
+    def _parse_picture_name(self, name: str) -> tuple[str, int] | None:
+        """Return its video and number. What looks like the prefix of an upload may be part of the video's name."""
+        whole = parse_picture_name(name)
+        is_known = whole and not self.by_name.keys().isdisjoint(_name(whole[0]))
+        return whole if is_known else parse_picture_name(UPLOAD_PREFIX.sub("", name))
+
+    def _find_beside(self, file: AnnotationFile, drawing: Drawing, video: int) -> AnnotationFile | None:
+        """Return a picture that is part of no clip, because it lies among videos."""
+        folders = file.path.parent, Path(_origin(self.cases[video])).parent
+        paths = (folder / drawing.image.replace("\\", "/").rpartition("/")[2] for folder in folders)
+        return next((AnnotationFile(path) for path in paths if os.path.isfile(path)), None)
 
     def _find_pictures(self, name: Name, file: AnnotationFile, drawing: Drawing) -> list[Part]:
         """Return the frames of folders whose files fit the name of an image best."""

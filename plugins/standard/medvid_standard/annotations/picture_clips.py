@@ -18,28 +18,34 @@ CONTAINERS = frozenset(("images", "image", "imgs", "img", "frames", "pictures", 
 """Names of folders that say nothing about the video or the patient of their pictures."""
 
 _NUMBERED = re.compile(r"(.*?)[-_. ]*(?:(?<![a-z])(?:frame|frm|image|img)[-_ ]?)?([0-9]{1,9})", re.IGNORECASE)
-_ADDED_BY_TOOLS = re.compile(r"^[0-9a-f]{8}-(?=.*[0-9])|_[A-Za-z]{3,4}\.rf\.\w+$")
-"""What Label Studio puts before the name of an upload, and Roboflow after it."""
+UPLOAD_PREFIX = re.compile(r"^[0-9a-f]{8}-(?=.*[0-9])")
+"""What Label Studio puts before the name of each upload. Dates and record numbers look the same."""
+_ADDED_BY_ROBOFLOW = re.compile(r"_[A-Za-z]{3,4}\.rf\.\w+$")
 _VIDEO_ENDING = re.compile(r"[_.](mp4|avi|mov|mkv|webm|wmv|mpg)$", re.IGNORECASE)
 
 
 def parse_picture_name(name: str) -> tuple[str, int] | None:
     """Return the video and the number in a name without ending, such as ``scan1_frame_0012``; None without a number."""
-    found = _NUMBERED.fullmatch(_ADDED_BY_TOOLS.sub("", name))
+    found = _NUMBERED.fullmatch(_ADDED_BY_ROBOFLOW.sub("", name))
     return (_VIDEO_ENDING.sub("", found[1]), int(found[2])) if found else None
 
 
 def divide_folder(media: Media) -> list[Media]:
     """Return a clip for each video that the pictures of a folder are from, by their CVAT project or their names."""
-    folder, parsed = media.paths[0].parent, [parse_picture_name(path.stem) for path in media.paths]
-    if not (named := [each for each in parsed if each is not None]) or len(named) < len(parsed):
+    folder, names = media.paths[0].parent, [path.stem for path in media.paths]
+    prefixes = {found[0] for name in names if (found := UPLOAD_PREFIX.match(name))}
+    if len(prefixes) == len(names) and re.search("[a-f]", "".join(prefixes)):
+        names = [UPLOAD_PREFIX.sub("", name) for name in names]
+    parsed = [parse_picture_name(name) for name in names]
+    if 2 * parsed.count(None) > len(parsed):
         return [media]
     tasks = _list_cvat_tasks(folder)
     videos: dict[str, list[tuple[int, Path]]] = {}
-    for path, (video, number) in zip(media.paths, named, strict=True):
-        task = next((name for name, frames in tasks.items() if number in frames), "")
+    for path, name, found in zip(media.paths, names, parsed, strict=True):
+        video, number = found or (_ADDED_BY_ROBOFLOW.sub("", name), 0)
+        task = next((task for task, frames in tasks.items() if number in frames), "")
         videos.setdefault(video or task, []).append((number, path))
-    are_names = bool(tasks) or _is_dealt(folder) or (1 < len(videos) <= len(named) / 2 and all(map(_is_name, videos)))
+    are_names = bool(tasks) or _is_dealt(folder) or (1 < len(videos) <= len(names) / 2 and all(map(_is_name, videos)))
     if not are_names or list(videos) == [""]:
         return [media]
     return [
@@ -49,8 +55,8 @@ def divide_folder(media: Media) -> list[Media]:
 
 
 def _is_name(text: str) -> bool:
-    """Whether what stands before a number may name a video, as the minutes in ``12-30-01`` and ``t1_05`` do not."""
-    return bool(re.search(r"[^\W\d_]{2}|^[^\W\d_]$", text))
+    """Whether what stands before a number may name a video, as ``P01`` may, but not ``12-30`` or the time ``t1``."""
+    return not re.fullmatch(r"(?:[tTzZ]?[0-9]+(?:[-_. ]+|T|$))*", text)
 
 
 def _is_dealt(folder: Path) -> bool:

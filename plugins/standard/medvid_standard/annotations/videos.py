@@ -96,7 +96,8 @@ def annotated_videos(
     # the files beside one video may well be those of others
     if left_out.missing and ((given and is_empty) if one_video else (skipped is None or is_empty)):
         raise DataError(next(iter(left_out.missing.values())))
-    videos, unreadable = _join_parts(parts, finder, dict(index.skipped))
+    meant = _choose_spellings([part.drawing for part in parts], labels, notes)
+    videos, unreadable = _join_parts(parts, finder, dict(index.skipped), meant)
     if skipped is not None:
         skipped.update(unreadable if one_video else unreadable | left_out.missing | left_out.reasons)
     if paths is not None:
@@ -104,11 +105,16 @@ def annotated_videos(
     if left_out.unknown and not one_video:
         named = f"{len(left_out.unknown)} file(s)" if index.paths else few(left_out.unknown)
         notes.append(Remark(f"{named}: not read, since they are in no known format of annotations"))
-    return _unify_spellings(videos, labels, notes)
+    drawings = [video.drawing for video in videos]
+    meant |= _choose_spellings(
+        drawings, [*labels, *meant.values()], notes
+    )  # some files were read only with their video
+    classes = tuple(dict.fromkeys(meant.get(name, name) for name in _classes(drawings)))
+    return [replace(video, drawing=replace(video.drawing.rename(meant), classes=classes)) for video in videos]
 
 
 def _join_parts(
-    parts: Sequence[Part], finder: Finder, unreadable: dict[str, str]
+    parts: Sequence[Part], finder: Finder, unreadable: dict[str, str], meant: dict[str, str]
 ) -> tuple[list[AnnotatedVideo], dict[str, str]]:
     """Return each video with its drawing, and the reason for each that cannot be read."""
     sizes: dict[int, Size] = {}
@@ -124,7 +130,7 @@ def _join_parts(
     firsts = set(map(finder.counted_from, placed.values())) - {None}
     usual = firsts.pop() if len(firsts) == 1 else None
     videos = [
-        AnnotatedVideo(case, sizes[n], joined(finder.numbered(placed.get(n, []), usual), case, sizes[n]))
+        AnnotatedVideo(case, sizes[n], joined(finder.numbered(placed.get(n, []), usual), case, sizes[n], meant))
         for n, case in enumerate(finder.cases)
         if n in sizes and n not in saved
     ]
@@ -138,22 +144,26 @@ def _group(parts: Iterable[Part]) -> dict[int, list[Part]]:
     return groups
 
 
-def _unify_spellings(videos: Sequence[AnnotatedVideo], given: Sequence[str], notes: list[str]) -> list[AnnotatedVideo]:
-    """Return the videos with one spelling of each class and tag, the given or the commonest, and with all classes."""
-    drawings, meant = [video.drawing for video in videos], dict[str, str]()
+def _choose_spellings(drawings: Sequence[Drawing], given: Sequence[str], notes: list[str]) -> dict[str, str]:
+    """Return what each class and tag stands for: its given spelling, or else the commonest."""
+    meant: dict[str, str] = {}
     shapes = [shape.label for drawing in drawings for own in drawing.frames.values() for shape in own]
+    shapes = [label for label in shapes if normalise_label(label) not in (BACKGROUND, IGNORE)]
     for texts in ([*shapes, *_classes(drawings)], [tag.label for drawing in drawings for tag in drawing.tags]):
         for group in spellings([*texts, *given]):
             named, written = [text for text in group if text in given], [text for text in group if text in texts]
             if len(named) < 2:
                 meant |= dict.fromkeys(written, name := (named or group)[0])
-                if len(written) > 1:
-                    notes.append(
-                        f"{list_spellings(written)} are taken for one, {name!r}; if they are classes of their own, "
-                        "list all in dataset.classes, or tags in dataset.labels"
-                    )
-    classes = tuple(dict.fromkeys(meant.get(name, name) for name in _classes(drawings)))
-    return [replace(video, drawing=replace(video.drawing.rename(meant), classes=classes)) for video in videos]
+                if len(written) > 1 and (note := _describe_spellings(written, name)) not in notes:
+                    notes.append(note)
+    return meant
+
+
+def _describe_spellings(written: Sequence[str], name: str) -> str:
+    return (
+        f"{list_spellings(sorted(written))} are taken for one, {name!r}; if they are classes of their own, list all in "
+        "dataset.classes, or tags in dataset.labels"
+    )
 
 
 @dataclass

@@ -105,9 +105,8 @@ class Exports:
 
     def studio_tasks(self, results):
         tasks = [
-            {"data": {"image": f"/data/local-files/?d={name}"}, "annotations": [{"result": own}]}
+            {"data": {"image": f"/data/local-files/?d={name}"}, "annotations": [{"result": own}] * bool(own)}
             for name, own in results.items()
-            if own
         ]
         return {"project.json": json.dumps(tasks)}
 

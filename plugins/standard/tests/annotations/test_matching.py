@@ -1,7 +1,12 @@
 """A shape comes back on the picture that it was drawn on, and with the right patient."""
 
+import base64
+import io
+import json
+
 import numpy as np
 import pytest
+from PIL import Image
 
 from medvid import open_dataset
 from medvid_core.errors import DataError
@@ -16,6 +21,7 @@ LAYOUTS = {
     "videos alone": ("{video}_frame_{number}.png", "videos", False),
     "numbered anew": ("saved/{video}_{number:04d}.jpg", "pictures and videos", True),
     "numbered anew, in the archive": ("images/{video}-{number:04d}.jpg", "archive and videos", True),
+    "numbered anew, beside the videos": ("{video}_{number:04d}.jpg", "pictures and videos", True),
     "dealt into splits": ("{split}/{video}_mp4-{number:04d}_jpg.rf.{hash}.png", "pictures", True),
 }
 
@@ -25,7 +31,9 @@ LAYOUTS = {
 @pytest.mark.parametrize("tool", ["coco", "cvat", "labelme", "label_studio"])
 def test_random_drawings_come_back_on_their_frames_and_classes(exports, tmp_path, tool, layout, seed):
     random, (pattern, kept, is_renumbered) = np.random.default_rng(seed), LAYOUTS[layout]
-    videos = {name: exports.make_frames(FRAMES, 10 * seed + n) for n, name in enumerate(("scan1", "scan2", "other"))}
+    videos = {
+        name: exports.make_frames(FRAMES, 10 * seed + n) for n, name in enumerate(("scan1", "P02", "20240115-A4C"))
+    }
     first, step = random.integers(2), random.integers(3, 6) if is_renumbered else 1
     pictures, drawings, wanted = {}, {}, {}
     for video, frames in videos.items():
@@ -86,10 +94,11 @@ def test_without_pictures_numbers_that_may_be_renumbered_are_refused(exports, tm
     assert [frame for _, frame in exports.areas(tmp_path, mask_first_frame=1, mask_empty="absent")] == [0, 1, 2, 3, 4]
 
 
+@pytest.mark.parametrize("tool", ["coco", "label_studio"])
 @pytest.mark.parametrize("first", [0, 1])
-def test_pictures_that_nobody_drew_on_tell_how_frames_are_counted(exports, tmp_path, first):
+def test_pictures_that_nobody_drew_on_tell_how_frames_are_counted(exports, tmp_path, first, tool):
     exports.write_video(tmp_path / "scan.mkv", exports.make_frames(FRAMES))
-    exports.write(tmp_path, exports.coco({f"scan_{n + first}.png": NODULE * (n == 7) for n in range(FRAMES)}))
+    exports.write(tmp_path, getattr(exports, tool)({f"scan_{n + first}.png": NODULE * (n == 7) for n in range(FRAMES)}))
     assert list(exports.areas(tmp_path)) == [("scan", 7)]
 
 
@@ -147,3 +156,44 @@ def test_two_views_in_the_folder_of_a_patient_stay_one_patient(exports, tmp_path
     exports.write(tmp_path, dict(zip(names, exports.make_frames(6), strict=True)))
     exports.write(tmp_path, exports.coco(dict.fromkeys(names, NODULE)))
     assert {case.case_id: case.group_id for case in open_dataset(tmp_path).cases} == {"p1/long": "p1", "p1/short": "p1"}
+
+
+def test_a_picture_that_only_resembles_the_frames_is_none_of_them(exports, tmp_path):
+    frames = exports.make_frames(1) * 0.85 + np.stack([exports.make_frames(1, n + 1)[0] for n in range(8)]) * 0.15
+    exports.write_video(tmp_path / "scan.mkv", frames[:6].astype(np.uint8))
+    pictures = {f"scan_{n}.png": frames[n].astype(np.uint8) for n in (0, 3, 7)}
+    exports.write(tmp_path / "export.zip", pictures | exports.coco(dict.fromkeys(pictures, NODULE)))
+    with pytest.raises(DataError, match=r"scan_7\.png is no frame of the video"):
+        open_dataset(tmp_path)
+
+
+def test_numbers_decide_among_repeated_frames(exports, tmp_path):
+    exports.write_video(tmp_path / "scan.mkv", frames := exports.make_frames(4).repeat(2, 0))
+    exports.write(tmp_path, {f"saved/scan_{n + 1}.png": frame for n, frame in enumerate(frames)})
+    exports.write(tmp_path, exports.coco({f"scan_{n + 1}.png": [("cyst", (5, 5, n + 2))] for n in range(8)}))
+    assert exports.areas(tmp_path) == {("scan", n): {"cyst": (n + 2) ** 2} for n in range(8)}
+
+
+def test_the_picture_inside_a_labelme_file_is_compared(exports, tmp_path):
+    exports.write_video(tmp_path / "scan.mkv", frames := exports.make_frames(FRAMES))
+    Image.fromarray(frames[15]).save(picture := io.BytesIO(), "PNG")
+    ((name, text),) = exports.labelme({"scan_3.png": NODULE}).items()
+    content = json.loads(text) | {"imageData": base64.b64encode(picture.getvalue()).decode()}
+    exports.write(tmp_path, {name: json.dumps(content)})
+    assert list(exports.areas(tmp_path)) == [("scan", 15)]
+
+
+def test_one_odd_name_leaves_the_videos_of_a_split_apart(exports, tmp_path):
+    names = ["train/a_0.png", "train/a_1.png", "train/b_0.png", "train/a_1 copy.png", "test/a_2.png", "test/c_0.png"]
+    exports.write(tmp_path, dict(zip(names, exports.make_frames(6), strict=True)))
+    exports.write(tmp_path, exports.coco(dict.fromkeys(names, NODULE)))
+    found = {case.group_id: (case.frames, case.split) for case in open_dataset(tmp_path).cases}
+    assert found == {"a": (3, None), "b": (1, None), "c": (1, None), "a_1 copy": (1, None)}
+
+
+def test_two_spellings_of_a_class_cannot_contradict_each_other(exports, tmp_path):
+    exports.write_video(tmp_path / "scan.mkv", exports.make_frames(4))
+    exports.write(tmp_path, exports.coco({"scan_0.png": NODULE}))
+    exports.write(tmp_path, exports.cvat({"scan_0.png": [("Nodule", (30, 5, 10))]}))
+    with pytest.raises(DataError, match="say different things"):
+        open_dataset(tmp_path)

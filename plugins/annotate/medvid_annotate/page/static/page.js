@@ -289,7 +289,7 @@ function confirmed({ title, consequence, verb, text }, work) {
 
 function renameClass(label) {
   const { name } = project.classes[label];
-  confirmed({ title: `Rename ${name}`, consequence: "The new name holds for all videos.", verb: "Rename", text: name },
+  confirmed({ title: `Rename ${name}`, consequence: "The new name holds for all videos. If it is a class of your own files, the two become one.", verb: "Rename", text: name },
     (name) => ask(`classes/${label + 1}`, { name }));
 }
 
