@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import warnings
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
@@ -11,6 +12,7 @@ from weakref import WeakKeyDictionary
 
 from torch import nn
 
+from medvid.hub.runs import choose_model_file, warn_if_unfinished
 from medvid.own.network import Network, OwnNetwork
 from medvid.own.specs import bring, choose_name, is_own
 from medvid_core.errors import ConfigError
@@ -95,4 +97,7 @@ def load_model(run_or_file: os.PathLike[str] | str, model: Network | None = None
         PluginError: the plugin that offers the architecture is not installed, or your ``model`` is missing.
     """
     with bring_for(run_or_file, model):
+        for note in warn_if_unfinished(Path(run_or_file)):
+            warnings.warn(f"{run_or_file}: {note}.", stacklevel=2)
+            run_or_file = choose_model_file(run_or_file)
         return build.load_model(run_or_file)

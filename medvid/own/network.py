@@ -83,7 +83,7 @@ def build_network(name: str, config: Any, outputs: tuple[OutputSpec, ...], clip:
     given = get_object("model", name)
     if isinstance(given, ModelSpec):
         return _call_builder(given.build if callable(given.build) else resolve(given.build), clip, config, outputs)
-    network = copy.deepcopy(given) if isinstance(given, nn.Module) else _call_builder(given, clip, outputs)
+    network = _copy_network(given) if isinstance(given, nn.Module) else _call_builder(given, clip, outputs)
     adapted = OwnNetwork(network, outputs)
     with set_to_evaluation(adapted), torch.no_grad():
         _choose_padding(adapted, Outputs(name, outputs), clip)
@@ -100,7 +100,14 @@ def _call_builder(build: Callable[..., Any], clip: ClipSpec, *arguments: Any) ->
         wanted = "outputs" if len(arguments) == 1 else "config, outputs"
         raise ConfigError(f"The function that builds your network must take ({wanted}): {error}.") from None
     network: nn.Module = require(build(*arguments, **named), nn.Module, "Your function", "a torch.nn.Module")
-    return copy.deepcopy(network)  # it may hold a module of the program, which would carry one fold into the next
+    return _copy_network(network)  # it may hold a module of the program, which would carry one fold into the next
+
+
+def _copy_network(network: nn.Module) -> nn.Module:
+    """Return a copy, also of a network that keeps computed weights, as ``weight_norm`` does."""
+    values = (value for module in network.modules() for value in vars(module).values())
+    computed = {id(each): each.detach().clone() for each in values if torch.is_tensor(each) and not each.is_leaf}
+    return copy.deepcopy(network, computed)
 
 
 @contextmanager

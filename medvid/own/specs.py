@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import functools
 import inspect
+import os
 import re
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any
@@ -24,7 +25,7 @@ _ADAPTERS = {
 }
 _ARGUMENTS = {"model": "model=build", "loss": "loss=my_loss", "metric": "metrics=[my_metric]"}
 
-_RECIPE = {"optimizer.lr": 2e-3, "schedule.name": "cosine", "schedule.unit": "step"}
+_RECIPE = {"loss": "auto", "optimizer.lr": 2e-3, "schedule.name": "cosine", "schedule.unit": "step"}
 _CANDIDATE = Candidate(
     summary="your own",
     settings={"schedule.warmup": 0.05},
@@ -52,21 +53,30 @@ def choose_name(thing: Any, with_checksum: bool = False) -> str:
 
 
 def _describe(thing: Any) -> str:
-    """Return a function's code with the values that it encloses, or an object's layers and plain attributes."""
-    attributes = getattr(thing, "__dict__", {})
-    plain = {
-        key: value for key, value in attributes.items() if isinstance(value, int | float | str) and key != "training"
-    }
-    parts: list[object] = [
-        thing,
-        plain,
-        [each.tolist() for each in attributes.get("_buffers", {}).values() if each is not None],
-    ]
+    """Return a function's code with the values that it uses, or an object's layers, weights and plain attributes."""
+    parts: list[object] = [thing, _select_plain(getattr(thing, "__dict__", {})), _hash_weights(thing)]
     if inspect.isfunction(thing):
-        parts += [thing.__defaults__, inspect.getclosurevars(thing).nonlocals]
+        used, code = inspect.getclosurevars(thing), thing.__code__
+        parts += [thing.__defaults__, used.nonlocals, _select_plain(used.globals), code.co_names]
+        parts += [each for each in code.co_consts if isinstance(each, int | float | str)]
         with suppress(OSError):  # code that was typed into a console has no source
             parts.append(inspect.getsource(thing))
     return re.sub(r" at 0x\w+", "", repr(parts))
+
+
+def _select_plain(values: Mapping[str, Any]) -> dict[str, Any]:
+    return {
+        key: each for key, each in sorted(values.items()) if isinstance(each, int | float | str) and key != "training"
+    }
+
+
+def _hash_weights(thing: Any) -> list[object]:
+    """Describe the weights of a module. Under a launcher they do not count, since each process draws its own."""
+    if isinstance(thing, type) or not hasattr(thing, "state_dict") or os.environ.get("WORLD_SIZE", "1") != "1":
+        return []
+    from medvid_core.models.build import weights_hash
+
+    return [weights_hash(thing), *(each.requires_grad for each in thing.parameters())]
 
 
 @contextmanager

@@ -28,11 +28,18 @@ def add_clips(of_network: Settings, trained: ModelInfo, given: Settings) -> Sett
 
 
 def list_data_settings(run: Path, data: str | None, given: Settings) -> list[str]:
-    """Return, as words, how a run has read and divided its data; nothing if the user names other data."""
-    if (file := StoredRun(run).config_file) is None or given.keys() & {"dataset.name", "dataset.root"}:
+    """Return, as words, how a run has read and divided its data, and the loss, metrics and augmentation typed for it.
+
+    Nothing is returned if the user names other data. ``run`` may also be a model file in a run's folder.
+    """
+    earlier = StoredRun.of_model(run) if run.is_file() else StoredRun(run)
+    if (file := earlier.config_file) is None or given.keys() & {"dataset.name", "dataset.root"}:
         return []
     stored = read_config_file(file)
     if data and os.path.realpath(data) != stored.get("dataset.root"):
         return []
     kept = [key for key in stored if key.startswith(("dataset.", "split.", "study.", "outputs")) and key not in given]
+    origins, chosen = earlier.record.get("origins") or {}, {key.partition(".")[0] for key in given}
+    for section in {"loss", "metrics", "augment"} - chosen:
+        kept += [key for key in stored if key.partition(".")[0] == section and origins.get(key) == "command line"]
     return [as_word(key, stored[key]) for key in kept]

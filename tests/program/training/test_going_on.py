@@ -84,3 +84,19 @@ def test_an_unfinished_run_stands_for_its_best_checkpoint(tiny_run, tmp_path):
     assert "has not finished" in predictor.notes()[0]
     assert predictor.notes()[0] in medvid.evaluate(run, settings=["evaluate.overlays=0"]).notes
     assert medvid.Predictor.load(tiny_run).notes() == []
+
+
+def test_the_module_of_an_unfinished_run_is_loaded_with_a_warning(tiny_run, tmp_path):
+    run = shutil.copytree(tiny_run, tmp_path / "run")
+    (run / "model.safetensors").unlink()
+    with pytest.warns(UserWarning, match="has not finished"):
+        torch.testing.assert_close(load_model(run).state_dict(), load_model(tiny_run).state_dict())
+
+
+@pytest.mark.slow
+def test_a_runs_model_file_brings_its_data_and_the_loss_that_was_typed(vtus, tmp_path):
+    quick = ["train.max_steps=1", "evaluate.overlays=0"]
+    first = medvid.train("unet", vtus(), ["preset=tiny", "loss=focal", *quick], out=tmp_path / "first")
+    second = medvid.train(weights=first / "model.safetensors", settings=quick, out=tmp_path / "second")
+    assert second.splits == first.splits
+    assert "name: focal" in (second / "config.yaml").read_text("utf-8")

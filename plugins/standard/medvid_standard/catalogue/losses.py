@@ -103,6 +103,12 @@ def medvid_losses() -> list[LossSpec]:
             ),
         ),
         LossSpec(
+            name="auto",
+            tasks=tuple(TASKS),
+            build="medvid_standard.losses.tasks:build_auto",
+            card=Card(summary="dice-ce for masks, and by-task for everything else.", code_license=LICENSE),
+        ),
+        LossSpec(
             name="normal-only",
             tasks=("anomaly",),
             build="medvid_standard.losses.tasks:build_normal_only",

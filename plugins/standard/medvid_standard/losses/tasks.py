@@ -15,9 +15,10 @@ from torch import Tensor, nn
 from medvid_core import send
 from medvid_core.data import Batch, Case
 from medvid_core.errors import ConfigError, DataError
+from medvid_core.losses import Loss
 from medvid_core.specs import OutputSpec
-from medvid_standard.losses.config import ByTaskConfig
-from medvid_standard.losses.segmentation import at_least_float32
+from medvid_standard.losses.config import ByTaskConfig, DiceCEConfig
+from medvid_standard.losses.segmentation import at_least_float32, build_dice_ce
 from medvid_standard.tasks.maps import map_errors
 
 TRUNCATION = 4.0
@@ -330,6 +331,22 @@ class NormalOnly:
 def build_by_task(config: ByTaskConfig, outputs: tuple[OutputSpec, ...]) -> ByTask:
     """Build the loss of every output's task."""
     return ByTask(config, outputs)
+
+
+def build_auto(config: object, outputs: tuple[OutputSpec, ...]) -> Loss:
+    """Build the usual loss for a network that may have any task.
+
+    Raises:
+        ConfigError: there are masks as well as other outputs.
+    """
+    if not any(output.task == "segmentation" for output in outputs):
+        return ByTask(ByTaskConfig(), outputs)
+    if len(outputs) > 1:
+        names = ", ".join(output.name for output in outputs)
+        raise ConfigError(
+            f"The data have {names}. Choose the masks or the rest with outputs=[…], or give your own loss."
+        )
+    return build_dice_ce(DiceCEConfig(), outputs)
 
 
 def build_normal_only(config: object, outputs: tuple[OutputSpec, ...]) -> NormalOnly:

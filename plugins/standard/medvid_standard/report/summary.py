@@ -134,6 +134,8 @@ def _verdict(run: RunData) -> str:
     said = f"does not beat {lost[0]}" if len(lost) == 1 else f"beats neither {' nor '.join(lost)}"
     verdict = tag("span", f"The model {said}.", class_="bad")
     also = f" It does beat {joined(beaten)}." if beaten else ""
+    if "baselines_fitted_to" in run.record:  # on a few cases, or on one class, nothing can beat them
+        return f"The model {said}.{also}{undefined}"
     blind = "A predictor that never looks at the video does at least as well"
     why = "Training has not helped" if set(missed) == {"untrained"} else blind
     return f"{verdict}{also} {why}: this result is of no use yet.{undefined}"

@@ -9,18 +9,21 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from medvid.cohort import Memory, key_fingerprint, other_key
+from medvid.cohort import CaseFiles, Memory, key_fingerprint, other_key
 from medvid.cohort import fingerprint as fingerprint_of
 from medvid.settings import compose, read_config_file
 from medvid_core.config import ResolvedConfig, as_word
 from medvid_core.data import Case, Index
 from medvid_core.errors import ConfigError, DataError, few
+from medvid_core.io import read_json, write_json
 from medvid_core.plugins import Registry
 from medvid_core.runs import StoredRun
 from medvid_standard.analysis.finished import TRACKERS, read_settings
 
 PLACES = ("dataset.root", "split.file", "cache")
 """Settings that say where files are. They may change, if what the files hold is the same."""
+
+_FILES = ".files.json"
 
 _SUGGESTED = re.compile(
     r"default$|(model|recipe of|preset|data set|settings of|weights|plan)[ :]|\S+ on \S+$|augment\.preset="
@@ -112,6 +115,24 @@ def check_same_data(directory: Path, fingerprint: str, cases: Sequence[Case]) ->
             f"{directory} was trained on other recordings of {few(other)}. Restore them, or remove this run to "
             "train it again."
         )
+
+
+def check_same_files(out: Path, cases: Sequence[Case]) -> None:
+    """Note all files of the videos in the folder of a series; once it has runs, refuse videos that have changed.
+
+    Raises:
+        DataError: naming the cases.
+    """
+    runs, files = StoredRun.find(out), {case.case_id: CaseFiles(case.restrict_to(())) for case in cases}
+    damaged = {name for run in runs for name in run.record.get("damaged", ())}
+    known = {name: each for name, each in read_json(out / _FILES).items() if name not in damaged} if runs else {}
+    if changed := [name for name in files if name in known and files[name].differ_from(known[name])]:
+        raise DataError(
+            f"The runs in {out} were trained on other frames of {few(changed)}. Restore them, or choose another --out."
+        )
+    if new := {name: each.describe() for name, each in files.items() if each.paths and name not in known}:
+        out.mkdir(parents=True, exist_ok=True)
+        write_json(out / _FILES, known | new)
 
 
 def other_setting(directory: Path, key: str, written: Any, asked: Any) -> ConfigError:

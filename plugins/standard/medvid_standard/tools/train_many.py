@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from medvid.cohort import fingerprint, open_data
+from medvid.cohort import fingerprint, index_data, open_data
 from medvid.settings import compose, parse_overrides
 from medvid.training import Outset, check_data
 from medvid_core.config import ResolvedConfig, as_word
@@ -20,6 +20,7 @@ from medvid_standard.tools.continuing import (
     PLACES,
     as_begun,
     check_same_data,
+    check_same_files,
     continued,
     has_moved,
     other_setting,
@@ -62,6 +63,7 @@ def train_missing(
         begun.require_resumable()
     outsets = outsets or dict.fromkeys(models, Outset())
     plans = _plans(models, data, seeds, settings, out, plugins, say, outsets)
+    check_same_files(out, index_data(next(iter(plans.values()))).cases)
     of_model = {plugins.find("model", model).full_name: outset for model, outset in outsets.items()}
     for number, (directory, composed) in enumerate(plans.items(), 1):
         name = f"{number} of {len(plans)}, {composed.model.name} with seed {composed.config.seed}"

@@ -53,6 +53,9 @@ def run(arguments: argparse.Namespace) -> None:
         raise ConfigError(f"--resamples {arguments.resamples} cannot be used: it must be at least 100.")
     if not arguments.model and not any(word.startswith(("model=", "model.name=")) for word in arguments.settings):
         arguments.model = replace(TrainingRequest.of(arguments), settings=()).complete_from_weights().model
+    names_data = arguments.data or arguments.config or any(word.startswith("dataset") for word in arguments.settings)
+    if arguments.weights and not names_data and StoredRun(arguments.weights).is_run:
+        raise ConfigError("Add --data: cv does not take the data of the run in --weights, which has trained on them.")
     registry, outset = plugins.registry(), _outset(arguments)
     from medvid_standard.tools.cv.cv import CvOptions, cross_validate, explain
 

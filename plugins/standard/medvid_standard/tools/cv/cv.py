@@ -28,7 +28,7 @@ from medvid_core.specs import PoolingSpec, Weights
 from medvid_standard.analysis.finished import FinishedRun, read_finished
 from medvid_standard.render.text import as_float
 from medvid_standard.stats.intervals import RESAMPLES
-from medvid_standard.tools.continuing import PLACES, continued
+from medvid_standard.tools.continuing import PLACES, check_same_files, continued
 from medvid_standard.tools.cv.folds import Divided, agree_on_folds, check_trained
 from medvid_standard.tools.cv.grid import Point, check_alike, points_of
 from medvid_standard.tools.cv.pooled import CrossValidation, Final, GridPoint, best_epoch, pool
@@ -240,6 +240,7 @@ def _plans(job: _Job, same: Sequence[str], points: Sequence[Point], used: Sequen
     if job.options.final:
         check_trained(job.out / FINAL, job.divided, None)
         check_data(job.compose([*same, *points[0].words]), job.plugins)
+    check_same_files(job.out, job.divided.cases)
     return plans
 
 
