@@ -14,11 +14,14 @@ import datetime
 import functools
 import json
 import math
+import os
 import statistics
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
+
+os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")
 
 import checkouts
 import onnxruntime

@@ -17,6 +17,7 @@ from medvid.settings.parsing import GivenSettings, to_words
 from medvid.system.device_scope import on_device
 from medvid.system.environment import record_command_as
 from medvid.system.isolation import isolated, muted
+from medvid.system.open_files import release_files
 from medvid.training.request import TrainingRequest
 from medvid_core import plugins
 from medvid_core.errors import ConfigError, MedvidError, StoppedError, in_python
@@ -215,6 +216,7 @@ def _in_python(verbose: bool) -> Iterator[list[str]]:
     """Keep a call from disturbing the caller's program, and word its errors for Python; yield what it would print."""
     try:
         with isolated(), ExitStack() as stack:
+            stack.callback(release_files)
             yield [] if verbose else stack.enter_context(muted())
     except StoppedError as error:  # a loop that catches errors and tries the next setting must stop, too
         raise KeyboardInterrupt(in_python(str(error))) from None

@@ -8,6 +8,7 @@ from typing import Any
 
 from medvid.cohort.index import index_dataset
 from medvid.settings.datasets import detect_dataset, located
+from medvid.system.open_files import releasing_files
 from medvid_core import plugins
 from medvid_core.config.sections import build_section
 from medvid_core.contract import output_specs
@@ -36,6 +37,7 @@ def list_metrics() -> list[str]:
     return sorted(registry.name_of("metric", spec) for spec in registry.specs(MetricSpec))
 
 
+@releasing_files()
 def open_dataset(name_or_path: str | Path, **config: Any) -> Index:
     """Index a data set by name (generated data) or by path (its layout is recognised).
 

@@ -45,6 +45,9 @@ except (ImportError, KeyError, OSError):  # a user id without a name, as `docker
     os.environ["USER"] = f"uid{os.getuid()}" if hasattr(os, "getuid") else "user"
 # PyTorch reads this when it is imported: what Apple's GPU cannot compute runs on the CPU
 os.environ.setdefault("PYTORCH_ENABLE_MPS_FALLBACK", "1")
+# ONNX Runtime and the Hub's client send usage data unless these are set before they are imported
+os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")
+os.environ.setdefault("HF_HUB_DISABLE_TELEMETRY", "1")
 # Accelerate imports tqdm, which in a notebook asks for widgets that medvid never shows
 warnings.filterwarnings("ignore", "IProgress not found", module="tqdm")
 

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import difflib
 import errno
+import functools
+import itertools
 import re
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
+from typing import ParamSpec, TypeVar
 
 __all__ = [
     "CacheError",
@@ -17,15 +21,21 @@ __all__ = [
     "PluginError",
     "ReportError",
     "StoppedError",
+    "UnavailableError",
     "counted",
     "did_you_mean",
     "few",
     "printable",
     "quoted",
+    "raise_if_unavailable",
     "report_failed",
+    "retry_reads",
     "together",
     "trouble",
 ]
+
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
 
 
 class MedvidError(Exception):
@@ -38,6 +48,10 @@ class ConfigError(MedvidError):
 
 class DataError(MedvidError):
     """A file, folder or table that cannot be read as what it should be."""
+
+
+class UnavailableError(DataError):
+    """A file that is missing, forbidden or out of reach. Nothing is known against its content, so it is tried again."""
 
 
 class CacheError(MedvidError):
@@ -92,16 +106,68 @@ def together() -> Iterator[Callable[[], AbstractContextManager[None]]]:
         raise DataError("\n".join([f"There are {len(found)} faults in the data:", *texts, *more]))
 
 
-_EXPECTED = (None, errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EACCES, errno.EPERM, errno.EIO, errno.ESTALE)
+_NOT_NOW = "Check the drive and the connection to it"
+_FULL = "Make room"
+_REMEDIES = {
+    _FULL: "ENOSPC EDQUOT",
+    "Get permission, or close the program that has it open": "EACCES EPERM",
+    "Choose another folder": "EROFS EEXIST ENOTDIR ELOOP",
+    _NOT_NOW: "EIO ESTALE ETIMEDOUT EAGAIN EBUSY EMFILE ENFILE ENOTCONN ENETDOWN ENETUNREACH EHOSTDOWN EHOSTUNREACH",
+}
+_NOT_NOW_ON_WINDOWS = (21, 32, 33, 51, 53, 54, 55, 59, 64, 121, 1231)
+"""Codes for a drive that is not ready, a file that is in use, and the faults of a network."""
+_PAUSES_S = (0.02, 0.2, 1.0)
+
+
+def find_remedy(error: BaseException) -> str:
+    """Return what to do about an error of the file system; nothing for any other error."""
+    if getattr(error, "winerror", None) in _NOT_NOW_ON_WINDOWS:
+        return _NOT_NOW
+    number = error.errno if isinstance(error, OSError) else None
+    codes = ((remedy, getattr(errno, name)) for remedy, names in _REMEDIES.items() for name in names.split())
+    return next((remedy for remedy, code in codes if code == number), "")
 
 
 def trouble(error: OSError) -> str:
     """Return a sentence for what may happen to any disk, with what to do; empty for an error in the program."""
-    if error.errno not in _EXPECTED or (error.errno is None and type(error) is not OSError):
-        return ""  # where a file was cut short, NumPy gives no number; nor does anyone whose connection has failed
-    where = f"{error.filename}: " if error.filename else ""
-    full = error.errno in (None, errno.ENOSPC, errno.EDQUOT)
-    return f"{where}{error.strerror or error.args[0]}. {'Make room' if full else 'Mend this, or choose another folder'}"
+    is_cut_short = error.errno is None and type(error) is OSError  # NumPy gives no number if the disk is full
+    if not (remedy := _FULL if is_cut_short else find_remedy(error)):
+        return ""
+    return f"{f'{error.filename}: ' if error.filename else ''}{error.strerror or error.args[0]}. {remedy}"
+
+
+def raise_if_unavailable(error: BaseException, what: str, kind: type[MedvidError] = UnavailableError) -> None:
+    """Raise ``kind`` if a read has failed because of the file system, so that nobody calls the file damaged.
+
+    ``what`` names the file, as the beginning of a sentence.
+    """
+    if isinstance(error, FileNotFoundError | NotADirectoryError) and find_remedy(error) != _NOT_NOW:
+        remedy = ", or remove its case from the data" if kind is UnavailableError else ""
+        raise kind(f"{what} does not exist. Restore it{remedy}.") from error
+    if isinstance(error, OSError) and (remedy := find_remedy(error)):
+        raise kind(f"{what} cannot be read ({error.strerror}). {remedy}.") from error
+
+
+def wait_for_retry(error: UnavailableError, failures: int) -> None:
+    """Pause before a read is repeated, or raise its error. A missing or forbidden file gets only one more try."""
+    if failures > (len(_PAUSES_S) if _NOT_NOW in str(error) else 1):
+        raise error
+    time.sleep(_PAUSES_S[failures - 1])
+
+
+def retry_reads(read: Callable[_P, _T]) -> Callable[_P, _T]:
+    """Return a function that is repeated a few times if the file system fails to deliver a file."""
+
+    @functools.wraps(read)
+    def read_patiently(*arguments: _P.args, **named: _P.kwargs) -> _T:
+        for failures in itertools.count(1):
+            try:
+                return read(*arguments, **named)
+            except UnavailableError as error:
+                wait_for_retry(error, failures)
+        raise AssertionError
+
+    return read_patiently
 
 
 def did_you_mean(name: str, known: Iterable[str]) -> str:

@@ -18,7 +18,7 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
-from medvid_core.errors import CheckpointError
+from medvid_core.errors import CheckpointError, raise_if_unavailable
 from medvid_core.models.info import ModelInfo
 
 __all__ = ["ImportReport", "downloads", "load_strictly", "normalised_as", "read_state"]
@@ -67,6 +67,10 @@ def read_state(path: Path | str) -> dict[str, Tensor]:
     path = Path(path)
     if not path.is_file():
         raise CheckpointError(f"The weights file {path} does not exist.")
+    try:
+        path.open("rb").close()  # the libraries would call a forbidden file damaged
+    except OSError as error:
+        raise_if_unavailable(error, f"The weights file {path}", CheckpointError)
     if path.suffix == ".safetensors":
         return _read_safetensors(path)
     if path.suffix not in PICKLED:

@@ -37,7 +37,8 @@ jobs:
         with: {name: dist, path: dist}
       - run: pip install uv
       - run: uv pip install --system --torch-backend cpu --find-links dist medvid-vivim
-      - run: medvid-run --model vivim preset=tiny dataset.cases=4 train.max_steps=2
+      # PyTorch finds a GPU on macOS runners, but cannot use it
+      - run: medvid-run --model vivim --device cpu preset=tiny dataset.cases=4 train.max_steps=2
   publish:
     if: github.event_name == 'push'
     needs: try
@@ -49,3 +50,4 @@ jobs:
       - uses: actions/download-artifact@v4
         with: {name: dist, path: dist}
       - uses: pypa/gh-action-pypi-publish@release/v1
+        with: {skip-existing: true}

@@ -14,6 +14,7 @@ import medvid_core
 from medvid.cli.usage import Parser, listing
 from medvid.settings.launcher import refuse_sharding
 from medvid.system.device_scope import on_device
+from medvid.system.open_files import release_files
 from medvid_core import plugins
 from medvid_core.errors import MedvidError, StoppedError, did_you_mean, printable, trouble
 from medvid_core.packages import how_to_get
@@ -151,7 +152,9 @@ def main(argv: Sequence[str] | None = None) -> None:
         words = [*words[1:], "--help"]
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
-            stream.reconfigure(errors="replace")  # a Windows console knows neither ≤ nor →
+            # Windows would give a pipe or file its code page, which lacks the letters of many paths
+            is_free = not stream.isatty() and not os.environ.get("PYTHONIOENCODING")
+            stream.reconfigure(encoding="utf-8" if is_free else None, errors="backslashreplace")
     if advice := _missing_command(words):
         build_parser().exit(2, f"medvid-run: error: {advice}\n")
     if words and not {words[0], " ".join(words[:2])} & {*(known := commands()), "-h", "--help", "--version"}:
@@ -167,6 +170,7 @@ def main(argv: Sequence[str] | None = None) -> None:
             plugins.require_healthy(plugins.registry())
         refuse_sharding()
         with ExitStack() as stack:
+            stack.callback(release_files)
             if hasattr(arguments, "medvid_device"):
                 stack.enter_context(on_device(arguments.medvid_device))
             for context in plugins.registry().manager.hook.medvid_around_command(arguments=arguments):

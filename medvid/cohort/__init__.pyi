@@ -21,6 +21,8 @@ from .index import index_dataset as index_dataset
 from .index import open_data as open_data
 from .index import scan_contents as scan_contents
 from .index import try_splitting as try_splitting
+from .known_files import PlainInfo as PlainInfo
+from .known_files import recall as recall
 from .memory import Memory as Memory
 from .notes import Remark as Remark
 from .notes import case_notes as case_notes

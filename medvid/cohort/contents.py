@@ -160,9 +160,10 @@ class MaskScanner:
         self._found: list[Content | str] = []  # for each case, its content if that is known, else its key
         if self.masks is not None:
             for case in cases:
-                if (content := _SCANNED.get(key := _compute_key(case, self.masks))) is None:
+                content = _SCANNED.get(key := _compute_key(case, self.masks))
+                if content is None or content.problem:  # the file may have been away for a moment
                     key = key if isinstance(key, str) else Content.key_of(case, self.masks)
-                    if key not in _SCANNED:
+                    if key not in _SCANNED or _SCANNED[key].problem:
                         self.unread.setdefault(key, case)
                     self._found.append(key)
                 else:

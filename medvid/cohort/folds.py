@@ -12,7 +12,7 @@ import numpy as np
 from medvid.cohort.strata import groups_of, kinship
 from medvid_core.config.settings import SplitConfig
 from medvid_core.data.cases import Case
-from medvid_core.errors import ConfigError, DataError, did_you_mean
+from medvid_core.errors import ConfigError, DataError, did_you_mean, raise_if_unavailable
 from medvid_core.io.json import parse_json
 
 
@@ -74,6 +74,7 @@ class Folds:
         except FileNotFoundError as error:
             raise DataError(f"There is no file of folds {path}.") from error
         except (OSError, ValueError) as error:
+            raise_if_unavailable(error, str(path))
             raise DataError(
                 f"{path} cannot be read as JSON: {error}. Correct it, or have new folds made (medvid-run cv)."
             ) from error

@@ -15,6 +15,7 @@ from collections import Counter
 from collections.abc import Container, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
+from medvid.cohort.known_files import recall
 from medvid.cohort.notes import Remark
 from medvid.cohort.pseudonyms import is_pseudonym
 from medvid_core.data.cases import Array, Case, Index, replace_fields
@@ -27,6 +28,7 @@ from medvid_core.errors import DataError, quoted
 MOST_SPELLINGS = 3
 """More patient ids in one study are not spellings of one id: an anonymiser has written the same study everywhere."""
 
+_PORTIONS = 256
 _FEWEST_PATIENTS = 3  # for training, validation and test
 _BY_STUDY = (
     "the PatientID is a placeholder, such as ANONYMOUS: each study counts as a patient, so one who came twice may be "
@@ -49,7 +51,9 @@ def identify(index: Index) -> Index:
     """Return the data set with the fingerprint of every recording, and each patient under one group."""
     with ThreadPoolExecutor() as pool:  # files may be remote; copies bring their fingerprints, and may be millions
         each = map if all(case.recording for case in index.cases) else pool.map
-        found = list(each(video_fingerprint, index.cases))
+        size = 1 + len(index.cases) // _PORTIONS  # handing a case to a thread takes longer than recalling it
+        portions = (index.cases[start : start + size] for start in range(0, len(index.cases), size))
+        found = [key for keys in each(lambda cases: list(map(video_fingerprint, cases)), portions) for key in keys]
     count, notes = Counter(found), index.notes
     commonest, most = count.most_common(1)[0] if found else ("", 0)
     nearly_all_alike = 2 * most > len(found) > 2 and len(count) <= 2
@@ -81,7 +85,10 @@ def video_fingerprint(case: Case) -> str:
     reader = getattr(source.options, "file_format", source.reader)  # a reader of parts of files names their format
     chosen = dict.fromkeys(source.paths[place] for place in (0, len(source.paths) // 2, -1))
     try:
-        parts = [_sample(reader, path, *_version(path)) for path in chosen if path]
+        files = [(path, *_version(path)) for path in chosen if path]
+        parts = [
+            recall(f"{reader} recording", file, bytes, functools.partial(_sample, reader, *file)) for file in files
+        ]
     except (OSError, DataError):
         return ""
     return hashlib.sha256(head + b"".join(parts)).hexdigest()

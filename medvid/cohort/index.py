@@ -17,6 +17,7 @@ from torch import distributed
 from medvid.cohort.contents import MOST_MASKS, Content, MaskScanner, warn_of_empty_masks
 from medvid.cohort.drawn import SCORE_THEM, mask_notes, scores_drawn_only
 from medvid.cohort.identity import identify, is_keyed
+from medvid.cohort.known_files import load_facts, remembering_files, store_facts
 from medvid.cohort.notes import case_notes
 from medvid.cohort.pseudonyms import KEY_FILE, key_fingerprint
 from medvid.cohort.reuse import reused
@@ -67,6 +68,11 @@ def index_dataset(spec: DatasetSpec, root: Path | str | None, settings: Any, unl
         DataError: there is no usable case, a case id occurs twice, a target is invalid, or the data set puts one
             recording into two parts.
     """
+    with remembering_files(root):
+        return _list_cases(spec, root, settings, unlabelled)
+
+
+def _list_cases(spec: DatasetSpec, root: Path | str | None, settings: Any, unlabelled: bool) -> Index:
     function, expected = f"The data set {spec.name!r} ({spec.index})", "medvid_core.Index(cases=…, outputs=…)"
     index: Index = require(call(spec.index, "root, config", root, settings), Index, function, expected)
     if not index.cases:
@@ -102,7 +108,8 @@ def find_loose_videos(path: Path) -> Index:
     loose = next((spec.loose for spec in registry().specs(DatasetSpec) if spec.loose), "")
     if not loose:
         raise ConfigError(f"No installed data set reads {path}. Type: {install_command('medvid-standard')}")
-    found = resolve(loose)(path)
+    with remembering_files(path):
+        found = resolve(loose)(path)
     return found if isinstance(found, Index) else Index(cases=tuple(found[0]), outputs=(), skipped=found[1])
 
 
@@ -154,7 +161,8 @@ def open_data(
     random_split = not config.split.file and not fixes_parts(index.cases)
 
     # 1. Find the classes in each case, so that the split can balance them. A resumed run has its split already.
-    contents = {} if recorded else scan_contents(index.cases, _choose_outputs_to_scan(index, outputs, random_split))
+    scanned = _choose_outputs_to_scan(index, outputs, random_split)
+    contents = {} if recorded else _scan_unknown_contents(index.cases, scanned, config.data_root)
     if predicts_masks:
         index = replace(index, skipped={**index.skipped, **find_damaged_masks(contents)})
 
@@ -236,16 +244,20 @@ def check_parts(
         )
 
 
-def try_splitting(cases: Sequence[Case], outputs: Sequence[OutputSpec], contents: Mapping[str, Content]) -> list[str]:
+def try_splitting(
+    cases: Sequence[Case], outputs: Sequence[OutputSpec], contents: Mapping[str, Content], sampled: bool = False
+) -> list[str]:
     """Split cases as training does by default, and return notes on what the parts lack.
+
+    If the contents were only ``sampled`` from a few masks, nothing is said about classes that they lack.
 
     Raises:
         DataError: they cannot be split, or see `check_parts`.
     """
     splits = split_cases(cases, SplitConfig(), outputs=outputs, contents=contents)
     drawn_only = scores_drawn_only(cases, model_labelled=False)
-    check_parts(_drop_held_out_model_labels(splits) if drawn_only else splits, outputs, contents)
-    missing = describe_missing_classes(splits, outputs, contents, random_split=not fixes_parts(cases))
+    check_parts(_drop_held_out_model_labels(splits) if drawn_only else splits, outputs, contents, learns=not sampled)
+    missing = [] if sampled else describe_missing_classes(splits, outputs, contents, not fixes_parts(cases))
     return [*mask_notes(cases, drawn_only), *missing]
 
 
@@ -285,6 +297,23 @@ def scan_contents(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> dict[
     if processes > 1:
         contents = gather_results(contents, processes, group)
         Content.remember(contents.values())
+    return contents
+
+
+def _scan_unknown_contents(
+    cases: Sequence[Case], outputs: Sequence[OutputSpec], root: str | None
+) -> dict[str, Content]:
+    """Call `scan_contents`, without reading masks that an earlier command has read and that have not changed."""
+    if not root or masks_of(outputs) is None:
+        return scan_contents(cases, outputs)
+    Content.remember((known := load_facts(root, "masks", Content)).values())
+    contents = scan_contents(cases, outputs)
+    # the classes of a case's labels may change without its masks, and are added again by the scan
+    intact = {
+        each.key: replace(each, classes=frozenset()) for each in contents.values() if each.key and not each.problem
+    }
+    if intact.keys() - known.keys():
+        store_facts(root, "masks", intact)
     return contents
 
 

@@ -10,7 +10,7 @@ import socket
 import time
 import zipfile
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path, PurePosixPath
 from typing import Any
 
@@ -33,11 +33,19 @@ _HUB_URL = re.compile(r"https://huggingface\.co/([^/]+/[^/]+)/resolve/([^/]+)/([
 
 @dataclass(frozen=True)
 class HubFile:
-    """A file in a model repository of the Hugging Face Hub; the client's settings and its cache apply."""
+    """A file in a model repository of the Hugging Face Hub; the client's settings and its cache apply.
+
+    An ``anonymous`` one is asked for without the user's token.
+    """
 
     repository: str
     name: str
     revision: str = "main"
+    anonymous: bool = False
+
+    @property
+    def _token(self) -> dict[str, Any]:
+        return {"token": False} if self.anonymous else {}
 
     @staticmethod
     def of(weights: Weights) -> HubFile | None:
@@ -70,7 +78,7 @@ class HubFile:
         while True:
             try:
                 url = hf_hub_url(self.repository, self.name, revision=self.revision)
-                return get_hf_file_metadata(url, timeout=timeout)
+                return get_hf_file_metadata(url, timeout=timeout, **self._token)
             except Exception as error:  # the client passes on those of its HTTP library, which changes with its version
                 status = error.response.status_code if isinstance(error, HfHubHTTPError) else None
                 passing = not isinstance(error, OSError | ValueError) if status is None else _busy(status)
@@ -84,17 +92,20 @@ class HubFile:
         Raises:
             CheckpointError: with the reason alone, for the caller to put into a sentence.
         """
-        from huggingface_hub import hf_hub_download
+        from huggingface_hub import get_token, hf_hub_download
 
         if not again and (path := self.cached()):
             return path
         try:
             self.metadata()
         except CheckpointError as error:
+            if _status(error.__cause__) == 401 and not self.anonymous and get_token():
+                return replace(self, anonymous=True).fetch(again)  # an expired token is refused even for public files
             if not _busy(_status(error.__cause__)):
                 raise
         try:
-            return Path(hf_hub_download(self.repository, self.name, revision=self.revision, force_download=again))
+            options = {"revision": self.revision, "force_download": again, **self._token}
+            return Path(hf_hub_download(self.repository, self.name, **options))
         except Exception as error:
             raise CheckpointError(self._why(error)) from error
 
@@ -106,6 +117,11 @@ class HubFile:
         status = _status(error) or _status(error.__cause__)
         if isinstance(error, OfflineModeIsEnabled):
             return f"{self.repository} is not in the cache, and offline mode is on (HF_HUB_OFFLINE)"
+        if status in (401, 403) and self.anonymous:
+            return (
+                f"{constants.ENDPOINT} refuses {self.repository} (HTTP {status}), and your token is invalid or has "
+                "expired. If the repository is gated or private, accept its terms there and set HF_TOKEN to a new token"
+            )
         if status in (401, 403):
             return (
                 f"{constants.ENDPOINT} refuses {self.repository} (HTTP {status}). If it exists and is gated or "

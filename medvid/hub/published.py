@@ -6,6 +6,7 @@ import os
 import re
 import sys
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import ExitStack, suppress
 from dataclasses import MISSING, dataclass, fields, replace
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,7 @@ from medvid.hub.download import HubFile, by_hand, download
 from medvid.hub.runs import choose_model_file
 from medvid_core.errors import CheckpointError, ConfigError, did_you_mean
 from medvid_core.io import checkpoint
-from medvid_core.io.files import locked
+from medvid_core.io.files import NoLocksError, locked
 from medvid_core.models.build import MODEL_FILE, sha256
 from medvid_core.models.info import ModelInfo
 from medvid_core.remedies import for_path
@@ -63,27 +64,37 @@ class Found:
         """
         if self.listed is None or not self.named:
             return self.path
-        if not self.path.is_file():
-            if not self.present:
-                _ask(self.listed, self.path, agreed)
-            try:
-                self.path.parent.mkdir(parents=True, exist_ok=True)
-                with locked(self.path.with_name(f".{self.path.name}.lock"), wait=True):
-                    if not self.path.is_file():  # or another process has just downloaded it
-                        download(self.listed, self.path)
-            except OSError as error:
-                raise CheckpointError(
-                    f"{self.listed.name} cannot be stored in {self.path.parent}: {error.strerror or error}. Set "
-                    "TORCH_HOME to a folder that you can write to."
-                ) from error
-        if self.listed.sha256 and sha256(self.path) != self.listed.sha256:
+        if not self.present:
+            _ask(self.listed, self.path, agreed)
+        path = self.path if self.path.is_file() else _obtain(self.listed, self.path)
+        if self.listed.sha256 and sha256(path) != self.listed.sha256:
             raise CheckpointError(
-                f"{self.path} is not the published file of {self.listed.name}: its checksum is wrong. Delete it and "
+                f"{path} is not the published file of {self.listed.name}: its checksum is wrong. Delete it and "
                 "try again."
             )
         checked = "checksum verified" if self.listed.sha256 else "no checksum is known to verify it"
-        print(f"{self.listed.name} is in {self.path} ({checked})", file=sys.stderr)
-        return self.path
+        print(f"{self.listed.name} is in {path} ({checked})", file=sys.stderr)
+        return path
+
+
+def _obtain(weights: Weights, path: Path) -> Path:
+    """Download weights to a path. If nothing can be stored there, a file of the Hub is used in the Hub's cache."""
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with ExitStack() as held:
+            with suppress(NoLocksError):  # at worst, two processes download it
+                held.enter_context(locked(path.with_name(f".{path.name}.lock"), wait=True))
+            if not path.is_file():  # or another process has just downloaded it
+                download(weights, path)
+    except OSError as error:
+        if hub := HubFile.of(weights):
+            with suppress(CheckpointError):
+                return hub.fetch()
+        raise CheckpointError(
+            f"{weights.name} cannot be stored in {path.parent}: {error.strerror or error}. Set TORCH_HOME to a folder "
+            "that you can write to."
+        ) from error
+    return path
 
 
 def find(models: Sequence[ModelSpec], given: Path, source: str | None = None) -> Found:

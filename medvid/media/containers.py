@@ -6,6 +6,7 @@ may show no picture. So are those of GIF files. All others are decoded once.
 
 from __future__ import annotations
 
+import errno
 import functools
 import itertools
 import os
@@ -27,7 +28,7 @@ from medvid.media.threads import decoding_threads
 from medvid.media.timing import UNKNOWN
 from medvid_core import limits
 from medvid_core.data.readers.info import Signature, check_limits, signature
-from medvid_core.errors import DataError, quoted
+from medvid_core.errors import DataError, UnavailableError, quoted, raise_if_unavailable
 
 if TYPE_CHECKING:
     from av.container import InputContainer
@@ -157,11 +158,14 @@ def named(path: str) -> Iterator[None]:
     """Turn whatever FFmpeg raises inside into a `DataError` that names the file."""
     try:
         yield
-    except FileNotFoundError as error:
-        raise DataError(f"The video {path} does not exist. Restore it, or remove its case from the data.") from error
     except (av.error.FFmpegError, OSError) as error:
+        # FFmpeg also reports damaged data with these numbers
+        is_ambiguous = isinstance(error, av.error.FFmpegError) and error.errno in (errno.EPERM, errno.EIO)
+        if not is_ambiguous:
+            raise_if_unavailable(error, f"The video {path}")
         cause = getattr(error, "strerror", "") or str(error)
-        raise DataError(f"The video {path} cannot be decoded ({cause}). {remedy(path)}") from error
+        kind = UnavailableError if error.errno == errno.EIO else DataError
+        raise kind(f"The video {path} cannot be decoded ({cause}). {remedy(path)}") from error
 
 
 def decode(

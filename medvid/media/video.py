@@ -48,7 +48,7 @@ from medvid_core.errors import DataError
 if TYPE_CHECKING:
     from av.sidedata.sidedata import SideData
 
-__all__ = ["frame_times", "iterate", "probe", "read", "upright"]
+__all__ = ["frame_times", "iterate", "list_keyframes", "probe", "read", "upright"]
 
 _MOST_OBLONG = 8
 """No device records pixels whose sides differ by more than this factor."""
@@ -215,6 +215,11 @@ def read_each(path: str, frames: Sequence[int]) -> Iterator[tuple[list[int], Arr
             if picture.shape != shape or (stored != stated and stored != _first_frame(*file)[0]):
                 raise _resized(path, number)
             yield places[number], picture
+
+
+def list_keyframes(path: str) -> Sequence[int]:
+    """Return the frames that can be decoded without those before them. DataError: see `read`."""
+    return list_frames(*signature(path, "video")).keyframes or (0,)
 
 
 def frame_pixels(path: str) -> int:

@@ -29,6 +29,7 @@ from medvid.settings.datasets import check_words
 from medvid.settings.parsing import GivenSettings, parse_overrides, to_words
 from medvid.system.devices import choose_backends, create_accelerator, create_local_accelerator
 from medvid.system.header import scan_lines
+from medvid.system.open_files import release_files
 from medvid_core.data.batches import collate, to_device
 from medvid_core.data.cases import Batch, Case
 from medvid_core.errors import ConfigError, DataError, report_failed
@@ -165,6 +166,7 @@ class Predictor:
                 stack.callback(setattr, module, "training", True)
             self.model.eval()
             folder = stack.enter_context(scratch())
+            stack.callback(release_files)
             given = frames if isinstance(frames, os.PathLike | str) else [stack.enter_context(as_case(frames))]
             videos = alone.open(given, settings=settings, overlap=overlap, cache=cache or folder / "cache")
             scaled = [(with_scales(case, fps, spacing), name) for case, name in videos.opened.cases]

@@ -25,6 +25,7 @@ from medvid.settings.datasets import check_words
 from medvid.settings.parsing import GivenSettings, to_words
 from medvid.system.header import scan_lines
 from medvid.system.nvidia import card_lines
+from medvid.system.open_files import releasing_files
 from medvid_core.data.cases import Array, Case
 from medvid_core.data.loader import find_crop
 from medvid_core.data.readers import image_size
@@ -52,6 +53,7 @@ TABLE, LIST = "prediction.csv", "predictions.csv"
 """What is predicted for one video, in its folder; and for all videos, beside their folders."""
 
 
+@releasing_files()
 def predict(
     model_or_run: torch.nn.Module | os.PathLike[str] | str,
     path: Path | str,

@@ -15,7 +15,7 @@ from medvid_core import remedies
 from medvid_core.config.settings import CHOSEN, SECTIONS, TOP_LEVEL
 from medvid_core.config.values import BACKSLASHES, SMART_QUOTES, check_text, flatten, map_strings, with_types
 from medvid_core.config.yaml_text import as_plain, as_word, parse_yaml
-from medvid_core.errors import ConfigError
+from medvid_core.errors import ConfigError, raise_if_unavailable
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import Settings
 
@@ -103,6 +103,7 @@ def read_config_file(path: Path) -> dict[str, Any]:
     except (OSError, yaml.YAMLError) as error:
         if path.is_dir():
             raise ConfigError(f"Give a YAML file, such as a run's {StoredRun.CONFIG}: {path} is a folder.") from error
+        raise_if_unavailable(error, str(path), ConfigError)
         mark = getattr(error, "context_mark", None) or getattr(error, "problem_mark", None)
         line = f"line {mark.line + 1} of " if mark else ""
         raise ConfigError(

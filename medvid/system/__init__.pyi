@@ -8,3 +8,4 @@ from .environment import read_linux_kib as read_linux_kib
 from .folder import from_main as from_main
 from .folder import reserved as reserved
 from .nvidia import unusable_card as unusable_card
+from .open_files import release_files as release_files

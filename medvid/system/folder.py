@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import datetime
-import itertools
 import os
 import warnings
 from collections.abc import Callable, Iterator
@@ -23,6 +22,7 @@ T = TypeVar("T")
 
 LOCK = ".lock"
 """File that lies in a folder while a command works there."""
+_MOST_TRIES = 100_000
 
 
 @contextmanager
@@ -87,19 +87,27 @@ def make_folder(wanted: Path, new: bool = False) -> tuple[Path, bool]:
     Raises:
         DataError: it cannot be made.
     """
-    for number in itertools.count():
+    for number in range(_MOST_TRIES):
         folder = wanted.with_name(f"{wanted.name}-{number}") if new and number else wanted
         try:
             folder.mkdir(parents=True)
             return folder, True
-        except FileExistsError:
+        except FileExistsError as error:
+            if blocking := next((each for each in folder.parents if os.path.lexists(each) and not each.is_dir()), None):
+                what = _describe_non_folder(blocking)
+                raise DataError(f"Choose another --out: {folder} cannot be made, as {blocking} is {what}.") from error
             if folder.is_dir() and not new:
                 return folder, False
             if os.path.lexists(folder) and not new:  # else a refused command has just removed it
-                raise DataError(f"Choose another --out: {folder} is a file; it must be a folder.") from None
+                what = _describe_non_folder(folder)
+                raise DataError(f"Choose another --out: {folder} is {what}; it must be a folder.") from None
         except OSError as error:
             raise DataError(f"Choose another --out: the folder {folder} cannot be made: {error.strerror}.") from error
-    raise AssertionError
+    raise DataError(f"Choose another --out: the folder {wanted} cannot be made.")
+
+
+def _describe_non_folder(path: Path) -> str:
+    return "a file" if path.exists() else "a link to a place that is not there"
 
 
 @contextmanager

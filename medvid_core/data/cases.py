@@ -74,6 +74,7 @@ class Batch(TypedDict, total=False):
         prompts: the objects that the user has marked; see `medvid_core.inference.prompted.Pointing`.
         features: the cached features of a frozen encoder, float [B,…]; see `medvid_core.data.loader.ClipPlan.adapt_to`.
         problem: in training, why a clip could not be read, or an empty text. No model learns from such a clip.
+        is_unavailable: in training, whether that problem lies with the file system, and so may pass.
     """
 
     video: Tensor
@@ -96,6 +97,7 @@ class Batch(TypedDict, total=False):
     prompts: list[Any]
     features: Tensor
     problem: list[str]
+    is_unavailable: list[bool]
 
 
 @dataclass(frozen=True, kw_only=True)

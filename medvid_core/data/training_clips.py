@@ -31,7 +31,7 @@ from medvid_core.data.loader import Augmentation, ClipPlan, load_sample
 from medvid_core.data.sampling import ClipItem, ClipKey, RankBatches, random_start, sample_rng, window
 from medvid_core.data.sharing import SharedList
 from medvid_core.data.workers import PREFETCH, Share
-from medvid_core.errors import DataError, MedvidError
+from medvid_core.errors import DataError, MedvidError, UnavailableError
 from medvid_core.runtime.stopping import end_with_parent
 
 _SUBSTITUTES_TO_TRY = 20
@@ -45,8 +45,8 @@ class TrainingClips(Dataset[Sample]):
     """The data set of training: it maps a `ClipKey` to a sample.
 
     If a clip cannot be read, a clip of another case fills its place, so that the batch can still be stacked. That
-    sample carries the id of the failed case, and the reason under ``problem``. The training step drops it, and
-    from then on every clip of that case.
+    sample carries the id of the failed case, and the reason under ``problem``. The training step drops it and, unless
+    the file ``is_unavailable`` and may come back, every later clip of that case.
 
     Args:
         cases: the training videos with their labels.
@@ -72,11 +72,12 @@ class TrainingClips(Dataset[Sample]):
 
     def __getitem__(self, key: ClipKey) -> Sample:
         try:
-            return self.load(key) | {"problem": ""}
+            return self.load(key) | {"problem": "", "is_unavailable": False}
         except DataError as problem:
             if (substitute := self._load_substitute(key)) is None:
                 raise  # the cause is probably general, such as a setting or a missing drive
-            return substitute | {"case_id": self.cases[self.items[key.item].case].case_id, "problem": str(problem)}
+            failure = {"problem": str(problem), "is_unavailable": isinstance(problem, UnavailableError)}
+            return substitute | {"case_id": self.cases[self.items[key.item].case].case_id, **failure}
 
     def load(self, key: ClipKey) -> Sample:
         """Return the sample of a key.

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +16,7 @@ from safetensors import SafetensorError, safe_open
 from safetensors.torch import load, save_file
 from torch import Tensor
 
-from medvid_core.errors import CheckpointError
+from medvid_core.errors import CheckpointError, find_remedy, raise_if_unavailable
 from medvid_core.io.files import whole
 from medvid_core.io.json import parse_json
 from medvid_core.io.versions import upgraded
@@ -39,9 +40,11 @@ def write(path: Path, tensors: Mapping[str, Tensor], header: Mapping[str, Any]) 
             save_file(contiguous, temporary, metadata={HEADER: json.dumps({"format": FORMAT, **header})})
             with open(temporary, "rb+") as file:
                 os.fsync(file.fileno())
-            temporary.chmod(0o666 & ~_umask())  # safetensors makes files that only their owner may read
+            with suppress(OSError):  # not every file system has permissions
+                temporary.chmod(0o666 & ~_umask())  # safetensors makes files that only their owner may read
     except (SafetensorError, OSError) as error:
-        raise CheckpointError(f"{path} cannot be written: {error}. Make room, or choose another folder.") from error
+        remedy = find_remedy(error) or "Make room, or choose another folder"
+        raise CheckpointError(f"{path} cannot be written: {error}. {remedy}.") from error
 
 
 def _umask() -> int:
@@ -64,6 +67,7 @@ def read(path: Path) -> tuple[dict[str, Tensor], dict[str, Any]]:
         tensors: dict[str, Tensor] = load(data)
         metadata = parse_json(data[8 : 8 + int.from_bytes(data[:8], "little")]).get("__metadata__", {})
     except (SafetensorError, OSError, ValueError) as error:
+        raise_if_unavailable(error, str(path), CheckpointError)
         raise CheckpointError(f"{path} is damaged or not a safetensors file: {error}.") from error
     try:
         header = parse_json(metadata[HEADER])

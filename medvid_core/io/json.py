@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from medvid_core import limits
-from medvid_core.errors import DataError
+from medvid_core.errors import DataError, raise_if_unavailable, retry_reads
 from medvid_core.io.files import write_text
 
 T = TypeVar("T")
@@ -102,6 +102,7 @@ def write_json(path: Path, data: Any) -> None:
     write_text(path, json.dumps(_plain(data), indent=2, default=str) + "\n")
 
 
+@retry_reads
 def read_json(path: Path) -> dict[str, Any]:
     """Read a JSON object; an absent file is an empty one.
 
@@ -113,5 +114,6 @@ def read_json(path: Path) -> dict[str, Any]:
         if not isinstance(data, dict):
             raise ValueError("it holds no JSON object")
     except (OSError, ValueError) as error:
+        raise_if_unavailable(error, str(path))
         raise DataError(f"{path} is damaged: {error}. Remove it to go on without it.") from error
     return data

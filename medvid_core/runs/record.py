@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import errno
 import json
-from collections.abc import Iterable, Mapping, Sequence
+import warnings
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -65,16 +67,23 @@ class Run:
         if self.main:
             write_json(self.directory / StoredRun.RECORD, self.record)
 
-    def add_damaged(self, found: Mapping[str, str]) -> None:
-        """Record cases that could not be read, by id, with the reason."""
-        if found:
-            self.update(damaged={**self.record.get("damaged", {}), **found})
+    def add_damaged(self, found: Mapping[str, str], readable: Container[str] = ()) -> None:
+        """Record cases that could not be read, by id, with the reason; forget others that are ``readable`` again."""
+        before = self.record.get("damaged", {})
+        if (now := {name: why for name, why in before.items() if name not in readable} | dict(found)) != before:
+            self.update(damaged=now)
 
     def log(self, **values: Any) -> None:
-        """Append one line to ``metrics.jsonl``."""
-        if self.main:
+        """Append one line to ``metrics.jsonl``. A training loss may be lost, unless the disk is full."""
+        if not self.main:
+            return
+        try:
             with open(self.directory / StoredRun.LOG, "a", encoding="utf-8") as file:
                 file.write(json.dumps(_plain(values)) + "\n")
+        except OSError as error:
+            if error.errno in (errno.ENOSPC, errno.EDQUOT) or "split" in values:
+                raise
+            warnings.warn(f"A line is missing from {StoredRun.LOG}: {error.strerror}.", stacklevel=2)
 
     def forget_after(self, step: int) -> None:
         """Drop the result, and log lines later than ``step``: a resumed run writes them again."""

@@ -56,6 +56,7 @@ class State:
         seconds: the time spent on training, also before the run was resumed.
         scaler: the state of the gradient scaler; empty unless the precision is fp16.
         damaged: the training cases that could not be read, as case id → reason. Training ignores their clips.
+        unavailable: those of them that the file system has failed to deliver. They count again once they can be read.
         validation_due: whether the run was stopped before it finished the validation that follows ``step``.
     """
 
@@ -67,6 +68,7 @@ class State:
     scaler: dict[str, Any] = field(default_factory=dict)
     damaged: dict[str, str] = field(default_factory=dict)
     validation_due: bool = False
+    unavailable: list[str] = field(default_factory=list)
 
 
 @released_names(

@@ -31,12 +31,13 @@ from torch import Tensor, nn
 from medvid_core.contract import check_logits, check_loss_parts, describe_batch_on_error, mapping_of
 from medvid_core.data.batches import drop_clips
 from medvid_core.data.cases import Batch
-from medvid_core.errors import DataError, MedvidError, PluginError
+from medvid_core.errors import MedvidError, PluginError
 from medvid_core.runtime.kernels import cuda_kernels
 from medvid_core.runtime.transfers import send
 from medvid_core.training.checkpoint import suggest_weights_option
 from medvid_core.training.optim import average_decay, update_average
 from medvid_core.training.session import Session
+from medvid_core.training.unreadable import list_changes, record_changes
 
 
 class _MicroBatch(NamedTuple):
@@ -94,12 +95,7 @@ def _synchronize_batches(
         process was asked to stop.
     """
     accelerator = session.accelerator
-    new_problems = {
-        case_id: problem
-        for batch in micro_batches
-        for case_id, problem in zip(batch["case_id"], batch["problem"], strict=True)
-        if problem and case_id not in session.state.damaged
-    }
+    changes = list_changes(session, micro_batches)
     cleaned = _drop_damaged_clips(session, micro_batches)
     local_counts = _count_labels(session, cleaned)
     # A loss may leave out a part for which a batch has no labels, so processes may name different parts. They name the
@@ -107,14 +103,14 @@ def _synchronize_batches(
     # stays on the CPU, answers all three questions: whether to stop, whether a case failed, and whether parts differ.
     checksum = zlib.crc32(repr(sorted(local_counts)).encode())
     with session.stop.waiting():  # for the slowest process to load its clips
-        any_stop, any_problem, largest, minus_smallest = accelerator.reduce_max(
-            [int(stop_asked_here), len(new_problems), checksum, -checksum]
+        any_stop, any_change, largest, minus_smallest = accelerator.reduce_max(
+            [int(stop_asked_here), len(changes), checksum, -checksum]
         )
-    if any_problem:
-        _record_damaged_cases(session, new_problems)
+    if any_change:
+        record_changes(session, changes)
         cleaned = _drop_damaged_clips(session, micro_batches)
         local_counts = _count_labels(session, cleaned)
-    if any_problem or largest != -minus_smallest:
+    if any_change or largest != -minus_smallest:
         parts = sorted({part for names in accelerator.gather_objects(list(local_counts)) for part in names})
     else:
         parts = sorted(local_counts)
@@ -124,9 +120,9 @@ def _synchronize_batches(
 
 
 def _drop_damaged_clips(session: Session, micro_batches: Sequence[Batch]) -> list[_MicroBatch]:
-    cleaned = []
+    cleaned, lost = [], session.state.damaged.keys() - session.state.unavailable
     for batch in micro_batches:
-        rest = drop_clips(batch, session.state.damaged)
+        rest = drop_clips(batch, lost)
         cleaned.append(_MicroBatch(batch, is_usable=False) if rest is None else _MicroBatch(rest, is_usable=True))
     return cleaned
 
@@ -148,25 +144,6 @@ def _count_labels(session: Session, micro_batches: Sequence[_MicroBatch]) -> dic
             count = count.reshape(()) if is_usable else count.new_zeros(())
             total[part] = total[part] + count if part in total else count
     return total
-
-
-def _record_damaged_cases(session: Session, problems: Mapping[str, str]) -> None:
-    """Record the cases that any process could not read, so that training ignores them from now on.
-
-    Their clips keep their places in the epoch and are dropped after loading, so that the order of the others stays.
-
-    Raises:
-        DataError: no training case is left.
-    """
-    damaged = session.state.damaged
-    of_all_processes = dict(item for found in session.accelerator.gather_objects(problems) for item in found.items())
-    for case_id, problem in sorted(of_all_processes.items()):
-        damaged[case_id] = problem
-        session.note(f"left out {case_id} from step {session.state.step + 1} on: {problem}")
-    session.run.add_damaged(damaged)
-    training_cases = {session.data.splits["train"][item.case].case_id for item in session.items}
-    if training_cases <= damaged.keys():
-        raise DataError(f"No training case can be read. The last error: {problem}")
 
 
 def _sum_over_processes(session: Session, numbers: Tensor) -> Tensor:

@@ -36,7 +36,8 @@ def score(
     unread = (line for case, row in zip(cases, rows, strict=True) for line in unread_clips(case, row.scored))
     for line in (*problems(rows), *unread):
         session.note(line)
-    session.run.add_damaged({row["case_id"]: row["problem"] for row in rows if "problem" in row})
+    readable = {row["case_id"] for row in rows} - session.state.damaged.keys()
+    session.run.add_damaged({row["case_id"]: row["problem"] for row in rows if "problem" in row}, readable)
     if alarms:
         set_alarms(rows, alarms)
     return rows, scorer.summarise(rows)

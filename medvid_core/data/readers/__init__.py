@@ -11,9 +11,10 @@ Formats come from plugins, through the hook ``medvid_readers``. The built-in plu
 from __future__ import annotations
 
 import contextlib
+import itertools
 import math
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 
@@ -23,7 +24,7 @@ from medvid_core.data.readers import frames as frame_files
 from medvid_core.data.readers import masks
 from medvid_core.data.readers.formats import format_api, format_named, format_spec
 from medvid_core.data.readers.info import stacked
-from medvid_core.errors import DataError
+from medvid_core.errors import DataError, UnavailableError, retry_reads, wait_for_retry
 from medvid_core.specs import resolve
 
 __all__ = ["image_size", "read_images", "read_masks", "read_numbers", "read_stream"]
@@ -37,6 +38,7 @@ def _is_file(source: Source) -> bool:
     return source.reader != "frames" and ":" not in source.reader
 
 
+@retry_reads
 def read_images(source: Source, frames: Sequence[int]) -> Array:
     """Read the wanted frames, in any order and with repeats.
 
@@ -68,11 +70,24 @@ def each_image(source: Source, frames: Sequence[int]) -> Iterator[tuple[list[int
     """
     if source.reader == "frames":
         _check_range(source, frames)
-        return frame_files.read_each(source.paths, frames)
+        return _retry_each(lambda: frame_files.read_each(source.paths, frames))
     read_each = _find_optional_function(source, "read_each")
     if read_each and not (source.as_recorded and hasattr(format_named(source.reader), "read_as_recorded")):
-        return cast(Iterator[tuple[list[int], Array]], read_each(_only_path(source), frames))
+        return _retry_each(lambda: read_each(_only_path(source), frames))
     return (([place], image) for place, image in enumerate(read_images(source, frames)))
+
+
+def _retry_each(start: Callable[[], Iterator[tuple[list[int], Array]]]) -> Iterator[tuple[list[int], Array]]:
+    """Yield the frames of a reader. If its file fails for a moment, start it again and skip those already yielded."""
+    done = 0
+    for failures in itertools.count(1):
+        try:
+            for frame in itertools.islice(start(), done, None):
+                done += 1
+                yield frame
+            return
+        except UnavailableError as error:
+            wait_for_retry(error, failures)
 
 
 def _find_optional_function(source: Source, name: str) -> Callable[..., Any] | None:
@@ -82,6 +97,7 @@ def _find_optional_function(source: Source, name: str) -> Callable[..., Any] | N
     return getattr(format_named(source.reader), name, None)
 
 
+@retry_reads
 def _at_once(source: Source) -> int:
     """Return how many frames together have the pixels of the largest frame allowed.
 
@@ -106,6 +122,7 @@ def portions(source: Source, frames: Sequence[int], most: int | None = None) -> 
     return (frames[first : first + count] for first in range(0, len(frames), count))
 
 
+@retry_reads
 def read_masks(source: Source, frames: Sequence[int], size: tuple[int, int] | None = None) -> Array:
     """Read the masks of the wanted frames as class indices.
 
@@ -194,6 +211,7 @@ def read_numbers(source: Source, frames: Sequence[int]) -> Array:
         raise DataError(f"{source.reader or 'A stream of numbers'} gave {given!r}, which are no numbers.") from error
 
 
+@retry_reads
 def image_size(source: Source) -> tuple[int, int]:
     """Return height and width of the first frame that has a file.
 

@@ -93,6 +93,6 @@ def clip_suffixes() -> tuple[str, ...]:
 
 def stem(path: Path) -> str:
     """Return the name of a file without its ending, if that is a known one: DICOM names may be full of dots."""
-    known = (*clip_suffixes(), *IMAGES)
-    suffix = next((suffix for suffix in known if path.name.lower().endswith(suffix)), "")
+    known, name = (*clip_suffixes(), *IMAGES), path.name.lower()
+    suffix = next((suffix for suffix in known if name.endswith(suffix)), "")
     return path.name[: -len(suffix)] if suffix and len(path.name) > len(suffix) else path.name

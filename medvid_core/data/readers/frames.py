@@ -24,7 +24,7 @@ from medvid_core import limits
 from medvid_core.data.cases import Array
 from medvid_core.data.readers.info import check_limits, places_of, stacked
 from medvid_core.data.readers.masks import LEAST_WHITE
-from medvid_core.errors import DataError
+from medvid_core.errors import DataError, raise_if_unavailable
 
 __all__ = [
     "SUFFIXES",
@@ -77,9 +77,8 @@ def _opened(path: str) -> Iterator[Image.Image]:
         raise DataError(
             f"The image {path} is too large; the limit is {limits.FRAME_PIXELS:,} pixels a frame. Scale it down."
         ) from error
-    except FileNotFoundError as error:
-        raise DataError(f"The image {path} does not exist. Restore it, or remove its case from the data.") from error
     except Exception as error:  # Pillow raises nearly anything on damaged data
+        raise_if_unavailable(error, f"The image {path}")
         raise DataError(
             f"The image {path} cannot be read ({error}): it is truncated, damaged or not an image. "
             "Copy it again from its source, or remove its case from the data."

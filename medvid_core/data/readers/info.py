@@ -12,7 +12,7 @@ import numpy as np
 
 from medvid_core import limits
 from medvid_core.data.cases import Array, Case, Region
-from medvid_core.errors import DataError
+from medvid_core.errors import DataError, raise_if_unavailable
 
 
 @dataclass(frozen=True)
@@ -89,7 +89,8 @@ def signature(path: str, kind: str) -> Signature:
     try:
         status = os.stat(path)
     except OSError as error:
-        raise DataError(f"The {kind} {path} does not exist. Restore it, or remove its case from the data.") from error
+        raise_if_unavailable(error, f"The {kind} {path}")
+        raise DataError(f"The {kind} {path} does not exist ({error.strerror}). Check its name.") from error
     return path, status.st_size, status.st_mtime_ns
 
 

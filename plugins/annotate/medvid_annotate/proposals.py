@@ -16,7 +16,7 @@ from medvid_annotate.review import estimate_loss
 from medvid_annotate.store import Store
 from medvid_core.arrays import Array
 from medvid_core.data import Case
-from medvid_core.errors import ConfigError, DataError, few
+from medvid_core.errors import ConfigError, DataError, few, raise_if_unavailable
 from medvid_core.io import whole
 from medvid_core.models import weights_hash
 from medvid_core.tasks import masks_of
@@ -60,6 +60,8 @@ class Proposal:
                     content = io.BytesIO(archive.read(name))
                     yield table[np.load(content)], float(np.load(content))
         except Exception as error:  # of zipfile, zlib and NumPy
+            if not isinstance(error, FileNotFoundError):
+                raise_if_unavailable(error, str(self.file))
             raise DataError(f"{self.file} cannot be read. Delete it, and repeat the command with --model.") from error
 
 

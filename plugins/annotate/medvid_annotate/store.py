@@ -17,7 +17,7 @@ from medvid.prediction import palette
 from medvid_annotate.drawings import Drawing, Mark, Size
 from medvid_core.arrays import Array
 from medvid_core.data import UNLABELLED
-from medvid_core.errors import DataError
+from medvid_core.errors import DataError, raise_if_unavailable
 from medvid_core.io import parse_json, read_json, whole, write_json
 from medvid_standard.annotated import AnnotatedFolder
 
@@ -102,6 +102,7 @@ class Store:
         except FileNotFoundError:
             return None
         except (OSError, ValueError, SyntaxError, Image.DecompressionBombError) as error:
+            raise_if_unavailable(error, where)
             raise DataError(f"{where} cannot be read ({error}). Save it again, or delete it.") from error
         known = {0x010101 * label: label for label in range(classes + 1)}  # grey class numbers
         known |= {int(_packed(_COLOURS[label].astype(np.uint32))): label for label in (*range(classes + 1), UNLABELLED)}
@@ -154,6 +155,7 @@ class Store:
         except FileNotFoundError:
             return None
         except (OSError, ValueError, KeyError, TypeError, IndexError, Image.DecompressionBombError) as error:
+            raise_if_unavailable(error, str(path))
             raise DataError(f"{path}, the drawing of frame {frame}, is damaged. Restore it, or delete it.") from error
 
     def write_drawing(self, frame: int, drawing: Drawing | None, over: str = "") -> None:

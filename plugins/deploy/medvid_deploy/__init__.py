@@ -1,1 +1,3 @@
 """Export trained models, publish them, and serve a page on which to try them."""
+
+import medvid_core  # noqa: F401  (it switches off the telemetry of ONNX Runtime before that is imported)

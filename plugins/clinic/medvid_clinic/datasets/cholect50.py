@@ -14,7 +14,7 @@ from medvid_clinic.datasets.cholec80 import PHASE, PHASES, public_name
 from medvid_clinic.datasets.operations import PartsConfig, index_operations, labelled, number_of
 from medvid_core.data import Case, Index
 from medvid_core.data.readers.frames import SUFFIXES
-from medvid_core.errors import DataError
+from medvid_core.errors import DataError, raise_if_unavailable
 from medvid_core.io import parse_json
 from medvid_standard.datasets import Media, list_files, require_folder
 
@@ -71,5 +71,6 @@ def _phases(path: Path) -> dict[int, int]:
             if len(phases := {int(action[-1]) for action in actions} - {-1}) == 1:
                 found[int(second)] = phases.pop()
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
+        raise_if_unavailable(error, str(path))
         raise DataError(f"{path} cannot be read as labels of CholecT50 ({error}). Download it again.") from error
     return found

@@ -15,7 +15,7 @@ from medvid.media import video
 from medvid_clinic.datasets.reading import open_cases, videos_in
 from medvid_core.arrays import Array
 from medvid_core.data import Case, Index, Source
-from medvid_core.errors import ConfigError, DataError, counted, few
+from medvid_core.errors import ConfigError, DataError, counted, few, raise_if_unavailable
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets import fill, make_index, natural_key, require_folder
 from medvid_standard.tables import decode
@@ -112,6 +112,8 @@ def read_labels(table: Path, columns: Sequence[str], words: Sequence[str], first
     try:  # split by hand: Cholec80 has millions of rows, of which one in 25 is needed
         lines = decode(table, table.read_bytes(), []).translate(_SPACES).splitlines()
     except OSError as error:
+        if not isinstance(error, FileNotFoundError):
+            raise_if_unavailable(error, str(table))
         raise DataError(f"{table} cannot be read ({error.strerror}). Download it again.") from error
     header = lines[0].lower().split() if lines else []
     if header[:1] != ["frame"] or not set(columns) <= set(header):

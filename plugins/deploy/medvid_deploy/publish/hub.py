@@ -67,7 +67,13 @@ def download(source: Repository, folder: Path) -> str:
     """
     api = HfApi()
     with _explained(source, api), scratch(folder) as fetched:
-        found = api.model_info(source.name, revision=source.revision, files_metadata=True)
+        try:
+            found = api.model_info(source.name, revision=source.revision, files_metadata=True)
+        except HfHubHTTPError as error:
+            if error.response.status_code != 401:
+                raise
+            api = HfApi(token=False)  # an expired token is refused even for public models
+            found = api.model_info(source.name, revision=source.revision, files_metadata=True)
         require_files({file.rfilename: file.size or 0 for file in found.siblings or ()}, source)
         for name in FILES:
             shutil.move(api.hf_hub_download(source.name, name, revision=found.sha, local_dir=fetched), folder / name)

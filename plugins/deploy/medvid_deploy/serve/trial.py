@@ -5,7 +5,6 @@ from __future__ import annotations
 import io
 import os
 import re
-import sys
 import tempfile
 import threading
 import traceback
@@ -19,7 +18,7 @@ from torch import nn
 from torch.nn.modules.module import register_module_forward_pre_hook
 
 from medvid.prediction import predict
-from medvid_core.data import formats
+from medvid.system import release_files
 from medvid_core.errors import DataError, MedvidError, StoppedError
 from medvid_core.hookspecs import hookimpl
 from medvid_core.inference import Predicted
@@ -140,7 +139,7 @@ class Trial:
                     raise DataError(_without(Path(folder), str(error))) from error
                 raise
             finally:
-                _release()
+                release_files()
 
     def predict(self, file: Path, prompts: Sequence[Mapping[str, Any]]) -> tuple[Predicted, list[str]]:
         """Return the prediction for a file in the folder of a `turn`, and the notes that the command would print."""
@@ -174,13 +173,6 @@ class _Watcher:
     @hookimpl
     def medvid_predicted(self, predicted: Predicted) -> None:
         self.predicted = predicted
-
-
-def _release() -> None:
-    """Let the readers close their files: an open file outlives its name, and Windows cannot remove it."""
-    for spec in formats().values():
-        if release := getattr(sys.modules.get(spec.module), "release", None):
-            release()
 
 
 def _clear_frames(error: BaseException | None) -> None:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import subprocess
-import sys
 import tempfile
 import threading
 import time
@@ -13,18 +11,11 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from medvid_core.io import NoLocksError, locked
+from medvid_standard.janitor import remove_after_exit
 
 PREFIX, UPLOADS = "medvid-serve-", "uploads"
 ABANDONED_S = 60.0
 """An upload that has not grown for this long was broken off, or its page was closed before asking for it."""
-
-_REMOVER = """
-import shutil, signal, sys
-signal.signal(signal.SIGINT, signal.SIG_IGN)
-sys.stdin.read()
-shutil.rmtree(sys.argv[1], ignore_errors=True)
-"""
-"""A program whose input ends when the server does, however it dies."""
 
 
 @contextmanager
@@ -41,8 +32,7 @@ def workspace() -> Iterator[Path]:
                 shutil.rmtree(old.parent)
     with tempfile.TemporaryDirectory(prefix=PREFIX) as name, ExitStack() as stack:
         folder, ended = Path(name).resolve(), threading.Event()
-        remover = [sys.executable, "-I", "-S", "-c", _REMOVER, str(folder)]
-        stack.enter_context(subprocess.Popen(remover, stdin=subprocess.PIPE, start_new_session=True))
+        stack.enter_context(remove_after_exit(folder))
         with suppress(NoLocksError):  # then no other server can take the lock either
             stack.enter_context(locked(folder / "lock"))
         (folder / UPLOADS).mkdir()

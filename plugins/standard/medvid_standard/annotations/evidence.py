@@ -15,7 +15,7 @@ from PIL import Image
 
 from medvid_core.arrays import Array
 from medvid_core.data import Case, image_size, portions, read_images
-from medvid_core.errors import DataError
+from medvid_core.errors import DataError, raise_if_unavailable
 from medvid_core.io import parse_json
 from medvid_standard.annotations.files import AnnotationFile
 from medvid_standard.annotations.names import Part
@@ -156,6 +156,7 @@ def _read_pictures(pictures: Sequence[AnnotationFile], size: tuple[int, int]) ->
                     image = Image.open(io.BytesIO(inside) if is_labelme else stream)
                     yield _shrink(image) if image.size == size[::-1] else np.full(SIDE**2, np.nan, np.float32)
             except (OSError, ValueError, SyntaxError, zipfile.BadZipFile, Image.DecompressionBombError) as error:
+                raise_if_unavailable(error, f"The picture {picture}")
                 raise DataError(f"The picture {picture} cannot be read ({error}). Export or copy it again.") from error
 
 

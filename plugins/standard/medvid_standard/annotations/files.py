@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from typing import IO, Protocol, cast
 
-from medvid_core.errors import DataError
+from medvid_core.errors import DataError, raise_if_unavailable, retry_reads
 from medvid_core.runs import StoredRun
 from medvid_standard.annotations.drawings import Drawing
 from medvid_standard.formats.detect import reader_by_name
@@ -146,6 +146,7 @@ def recognised(path: Path) -> Iterator[Found]:
                     with archive.open(member) as inside:
                         yield from _recognised(file, inside)
     except (*_UNREADABLE, RuntimeError) as error:  # zipfile's error for passwords and unknown compressions
+        raise_if_unavailable(error, str(path))
         raise DataError(f"{path} cannot be read ({error}). Export or copy it again.") from error
 
 
@@ -167,6 +168,7 @@ def _read_keys(stream: IO[bytes]) -> Iterator[bytes]:
         rest = text[-100:]
 
 
+@retry_reads
 def read_drawings(file: AnnotationFile, format_name: str) -> list[Drawing]:
     """Return all that a file says.
 
@@ -176,4 +178,5 @@ def read_drawings(file: AnnotationFile, format_name: str) -> list[Drawing]:
     try:
         return list(format_named(format_name).read(file))
     except _UNREADABLE as error:
+        raise_if_unavailable(error, str(file))
         raise DataError(f"{file} cannot be read ({error}). Export or copy it again.") from error

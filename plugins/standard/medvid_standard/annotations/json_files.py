@@ -18,7 +18,7 @@ from typing import Any
 from PIL import Image
 
 from medvid_core.data import check_limits
-from medvid_core.errors import DataError
+from medvid_core.errors import DataError, raise_if_unavailable
 from medvid_core.io import parse_json
 from medvid_standard.annotations.files import AnnotationFile
 from medvid_standard.annotations.shapes import Point, Polygon, Size
@@ -43,6 +43,7 @@ def checked(file: AnnotationFile, place: str = "") -> Iterator[None]:
     try:
         yield
     except (LookupError, TypeError, ValueError, AttributeError, ArithmeticError, OSError, *_OF_ARCHIVES) as error:
+        raise_if_unavailable(error, str(file))
         cause = f"{error} is missing" if isinstance(error, KeyError) else str(error).rstrip(".")
         where = f" at {place}" if place else ""
         raise DataError(f"{file} is damaged{where}: {cause}. Correct it in its tool, or export it again.") from error

@@ -9,8 +9,9 @@ from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass, replace
 from pathlib import Path
 
+from medvid.cohort import PlainInfo, recall
 from medvid_core.data import Case, CineInfo, Source, format_named
-from medvid_core.errors import DataError
+from medvid_core.errors import DataError, retry_reads
 from medvid_standard.datasets.folders import natural_key
 from medvid_standard.datasets.frame_order import with_order_notes
 from medvid_standard.formats import cines, dicom, nifti, nrrd, series
@@ -57,6 +58,7 @@ class Media:
         options = series.Stored(self.stored) if self.plane is None else nifti.Slice((self.plane,))
         return Source(reader=self.reader, paths=tuple(map(str, self.paths)), options=options or None)
 
+    @retry_reads
     def measure(self) -> CineInfo:
         """Return the information in the headers of the files.
 
@@ -67,6 +69,11 @@ class Media:
             raise DataError(self.fault)
         if self.reader == "frames":
             return CineInfo(len(self.paths))
+        if self.reader in ("video", "nifti", "nrrd"):
+            path, probe = str(self.paths[0]), format_named(self.reader).probe
+            with suppress(OSError):  # the reader says what is wrong
+                file = path, (status := os.stat(path)).st_size, status.st_mtime_ns
+                return recall("header", file, PlainInfo, lambda: PlainInfo.pack(probe(path))).unpack(*self.notes)
         if self.reader == series.READER:
             info = series.probe(self.paths, self.stored)
         elif self.reader == nifti.SLICE_READER:

@@ -185,10 +185,10 @@ def _complete_files(table: Table) -> None:
                         names.setdefault(key.lstrip("0") or "0", set()).add(path.name)
         return names
 
-    completed = {}
+    completed, base = {}, str(table.path.parent)
     for number, cells in table.rows:
-        path = Path(cells["file"].replace("\\", "/"))
-        if not os.path.lexists(table.path.parent / cells["file"]):
+        if not os.path.lexists(os.path.join(base, cells["file"])):
+            path = Path(cells["file"].replace("\\", "/"))
             fitting = names_in(table.path.parent / path.parent).get(path.name.casefold(), set())
             if len(fitting) == 1:
                 completed[number] = cells["file"] = path.with_name(*fitting).as_posix()

@@ -119,6 +119,8 @@ def locate_all(base: Path, text: str, cine: str = "", *, masks: str = "") -> lis
 
 def _at(base: Path, text: str, masks: str) -> list[Media]:
     path = base / text
+    if reader_by_name(text) == "video" and os.path.isfile(path):  # a manifest may list a million
+        return [Media("video", (path,))]
     if path.is_dir():
         images = list_files(path, frame_files.SUFFIXES)
         if masks and (base / masks).parent == path:

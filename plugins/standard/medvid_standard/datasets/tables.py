@@ -108,6 +108,8 @@ def spelt(base: Path, text: str) -> str:
         base: the folder that a relative path starts from.
         text: a path or glob from a table; returned as it is if nothing is found under any spelling.
     """
+    if os.path.exists(os.path.join(base, text)):
+        return text
     with_slashes = text.replace("\\", "/")
     forms = (unicodedata.normalize(form, with_slashes) for form in ("NFC", "NFD"))
     spellings = dict.fromkeys((text, *forms, plain(with_slashes), with_slashes.strip('"'), f"'{text}"))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -13,7 +14,7 @@ from medvid_core.data.readers import frames
 from medvid_core.errors import DataError
 from medvid_core.plugins import registry
 from medvid_core.remedies import for_path
-from medvid_standard.datasets.folders import list_files, list_folders, require_folder
+from medvid_standard.datasets.folders import list_files, list_folders, natural_key, require_folder
 from medvid_standard.datasets.lookalikes import masks_among
 from medvid_standard.datasets.media import (
     Media,
@@ -55,7 +56,7 @@ def listed(path: Path, nested: bool = False, volumes: bool = False, divide: Divi
     The NRRD files of a folder count if it has no other clips, or with ``volumes``.
     """
     found, unreadable = _find(path, nested, volumes, divide)
-    base = path if path.is_dir() else path.parent
+    base = _find_base(path)
     cases, skipped, paths, groups = [], {}, {}, dict[str, str]()
 
     def conceal(file: Path, media: Media, study: str = "") -> str:
@@ -91,7 +92,7 @@ def find_cases(path: Path, nested: bool = False) -> tuple[list[Case], dict[str, 
     of all subfolders are listed, and nothing else: a disc also holds the pictures of its viewer.
 
     Args:
-        path: where to look.
+        path: where to look; it may hold wildcards.
         nested: also search subfolders, whose names become part of the case names; images next to videos are then
             ignored.
 
@@ -109,10 +110,11 @@ def _find(
     path: Path, nested: bool, volumes: bool = False, divide: Divide = lambda media: [media]
 ) -> tuple[list[tuple[Case, Media]], dict[str, tuple[str, Media]]]:
     """As `find_cases`, with the files of each case and of each reason."""
+    disc, base = _is_disc(path), _find_base(path)
     if not path.exists():
-        raise DataError(f"{for_path(path, 'Check the path.')} There is no file or folder {path} to predict on.")
-    disc, base = _is_disc(path), path.parent if path.is_file() else path
-    if path.is_file():
+        if not (clips := _match_pattern(path, base)):
+            raise DataError(f"{for_path(path, 'Check the path.')} There is no file or folder {path} to predict on.")
+    elif path.is_file():
         clips = locate_all(path.parent, path.name)
     elif not nested and not disc and list_files(path, frames.SUFFIXES):
         return [(media.case(path.name), media) for media in divide(_of_frames(path))], {}
@@ -131,7 +133,7 @@ def _find(
         )
     found, skipped = [], {}
     for media in clips:
-        of_frames = media.reader == "frames" and path.is_dir()
+        of_frames = media.reader == "frames" and not path.is_file()
         inside = (media.paths[0].parent if of_frames else media.origin).relative_to(base).as_posix()
         try:
             found.append((media.case(inside if of_frames else name_in(base, media)), media))
@@ -140,6 +142,21 @@ def _find(
                 raise
             skipped[media.named(inside)] = str(error), media
     return found, skipped
+
+
+def _find_base(path: Path) -> Path:
+    """Return the folder from which the clips at a path are named: the last part of it that is a folder."""
+    return next((folder for folder in (path, *path.parents) if folder.is_dir()), path)
+
+
+def _match_pattern(pattern: Path, base: Path) -> list[Media]:
+    """Return the videos and folders of frames that a path with wildcards names. Windows' shells do not expand these."""
+    names = glob.glob(str(pattern.relative_to(base)), root_dir=base)
+    paths = [base / name for name in sorted(names, key=natural_key)]
+    masks = masks_among(paths)
+    files = [path for path in paths if path.is_file() and clip_reader(path) and path not in masks]
+    folders = [path for path in paths if path.is_dir() and list_files(path, frames.SUFFIXES) and path not in masks]
+    return [*clips_of(files), *map(_of_frames, folders)]
 
 
 def _videos(folder: Path, nested: bool, volumes: bool = False, above: tuple[Path, ...] = ()) -> Iterator[Media]:

@@ -6,8 +6,6 @@ import itertools
 import math
 import platform
 import shutil
-import subprocess
-import sys
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
@@ -21,6 +19,7 @@ from medvid_core.data import Case
 from medvid_core.io import scratch
 from medvid_standard.feeding.budget import GB, RESERVE, Budget
 from medvid_standard.feeding.cache import DiskCache, is_stored
+from medvid_standard.janitor import remove_after_exit
 
 if TYPE_CHECKING:
     from accelerate import Accelerator
@@ -29,15 +28,6 @@ MOST = 100 * GB
 """The largest budget that is chosen without being asked for."""
 _LOOKED_AT = 1000
 _WINDOWS_DRIVE = Path("/mnt/c")
-_JANITOR = """
-import os, shutil, signal, sys, time
-signal.signal(signal.SIGTERM, signal.SIG_IGN)
-sys.stdin.buffer.readline()
-for pause in (0, 0.1, 1, 3):  # loading processes may outlive their parent for a moment
-    if os.path.exists(sys.argv[1]):
-        time.sleep(pause)
-        shutil.rmtree(sys.argv[1], ignore_errors=True)
-"""
 
 Caches = tuple[DiskCache, DiskCache]
 
@@ -89,7 +79,7 @@ def _open(
     size = int(min(free - RESERVE, min(free / 2, _free_on_windows(outer) / 2, MOST) if asked is None else asked * GB))
     if free <= RESERVE:
         raise OSError(f"{parent} has only {free / GB:.1f} GB free")
-    last.enter_context(_removed_after_a_kill(outer))
+    last.enter_context(remove_after_exit(outer))
     folder = outer / "frames"
     folder.mkdir(0o700)
     held.callback(_withdraw, folder)
@@ -102,27 +92,6 @@ def _open(
     say(f"frames   are kept in {parent} until training ends, up to {size / GB:.3g} GB ({why})")
     draws = epochs * config.clip.per_case if config.clip.sampling == "random" else 0
     return DiskCache(budgets[0], draws), DiskCache(budgets[1])
-
-
-@contextmanager
-def _removed_after_a_kill(folder: Path) -> Iterator[None]:
-    """Let a small process remove a folder once this one has ended, as for lack of memory or with its terminal.
-
-    Raises:
-        OSError: no process can be started.
-    """
-    janitor = subprocess.Popen(
-        [sys.executable, "-I", "-S", "-c", _JANITOR, str(folder)],
-        stdin=subprocess.PIPE,
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.DEVNULL,
-        start_new_session=True,
-        creationflags=getattr(subprocess, "CREATE_NO_WINDOW", 0),
-    )
-    try:
-        yield
-    finally:
-        janitor.communicate(b"\n")  # closing the pipe is not enough: forked processes hold it too
 
 
 def _free_on_windows(folder: Path) -> float:

@@ -8,8 +8,9 @@ the caller names the case. See also `medvid_standard.formats.dicom_header`.
 from __future__ import annotations
 
 import functools
+import itertools
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -17,16 +18,24 @@ from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
 
 import numpy as np
 
-from medvid.cohort import key_fingerprint
+from medvid.cohort import PlainInfo, key_fingerprint, recall
 from medvid.media.fan import looked_at
 from medvid_core.arrays import Array
 from medvid_core.data import CineInfo, Signature, check_range, signature, spread
-from medvid_core.errors import ConfigError, DataError
+from medvid_core.errors import ConfigError, DataError, UnavailableError, raise_if_unavailable
 from medvid_standard.formats import dicom_frames, ultrasound
 from medvid_standard.formats import dicom_header as header
 from medvid_standard.formats.burned_in import UNSAFE, Marks, find_marks
 from medvid_standard.formats.dicom_frames import Frame
-from medvid_standard.formats.dicom_pixels import Window, bits_of, cine_window, converter, decoders_for
+from medvid_standard.formats.dicom_pixels import (
+    Window,
+    bits_of,
+    cine_window,
+    converter,
+    decoders_for,
+    needs_window,
+    rescale_frame,
+)
 from medvid_standard.formats.dicom_silence import silent as silent
 from medvid_standard.formats.dicom_storage import DECODING_TAGS, DEFLATED, at_pixels, check_limits, decode, frames_held
 
@@ -48,10 +57,14 @@ def recognises(path: Path) -> bool:
     if path.name.upper() == "DICOMDIR":
         return False
     try:
-        with path.open("rb") as file:
-            start = file.read(132)
-    except OSError:
+        return recall("is DICOM", signature(str(path), "file"), bool, lambda: _begins_like_dicom(path))
+    except (OSError, DataError):
         return False
+
+
+def _begins_like_dicom(path: Path) -> bool:
+    with path.open("rb") as file:
+        start = file.read(132)
     return start[128:] == b"DICM" or _lacks_preamble(start)
 
 
@@ -114,6 +127,21 @@ class _Header(NamedTuple):
 
 @functools.lru_cache(maxsize=32768)  # about two kilobytes for each frame that is laid out
 def _header(path: str, size: int, changed: int, key: str) -> _Header:
+    def learn() -> tuple[tuple[Frame, ...], PlainInfo | None, bool]:
+        nonlocal found
+        found = _read_header(path, size)
+        info = None if isinstance(found.info, str) else PlainInfo.pack(found.info)
+        return tuple(replace(frame, path="") for frame in found.frames), info, found.segmentation
+
+    found: _Header | None = None
+    kind = tuple[tuple[Frame, ...], PlainInfo | None, bool]
+    frames, info, is_segmentation = recall(f"DICOM header {key}", (path, size, changed), kind, learn)
+    if found or info is None:  # a decoder that was missing may have been installed since
+        return found or _read_header(path, size)
+    return _Header(tuple(replace(frame, path=path) for frame in frames), info.unpack(), is_segmentation)
+
+
+def _read_header(path: str, size: int) -> _Header:
     with _opened(path) as (dataset, file):
         count = _frames(dataset)
         described = len(dataset.get("PerFrameFunctionalGroupsSequence") or ())
@@ -178,7 +206,8 @@ def is_deflated(path: str) -> bool:
             read_preamble(file, force=True)  # read_file_meta_info refuses files without one
             meta = read_dataset(file, False, True, stop_when=lambda tag, *_: tag >> 16 != 2)
             return bool(meta.get("TransferSyntaxUID") == DEFLATED)
-    except Exception:  # its text quotes values, which may be names
+    except Exception as error:  # its text quotes values, which may be names
+        raise_if_out_of_reach(error)
         raise DataError(f"The DICOM file {_of(path)} is truncated or damaged. {_REMEDY}") from None
 
 
@@ -270,6 +299,8 @@ def read_as_recorded(path: str, frames: Sequence[int], window_of: str = "") -> A
 def window(paths: Sequence[str], stored: Sequence[int] = ()) -> Window | None:
     """Return the grey window of a cine, given the file and stored number of each frame, or just its one file.
 
+    MR that names no window gets one from its values.
+
     Raises:
         DataError: if a file is missing or damaged.
     """
@@ -283,7 +314,23 @@ def _window(first: Signature, paths: tuple[str, ...], stored: tuple[int, ...]) -
         described = range(len(dataset.get("PerFrameFunctionalGroupsSequence") or ()))
         frames = zip(paths, stored, strict=True) if stored else ((paths[0], number) for number in described)
         rescales = (header.rescale(header.of_frame(_parsed(*_signature(path))[0], number)) for path, number in frames)
-        return cine_window(dataset, stored[0] if stored else 0, rescales)
+        found = cine_window(dataset, stored[0] if stored else 0, rescales)
+        if found is None and needs_window(dataset):
+            every = zip(paths, stored, strict=True) if stored else ((paths[0], n) for n in range(_frames(dataset)))
+            return _measure_window(every)
+        return found
+
+
+def _measure_window(frames: Iterable[tuple[str, int]]) -> Window:
+    """Return a window from the lowest to the highest value of these frames, each given as its file and number."""
+    low, high = np.inf, -np.inf
+    for path, own in itertools.groupby(frames, key=lambda frame: frame[0]):
+        dataset, start = _parsed(*_signature(path))
+        numbers = sorted({number for _, number in own})
+        for number, pixels in zip(numbers, decode(path, start, dataset, numbers, _of(path)), strict=True):
+            values = rescale_frame(pixels, dataset, number)
+            low, high = min(low, values.min()), max(high, values.max())
+    return Window((float(low) + float(high)) / 2, float(high) - float(low) or 1.0, "LINEAR_EXACT")
 
 
 def read_through(path: str, frames: Sequence[int], grey: Window | None) -> Array:
@@ -375,11 +422,10 @@ def _reading(path: str) -> Iterator[None]:
             yield
     except (DataError, ConfigError):
         raise
-    except FileNotFoundError:
-        raise DataError(_MISSING) from None
     except InvalidDicomError as error:
         raise DataError(f"The file {_of(path)} is not a DICOM file: it does not begin like one. {_REMEDY}") from error
     except Exception as error:  # pydicom and its decoders raise nearly anything on damaged data
+        raise_if_out_of_reach(error)
         # only the type of the error: its text quotes values, which may be names
         raise DataError(
             f"The DICOM file {_of(path)} cannot be decoded ({type(error).__name__}): it is truncated or damaged. "
@@ -390,8 +436,17 @@ def _reading(path: str) -> Iterator[None]:
 def _signature(path: str) -> Signature:
     try:
         return signature(path, "DICOM file")
-    except DataError:
+    except DataError as error:
+        raise_if_out_of_reach(error.__cause__)
         raise DataError(_MISSING) from None
+
+
+def raise_if_out_of_reach(error: BaseException | None) -> None:
+    """Raise the error for a fault of the file system, without the path that its cause would show."""
+    try:
+        raise_if_unavailable(error or DataError(), "The DICOM file")
+    except UnavailableError as unavailable:
+        raise unavailable from None
 
 
 def _of(path: str) -> str:

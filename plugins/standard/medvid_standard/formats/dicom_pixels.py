@@ -140,6 +140,12 @@ def is_shown_as_stored(dataset: Dataset) -> bool:
     return bits_of(dataset) <= 8 and not dataset.get("PixelRepresentation")
 
 
+def needs_window(dataset: Dataset) -> bool:
+    """Whether this is deep grey MR. Its values have no absolute scale, so a window may be taken from them."""
+    is_grey = dataset.PhotometricInterpretation in _GREY
+    return dataset.get("Modality") == "MR" and is_grey and not is_shown_as_stored(dataset)
+
+
 def cine_window(dataset: Dataset, frame: int, rescales: Iterable[tuple[float, float]]) -> Window | None:
     """Return the window for all frames of a cine; None if they need none, or the file names none.
 
@@ -231,12 +237,17 @@ def _grey(pixels: Array, dataset: Dataset, frame: int, window: Window | None, wh
             "say which value is black and which is white. Give it a WindowCenter and WindowWidth, or convert "
             "it to 8 bits with the window you want."
         )
+    return window.grey(rescale_frame(pixels, dataset, frame))
+
+
+def rescale_frame(pixels: Array, dataset: Dataset, frame: int) -> Array:
+    """Return the values of a stored frame that a window refers to."""
     value = header.of_frame(dataset, frame)
     if tables := value("ModalityLUTSequence", "PixelValueTransformationSequence"):
         count, first, _ = tables[0].LUTDescriptor
-        return window.grey(_look_up(_entries(tables[0].LUTData, count, dataset), first, pixels))
+        return _look_up(_entries(tables[0].LUTData, count, dataset), first, pixels)
     slope, intercept = header.rescale(value)
-    return window.grey(pixels * slope + intercept)
+    return pixels * slope + intercept
 
 
 def _window(values: Array, center: float, width: float, function: str) -> Array:

@@ -233,12 +233,14 @@ def _guarded() -> Iterator[None]:
             yield
     except DataError:
         raise
-    except Exception:  # pydicom raises nearly anything on damaged data, and quotes values
+    except Exception as error:  # pydicom raises nearly anything on damaged data, and quotes values
+        dicom.raise_if_out_of_reach(error)
         raise DataError(_DAMAGED) from None
 
 
 def _signature(path: str) -> Signature:
     try:
         return signature(path, "DICOM file")
-    except DataError:
+    except DataError as error:
+        dicom.raise_if_out_of_reach(error.__cause__)
         raise DataError("The DICOM file does not exist. Restore it, or remove its case from the data.") from None

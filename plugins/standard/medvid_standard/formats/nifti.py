@@ -29,7 +29,7 @@ import numpy as np
 from medvid.cohort import Remark
 from medvid_core.arrays import Array
 from medvid_core.data import MOST_DEFLATED, CineInfo, Signature, Source, check_limits, check_range, signature, spread
-from medvid_core.errors import DataError
+from medvid_core.errors import DataError, raise_if_unavailable
 from medvid_standard.formats.planes import NEAR, Turn, distance, turn_between
 
 __all__ = ["count_cines", "unpacked_bytes"]
@@ -437,11 +437,8 @@ def _guarded(path: str) -> Iterator[None]:
         yield
     except DataError:
         raise
-    except FileNotFoundError as error:
-        raise DataError(
-            f"The NIfTI file {path} does not exist. Restore it, or remove its case from the data."
-        ) from error
     except Exception as error:  # nibabel, gzip and zlib raise nearly anything on damaged data
+        raise_if_unavailable(error, f"The NIfTI file {path}")
         cause = " ".join(str(error).split())
         raise DataError(
             f"The NIfTI file {path} cannot be read ({type(error).__name__}: {cause}): it is truncated, damaged "

@@ -19,7 +19,7 @@ import numpy as np
 
 from medvid_core.arrays import Array
 from medvid_core.data import MOST_DEFLATED, Signature, signature
-from medvid_core.errors import DataError
+from medvid_core.errors import DataError, raise_if_unavailable
 
 _REQUIRED = ("dimension", "type", "encoding", "sizes")
 _SKIPS = ("line skip", "lineskip", "byte skip", "byteskip")
@@ -237,6 +237,7 @@ def _guarded(path: str) -> Iterator[None]:
     except DataError:
         raise
     except Exception as error:  # pynrrd and zlib raise nearly anything on damaged data
+        raise_if_unavailable(error, f"The NRRD file {path}")
         cause = " ".join(str(error).split())[:100] or "it is empty"
         raise DataError(
             f"The NRRD file {path} cannot be read ({cause}): it is truncated, damaged or not an NRRD file. Copy it "

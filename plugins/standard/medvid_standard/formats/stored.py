@@ -24,7 +24,7 @@ import numpy as np
 
 from medvid_core.arrays import Array
 from medvid_core.data import MOST_DEFLATED, Source
-from medvid_core.errors import DataError
+from medvid_core.errors import DataError, UnavailableError, raise_if_unavailable
 from medvid_core.io import parse_json, restored
 
 STEP = 1 / 64
@@ -166,6 +166,7 @@ def read_points(source: Source, frames: Sequence[int]) -> Array:
     except FileNotFoundError as error:
         raise _gone(path) from error
     except (OSError, ValueError, EOFError, IndexError) as error:
+        raise_if_unavailable(error, f"The prepared file {path}")
         raise _damaged(path, str(error)) from error
     return points
 
@@ -173,9 +174,11 @@ def read_points(source: Source, frames: Sequence[int]) -> Array:
 def _index_of(path: str) -> _Index:
     try:
         status = os.stat(path)
+        return _read_index(path, status.st_size, status.st_mtime_ns)
     except OSError as error:
+        if not isinstance(error, FileNotFoundError):
+            raise_if_unavailable(error, f"The prepared file {path}")
         raise _gone(path) from error
-    return _read_index(path, status.st_size, status.st_mtime_ns)
 
 
 @functools.lru_cache(maxsize=4096)
@@ -202,7 +205,7 @@ def _read_index(path: str, size: int, changed: int) -> _Index:
 
 
 def _gone(path: str) -> DataError:
-    return DataError(f"The prepared file {path} no longer exists. Start again: it will be recreated.")
+    return UnavailableError(f"The prepared file {path} no longer exists. Start again: it will be recreated.")
 
 
 def _damaged(path: str, why: str) -> DataError:

@@ -14,13 +14,13 @@ import os
 import shutil
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from medvid_core.data import plain
-from medvid_core.errors import CacheError, ConfigError, DataError
+from medvid_core.errors import CacheError, ConfigError, DataError, UnavailableError
 from medvid_core.io import NoLocksError, locked, parse_json, whole
 
 _RECORD = "entry.json"
@@ -177,7 +177,7 @@ class Cache:
             try:
                 content = self._made(make, unfinished)
             except DataError as error:
-                if error.__cause__ is None:  # otherwise the answer may differ another day
+                if error.__cause__ is None and not isinstance(error, UnavailableError):  # else it may work another day
                     shutil.rmtree(unfinished, ignore_errors=True)
                     with self._writing():
                         unfinished.mkdir(parents=True)
@@ -281,6 +281,7 @@ def _sync(path: Path) -> None:
             return
         raise
     try:
-        os.fsync(descriptor)
+        with suppress(OSError) if path.is_dir() else nullcontext():  # many network drives refuse it for folders
+            os.fsync(descriptor)
     finally:
         os.close(descriptor)

@@ -81,7 +81,9 @@ def helped(cases: Sequence[Case], preparation: Staged, root: Path, count: int) -
 
 _START = """
 import os, pickle, sys, threading
-threading.Thread(target=lambda: (sys.stdin.buffer.read(), os._exit(1)), daemon=True).start()
+pipe = os.dup(0)  # on Windows, a read that waits on standard input itself blocks the loading of libraries
+os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+threading.Thread(target=lambda: (os.read(pipe, 1), os._exit(1)), daemon=True).start()
 with open(sys.argv[1], "rb") as work:
     sys.path[:] = pickle.load(work)  # first: the rest is found there
     cases, preparation, root = pickle.load(work)

@@ -181,9 +181,13 @@ def _string(item: Element) -> str:
     return clean(unescape("".join(run.text or "" for run in runs)))
 
 
+_LOCAL_FORMATS = dict.fromkeys((*range(27, 37), *range(50, 59), *range(71, 82)), "yyyy-mm-dd") | {79: "[h]:mm:ss"}
+"""Built-in dates and times of East Asian and Thai Excel, which files name only by number (ECMA-376, 18.8.30)."""
+
+
 def _styles(root: Element) -> dict[str, _Style]:
     """The styles by the number with which cells name them."""
-    forms = {str(number): form for number, form in BUILTIN_FORMATS.items()}
+    forms = {str(number): form for number, form in (BUILTIN_FORMATS | _LOCAL_FORMATS).items()}
     forms |= {each.get("numFmtId", ""): each.get("formatCode", "") for each in root.iterfind("{*}numFmts/{*}numFmt")}
     struck = {
         str(number)

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import atexit
 import hashlib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
 import numpy as np
 
@@ -20,15 +18,10 @@ from medvid_standard.prepare import Made, Work
 from medvid_two_stream.config import JOINTS
 from medvid_two_stream.preprocess.boxes import FITS, Boxes, boxes_within, overlaps, together
 from medvid_two_stream.preprocess.config import GIVEN, GaitConfig
-
-if TYPE_CHECKING:
-    from mediapipe.tasks.python import vision
+from medvid_two_stream.preprocess.pose_process import PoseProcess
 
 _SEEN = 0.5
 """Smallest visibility, 0 to 1, of a joint that counts as seen."""
-
-_MOST = 4
-"""Number of people that are looked for in a frame."""
 
 _AROUND = 0.25
 """Border around a person who fills the frame: without it, poses are missed."""
@@ -98,7 +91,7 @@ class Landmarker:
             ConfigError: as `find`, or MediaPipe cannot start. CheckpointError: the file is damaged.
         """
         path = self.find()
-        _network(path)
+        _start_network(path)
         with open(path, "rb") as file:
             weights = hashlib.file_digest(file, "sha256").hexdigest()
         import mediapipe
@@ -107,21 +100,16 @@ class Landmarker:
 
     def people(self, image: Array, around: float = 0.0) -> list[Person]:
         """Return the people in a frame, uint8 [H,W,3]; look at it with a black border of this share of its height."""
-        import mediapipe
-
         border = round(around * image.shape[0])
         image = np.pad(image, ((border, border), (border, border), (0, 0)))
         height, width = image.shape[:2]
-        picture = mediapipe.Image(image_format=mediapipe.ImageFormat.SRGB, data=np.ascontiguousarray(image))
-        found = _network(self.find()).detect(picture)
         people = []
-        for landmarks, mask in zip(found.pose_landmarks, found.segmentation_masks or (), strict=True):
-            sure = mask.numpy_view().reshape(height, width).copy()
+        for landmarks, sure in _start_network(self.find()).detect(np.ascontiguousarray(image)):
             rows, columns = np.flatnonzero((sure > 0.5).any(1)), np.flatnonzero((sure > 0.5).any(0))
             if not len(rows):
                 continue
-            joints = np.array([(landmarks[number].x, landmarks[number].y) for number in _LANDMARKS], np.float32)
-            hidden = [(landmarks[number].visibility or 0.0) < _SEEN for number in _LANDMARKS]
+            joints = np.array([landmarks[number][:2] for number in _LANDMARKS], np.float32)
+            hidden = [landmarks[number][2] < _SEEN for number in _LANDMARKS]
             joints = joints * np.array([width, height], np.float32) - np.float32(border + 0.5)
             joints[hidden] = np.nan
             box = np.array([columns[0], rows[0], columns[-1] + 1, rows[-1] + 1], np.float64) - border
@@ -137,21 +125,19 @@ class Landmarker:
             yield people[int(alike.argmax())] if alike.max(initial=0.0) >= FITS else None
 
 
-@cache
-def _network(file: Path) -> vision.PoseLandmarker:
-    from mediapipe.tasks.python import BaseOptions, vision
+_running: dict[Path, PoseProcess] = {}
 
-    options = BaseOptions(model_asset_path=str(file))
+
+def _start_network(file: Path) -> PoseProcess:
+    """Return the network with these weights; it is started only if it does not run yet."""
     try:
-        network = vision.PoseLandmarker.create_from_options(
-            vision.PoseLandmarkerOptions(base_options=options, num_poses=_MOST, output_segmentation_masks=True)
-        )
+        if file not in _running or not _running[file].is_alive:
+            _running[file] = PoseProcess(str(file))
     except OSError as error:  # on Linux, it loads those even for a CPU
         raise ConfigError(f"MediaPipe cannot start ({error}). On Linux, install libegl1 and libgles2.") from error
     except (RuntimeError, ValueError) as error:
         raise CheckpointError(f"MediaPipe cannot read {file} ({error}). Get the file again.") from error
-    atexit.register(network.close)  # later it would fail
-    return network
+    return _running[file]
 
 
 def make_joints(config: GaitConfig, landmarker: Landmarker, work: Work) -> Made:

@@ -6,6 +6,7 @@ Exit code 0: training can start; 1: something should be mended first.
 from __future__ import annotations
 
 import argparse
+import itertools
 import sys
 from pathlib import Path
 
@@ -15,7 +16,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("action", choices=["check"], help="check")
     parser.add_argument("data", metavar="NAME|PATH", help="a data set by name, or a folder or file of your own")
     parser.add_argument("--out", metavar="DIR", type=Path, help="where to write (default: check-NAME)")
-    parser.add_argument("--quick", action="store_true", help="read only three frames of each video")
+    parser.add_argument("--quick", action="store_true", help="read at most three frames and masks of each video")
     parser.add_argument("settings", metavar="key=value", nargs="*", help="dataset=NAME, dataset.KEY=VALUE")
 
 
@@ -26,7 +27,7 @@ def run(arguments: argparse.Namespace) -> None:
     from medvid_core.io import remove_abandoned, safe_names, write_paths
     from medvid_core.runtime import Progress
     from medvid_standard.tools.check.look import check_data
-    from medvid_standard.tools.check.page import lines, write_findings
+    from medvid_standard.tools.check.page import is_of_other_data, lines, write_findings
 
     check_words(arguments.settings)
     data = Path(arguments.data).resolve()
@@ -39,6 +40,9 @@ def run(arguments: argparse.Namespace) -> None:
     progress = Progress()
     found = check_data(arguments.data, arguments.settings, arguments.quick, progress)
     print(printable("\n".join(lines(found))))
+    if arguments.out is None:  # folders in different places may have the same name
+        folders = (out.with_name(f"{out.name}-{number}") if number > 1 else out for number in itertools.count(1))
+        out = next(folder for folder in folders if not is_of_other_data(folder, found))
     progress.say(f"wrote    {write_findings(out, found)}")
     if found.paths:
         progress.say(write_paths(out, found.paths))

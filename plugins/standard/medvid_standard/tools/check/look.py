@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import statistics
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from medvid.cohort import (
-    Content,
     Remark,
     case_notes,
     find_loose_videos,
@@ -18,42 +18,23 @@ from medvid.cohort import (
     warn_of_empty_masks,
 )
 from medvid.settings import compose_data
-from medvid_core.data import Case, Index, image_size, read_case_masks, read_images
+from medvid_core.data import Case, Index
 from medvid_core.errors import ConfigError, DataError, counted, few
 from medvid_core.plugins import registry
 from medvid_core.runtime import Progress
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of
 from medvid_standard.analysis.shortcuts.find import find_shortcuts, shortcut_warnings
-from medvid_standard.datasets.lookalikes import looks_like_mask, masks_among
+from medvid_standard.datasets.lookalikes import masks_among
 from medvid_standard.datasets.unlabelled import is_loose
-from medvid_standard.formats.burned_in import Marks
-from medvid_standard.formats.dicom_notes import marks_of, name_notes, patient_id_notes, text_notes
+from medvid_standard.formats.dicom_notes import name_notes, patient_id_notes, text_notes
 from medvid_standard.formats.placed_masks import NIFTI_FILES, SEGMENTS, SLICES
+from medvid_standard.tools.check.reading import AT_ONCE as AT_ONCE
+from medvid_standard.tools.check.reading import Seen as Seen
+from medvid_standard.tools.check.reading import read_case
 
-AT_ONCE = 100_000_000
-"""Bytes of decoded frames that one thread holds."""
-
-
-@dataclass(frozen=True)
-class Seen:
-    """What was seen of one case.
-
-    Attributes:
-        case: the case.
-        size: height and width in pixels; zeros if it cannot be read.
-        content: its classes and masks.
-        problem: why it cannot be used; empty if it can.
-        marks: what is burned into it; None unless it is ultrasound DICOM.
-        like_masks: whether its frames look like masks.
-    """
-
-    case: Case
-    size: tuple[int, int]
-    content: Content
-    problem: str = ""
-    marks: Marks | None = None
-    like_masks: bool = False
+_SHORT = 8
+"""A clip of fewer frames is very short if it also has at most a quarter of the usual number."""
 
 
 @dataclass(frozen=True)
@@ -71,6 +52,7 @@ class Findings:
         warnings: columns that predict a label without the video.
         synthetic: see `Index`.
         doubts: how many of the first remarks say that something was assumed, or may be wrong.
+        quick: whether only a few frames and masks of each video were read.
     """
 
     name: str
@@ -83,6 +65,7 @@ class Findings:
     warnings: Sequence[str] = ()
     synthetic: bool = False
     doubts: int = 0
+    quick: bool = False
 
 
 def check_data(data: str, settings: Sequence[str], quick: bool, progress: Progress) -> Findings:
@@ -91,7 +74,7 @@ def check_data(data: str, settings: Sequence[str], quick: bool, progress: Progre
     Args:
         data: a data set by name, or a folder or file.
         settings: ``dataset=NAME`` and ``dataset.KEY=VALUE``.
-        quick: read only the first, middle and last frame of each video.
+        quick: read at most three frames and three masks of each video.
         progress: shows a bar.
 
     Raises:
@@ -111,12 +94,12 @@ def check_data(data: str, settings: Sequence[str], quick: bool, progress: Progre
     usable = [each for each in seen if not each.problem]
     doubts = [note for note in index.notes if not isinstance(note, Remark)]
     doubts += patient_notes(index.cases, hasattr(config, "group_column"))
-    doubts += _on_empty_masks(usable, config) if masks_of(index.outputs) else []
-    doubts += [] if index.synthetic else _on_lookalikes(seen)
+    doubts += _on_empty_masks(usable, config) if masks_of(index.outputs) and not quick else []
+    doubts += [] if index.synthetic else [*_on_lookalikes(seen), *_on_odd_clips(usable)]
     notes = [*doubts, *(note for note in index.notes if isinstance(note, Remark)), *_on_privacy(seen)]
-    notes += ["only three frames of each video were read"] if quick else []
+    notes += ["only three frames of each video were read"] if quick else _on_shared_masks(usable)
     try:
-        notes += _remarks(index, usable)
+        notes += _remarks(index, usable, quick)
     except DataError as error:
         problems.append(str(error))
     warnings = shortcut_warnings(find_shortcuts([each.case for each in usable], index.outputs))
@@ -130,6 +113,7 @@ def check_data(data: str, settings: Sequence[str], quick: bool, progress: Progre
         warnings=warnings,
         synthetic=index.synthetic,
         doubts=len(doubts),
+        quick=quick,
     )
 
 
@@ -145,7 +129,7 @@ def _check_plain(path: Path, why: str, quick: bool, progress: Progress) -> Findi
         raise ConfigError(why) from None
     seen, problems = _look_at(index, quick, progress)
     problems.append(f"{why}\nYou can predict on these videos.")
-    notes = [*index.notes, *case_notes(index.cases), *_on_lookalikes(seen), *_on_privacy(seen)]
+    notes = [*index.notes, *case_notes(index.cases), *_on_lookalikes(seen), *_on_odd_clips(seen), *_on_privacy(seen)]
     return Findings("videos without annotation", path, (), seen, problems, notes, index.paths)
 
 
@@ -172,6 +156,35 @@ def _on_lookalikes(seen: Sequence[Seen]) -> list[str]:
     ]
 
 
+def _on_odd_clips(seen: Sequence[Seen]) -> list[str]:
+    """Return a note for each of black frames, very short clips, and masks that do not follow their frames."""
+    found, usual = [], statistics.median_high([each.case.frames for each in seen] or [0])
+    black = [
+        f"{each.case.case_id} (frame {few(list(map(str, each.black_frames)), 3)})" for each in seen if each.black_frames
+    ]
+    if black:
+        found.append(f"{counted(len(black), 'case')} with black frames: {few(black)}")
+    if short := [each.case for each in seen if each.case.frames < _SHORT and 4 * each.case.frames <= usual]:
+        names = few([f"{case.case_id} ({counted(case.frames, 'frame')})" for case in short])
+        found.append(f"{counted(len(short), 'very short clip')}, where {usual} frames are usual: {names}")
+    if copied := [each.case.case_id for each in seen if each.has_one_mask]:
+        found.append(
+            f"{counted(len(copied), 'case')} whose masks are identical although the frames differ: {few(copied)}. That "
+            "is right only if the object stands still; otherwise keep the mask of the frame that was drawn on"
+        )
+    return found
+
+
+def _on_shared_masks(seen: Sequence[Seen]) -> list[str]:
+    """Return a note if different recordings have the very same masks."""
+    recordings: dict[str, dict[str, str]] = {}
+    for each in seen:
+        if any(each.content.presence) and each.case.recording:
+            recordings.setdefault(each.content.digest, {})[each.case.recording] = each.case.case_id
+    shared = [list(names.values()) for names in recordings.values() if len(names) > 1]
+    return [f"{few(names)} have identical masks, although their videos differ" for names in shared[:3]]
+
+
 def _has_masks_as_frames(case: Case) -> bool:
     video = case.streams["video"]
     return video.reader == "frames" and bool(masks_among([Path(path) for path in video.paths]))
@@ -185,40 +198,14 @@ def _on_privacy(seen: Sequence[Seen]) -> list[str]:
 
 def _look_at(index: Index, quick: bool, progress: Progress) -> tuple[list[Seen], list[str]]:
     """Look at all cases; return what was seen, and the reason for each one that cannot be used."""
-    looked = read_in_parallel(lambda case: _look(case, index.outputs, quick), index.cases)
+    looked = read_in_parallel(lambda case: read_case(case, index.outputs, quick), index.cases)
     with progress:
         seen = [each for _, each in zip(progress.track(index.cases, "checking"), looked, strict=True)]
     skipped = [f"{name}: {reason}" for name, reason in index.skipped.items()]
     return seen, [*skipped, *(f"{each.case.case_id}: {each.problem}" for each in seen if each.problem)]
 
 
-def _look(case: Case, outputs: Sequence[OutputSpec], quick: bool) -> Seen:
-    """Read the frames of a case and their masks."""
-    content, size = Content.of(case, outputs), (0, 0)
-    like_masks = False
-    try:
-        size = image_size(case.streams["video"])
-        for frames in _portions(case.frames, size, quick):
-            images = read_images(case.streams["video"], frames)
-            if frames[0] == 0:
-                some = (image for image in images[:: 1 + len(images) // 3] if image.any())
-                like_masks = {looks_like_mask(image) for image in some} == {True}
-            if "mask" in case.streams:
-                read_case_masks(case, frames, size)
-    except DataError as error:
-        return Seen(case, size, content, str(error))
-    return Seen(case, size, content, content.problem, marks_of(case), like_masks)
-
-
-def _portions(frames: int, size: tuple[int, int], quick: bool) -> Sequence[Sequence[int]]:
-    """Return the frames to read, as many at once as fit into memory."""
-    if quick:
-        return [sorted({0, frames // 2, frames - 1})]
-    at_once = max(1, AT_ONCE // (3 * size[0] * size[1]))
-    return [range(first, min(first + at_once, frames)) for first in range(0, frames, at_once)]
-
-
-def _remarks(index: Index, seen: Sequence[Seen]) -> list[str]:
+def _remarks(index: Index, seen: Sequence[Seen], quick: bool) -> list[str]:
     """Divide the usable cases as training does by default; say what the parts lack, and which cases stand out.
 
     Raises:
@@ -230,4 +217,4 @@ def _remarks(index: Index, seen: Sequence[Seen]) -> list[str]:
     found = []
     if bare := [case.case_id for case in cases if not any(case.has_target(output) for output in index.outputs)]:
         found.append(f"{counted(len(bare), 'case')} without annotation: {few(bare)}")
-    return [*found, *try_splitting(cases, index.outputs, contents)]
+    return [*found, *try_splitting(cases, index.outputs, contents, quick and bool(masks_of(index.outputs)))]

@@ -80,6 +80,10 @@ def _rows(output: OutputSpec, seen: Sequence[Seen]) -> list[dict[str, str]]:
                 parts = [getattr(content, shares)[place] for content in annotated]
                 share = 100 * float(np.average(parts, weights=weights)) if annotated else 0.0
                 more[key] = f"{share:.1f} %" if share >= 0.1 or not share else f"{share:.1g} %"
+        elif labels := [
+            each.case.frame_targets[output.name] for each in seen if output.name in each.case.frame_targets
+        ]:
+            more["frames"] = f"{sum(own.count(place) for own in labels):,}"
         rows.append(_row(output, name, holding) | more)
     return rows
 
@@ -114,12 +118,21 @@ def _verdict(found: Findings) -> str:
         notes = "note" if found.doubts == 1 else f"{found.doubts} notes"
         also = " and the warnings" if found.warnings else ""
         return f'Training can start, but it may learn from wrong data: check the first {notes} of "good to know"{also}.'
+    if found.quick:
+        return f"The frames that were read show no problem{', but mind the warnings' if found.warnings else ''}."
     return "Training is safe, but mind the warnings." if found.warnings else "Training is safe."
 
 
 def _cells(row: Mapping[str, str], wide: Mapping[str, int]) -> str:
     cells = [f"{row.get(name, ''):<{w}}" if name in _TEXT else f"{row.get(name, ''):>{w}}" for name, w in wide.items()]
     return "  ".join(cells).rstrip()
+
+
+def is_of_other_data(folder: Path, found: Findings) -> bool:
+    """Whether a folder holds anything but an earlier check of the same data."""
+    if not (page := folder / "check.html").is_file():
+        return folder.is_file() or (folder.is_dir() and any(folder.iterdir()))
+    return found.root is not None and f">{esc(str(found.root))} · " not in page.read_text("utf-8", "replace")
 
 
 def write_findings(folder: Path, found: Findings) -> Path:
@@ -188,6 +201,7 @@ def _as_row(seen: Seen) -> dict[str, Any]:
         "classes": "; ".join(sorted(seen.content.classes)),
         **({"blacked_out": round(seen.marks.share, 4), "text_left": int(seen.marks.text_left)} if seen.marks else {}),
         "problem": seen.problem,
+        "black_frames": len(seen.black_frames),
     }
 
 
@@ -214,7 +228,7 @@ def _thumbnail(seen: Seen, outputs: Sequence[OutputSpec]) -> str:
     """
     case, masks = seen.case, masks_of(outputs)
     frames = case.annotated or range(case.frames)
-    frame = frames[len(frames) // 2]
+    frame = frames[len(frames) // 2] if seen.shown is None else seen.shown
     image = read_images(case.streams["video"], [frame])[0]
     size = fitted_size(image.shape[0], image.shape[1], 1, _WIDTH, case.shown_aspect)
     image = resize_image(image, size)
