@@ -77,7 +77,7 @@ def pytest_collection():
 
 def pytest_runtest_setup(item):
     if os.name == "nt" and item.get_closest_marker("posix"):
-        pytest.skip("needs signals or resource usage, which Windows lacks")
+        pytest.skip("needs signals, forks, links or permissions as POSIX has them")
 
 
 def pytest_collection_modifyitems(config, items):

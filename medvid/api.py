@@ -14,13 +14,14 @@ from medvid.own.models import bring_for, bring_model
 from medvid.own.network import Network
 from medvid.settings.launcher import refuse_sharding
 from medvid.settings.parsing import GivenSettings, to_words
+from medvid.settings.wording import in_python
 from medvid.system.device_scope import on_device
 from medvid.system.environment import record_command_as
 from medvid.system.isolation import isolated, muted
 from medvid.system.open_files import release_files
 from medvid.training.request import TrainingRequest
 from medvid_core import plugins
-from medvid_core.errors import ConfigError, MedvidError, StoppedError, in_python
+from medvid_core.errors import ConfigError, MedvidError, StoppedError
 from medvid_core.runs.stored import StoredRun
 
 if TYPE_CHECKING:

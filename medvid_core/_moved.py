@@ -110,6 +110,10 @@ MOVED: dict[str, dict[str, str]] = {
         "data.training_clips": (
             "data.handover started=start_loader training_loader=build_loader default_workers=choose_worker_count"
         ),
+        "errors": "medvid.settings.wording",
+        "evaluation.tables": "medvid.evaluation.tables",
+        "io.files": "medvid.system.folder",
+        "remedies": "medvid.settings.datasets for_layout=suggest_layout",
         "engine.advice": (
             "medvid.training.advice medvid.cohort.identity medvid.prediction.cautions "
             "LEARNT_BEFORE=StoredRun.LEARNT_BEFORE"
@@ -142,7 +146,9 @@ MOVED: dict[str, dict[str, str]] = {
         ),
         "engine.results": "inference.results evaluation.scored",
         "engine.resume": "medvid.training.resume medvid._released training.checkpoint Past=ResumeState",
-        "engine.scoring": "evaluation.scoring evaluation.alarms inference.answers evaluation.tables medvid._released",
+        "engine.scoring": (
+            "evaluation.scoring evaluation.alarms inference.answers medvid.evaluation.tables medvid._released"
+        ),
         "engine.session": (
             "training.session training.optim medvid.training.optimizer medvid.training.setup medvid.training.start "
             "medvid._released"

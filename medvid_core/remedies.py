@@ -57,22 +57,6 @@ def _similar(path: Path) -> str:
         return ""
 
 
-def for_layout(root: Path) -> str:
-    """Return what to do with a folder or file that no data set can read."""
-    if root.is_dir() and not any(root.iterdir()):
-        return "Give the folder that holds your videos."
-    if root.is_dir():
-        return (
-            "List your videos in a manifest.csv (file, mask or label), use class folders, or add dataset=annotations "
-            "dataset.annotations=FILE."
-        )
-    if root.suffix.lower() in (".zip", ".7z", ".rar", ".tgz") or root.name.lower().endswith(".tar.gz"):
-        return "Unpack the archive, and give its folder."
-    if root.suffix.lower() in (".xlsx", ".xls", ".ods"):
-        return "Save the table as CSV."
-    return "Give a folder of annotated videos, or a CSV table of them. A single video is for medvid-run predict."
-
-
 def for_key(key: str, value: object, known: Collection[str]) -> str:
     """Return what to write in place of a dotted key that is not among the ``known`` ones."""
     if key in _OPTIONS:

@@ -21,6 +21,7 @@ from medvid.evaluation.baselines import score_baselines
 from medvid.evaluation.cache import FOLDER as UNFINISHED
 from medvid.evaluation.cache import RowCache, forget
 from medvid.evaluation.plan import EvaluationPlan, check_settings, plan_evaluation
+from medvid.evaluation.tables import write_tables
 from medvid.prediction.cautions import unlike_lines, unlike_training
 from medvid.prediction.clips import plan_clips
 from medvid.prediction.loading import Loaded, described
@@ -45,7 +46,6 @@ from medvid_core.evaluation.scoring import (
     unseen_classes,
     without_further_metrics,
 )
-from medvid_core.evaluation.tables import write_tables
 from medvid_core.inference.answers import unread_clips
 from medvid_core.inference.pooling import count_studies
 from medvid_core.metrics.base import CaseMetric, Metric, ScoredCase

@@ -51,7 +51,7 @@ def detect_dataset(registry: Registry, root: Path | str) -> DatasetSpec:
         hints = [str(hint) for _, hint in registry.asked(DatasetSpec, "hint", root, failed) if hint]
         empty = root.is_dir() and not any(root.iterdir())
         what = f"{root} is empty." if empty else f"No data set knows the layout of {root} (see: medvid-run plugins)."
-        said = [*hints, what] if hints else [f"{remedies.for_layout(root)} {what}"]
+        said = [*hints, what] if hints else [f"{suggest_layout(root)} {what}"]
         raise ConfigError("\n".join([*said, *map(str, failed)]))
     several = ", ".join(spec.name for spec in able)
     raise ConfigError(f"--data {root} can be read as {several}. Say which: dataset={able[0].name}.")
@@ -110,3 +110,19 @@ def check_words(settings: Sequence[str]) -> None:
                 f"{key} cannot be set here. Settings that can: dataset=NAME and dataset.KEY=VALUE, which say how PATH "
                 "is read."
             )
+
+
+def suggest_layout(root: Path) -> str:
+    """Return what to do with a folder or file that no data set can read."""
+    if root.is_dir() and not any(root.iterdir()):
+        return "Give the folder that holds your videos."
+    if root.is_dir():
+        return (
+            "List your videos in a manifest.csv (file, mask or label), use class folders, or add dataset=annotations "
+            "dataset.annotations=FILE."
+        )
+    if root.suffix.lower() in (".zip", ".7z", ".rar", ".tgz") or root.name.lower().endswith(".tar.gz"):
+        return "Unpack the archive, and give its folder."
+    if root.suffix.lower() in (".xlsx", ".xls", ".ods"):
+        return "Save the table as CSV."
+    return "Give a folder of annotated videos, or a CSV table of them. A single video is for medvid-run predict."

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 import os
+import re
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -14,7 +15,7 @@ from accelerate import Accelerator
 from torch import distributed
 
 from medvid_core.errors import DataError, MedvidError, quoted
-from medvid_core.io.files import NoLocksError, holder, locked, remove_torn
+from medvid_core.io.files import NoLocksError, holder, locked, remove_abandoned
 from medvid_core.runs.stored import StoredRun
 from medvid_core.runtime.processes import host_group
 
@@ -79,6 +80,19 @@ def _reserved(wanted: Path, new: bool, check: Callable[[Path], None] | None) -> 
         if made:
             with suppress(OSError):  # it is not empty
                 folder.rmdir()
+
+
+def remove_torn(folder: Path) -> None:
+    """Remove what killed processes left in a folder that the caller has reserved, and in those directly inside.
+
+    Of a checkpoint, these are hidden gigabytes.
+    """
+    remove_abandoned(folder, own=True)
+    for inside in folder.glob("[!.]*/"):
+        remove_abandoned(inside, own=inside.name == "checkpoints")
+    for path in folder.glob("checkpoints/.*.safetensors.*"):  # as version 0.1.0 names them
+        if re.fullmatch(r"\.(last|best)\.safetensors\.(?!20\d{6})[0-9a-f]{8}", path.name):
+            path.unlink(missing_ok=True)
 
 
 def make_folder(wanted: Path, new: bool = False) -> tuple[Path, bool]:

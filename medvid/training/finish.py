@@ -11,6 +11,7 @@ import torch
 from torch import nn
 
 from medvid.evaluation.baselines import score_baselines
+from medvid.evaluation.tables import write_tables
 from medvid.prediction.studies import choose_pooling, describe_pooling, set_pooling
 from medvid.system.devices import choose_backends
 from medvid.system.environment import measure_peak_mib
@@ -20,7 +21,6 @@ from medvid_core.errors import DataError
 from medvid_core.evaluation.alarms import alarms_of, need_alarms, own_alarms
 from medvid_core.evaluation.scored import Scored
 from medvid_core.evaluation.scoring import CaseRow
-from medvid_core.evaluation.tables import write_tables
 from medvid_core.inference.pooling import Pooling, count_studies, get_pooling_spec
 from medvid_core.io import checkpoint
 from medvid_core.models.build import build_model, describe, save_model

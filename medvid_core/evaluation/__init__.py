@@ -1,4 +1,4 @@
-"""Score a model on cases, one row for each, and write and read the tables of results."""
+"""Score a model on cases, one row for each."""
 
 import lazy_loader
 

@@ -11,8 +11,9 @@ from torch import nn
 
 from medvid_core.data.cases import Case
 from medvid_core.evaluation.scoring import CaseRow, Scorer
-from medvid_core.evaluation.tables import write_summary
+from medvid_core.io.json import write_json
 from medvid_core.runs.record import Run
+from medvid_core.runs.stored import StoredRun
 from medvid_core.runtime.progress import Progress
 
 
@@ -52,4 +53,4 @@ class Scored:
 
     def write_summary(self) -> None:
         """Write ``record`` as the record of an evaluation."""
-        write_summary(self.folder, self.record)
+        write_json(self.folder / StoredRun.SUMMARY, self.record)

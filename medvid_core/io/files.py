@@ -187,19 +187,6 @@ def whole(path: Path) -> Iterator[Path]:
         os.replace(temporary, path)
 
 
-def remove_torn(folder: Path) -> None:
-    """Remove what killed processes left in a folder that the caller has reserved, and in those directly inside.
-
-    Of a checkpoint, these are hidden gigabytes.
-    """
-    remove_abandoned(folder, own=True)
-    for inside in folder.glob("[!.]*/"):
-        remove_abandoned(inside, own=inside.name == "checkpoints")
-    for path in folder.glob("checkpoints/.*.safetensors.*"):  # as version 0.1.0 names them
-        if re.fullmatch(r"\.(last|best)\.safetensors\.(?!20\d{6})[0-9a-f]{8}", path.name):
-            path.unlink(missing_ok=True)
-
-
 def safe_names(texts: Sequence[str]) -> list[str]:
     """Return a readable file name for each text, valid on every system: no path, not hidden, and all different.
 

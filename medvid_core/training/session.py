@@ -68,7 +68,7 @@ class State:
     scaler: dict[str, Any] = field(default_factory=dict)
     damaged: dict[str, str] = field(default_factory=dict)
     validation_due: bool = False
-    unavailable: list[str] = field(default_factory=list)
+    unavailable: tuple[str, ...] = ()
 
 
 @released_names(

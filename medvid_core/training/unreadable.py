@@ -36,7 +36,8 @@ def record_changes(session: Session, own: Sequence[Change]) -> None:
     state, step = session.state, session.state.step + 1
     changes = sorted(change for found in session.accelerator.gather_objects(own) for change in found)
     for case_id, problem, may_pass in {change[0]: change for change in changes}.values():
-        state.unavailable = [each for each in state.unavailable if each != case_id] + ([case_id] if may_pass else [])
+        others = tuple(each for each in state.unavailable if each != case_id)
+        state.unavailable = (*others, case_id) if may_pass else others
         if problem:
             state.damaged[case_id] = problem
             until = ", until it can be read" if may_pass else ""

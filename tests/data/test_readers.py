@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import io
+import os
 import re
 import struct
 import zlib
@@ -149,6 +150,8 @@ def test_windows_one_after_the_other_decode_every_frame_once(tmp_path, monkeypat
 def test_a_file_that_was_replaced_is_read_anew(tmp_path):
     path = write_video(tmp_path / "a.mp4", "mpeg4", [barcode(n) for n in range(6)])
     assert numbers(video.read(str(path), [0])) == [0]
+    if os.name == "nt":  # it cannot delete an open file
+        video.release()
     path.unlink()
     write_video(path, "mpeg4", [barcode(n + 10) for n in range(7)])
     assert numbers(video.read(str(path), [1])) == [11]

@@ -7,6 +7,7 @@ import pytest
 import torch
 from torch import nn
 
+from medvid.evaluation.tables import write_tables
 from medvid_core import Case, ClipSpec, OutputSpec, Source
 from medvid_core.config.settings import ClipConfig, EvaluateConfig
 from medvid_core.data.loader import ClipPlan
@@ -19,7 +20,6 @@ from medvid_core.evaluation.scoring import (
     summarise,
     without_further_metrics,
 )
-from medvid_core.evaluation.tables import write_tables
 from medvid_core.metrics.base import Metric
 from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun

@@ -22,8 +22,8 @@ from medvid import api
 from medvid.cohort import index
 from medvid.hub import published
 from medvid.settings.parsing import parse_overrides
+from medvid.settings.wording import in_python
 from medvid.system.isolation import muted
-from medvid_core.errors import in_python
 from medvid_core.runtime.progress import Progress
 
 TINY = {

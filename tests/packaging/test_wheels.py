@@ -1,6 +1,7 @@
 """The wheels hold what they should."""
 
 import re
+import shutil
 import subprocess
 import zipfile
 
@@ -18,6 +19,7 @@ def about(wheels, package, file):
         return archive.read(name)
 
 
+@pytest.mark.skipif(not shutil.which("git"), reason="needs git")
 def test_a_wheel_holds_its_package_whole_and_nothing_else(wheels, projects, package):
     (wheel,) = wheels.glob(f"{package}-*.whl")
     inside = {name for name in zipfile.ZipFile(wheel).namelist() if ".dist-info/" not in name}

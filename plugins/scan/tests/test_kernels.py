@@ -83,7 +83,11 @@ class Scans(torch.utils.data.Dataset[str]):
 
 @pytest.mark.parametrize(
     "method",
-    ["fork", pytest.param("spawn", marks=pytest.mark.slow), pytest.param("forkserver", marks=pytest.mark.slow)],
+    [
+        pytest.param("fork", marks=pytest.mark.posix),
+        pytest.param("spawn", marks=pytest.mark.slow),
+        pytest.param("forkserver", marks=[pytest.mark.slow, pytest.mark.posix]),
+    ],
 )
 @pytest.mark.usefixtures("forked")  # there is one fork server, and that fixture says what it imports
 def test_in_loading_workers(method: str) -> None:

@@ -1,5 +1,6 @@
 """Joints: from MediaPipe or from the data set, through the crop, to the maps that a network sees."""
 
+import re
 import sys
 from pathlib import Path
 
@@ -88,7 +89,7 @@ def test_what_is_missing_is_named(checkpoints, monkeypatch):
     with pytest.raises(ConfigError, match=r"medvid-two-stream\[pose\].*preprocess.joints=data"):
         landmarker.settings()
     monkeypatch.setitem(sys.modules, "mediapipe", torch)  # any module
-    with pytest.raises(ConfigError, match=f"{POSE.name}.*{checkpoints}"):
+    with pytest.raises(ConfigError, match=f"{POSE.name}.*{re.escape(str(checkpoints))}"):
         landmarker.settings()
 
 

@@ -82,7 +82,7 @@ def full(*_):
 def test_a_disk_that_is_full_when_the_tables_are_written(medvid, refused, tiny_run, tmp_path, monkeypatch, capsys):
     words = ("evaluate", tiny_run, "evaluate.overlays=0", "--out", tmp_path / "e")
     with monkeypatch.context() as patch:
-        patch.setattr("medvid_core.evaluation.tables.write_json", full)
+        patch.setattr("medvid_core.evaluation.scored.write_json", full)
         assert "Make room, and repeat the command." in refused(*words)
     assert (tmp_path / "e" / "cases.csv").exists()
     medvid(*words)

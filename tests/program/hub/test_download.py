@@ -135,7 +135,19 @@ def test_a_failure_says_what_why_and_what_to_do(mirror, monkeypatch, fault, said
         if fault in ("closed", "silent"):
             use_endpoint(monkeypatch, dead.getsockname()[1])
         monkeypatch.setattr(constants, "HF_HUB_OFFLINE", fault == "offline")
-        mirror.statuses = [fault]
+        mirror.statuses = [fault] * 2
         with pytest.raises(CheckpointError, match=f"download of theirs failed: .*{said}.*save it as .*theirs.safe"):
             found().fetch()
     assert not found().present
+
+
+def test_an_expired_token_does_not_block_public_weights(mirror):
+    mirror.statuses.append(401)
+    assert found().fetch().read_bytes() == CONTENT
+    assert [token for _, token in gets(mirror)] == [None]
+
+
+def test_the_hubs_cache_is_used_if_nothing_can_be_stored_beside_it(mirror, monkeypatch):
+    monkeypatch.setenv("TORCH_HOME", str(found().fetch()))  # a file, so no folder can be made there
+    mirror.asked.clear()
+    assert (found().fetch().read_bytes(), mirror.asked) == (CONTENT, [])

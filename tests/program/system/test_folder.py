@@ -29,6 +29,7 @@ def take_new(front, base: Path, start, names) -> None:
         names.put(folder.name)
 
 
+@pytest.mark.posix
 def test_new_folders_are_taken_once(tmp_path):
     """Many begin at the same moment with the same name."""
     context = multiprocessing.get_context("fork")

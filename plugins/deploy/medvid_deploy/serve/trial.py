@@ -184,4 +184,6 @@ def _clear_frames(error: BaseException | None) -> None:
 
 def _without(folder: Path, text: str) -> str:
     """Return a message without the folder, and without the heading under which ``predict`` lists its failed cases."""
-    return re.sub(r"^1 case\(s\) .*:\n\s*\S+: ", "", text.replace(f"{folder}{os.sep}", ""))
+    return re.sub(
+        r"^1 case\(s\) .*:\n\s*\S+: ", "", text.replace(f"{folder}{os.sep}", "").replace(f"{folder.as_posix()}/", "")
+    )

@@ -165,6 +165,11 @@ def test_more_bits_without_a_window_are_refused(tmp_path):
         read_images(source(path), [0])
 
 
+def test_mr_without_a_window_gets_one_range_for_all_frames(tmp_path):
+    path = write(tmp_path / "a.dcm", np.array([[[100, 200]], [[300, 1120]]], np.uint16), Modality="MR")
+    assert [read_images(source(path), [frame])[0, 0, :, 0].tolist() for frame in (0, 1)] == [[0, 25], [50, 255]]
+
+
 def test_colours(tmp_path):
     pixels = colours()
     plain = write(tmp_path / "rgb.dcm", pixels)

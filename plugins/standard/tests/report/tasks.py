@@ -5,8 +5,8 @@ import math
 
 import numpy as np
 
+from medvid.evaluation.tables import write_tables
 from medvid_core.evaluation.scoring import CaseRow, build_metrics, summarise
-from medvid_core.evaluation.tables import write_tables
 from medvid_core.inference.answers import case_columns
 from medvid_core.metrics.base import ScoredCase
 from medvid_core.plugins import registry

@@ -207,6 +207,16 @@ def test_clock_times():
     assert list(column("1:05", "0:01:05,5", "2.5").seconds().values()) == [65, 65.5, 2.5]
 
 
+@pytest.mark.parametrize("number", [27, 31, 56, 58, 71])
+def test_the_built_in_dates_of_east_asian_workbooks(number):
+    def change(sheet):
+        sheet["B2"].number_format = "d-mmm"
+        sheet["B2"]._style.numFmtId = number
+
+    (row,) = open_table(workbook([["file", "ef"], ["a", 46085]], change), ("file", "ef")).rows
+    assert row[1]["ef"] == "2026-03-04"
+
+
 def test_cells_of_a_workbook():
     def change(sheet):
         sheet["B2"].number_format, sheet["C2"].number_format = "0000", "0%"

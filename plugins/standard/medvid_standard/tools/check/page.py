@@ -230,9 +230,10 @@ def _thumbnail(seen: Seen, outputs: Sequence[OutputSpec]) -> str:
     frames = case.annotated or range(case.frames)
     frame = frames[len(frames) // 2] if seen.shown is None else seen.shown
     image = read_images(case.streams["video"], [frame])[0]
-    size = fitted_size(image.shape[0], image.shape[1], 1, _WIDTH, case.shown_aspect)
+    height, width = image.shape[:2]
+    size = fitted_size(height, width, 1, _WIDTH, case.shown_aspect)
     image = resize_image(image, size)
     if masks is not None and "mask" in case.streams:
-        mask = resize_mask(read_case_masks(case, [frame], seen.size)[0][0], size)
+        mask = resize_mask(read_case_masks(case, [frame], (height, width))[0][0], size)
         image = draw(image, np.where(mask == UNLABELLED, 0, mask), None, palette(len(masks.classes)))
     return data_uri(as_webp(Image.fromarray(image)), "image/webp")

@@ -56,7 +56,8 @@ def read_case(case: Case, outputs: Sequence[OutputSpec], quick: bool) -> Seen:
     seen = Seen(case, (0, 0), _sample_content(case, outputs) if quick else Content.of(case, outputs))
     black, masks, frames_with_masks = [], set(), set()
     try:
-        for frames in [_choose_cheap_frames(case)] if quick else _divide_frames(case):
+        seen = seen if quick else replace(seen, size=image_size(case.streams["video"]))
+        for frames in [_choose_cheap_frames(case)] if quick else _divide_frames(case.frames, seen.size):
             images = read_images(case.streams["video"], frames)
             seen = replace(seen, size=(images.shape[1], images.shape[2]))
             black += [frame for frame, image in zip(frames, images, strict=True) if image.max() <= _BLACK]
@@ -99,8 +100,7 @@ def _choose_cheap_frames(case: Case) -> list[int]:
     )
 
 
-def _divide_frames(case: Case) -> list[range]:
+def _divide_frames(frames: int, size: tuple[int, int]) -> list[range]:
     """Return all frames, as many at once as fit into memory."""
-    height, width = image_size(case.streams["video"])
-    at_once = max(1, AT_ONCE // (3 * height * width))
-    return [range(first, min(first + at_once, case.frames)) for first in range(0, case.frames, at_once)]
+    at_once = max(1, AT_ONCE // (3 * size[0] * size[1]))
+    return [range(first, min(first + at_once, frames)) for first in range(0, frames, at_once)]

@@ -149,3 +149,33 @@ def test_names_cannot_steer_the_terminal(check, data):
 def test_what_is_no_data_set_is_refused(refused, tmp_path):
     (tmp_path / "note.txt").write_text("?")
     assert "No data set knows the layout" in refused("data", "check", tmp_path)
+
+
+def test_black_frames_short_clips_and_copied_masks_are_not_safe(check, data):
+    save(data / "JPEGImages" / "p0" / "2.jpg", np.zeros((40, 60), np.uint8))
+    for frame in (1, 2, 3):
+        shutil.copy(data / "Annotations" / "p1" / "0.png", data / "Annotations" / "p1" / f"{frame}.png")
+        (data / "Annotations" / "p2" / f"{frame}.png").unlink()
+        (data / "JPEGImages" / "p2" / f"{frame}.jpg").unlink()
+    code, said, _ = check(data)
+    assert "1 case with black frames: p0 (frame 2)" in said
+    assert "1 case whose masks are identical although the frames differ: p1." in said
+    assert "1 very short clip, where 4 frames are usual: p2 (1 frame)" in said
+    assert (code, "is safe" in said) == (0, False)
+
+
+def test_the_frames_of_each_class_are_counted(check, data):
+    rows = "".join(f"JPEGImages/p{patient},0-2:open;3-3:shut\n" for patient in range(6))
+    (data / "frames.csv").write_text(f"file,frame_labels\n{rows}")
+    rows = [line.split() for line in check(data / "frames.csv")[1].splitlines()]
+    assert {row[1]: row[-1] for row in rows if len(row) == 5 and row[1] in ("open", "shut")} == {
+        "open": "18",
+        "shut": "6",
+    }
+
+
+def test_the_check_of_another_folder_of_the_same_name_is_kept(medvid, data, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for folder in (data, shutil.copytree(data, tmp_path / "other" / "data"), data):
+        medvid("data", "check", folder, "--quick")
+    assert sorted(path.name for path in tmp_path.glob("check-*")) == ["check-data", "check-data-2"]

@@ -11,10 +11,10 @@ import pytest
 import torch
 import yaml
 
+from medvid.evaluation.tables import write_tables
 from medvid_core import plugins
 from medvid_core.errors import ConfigError, DataError, MedvidError
 from medvid_core.evaluation.scoring import CaseRow, build_metrics
-from medvid_core.evaluation.tables import write_tables
 from medvid_core.inference.answers import case_columns
 from medvid_core.io import checkpoint
 from medvid_core.metrics.base import CaseMetric, ScoredCase

@@ -10,9 +10,9 @@ import yaml
 
 from medvid.cohort.contents import Content
 from medvid.cohort.folds import Folds
+from medvid.evaluation.tables import write_tables
 from medvid_core import plugins
 from medvid_core.evaluation.scoring import CaseRow, build_metrics
-from medvid_core.evaluation.tables import write_tables
 from medvid_core.inference.answers import case_columns
 from medvid_core.io import checkpoint
 from medvid_core.metrics.base import CaseMetric, ScoredCase

@@ -1,0 +1,34 @@
+"""Word the errors of commands for a caller in Python."""
+
+from __future__ import annotations
+
+import re
+
+_OPTION = re.compile(
+    r'medvid-run train --resume (?P<run>"[^"]*"|\S+)|medvid-run .*?(?=\. |$)'  # other commands stay as they are
+    r"|(?<![\w/\\.-])--(?P<name>model|data|config|out|resume|weights|source|device|split|by)(?![\w/\\-])"
+    r"(?: (?P<value>[A-Z]{3,}|auto|cpu|cuda(?::\d+)?|mps|random|encoder|other-task|train|val|test|all)\b)?",
+    re.MULTILINE,
+)
+_PHRASES = {
+    "add --yes": "add accept_terms=True",
+    "the same command": "the same call",
+    "command line)": "settings)",
+    "give train --print-config in its place": "run medvid-run train --print-config",
+}
+
+
+def in_python(message: str) -> str:
+    """Return a message of ``train`` or ``evaluate`` with the arguments of the function in place of the options."""
+
+    def reworded(found: re.Match[str]) -> str:
+        run, name, value = found.group("run", "name", "value")
+        if run:
+            return "medvid.train(resume={!r})".format(run.strip('"'))
+        if value:
+            return f"{name}={value if value.isupper() else repr(value)}"
+        return f"`{name}`" if name else found[0]
+
+    for phrase, instead in _PHRASES.items():
+        message = message.replace(phrase, instead)
+    return _OPTION.sub(reworded, message)
