@@ -37,10 +37,11 @@ print(time.process_time() - began)
 
 
 def write_video(path: Path, frames: np.ndarray) -> None:
-    """Write grey frames as H.264, with the encoder's usual distance between keyframes."""
+    """Write grey frames as H.264 with its usual distance between keyframes; tiny ones as MPEG-4, which is quicker."""
+    codec, options = ("libx264", {"preset": "ultrafast"}) if frames.size > 10_000 else ("mpeg4", {})
     with av.open(str(path), "w") as file:
         size = {"height": frames.shape[1], "width": frames.shape[2]}
-        stream = file.add_stream("libx264", rate=25, options={"preset": "ultrafast", "threads": "1"}, **size)
+        stream = file.add_stream(codec, rate=25, options=options | {"threads": "1"}, **size)
         for frame in frames:
             file.mux(stream.encode(av.VideoFrame.from_ndarray(frame, format="gray")))
         file.mux(stream.encode())

@@ -348,7 +348,7 @@ EXPORTS: dict[str, dict[str, str]] = {
         "medvid.prediction": "Predictor predict unlike_in",
         "medvid_core.inference": "as_studies=merge_into_studies",
     },
-    "medvid_core.io": {"medvid.prediction": "foreground palette to_hex"},
+    "medvid_core.io": {"medvid.prediction": "foreground palette to_hex", "medvid.system": "remove_torn"},
     "medvid_core.models": {"medvid.hub": "find", "medvid.prediction": "plan_clips"},
     "medvid_core.runs": {"medvid.system": "from_main reserved"},
     "medvid_core.runtime": {

@@ -6,6 +6,7 @@ from .environment import measure_process_peak_mib as measure_process_peak_mib
 from .environment import now as now
 from .environment import read_linux_kib as read_linux_kib
 from .folder import from_main as from_main
+from .folder import remove_torn as remove_torn
 from .folder import reserved as reserved
 from .nvidia import unusable_card as unusable_card
 from .open_files import release_files as release_files

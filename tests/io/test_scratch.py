@@ -7,8 +7,9 @@ import sys
 
 import pytest
 
+from medvid.system import remove_torn
 from medvid_core.io import files
-from medvid_core.io.files import NoLocksError, remove_abandoned, remove_torn, scratch, whole
+from medvid_core.io.files import NoLocksError, remove_abandoned, scratch, whole
 
 KILLED = """
 import os, pathlib, sys

@@ -14,6 +14,7 @@ from pathlib import Path
 from pydicom.dataset import Dataset
 
 from medvid.cohort import pseudonym, video_fingerprint
+from medvid.system import remove_torn
 from medvid_clinic.results.cines import REQUIRED, Cine, is_dicom, read_cine
 from medvid_clinic.results.findings import Findings, findings_of
 from medvid_clinic.results.objects import Maker, label, save
@@ -23,7 +24,7 @@ from medvid_clinic.results.segmentation import segmentation
 from medvid_core.data import Case, hash_of
 from medvid_core.errors import ConfigError, DataError, counted, few
 from medvid_core.inference import Predicted, Request
-from medvid_core.io import read_json, remove_torn, write_json
+from medvid_core.io import read_json, write_json
 from medvid_core.tasks import masks_of, task_of
 from medvid_standard.formats import dicom, silent
 from medvid_standard.report import leading
