@@ -154,8 +154,8 @@ class Prediction:
         for name, area in self._count_pixels().items():
             shown = area[area > 0]
             row |= {f"frames/{name}": len(shown), f"pixels/{name}": round(float(shown.mean()), 1) if len(shown) else 0}
-        for column, area in self._area_columns().items():
-            row |= {f"largest_{column}": float(area.max()), f"smallest_{column}": float(area.min())}
+        for column, values in self._area_columns().items():
+            row |= {f"largest_{column}": float(values.max()), f"smallest_{column}": float(values.min())}
         row |= {**self.measurements, **({"findings": " ".join(self.findings)} if self.findings else {})}
         row |= case_columns(self.scored, without_masks(self.outputs)) if self.scored else {}
         row |= {name: value for decision in self.decisions for name, value in decision.columns.items()}

@@ -77,7 +77,7 @@ def _describe(label: int, piece: Array, clicks: Sequence[Click]) -> Mark:
     positive = [is_inside for _, _, is_inside in clicks]
     if not piece.any():
         return Mark(label, points=tuple(points), positive=tuple(positive))
-    rows, columns = np.indices(piece.shape)
+    rows, columns = np.meshgrid(*map(np.arange, piece.shape), indexing="ij")
     depth, boxed = ndimage.distance_transform_edt(np.pad(piece, 1))[1:-1, 1:-1], piece.copy()
     for column, row, is_inside in clicks:
         boxed[row, column] |= is_inside

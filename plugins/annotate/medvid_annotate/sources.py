@@ -31,7 +31,7 @@ def read_sources(folder: AnnotatedFolder, index: Index, skipped: dict[str, str])
     """
     found: dict[str, Keyframes] = {case.case_id: {} for case in index.cases}
     if (videos := folder.read_annotations(skipped)) is not None:
-        found = {each["case_id"]: {} for each in folder.videos.values()} | {name: {} for name in skipped}
+        found = {name: {} for name in (*(each["case_id"] for each in folder.videos.values()), *skipped)}
     for video in videos or ():
         labels = _labels(folder, video.drawing.classes)
         found[video.case.case_id] = _annotated(video, labels)

@@ -33,7 +33,7 @@ def parse_picture_name(name: str) -> tuple[str, int] | None:
 def divide_folder(media: Media) -> list[Media]:
     """Return a clip for each video that the pictures of a folder are from, by their CVAT project or their names."""
     folder, names = media.paths[0].parent, [path.stem for path in media.paths]
-    prefixes = {found[0] for name in names if (found := UPLOAD_PREFIX.match(name))}
+    prefixes = {prefix[0] for name in names if (prefix := UPLOAD_PREFIX.match(name))}
     if len(prefixes) == len(names) and re.search("[a-f]", "".join(prefixes)):
         names = [UPLOAD_PREFIX.sub("", name) for name in names]
     parsed = [parse_picture_name(name) for name in names]

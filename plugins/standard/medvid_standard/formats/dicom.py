@@ -125,20 +125,26 @@ class _Header(NamedTuple):
     segmentation: bool
 
 
+class _PlainHeader(NamedTuple):
+    """A `_Header` as plain data without its path, which may name a patient."""
+
+    frames: tuple[Frame, ...]
+    info: PlainInfo | str
+    segmentation: bool
+
+    @classmethod
+    def read(cls, path: str, size: int) -> _PlainHeader:
+        frames, info, segmentation = _read_header(path, size)
+        plain = info if isinstance(info, str) else PlainInfo.pack(info)
+        return cls(tuple(replace(frame, path="") for frame in frames), plain, segmentation)
+
+
 @functools.lru_cache(maxsize=32768)  # about two kilobytes for each frame that is laid out
 def _header(path: str, size: int, changed: int, key: str) -> _Header:
-    def learn() -> tuple[tuple[Frame, ...], PlainInfo | None, bool]:
-        nonlocal found
-        found = _read_header(path, size)
-        info = None if isinstance(found.info, str) else PlainInfo.pack(found.info)
-        return tuple(replace(frame, path="") for frame in found.frames), info, found.segmentation
-
-    found: _Header | None = None
-    kind = tuple[tuple[Frame, ...], PlainInfo | None, bool]
-    frames, info, is_segmentation = recall(f"DICOM header {key}", (path, size, changed), kind, learn)
-    if found or info is None:  # a decoder that was missing may have been installed since
-        return found or _read_header(path, size)
-    return _Header(tuple(replace(frame, path=path) for frame in frames), info.unpack(), is_segmentation)
+    kept = recall(f"DICOM header {key}", (path, size, changed), _PlainHeader, lambda: _PlainHeader.read(path, size))
+    if isinstance(kept.info, str):  # a decoder that was missing may have been installed since
+        return _read_header(path, size)
+    return _Header(tuple(replace(frame, path=path) for frame in kept.frames), kept.info.unpack(), kept.segmentation)
 
 
 def _read_header(path: str, size: int) -> _Header:

@@ -21,6 +21,7 @@ from pydicom.dataset import Dataset, FileDataset, FileMetaDataset
 from pydicom.encaps import encapsulate
 from pydicom.pixels import convert_color_space
 
+from medvid.cohort import find_loose_videos
 from medvid.cohort.pseudonyms import pseudonym
 from medvid_core.data.cases import Source
 from medvid_core.data.readers import image_size, read_images, read_masks
@@ -168,6 +169,19 @@ def test_more_bits_without_a_window_are_refused(tmp_path):
 def test_mr_without_a_window_gets_one_range_for_all_frames(tmp_path):
     path = write(tmp_path / "a.dcm", np.array([[[100, 200]], [[300, 1120]]], np.uint16), Modality="MR")
     assert [read_images(source(path), [frame])[0, 0, :, 0].tolist() for frame in (0, 1)] == [[0, 25], [50, 255]]
+
+
+def test_a_remembered_header_is_the_same_and_holds_no_identifier(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.setattr("medvid.cohort.known_files.FEWEST", 1)
+    folder = write_series(tmp_path / "Miller")
+    dicom.release()
+    first = find_loose_videos(folder)
+    dicom.release()
+    monkeypatch.setattr(dicom, "_read_header", None)
+    assert find_loose_videos(folder) == first
+    (kept,) = tmp_path.glob("cache/medvid/files/*")
+    assert not any(word.encode() in kept.read_bytes() for word in ("Miller", NAME, ID, BIRTH, "1.2.3"))
 
 
 def test_colours(tmp_path):

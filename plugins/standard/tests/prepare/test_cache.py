@@ -231,6 +231,7 @@ def test_a_fault_that_may_pass_leaves_nothing(cache, make, error):
     assert cache.get("key", lambda folder: {"made": "now"}).content == {"made": "now"}
 
 
+@pytest.mark.posix
 def test_a_full_disk_as_a_stage_writes(cache):
     def make(folder):
         (folder / "frames").symlink_to("/dev/full")

@@ -165,7 +165,7 @@ def test_helpers_end_with_the_process_that_started_them(tmp_path, forked):
             os.kill(os.getpid(), 9)
     """
     done = forked.run("-c", textwrap.dedent(code), tmp_path, check=False)
-    assert done.returncode == -9
+    assert abs(done.returncode) == 9
     deadline = time.monotonic() + 60
     while psutil.pid_exists(int(done.stdout)) and psutil.Process(int(done.stdout)).status() != "zombie":
         assert time.monotonic() < deadline

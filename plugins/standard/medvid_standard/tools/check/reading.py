@@ -54,7 +54,7 @@ class Seen:
 def read_case(case: Case, outputs: Sequence[OutputSpec], quick: bool) -> Seen:
     """Read the frames of a case and their masks; if ``quick``, at most three of each."""
     seen = Seen(case, (0, 0), _sample_content(case, outputs) if quick else Content.of(case, outputs))
-    black, masks, frames_with_masks = [], set(), set()
+    black, masks, frames_with_masks = list[int](), set[int](), set[int]()
     try:
         seen = seen if quick else replace(seen, size=image_size(case.streams["video"]))
         for frames in [_choose_cheap_frames(case)] if quick else _divide_frames(case.frames, seen.size):
