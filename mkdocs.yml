@@ -62,12 +62,17 @@ nav:
       - Command line: reference/cli.md
       - Configuration: reference/configuration.md
       - Models: reference/models.md
+      - Settings of the models: reference/model-settings.md
+      - Published weights: reference/weights.md
+      - Settings of the data sets: reference/dataset-settings.md
+      - Settings of the gait preprocessor: reference/gait-settings.md
       - Annotation formats: reference/annotation-formats.md
       - The folder of annotate: reference/annotate.md
       - Losses and metrics: reference/losses-and-metrics.md
       - Limits: reference/limits.md
       - Compatibility: reference/compatibility.md
-      - Changelog: changelog.md
+      - Python: reference/python-api.md
+      - Plugins: reference/plugin-api.md
   - Background:
       - Design: explanation/design.md
       - Phantoms: explanation/phantoms.md
@@ -75,52 +80,21 @@ nav:
       - Privacy and security: explanation/privacy.md
 
 exclude_docs: |
-  hooks.py
-  pictures.py
-
-hooks:
-  - docs/hooks.py
+  *.py
 
 plugins:
   - search
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [., plugins/scan, plugins/standard]
-          options:
-            docstring_style: google
-            docstring_options:
-              returns_named_value: false
-              returns_multiple_items: false
-              warn_missing_types: false
-            docstring_section_style: table
-            heading_level: 3
-            members_order: source
-            separate_signature: true
-            show_root_heading: true
-            show_root_full_path: false
-            show_source: false
-            show_symbol_type_heading: true
-            signature_crossrefs: true
-            show_signature_annotations: true
-            line_length: 90
 
 markdown_extensions:
-  - admonition
-  - attr_list
-  - def_list
   - sane_lists  # a list may go on with the number after the last one
   - tables
   - toc:
       permalink: true
       toc_depth: 3
-  - pymdownx.details
   - pymdownx.highlight:
       anchor_linenums: true
   - pymdownx.inlinehilite
   - pymdownx.superfences
-  - pymdownx.tabbed:
-      alternate_style: true
 
 extra_css:
   - style.css

@@ -5,7 +5,6 @@ import json
 import lzma
 import pickle
 import re
-import runpy
 import shutil
 import subprocess
 import sys
@@ -270,10 +269,6 @@ def test_old_paths_are_recognised():
     """
     expected = ["medvid_core.engine.record.Run", "medvid_core.files", "medvid_standard.formats.series.in_order"]
     assert old_paths_in(text) == expected
-
-
-def test_the_generated_plugin_reference_uses_no_old_path():
-    assert old_paths_in(runpy.run_path(str(ROOT / "docs/hooks.py"))["plugin_api"]()) == []
 
 
 def test_our_source_tests_and_docs_use_no_old_path():

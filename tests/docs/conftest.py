@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-import importlib.util
+import importlib
 import re
 import textwrap
 from collections.abc import Iterator
@@ -14,6 +14,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 _FENCE = re.compile(r"^ *```(\w*)[^\n]*\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)
+_GENERATED = re.compile(r"^<!-- medvid: .*?^<!-- end -->$", re.MULTILINE | re.DOTALL)
 MANUAL = sorted(
     path.relative_to(ROOT).as_posix()
     for pattern in ("docs/**/*.md", "README.md", "CONTRIBUTING.md", "CHANGELOG.md", "plugins/*/README.md")
@@ -23,12 +24,17 @@ MANUAL = sorted(
 
 
 class Text:
-    """One Markdown file."""
+    """One Markdown file: ``whole``, its ``source`` without the generated parts, and the ``prose`` of that."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.source = path.read_text(encoding="utf-8")
+        self.whole = path.read_text(encoding="utf-8")
+        self.source = _GENERATED.sub("", self.whole)
         self.prose = _FENCE.sub("", self.source)
+
+    def headings(self) -> list[str]:
+        """Return the titles, also those of generated parts."""
+        return re.findall(r"^#+ (.+)$", _FENCE.sub("", self.whole), re.MULTILINE)
 
     def blocks(self, *languages: str) -> list[str]:
         """Return the code blocks in these languages."""
@@ -63,19 +69,12 @@ class Docs:
         """Return a page as it is written."""
         return (self.folder / page).read_text(encoding="utf-8")
 
-    def rendered(self, page: str) -> str:
-        """Return a page with its tables filled in."""
-        return self.hooks.on_page_markdown(self.source(page))
-
     @functools.cached_property
-    def hooks(self) -> ModuleType:
-        """``docs/hooks.py``, which fills the tables."""
-        spec = importlib.util.spec_from_file_location("medvid_docs_hooks", self.folder / "hooks.py")
-        assert spec is not None
-        assert spec.loader is not None
-        module = importlib.util.module_from_spec(spec)
-        spec.loader.exec_module(module)
-        return module
+    def generator(self) -> ModuleType:
+        """``docs/generate.py``, which fills the tables."""
+        with pytest.MonkeyPatch.context() as patch:
+            patch.syspath_prepend(self.folder)
+            return importlib.import_module("generate")
 
 
 @pytest.fixture(scope="session")

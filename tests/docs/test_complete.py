@@ -33,20 +33,20 @@ def test_navigation_holds_every_page_once(docs):
 
 
 def test_every_command_and_option_is_documented(docs):
-    page = docs.rendered("reference/cli.md")
-    for name, parser in docs.hooks.commands().items():
+    page = docs.source("reference/cli.md")
+    for name, parser in docs.generator.commands().items():
         section = page.partition(f"\n## {name}\n")[2].partition("\n## ")[0]
         assert section, f"no section for the command {name}"
         for action in parser._actions:
             assert action.help, f"{name} {action.dest} has no help text"
             for option in action.option_strings or [action.metavar or action.dest]:
-                assert option in section, f"{name} {option} is not documented"
+                assert option.replace("|", r"\|") in section, f"{name} {option} is not documented"
 
 
 def test_every_key_of_core_is_documented_with_its_meaning(docs):
-    page = docs.rendered("reference/configuration.md")
+    page = docs.source("reference/configuration.md")
     for section, config_class in SECTIONS.items():
-        for key, kind, _default, meaning in docs.hooks.key_rows(section, config_class):
+        for key, kind, _default, meaning in docs.generator.key_rows(section, config_class):
             assert key in page, f"{key} is not documented"
             assert kind
             assert meaning, f"the docstring of {config_class.__name__} does not say what {key} means"
@@ -70,19 +70,19 @@ OURS = (
 @pytest.mark.parametrize(
     ("kind", "page"),
     [
-        ("model", "reference/models.md"),
-        ("dataset", "reference/configuration.md"),
+        ("model", "reference/model-settings.md"),
+        ("dataset", "reference/dataset-settings.md"),
         ("loss", "reference/losses-and-metrics.md"),
     ],
 )
 def test_every_component_and_setting_is_documented(docs, kind, page):
-    text = docs.rendered(page)
+    text = docs.source(page)
     for provided in plugins.registry().provided[kind]:
         if provided.distribution not in OURS:
             continue  # others that happen to be installed document themselves
         assert f"## {provided.spec.name}\n" in text
         config_class = resolve(provided.spec.config)
-        for key, _kind, _default, meaning in docs.hooks.key_rows(kind, config_class):
+        for key, _kind, _default, meaning in docs.generator.key_rows(kind, config_class):
             assert key in text, f"{provided.full_name}: {key} is not documented"
             assert meaning, f"the docstring of {config_class.__name__} does not say what {key} means"
 

@@ -12,7 +12,6 @@ import medvid
 from medvid_core import hookspecs
 
 _LINK = re.compile(r"\]\(([^)\s]+)\)")
-_HEADING = re.compile(r"^#+ (.+?)(?: \{ #(\S+) \})?$", re.MULTILINE)
 _PATH = re.compile(r"(?<![\w/.-])(?:benchmarks|docs|medvid|medvid_core|plugins|scripts|tests)/[\w/.*-]*[\w*]")
 _FROM_AN_INDEX = re.compile(
     r"""(?:pip install|uv add|uv tool install)(?![^`\n]*(?:--find-links| @ ))[^`\n]* ["']?medvid-"""
@@ -26,8 +25,10 @@ def broken_links(docs, text) -> list[str]:
         linked = text.path.parent / path if path else text.path
         if "://" in target or (linked.exists() and not anchor):
             continue
-        page = docs.hooks.on_page_markdown(docs.text(linked).prose) if linked.is_file() else ""
-        if anchor not in {given or slugify(title, "-") for title, given in _HEADING.findall(page)}:
+        titles = docs.text(linked).headings() if linked.is_file() else []
+        on_the_site = {slugify(title, "-") for title in titles}
+        on_a_code_host = {re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-") for title in titles}
+        if anchor not in on_the_site & on_a_code_host:
             broken.append(target)
     return broken
 
@@ -61,16 +62,21 @@ def test_every_picture_is_shown(docs):
 
 
 def test_the_api_reference_lists_what_is_exported(docs):
-    def listed(page: str) -> set[str]:
-        return set(re.findall(r"^::: \S+\.(\w+)$", page, re.MULTILINE))
+    listed = {title for page in ("python", "plugin") for title in docs.text(f"docs/reference/{page}-api.md").headings()}
+    assert set(medvid.__all__) - listed == {"hookimpl"}
 
-    page, guide = docs.source("python.md"), docs.rendered("write-a-plugin.md")
-    assert listed(page.partition("\n## Errors")[0]) <= set(medvid.__all__)
-    assert set(medvid.__all__) - listed(page) - listed(guide) == {"hookimpl"}
+
+def test_generated_parts_are_current(docs):
+    stale = [page for page in docs.pages() if docs.generator.renew(docs.source(page)) != docs.source(page)]
+    assert stale == [], "renew them with: uv run python docs/generate.py"
+
+
+def test_a_page_needs_no_site_to_be_read(text):
+    assert re.findall(r"^ *(?:!!!|:::|===|:  |<!-- medvid).*|\{ [#.].*\}", text.prose, re.MULTILINE) == []
 
 
 def test_the_plugin_guide_explains_every_hook(docs):
-    guide = docs.rendered("write-a-plugin.md").partition("\n## Reference")[0]
+    guide = docs.source("write-a-plugin.md").partition("\n## Reference")[0]
     hooks = [name for name in vars(hookspecs) if name.startswith("medvid_")]
     assert [name for name in hooks if not re.search(rf"\b{name}\b", guide)] == []
 

@@ -48,7 +48,7 @@ def python(site: Path, *arguments: str, cwd: Path) -> str:
 
 
 def test_the_page_shows_its_files(docs, home):
-    page = docs.rendered("write-a-plugin.md").replace("pulse", NAME)
+    page = docs.source("write-a-plugin.md").replace("pulse", NAME)
     for name in ("plugin", "network", "losses", "metrics", "datasets"):
         assert (home / "medvid_aorta_flow" / f"{name}.py").read_text("utf-8").replace("medvid_aorta_flow", "") in (
             page.replace(f"medvid_{NAME}", "")

@@ -1,26 +1,29 @@
-"""Fill the reference pages from the code while the site is built, so that they cannot rot.
+"""Renew the parts of the manual that are made from the code: ``uv run python docs/generate.py``.
 
-A line ``<!-- medvid: KIND ARGUMENTS -->`` in a page is replaced by what ``RENDERERS[KIND]`` makes of the arguments.
+Such a part stands between the lines ``<!-- medvid: KIND ARGUMENTS -->`` and ``<!-- end -->``, and is what
+``RENDERERS[KIND]`` makes of the arguments. The parts are committed, and a test fails if one is stale.
 """
 
 from __future__ import annotations
 
 import argparse
 import dataclasses
-import html
 import re
 from collections.abc import Callable, Iterable
-from typing import Any
+from pathlib import Path
 
+from docstrings import describe_object
 from griffe import Docstring, DocstringSectionAttributes
 
+import medvid
 from medvid.cli import main
 from medvid.cli.new_plugin import TEMPLATE
-from medvid_core import hookspecs, plugins
+from medvid_core import errors, hookspecs, plugins
 from medvid_core.config.settings import SECTIONS
 from medvid_core.specs import ModelSpec, Spec, resolve
 
-MARKER = re.compile(r"^<!-- medvid: (\S+)(.*?) -->$", re.MULTILINE)
+ROOT = Path(__file__).parents[1]
+PART = re.compile(r"^(<!-- medvid: (\S+)([^\n]*?) -->)\n.*?^<!-- end -->$", re.MULTILINE | re.DOTALL)
 _ADDRESS = re.compile(r"https://\S+")
 
 PLUGIN_TYPES = {
@@ -46,13 +49,14 @@ PLUGIN_TYPES = {
     "medvid.system.devices": "Placeable",
     "medvid_core.runtime.transfers": "send on_host",
     "medvid.cli.options": "add_device",
+    "medvid_standard.prepare": "Stage Work Made",
 }
 """What plugins exchange with medvid, by module."""
 
 
-def on_page_markdown(markdown: str, **_: Any) -> str:
-    """Replace every marker of a page (called by MkDocs)."""
-    return MARKER.sub(lambda match: RENDERERS[match[1]](*match[2].split()), markdown)
+def renew(page: str) -> str:
+    """Return a page with all its generated parts as they should be."""
+    return PART.sub(lambda part: f"{part[1]}\n\n{RENDERERS[part[2]](*part[3].split()).strip()}\n\n<!-- end -->", page)
 
 
 def table(head: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
@@ -62,9 +66,9 @@ def table(head: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
 
 
 def _escape(cell: str) -> str:
-    """Escape what would end a cell; within code it does not."""
-    parts = cell.split("`")
-    return "`".join(part if number % 2 else part.replace("|", r"\|") for number, part in enumerate(parts))
+    """Escape what would end a cell, or be taken for HTML."""
+    parts = cell.replace("|", r"\|").split("`")
+    return "`".join(part if number % 2 else re.sub("<(?!https)", "&lt;", part) for number, part in enumerate(parts))
 
 
 def code(value: object) -> str:
@@ -140,15 +144,43 @@ def settings(kind: str, name: str) -> str:
 
 def all_settings(kind: str) -> str:
     """Return a section for every installed component of a kind, with its summary and its settings."""
-    specs = [entry.spec for entry in plugins.registry().provided[kind]]
-    return "\n\n".join(f"### {spec.name}\n\n{_summary(spec)}\n\n{settings(kind, spec.name)}" for spec in specs)
+    specs = [entry.spec for entry in _list_ours(kind)]
+    return "\n\n".join(f"## {spec.name}\n\n{_summary(spec)}\n\n{settings(kind, spec.name)}" for spec in specs)
+
+
+def model_settings() -> str:
+    """Return a section for every model, with its settings and, if it has any, its presets."""
+    specs = [entry.spec for entry in _list_ours("model")]
+    parts = ((f"## {spec.name}", settings("model", spec.name), presets(spec.name)) for spec in specs)
+    return "\n\n".join(part for own in parts for part in own if part)
+
+
+def all_weights() -> str:
+    """Return a section for every model that lists published weights."""
+    names = [entry.spec.name for entry in _list_ours("model") if entry.spec.card.weights]
+    return "\n\n".join(f"## {name}\n\n{weights(name)}" for name in names)
+
+
+def python_api() -> str:
+    """Return the documentation of the names in `medvid` that programs use, and of the errors."""
+    of_plugins = " ".join(PLUGIN_TYPES.values()).split()
+    names = [name for name in sorted(medvid.__all__, key=str.lower) if name not in (*of_plugins, "hookimpl")]
+    names = [name for name in names if name not in errors.__all__]
+    parts = [describe_object(f"medvid.{name}") for name in names]
+    return "\n\n".join([*parts, *(describe_object(f"medvid_core.errors.{n}") for n in errors.__all__ if "Error" in n)])
 
 
 def plugin_api() -> str:
-    """Return the directives with which mkdocstrings documents every hook, and the types that hooks exchange."""
+    """Return the documentation of every hook, and of the types that hooks exchange."""
     names = [f"{module}.{name}" for module, names in PLUGIN_TYPES.items() for name in names.split()]
     names += [f"medvid_core.hookspecs.{name}" for name in vars(hookspecs) if name.startswith("medvid_")]
-    return "\n\n".join(f"::: {name}\n    options:\n      show_root_full_path: true" for name in names)
+    return "\n\n".join(map(describe_object, names))
+
+
+def _list_ours(kind: str) -> list[plugins.Provided]:
+    """Return what the packages of this repository offer; others that happen to be installed document themselves."""
+    ours = {path.parent.name for path in ROOT.glob("plugins/*/medvid_*/plugin.py")} | {"medvid_core"}
+    return [each for each in plugins.registry().provided[kind] if each.distribution.replace("-", "_") in ours]
 
 
 def card(kind: str, name: str) -> str:
@@ -177,12 +209,12 @@ def presets(name: str) -> str:
         (f"`{key}`", *(code(values[key]) if key in values else "" for values in columns.values()))
         for key in dict.fromkeys(key for values in columns.values() for key in values)
     ]
-    return table(("key", *columns), rows)
+    return table(("key", *columns), rows) if rows else ""
 
 
 def listing(kind: str) -> str:
     """Return everything of a kind that core and the plugins of this repository offer."""
-    entries = plugins.registry().provided[kind]
+    entries = _list_ours(kind)
     return table(
         ("name", "from", "what it is"), [(f"`{e.spec.name}`", e.distribution, _summary(e.spec)) for e in entries]
     )
@@ -211,30 +243,15 @@ def _summary(spec: Spec) -> str:
     return (resolve(spec.build).__doc__ or "").partition("\n")[0]
 
 
-def flow(*words: str) -> str:
-    """Return boxes with arrows between them; ``|`` parts one from the next."""
-    boxes = "".join(f"<span>{html.escape(box.strip())}</span>" for box in " ".join(words).split("|"))
-    return f'<p class="flow">{boxes}</p>'
-
-
 def file(name: str) -> str:
     """Return a file of the plugin that ``medvid-run plugins new`` writes."""
-    return f'```python title="{name}"\n{(TEMPLATE / name).read_text("utf-8")}```'
-
-
-def _without_title(path: str) -> str:
-    return (TEMPLATE.parents[1] / path).read_text("utf-8").partition("\n")[2]
+    return f"```python\n# {name}\n{(TEMPLATE / name).read_text('utf-8')}```"
 
 
 def results(name: str) -> str:
     """Return a page of ``benchmarks/results`` without its title, its headings one level lower."""
-    text = _without_title(f"benchmarks/results/{name}")
-    return text.replace("\n## ", "\n### ")
-
-
-def changelog() -> str:
-    """Return the changelog without its title, with its links to pages as they are seen from ``docs``."""
-    return _without_title("CHANGELOG.md").replace("](docs/", "](")
+    text = (ROOT / "benchmarks" / "results" / name).read_text("utf-8").partition("\n")[2]
+    return re.sub(r"<!--.*-->\n\n?", "", text).replace("\n## ", "\n### ")
 
 
 RENDERERS: dict[str, Callable[..., str]] = {
@@ -244,12 +261,17 @@ RENDERERS: dict[str, Callable[..., str]] = {
     "all": all_settings,
     "plugin-api": plugin_api,
     "card": card,
-    "presets": presets,
-    "weights": weights,
+    "python-api": python_api,
+    "model-settings": model_settings,
+    "weights": all_weights,
     "list": listing,
     "file": file,
-    "changelog": changelog,
     "results": results,
-    "flow": flow,
     "scan-backends": scan_backends,
 }
+
+if __name__ == "__main__":
+    for path in (ROOT / "docs").rglob("*.md"):
+        if (renewed := renew(written := path.read_text("utf-8"))) != written:
+            path.write_text(renewed, "utf-8", newline="\n")
+            print(f"renewed {path.relative_to(ROOT)}")
