@@ -35,6 +35,8 @@ nav:
   - Home: index.md
   - Install: install.md
   - Which model?: results.md
+  - Troubleshooting: troubleshooting.md
+  - Glossary: glossary.md
   - Data:
       - Your own data: how-to/own-data.md
       - Annotation files: how-to/annotations.md

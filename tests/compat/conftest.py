@@ -29,4 +29,4 @@ def stored(unpacked, tmp_path, monkeypatch):
 @pytest.fixture
 def checks(stored):
     """Name → the ``words`` of a command, and the folder that it ``writes``."""
-    return json.loads((stored / "checks.json").read_text())
+    return json.loads((stored / "checks.json").read_text("utf-8"))

@@ -68,7 +68,7 @@ def stopped(command, run):
 
     with mock.patch.object(training_checkpoint, "save_training", stopping), contextlib.suppress(SystemExit):
         medvid(command)
-    assert json.loads(Path(run, "run.json").read_text())["status"] == "stopped"
+    assert json.loads(Path(run, "run.json").read_text("utf-8"))["status"] == "stopped"
 
 
 def write_data():
@@ -103,7 +103,7 @@ def write_plugin():
     """Install the template's plugin into ``site``, declaring today's plugin API."""
     medvid("plugins new pulse")
     package = Path("medvid-pulse")
-    sources = {str(path.relative_to(package)): path.read_text() for path in package.glob("medvid_pulse/*.py")}
+    sources = {str(path.relative_to(package)): path.read_text("utf-8") for path in package.glob("medvid_pulse/*.py")}
     sources["medvid_pulse/plugin.py"] = sources["medvid_pulse/plugin.py"].replace("= (2, 0)", f"= {PLUGIN_API}")
     install(Path("site"), "medvid-pulse", sources, {"pulse": "medvid_pulse.plugin"})
     shutil.rmtree(package)

@@ -21,7 +21,7 @@ STUDIES = pytest.mark.parametrize("study", ["cv", "comparison"])
 def edit(run, section, key, value=None):
     """Change a setting in a run's file; without a value, remove it, as if it were newer than the run."""
     path = Path(run, "config.yaml")
-    settings = yaml.safe_load(path.read_text())
+    settings = yaml.safe_load(path.read_text("utf-8"))
     del settings[section][key]
     settings[section] |= {} if value is None else {key: value}
     path.write_text(yaml.safe_dump(settings))

@@ -62,7 +62,7 @@ def test_a_migration_changes_header_and_tensors(tmp_path, monkeypatch):
 
 def test_a_run_of_a_later_version_is_not_resumed(stored, refused):
     path = stored / "interrupted" / "run.json"
-    path.write_text(json.dumps(json.loads(path.read_text()) | {"format": 99}))
+    path.write_text(json.dumps(json.loads(path.read_text("utf-8")) | {"format": 99}))
     message = refused("train", "--resume", "interrupted", "--data", "data/masks")
     assert message.startswith("interrupted was written by a later version of medvid: its format is 99")
 

@@ -84,7 +84,7 @@ def test_prepared_videos_are_found(tmp_path, number):
 def test_a_run_of_an_earlier_version_is_not_resumed(refused, medvid, run, tmp_path):
     """It still evaluates."""
     record = run / "run.json"
-    record.write_text(record.read_text().replace('"format": ', '"other": '))
+    record.write_text(record.read_text("utf-8").replace('"format": ', '"other": '))
     text = refused("train", "--resume", run)
     assert text.startswith(f"{run} was begun by an earlier version of medvid. It can be evaluated and used for predic")
     for command, place in (("cv", "fold0"), ("compare", "unet/seed0")):  # before anything else is done there

@@ -130,7 +130,7 @@ def plugin(stored, monkeypatch):
 @pytest.mark.usefixtures("plugin")
 def test_a_plugin_trains_with_its_data_loss_and_metric(checks, medvid):
     medvid(*checks["plugin"]["words"])
-    assert json.loads(Path("found/plugin/run.json").read_text())["plugins"]["medvid-pulse"] == "1.0"
+    assert json.loads(Path("found/plugin/run.json").read_text("utf-8"))["plugins"]["medvid-pulse"] == "1.0"
     assert_same_answers("plugin", checks["plugin"]["writes"])
 
 

@@ -37,12 +37,12 @@ def source(name):
 def assert_fingerprints_are_the_same(name):
     """Stored runs compare these before they continue."""
     now = [fingerprint(source(name)), fingerprint(open_dataset(name))]
-    assert now == json.loads(Path("fingerprints.json").read_text())[name]
+    assert now == json.loads(Path("fingerprints.json").read_text("utf-8"))[name]
 
 
 @pytest.mark.parametrize("name", SETTINGS)
 def test_they_open_whole(name, version):
-    assert json.loads(Path(name, layout.HEAD).read_text())["format"] == version
+    assert json.loads(Path(name, layout.HEAD).read_text("utf-8"))["format"] == version
     assert_fingerprints_are_the_same(name)
     for copy, case in zip(open_dataset(name).cases, source(name).cases, strict=True):
         assert (copy.case_id, copy.targets, copy.history) == (case.case_id, case.targets, case.history)
@@ -62,7 +62,7 @@ def test_packing_again_keeps_the_shards_and_all_that_the_files_declare(name, sto
     repack(name)
     repack(name)
     assert first.stat().st_mtime_ns == written
-    assert json.loads(Path(name, layout.HEAD).read_text())["format"] == layout.FORMAT
+    assert json.loads(Path(name, layout.HEAD).read_text("utf-8"))["format"] == layout.FORMAT
     if not stopped:
         assert_fingerprints_are_the_same(name)
     copies = open_dataset(name).cases
@@ -77,6 +77,6 @@ def test_packing_again_keeps_the_shards_and_all_that_the_files_declare(name, sto
 
 def test_changed_data_are_still_other_data():
     table = Path("data/manifest.csv")
-    table.write_text(table.read_text().replace("a,p,x", "a,p,y"))
+    table.write_text(table.read_text("utf-8").replace("a,p,x", "a,p,y"))
     with pytest.raises(DataError, match="holds other data"):
         repack("clips")

@@ -111,6 +111,7 @@ def check(words: list[str], in_block: bool = True) -> None:
     settings = [word for word in options.get("settings", ()) if "=" in word]
     assert arguments.command == "compare" or settings == options.get("settings", []), "a word is no setting"
     model = "masked-autoencoder" if arguments.command == "pretrain" else options.get("model")
+    model = None if arguments.command == "annotate" else model  # its --model is a run
     same, points = points_of(settings) if arguments.command == "cv" else (settings, [])
     for name in (options.get("models") or model or "").split(","):
         if name != "pulse":  # the plugin of the guide, which test_write_a_plugin.py installs

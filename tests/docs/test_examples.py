@@ -108,7 +108,7 @@ def test_the_command_of_the_plugin_guide_works(docs, run_blocks):
     names["add_arguments"](parser)
     names["run"](parser.parse_args(["runs/mine", "video.mp4"]))
     masks = [np.array(Image.open(path)) for path in sorted(Path("masks/video/masks").iterdir())]
-    areas = [int(line) for line in Path("areas/video/area.txt").read_text().splitlines()]
+    areas = [int(line) for line in Path("areas/video/area.txt").read_text("utf-8").splitlines()]
     assert areas == [np.count_nonzero(mask) for mask in masks]
 
 

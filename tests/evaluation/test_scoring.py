@@ -152,7 +152,7 @@ def test_what_lies_beside_the_table_of_cases(tmp_path):
         curve = found[row["case_id"]]["threshold-max-dice/curve"]
         np.testing.assert_array_equal(curve, row.curves["threshold-max-dice/curve"])
         assert len(curve) == 256
-    assert "curve" not in (tmp_path / "cases.csv").read_text()
+    assert "curve" not in (tmp_path / "cases.csv").read_text("utf-8")
     holding = StoredRun(tmp_path).frames_holding(["background", "lv"])
     assert holding == [4, 4]  # two frames of each case hold background and ventricle
     (tmp_path / "none").mkdir()

@@ -31,11 +31,11 @@ def test_vivim_is_scored_where_it_was_taught(medvid, tmp_path):
     more = ("dataset.size=[40,40]", "train.max_steps=1", "evaluate.overlays=0", "--out", tmp_path / "run")
     medvid("--model", "vivim", *words, *more)
     medvid("evaluate", tmp_path / "run", "--out", tmp_path / "again")
-    assert (tmp_path / "again" / "cases.csv").read_text() == (tmp_path / "run" / "cases.csv").read_text()
-    assert json.loads((tmp_path / "again" / "summary.json").read_text())["blend"] == "centre"
+    assert (tmp_path / "again" / "cases.csv").read_text("utf-8") == (tmp_path / "run" / "cases.csv").read_text("utf-8")
+    assert json.loads((tmp_path / "again" / "summary.json").read_text("utf-8"))["blend"] == "centre"
     medvid("evaluate", tmp_path / "run", "clip.blend=mean", "clip.overlap=2", "--out", tmp_path / "mean")
-    assert json.loads((tmp_path / "mean" / "summary.json").read_text())["blend"] == "mean"
-    assert (tmp_path / "mean" / "cases.csv").read_text() != (tmp_path / "run" / "cases.csv").read_text()
+    assert json.loads((tmp_path / "mean" / "summary.json").read_text("utf-8"))["blend"] == "mean"
+    assert (tmp_path / "mean" / "cases.csv").read_text("utf-8") != (tmp_path / "run" / "cases.csv").read_text("utf-8")
 
 
 @pytest.mark.slow
@@ -48,7 +48,7 @@ def test_overlap_is_judged_against_the_clips_of_the_model(medvid, refused, vtus,
     save_model(model, tmp_path / "m.safetensors")
     words = ("--data", tmp_path / "vtus", "--split", "test", "clip.overlap=6")
     medvid("evaluate", tmp_path / "m.safetensors", *words, "--out", tmp_path / "e")
-    record = json.loads((tmp_path / "e" / "summary.json").read_text())
+    record = json.loads((tmp_path / "e" / "summary.json").read_text("utf-8"))
     assert (record["overlap"], record["blend"]) == (6, "mean")
     assert refused("evaluate", tmp_path / "m.safetensors", *words, "clip.blend=centre") == (
         "clip.overlap=6 cannot be used: it must be 0 with clip.blend=centre, where every frame has a window of its own."
@@ -61,7 +61,7 @@ def test_a_run_that_began_before_there_was_a_choice_goes_on_with_the_mean(tmp_pa
     file.write_text(
         compose(registry(), "vivim", None, ["preset=full"]).config.to_yaml().replace("  blend: centre\n", "")
     )
-    assert "blend" not in file.read_text()
+    assert "blend" not in file.read_text("utf-8")
     assert compose(registry(), config_file=file).config.clip.blend == "centre"
     (tmp_path / "run.json").write_text("{}")
     assert compose(registry(), config_file=file).config.clip.blend == "mean"

@@ -332,7 +332,7 @@ def serve() -> None:
 def peak_mib() -> int:
     """The largest memory that this process has held, where the system says it."""
     status = Path("/proc/self/status")
-    found = re.search(r"VmHWM:\s+(\d+)", status.read_text()) if status.exists() else None
+    found = re.search(r"VmHWM:\s+(\d+)", status.read_text("utf-8")) if status.exists() else None
     return int(found[1]) // 1024 if found else 0
 
 

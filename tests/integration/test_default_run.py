@@ -17,7 +17,7 @@ def run(medvid, tmp_path_factory):
 
 
 def test_it_beats_what_a_trivial_predictor_can_reach(run):
-    record = json.loads((run / "run.json").read_text())
+    record = json.loads((run / "run.json").read_text("utf-8"))
     assert record["preset"] == "small"
     assert record["dataset"]["cases"] == {"train": 26, "val": 6, "test": 8}
     assert record["results"]["dice"] >= 0.85
@@ -45,7 +45,7 @@ def order(medvid, tmp_path_factory):
 
 @pytest.mark.exhaustive
 def test_cnn_mamba_tells_orders_of_the_same_frames_apart(order):
-    record = json.loads((order / "run.json").read_text())
+    record = json.loads((order / "run.json").read_text("utf-8"))
     assert record["dataset"]["name"] == "motion-phantom"
     assert record["results"]["accuracy"] >= 0.95
     for baseline in ("untrained", "constant"):

@@ -72,7 +72,7 @@ def test_an_export_that_looks_like_class_folders_is_predicted_under_pseudonyms(c
     folders = medvid_core.predict(model, "export", "out", video=False)
     paths = {row["case_id"]: Path(row["path"]) for row in read_rows(Path("out/paths.csv"))}
     assert {paths[folder.name] for folder in folders} == set(Path("export").absolute().glob("*/*"))
-    assert "Doe" not in "".join([*capfd.readouterr(), Path("out/predictions.csv").read_text()])
+    assert "Doe" not in "".join([*capfd.readouterr(), Path("out/predictions.csv").read_text("utf-8")])
     assert medvid_core.predict(model, Path("export").rename("moved"), "out", video=False) == folders
 
 
@@ -125,7 +125,7 @@ def test_evaluate_compare_and_cv_with_another_key(medvid, change_key, capsys):
     change_key("aa")
     medvid(*WORDS, "--out", "mine")
     medvid(*cv, "--max-folds", 1)
-    assert json.loads(Path("mine/run.json").read_text())["key_fingerprint"] == key_fingerprint()
+    assert json.loads(Path("mine/run.json").read_text("utf-8"))["key_fingerprint"] == key_fingerprint()
     change_key("bb")
     manifest(numbers=range(12, 24), name="later.csv")
     text = said("evaluate", "mine", "--data", "later.csv", "--out", "without")
@@ -158,7 +158,7 @@ def test_a_run_resumes_to_the_bit_after_all_its_ids_have_changed(medvid, refused
     manifest(keyed=True)
     medvid("--resume", "stopped")
     assert weights_hash(load_model("stopped")) == weights_hash(load_model("whole"))
-    assert "pseudonym key has changed" in Path("stopped/run.json").read_text()
+    assert "pseudonym key has changed" in Path("stopped/run.json").read_text("utf-8")
     medvid("evaluate", "whole", "--out", "again")
     assert len([*read_rows(Path("again/cases.csv"))]) == len([*read_rows(Path("whole/cases.csv"))])
     medvid(*WORDS, "--out", "theirs")

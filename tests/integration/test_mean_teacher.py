@@ -67,16 +67,16 @@ def done(tmp_path_factory, forked) -> Path:
 
 @pytest.mark.slow
 def test_videos_without_annotation_are_drawn_and_said(done):
-    parts = json.loads((done / "run" / "splits.json").read_text())
+    parts = json.loads((done / "run" / "splits.json").read_text("utf-8"))
     assert len(parts["train"]) == LABELLED + BARE
-    notes = json.loads((done / "run" / "run.json").read_text())["notes"]
+    notes = json.loads((done / "run" / "run.json").read_text("utf-8"))["notes"]
     (note,) = [note for note in notes if "without annotation" in note]
     assert note.startswith(f"{BARE} training case(s) without annotation are used for training anyway: v6, v7")
 
 
 def test_a_covariate_decides_what_is_found(done):
     """Without it, nobody can tell which of two equal squares is meant."""
-    assert json.loads((done / "run" / "run.json").read_text())["results"]["dice"] > 0.95
+    assert json.loads((done / "run" / "run.json").read_text("utf-8"))["results"]["dice"] > 0.95
     for name, columns in (("left", slice(1, 7)), ("right", slice(9, 15))):
         (mask,) = (done / "predictions").glob(f"{name}/**/*0.png")
         found = np.asarray(Image.open(mask)) > 0

@@ -57,38 +57,38 @@ def table(path: Path) -> list[dict[str, str]]:
 @pytest.mark.slow
 def test_it_is_trained_and_scored_with_its_own_loss_and_metric(done):
     """The metric is what the task measures by default."""
-    record = json.loads((done / "run" / "run.json").read_text())
+    record = json.loads((done / "run" / "run.json").read_text("utf-8"))
     assert record["results"]["frame-mae"] < 5
     assert record["baselines"]["constant"]["frame-mae"] > 20
 
 
 def test_the_network_is_told_of_steps_and_of_its_device(done):
     """What a teacher needs that follows its student, and a scan that has several kernels."""
-    record = json.loads((done / "run" / "run.json").read_text())
+    record = json.loads((done / "run" / "run.json").read_text("utf-8"))
     assert record["scan"] == {"backend": "lamp", "reason": "it is dark on a cpu"}
     assert load_file(done / "run" / "model.safetensors")["steps"] == record["best"]["step"] > 0
-    summary = json.loads((done / "evaluation" / "summary.json").read_text())
+    summary = json.loads((done / "evaluation" / "summary.json").read_text("utf-8"))
     assert summary["scan"] == {"backend": "lamp", "reason": "it has been trained"}
 
 
 def test_its_tracker_baseline_and_reports(done):
-    record = json.loads((done / "run" / "run.json").read_text())
-    steps = [line["step"] for line in map(json.loads, (done / "run" / "metrics.jsonl").read_text().splitlines())]
-    assert (done / "run" / "diary.txt").read_text().split() == [str(step + 1) for step in range(max(steps))]
+    record = json.loads((done / "run" / "run.json").read_text("utf-8"))
+    steps = [line["step"] for line in map(json.loads, (done / "run" / "metrics.jsonl").read_text("utf-8").splitlines())]
+    assert (done / "run" / "diary.txt").read_text("utf-8").split() == [str(step + 1) for step in range(max(steps))]
     assert record["baselines"]["middle-grey"]["frame-mae"] > 20
     for folder in ("run", "evaluation"):
         worst = max(table(done / folder / "cases.csv"), key=lambda row: float(row["frame-mae"]))["case_id"]
-        assert (done / folder / "worst.txt").read_text() == worst
+        assert (done / folder / "worst.txt").read_text("utf-8") == worst
     assert all((folder / "shown").is_dir() for folder in (done / "predictions").glob("*/"))
 
 
 def test_tables_hold_every_frame(done):
     frames = table(done / "run" / "frames.csv")
-    cases = json.loads((done / "run" / "splits.json").read_text())["test"]
+    cases = json.loads((done / "run" / "splits.json").read_text("utf-8"))["test"]
     assert [row["case_id"] for row in frames] == [name for name in cases for _ in range(6)]
     errors = [abs(float(row["true/level"]) - float(row["predicted/level"])) for row in frames]
     assert sum(errors) / len(errors) == pytest.approx(
-        json.loads((done / "run" / "run.json").read_text())["results"]["frame-mae"]
+        json.loads((done / "run" / "run.json").read_text("utf-8"))["results"]["frame-mae"]
     )
     assert len(table(done / "evaluation" / "cases.csv")) == 10
 
@@ -103,15 +103,15 @@ def test_a_new_video_is_predicted(done, of):
 
 
 def test_its_pictures_are_in_the_report(done):
-    report = (done / "run" / "report.html").read_text()
+    report = (done / "run" / "report.html").read_text("utf-8")
     assert "Predicted against true level of frames" in report
     assert "level: frame-number" in report
     assert list((done / "run" / "overlays").glob("*.webm"))
 
 
 def test_models_are_compared_in_it(done):
-    found = json.loads((done / "comparison" / "comparison.json").read_text())
-    text = (done / "comparison" / "comparison.md").read_text()
+    found = json.loads((done / "comparison" / "comparison.json").read_text("utf-8"))
+    text = (done / "comparison" / "comparison.md").read_text("utf-8")
     assert "frame-mae" in json.dumps(found)
     assert "deaf-meter" in text
 

@@ -46,10 +46,10 @@ def done(medvid, tmp_path_factory):
 @pytest.mark.slow
 def test_they_are_learnt(done):
     """To a pixel or two, in mm; the place where they are on average is far worse."""
-    record = json.loads((done[0] / "run" / "run.json").read_text())
+    record = json.loads((done[0] / "run" / "run.json").read_text("utf-8"))
     assert record["results"]["point-error"] < 1
     assert record["baselines"]["constant"]["point-error"] > 3
-    assert "Distance to the true points" in (done[0] / "run" / "report.html").read_text()
+    assert "Distance to the true points" in (done[0] / "run" / "report.html").read_text("utf-8")
 
 
 def test_they_are_found_in_a_new_video(done):

@@ -74,7 +74,8 @@ def sam_of_timm(_):
 
 def sam2_of_meta(_):
     rows = [
-        line.split() for line in (ROOT / "plugins/mediVista_sam/tests/sam2_hiera_tiny.txt").read_text().splitlines()
+        line.split()
+        for line in (ROOT / "plugins/mediVista_sam/tests/sam2_hiera_tiny.txt").read_text("utf-8").splitlines()
     ]
     return {key: torch.empty(*map(int, shape)) for key, *shape in rows}
 

@@ -12,11 +12,11 @@ QUICK = ("--model", "unet", "preset=tiny", "train.max_steps=1", "evaluate.overla
 
 
 def record_of(run) -> dict:
-    return json.loads((run / "run.json").read_text())
+    return json.loads((run / "run.json").read_text("utf-8"))
 
 
 def parts_of(run) -> dict:
-    return json.loads((run / "splits.json").read_text())
+    return json.loads((run / "splits.json").read_text("utf-8"))
 
 
 def test_damaged_masks_cost_their_cases_before_the_first_step(medvid, vtus, tmp_path, capsys):

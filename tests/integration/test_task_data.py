@@ -30,7 +30,7 @@ def rows(folder: Path, name: str = "cases.csv") -> list[dict[str, str]]:
 
 
 def record_of(run: Path) -> dict:
-    return json.loads((run / "run.json").read_text())
+    return json.loads((run / "run.json").read_text("utf-8"))
 
 
 def frames(folder: Path, count: int, brightness: int = 0) -> Path:
@@ -159,7 +159,7 @@ def test_lung_ultrasound_by_patient(medvid, tmp_path):
     table, run = SHARED / "cls_pocus_lung" / "labels.csv", tmp_path / "run"
     medvid("--model", "cnn", "--data", table, "dataset.group_column=subject_id", *TINY, "--out", run)
     patients = {row["file"].rpartition(".")[0]: row["subject_id"] for row in csv.DictReader(table.open())}
-    splits = json.loads((run / "splits.json").read_text())
+    splits = json.loads((run / "splits.json").read_text("utf-8"))
     parts = [{patients[case] for case in splits[part]} for part in ("train", "val", "test")]
     assert all(parts)
     assert sum(map(len, parts)) == len(set.union(*parts)) == len(set(patients.values()))
@@ -255,7 +255,7 @@ def test_one_training_case_is_enough_for_a_number(medvid, clips, tmp_path):
 def test_a_column_that_names_patients_is_pointed_out(medvid, clips, tmp_path, capsys):
     """Clips of one patient on both sides make a result too optimistic; the table knows better."""
     data = table(clips, "label,Patient ID", lambda n: f"{'ab'[n % 2]},{n // 2}")
-    data.write_text("\n".join(line.replace("split", "part") for line in data.read_text().splitlines()))
+    data.write_text("\n".join(line.replace("split", "part") for line in data.read_text("utf-8").splitlines()))
     medvid("--model", "cnn", "--data", data, *TINY, "--out", tmp_path / "run")
     note = (
         "Patient ID names 4 for 8 cases, which are divided one by one: the result may be too optimistic. Keep the "
@@ -292,7 +292,7 @@ def test_cases_of_which_one_of_two_numbers_is_known_teach_that_one(medvid, monke
     names = [f"true/both/{name}" for name in two.classes]
     known = [[bool(row[name]) for name in names] for row in rows(tmp_path / "run")]
     assert {first for first, _ in known} == {True}
-    losses = [json.loads(line) for line in (tmp_path / "run" / "metrics.jsonl").read_text().splitlines()]
+    losses = [json.loads(line) for line in (tmp_path / "run" / "metrics.jsonl").read_text("utf-8").splitlines()]
     assert all(math.isfinite(line["loss"]) for line in losses if line["kind"] == "train")
 
 
@@ -315,7 +315,7 @@ def test_alarm_thresholds_are_those_of_the_validation_cases(medvid, tmp_path):
     assert not [note for note in record["notes"] if "alarm" in note]
     assert record["baselines"]["constant"][name] == 0  # of its own: a score that never changes raises none
     medvid("evaluate", run, "--out", tmp_path / "again")
-    again = json.loads((tmp_path / "again" / "summary.json").read_text())
+    again = json.loads((tmp_path / "again" / "summary.json").read_text("utf-8"))
     assert again["results"] == record["results"]
     compared = compare([run], tmp_path / "compared", resamples=100).entries[0].values
     assert compared[name].value == record["results"][name]
@@ -333,9 +333,9 @@ def test_without_validation_cases_it_is_said_that_the_test_chose_its_thresholds(
     )
     assert said in record_of(tmp_path / "run")["notes"]
     assert record_of(tmp_path / "run")["alarm_thresholds"] == {}
-    assert "Alarm thresholds of stall" in (tmp_path / "run" / "report.html").read_text()
+    assert "Alarm thresholds of stall" in (tmp_path / "run" / "report.html").read_text("utf-8")
     medvid("evaluate", tmp_path / "run", "--out", tmp_path / "again")
-    assert said in json.loads((tmp_path / "again" / "summary.json").read_text())["notes"]
+    assert said in json.loads((tmp_path / "again" / "summary.json").read_text("utf-8"))["notes"]
     medvid("--model", "cnn-mamba", *words, "metrics=[frame-auroc]", "--out", tmp_path / "other")
     assert not [note for note in record_of(tmp_path / "other")["notes"] if "alarm" in note]
 
@@ -375,7 +375,7 @@ def test_the_number_at_the_next_visit(medvid, tmp_path):
     medvid("evaluate", tmp_path / "run", "--out", tmp_path / "again")
     assert (tmp_path / "again" / "cases.csv").read_bytes() == (tmp_path / "run" / "cases.csv").read_bytes()
     medvid("compare", tmp_path / "run", "--no-cost", "--resamples", "100", "--out", tmp_path / "table")
-    assert "| last value carried forward |" in (tmp_path / "table" / "comparison.md").read_text()
+    assert "| last value carried forward |" in (tmp_path / "table" / "comparison.md").read_text("utf-8")
 
 
 # --- what cannot be ------------------------------------------------------------------------------------------------

@@ -83,10 +83,10 @@ def test_masks_of_a_run_and_a_repeated_command(occlude, tiny_run, tmp_path):
     assert_changes(tmp_path / "occlusions/b", FRAMES[1], "area/0", area)
 
     first, second = (tmp_path / "occlusions" / name / "occlusion.csv" for name in "ab")
-    written, table = first.stat().st_mtime_ns, second.read_text()
+    written, table = first.stat().st_mtime_ns, second.read_text("utf-8")
     shutil.rmtree(second.parent)
     occlude(*words)
-    assert (first.stat().st_mtime_ns, second.read_text()) == (written, table)
+    assert (first.stat().st_mtime_ns, second.read_text("utf-8")) == (written, table)
 
 
 @pytest.mark.slow

@@ -36,7 +36,7 @@ WORDS = (
 
 
 def log(run, *kinds):
-    lines = [json.loads(line) for line in (run / "metrics.jsonl").read_text().splitlines()]
+    lines = [json.loads(line) for line in (run / "metrics.jsonl").read_text("utf-8").splitlines()]
     return [{k: v for k, v in line.items() if k != "seconds"} for line in lines if not kinds or line["kind"] in kinds]
 
 
@@ -280,7 +280,7 @@ def test_a_run_outlives_its_tracker(medvid, monkeypatch, plain, tmp_path):
         medvid(*WORDS, "train.trackers=[tensorboard]", "--out", tmp_path / "run")
     assert len([report for report in reports if "the observer" in str(report.message)]) == 2
     assert log(tmp_path / "run") == log(plain)
-    assert json.loads((tmp_path / "run" / "run.json").read_text())["status"] == "done"
+    assert json.loads((tmp_path / "run" / "run.json").read_text("utf-8"))["status"] == "done"
 
 
 def test_tensorboard_shows_the_run(medvid, plain, tmp_path):
@@ -390,7 +390,7 @@ def test_nothing_of_patients_or_places_is_written(medvid, vtus, monkeypatch, tmp
     medvid(
         "--model", "unet", "--data", data, *WORDS[2:3], *WORDS[6:], f"train.trackers=[{','.join(names)}]", "--out", out
     )
-    record = (out / "run.json").read_text()
+    record = (out / "run.json").read_text("utf-8")
     assert all(word in record for word in ("MOE-MARY", "ward-of-st-elsewhere"))
     for name in names:
         written = everything_in(out / name)

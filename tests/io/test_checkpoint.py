@@ -307,4 +307,4 @@ def test_a_resumed_state_that_makes_no_sense_ends_in_words(tiny_run, medvid, ref
     assert refused("train", "--resume", run) == f"{path} is damaged: its header holds no state."
     (run / "run.json").write_text("{")
     assert refused("train", "--resume", run).startswith(f"{run / 'run.json'} is damaged: ")
-    assert json.loads((tiny_run / "run.json").read_text())["status"] == "done"
+    assert json.loads((tiny_run / "run.json").read_text("utf-8"))["status"] == "done"

@@ -69,7 +69,7 @@ def test_a_file_is_replaced_whole_or_not_at_all(tmp_path):
         new.write_text("one")
     with pytest.raises(TypeError), whole(path) as new:
         new.write_text("two", encoding=2)
-    assert path.read_text() == "one"
+    assert path.read_text("utf-8") == "one"
     assert [file.name for file in tmp_path.iterdir()] == ["a.txt"]
 
 
@@ -86,7 +86,7 @@ def test_a_file_that_somebody_reads_is_replaced_later(tmp_path, monkeypatch):
     monkeypatch.setattr(time, "sleep", lambda _: None)
     with whole(tmp_path / "a.txt") as new:
         new.write_text("one")
-    assert (tmp_path / "a.txt").read_text() == "one"
+    assert (tmp_path / "a.txt").read_text("utf-8") == "one"
 
 
 def test_a_lost_connection_is_not_taken_for_a_full_disk():

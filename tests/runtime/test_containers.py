@@ -32,7 +32,7 @@ def test_what_shared_memory_cannot_hold_goes_through_the_pipe(monkeypatch):
 
 
 def losses(run) -> list[float]:
-    lines = [json.loads(line) for line in (run / "metrics.jsonl").read_text().splitlines()]
+    lines = [json.loads(line) for line in (run / "metrics.jsonl").read_text("utf-8").splitlines()]
     return [line["loss"] for line in lines if line["kind"] == "train"]
 
 
@@ -84,7 +84,7 @@ def test_sigterm_ends_a_run_that_waits_for_loading_processes(medvid, capsys, tmp
     assert last == f"medvid-run: Stopped at step 2. Resume with: medvid-run train --resume {run}"
     monkeypatch.setattr(loop, "build_loader", lambda clips, batches, _, pin: real(clips, batches, 0, pin))
     medvid("train", "--resume", run)
-    steps = [json.loads(line) for line in (run / "metrics.jsonl").read_text().splitlines()]
+    steps = [json.loads(line) for line in (run / "metrics.jsonl").read_text("utf-8").splitlines()]
     assert [line["step"] for line in steps if line["kind"] == "train"] == [1, 2, 3, 4]
 
 

@@ -64,7 +64,7 @@ def undisturbed(medvid, tmp_path_factory):
 
 
 def contents(run):
-    lines = [json.loads(line) | {"seconds": 0} for line in (run / "metrics.jsonl").read_text().splitlines()]
+    lines = [json.loads(line) | {"seconds": 0} for line in (run / "metrics.jsonl").read_text("utf-8").splitlines()]
     files = [checkpoint.read(run / "checkpoints" / f"{name}.safetensors")[0] for name in ("last", "best")]
     return repr(lines), [{name: tensor.numpy().tobytes() for name, tensor in file.items()} for file in files]
 
@@ -89,7 +89,7 @@ def test_a_hung_training_ends_and_resumes(medvid, forked, undisturbed, tmp_path,
     process.send_signal(signal.SIGTERM)
     _, errors = process.communicate()
     assert (process.returncode, said in errors, "Traceback" in errors) == (2, True, False), errors
-    assert json.loads((tmp_path / "run/run.json").read_text())["status"] == "stopped"
+    assert json.loads((tmp_path / "run/run.json").read_text("utf-8"))["status"] == "stopped"
     medvid("train", "--resume", tmp_path / "run")
     assert contents(tmp_path / "run") == contents(undisturbed)
     assert not list((tmp_path / "run").rglob(".*"))
@@ -161,7 +161,7 @@ def test_the_main_process_saves_while_another_hangs(forked, tmp_path):
     words = (*WORDS, "train.batch_size=2", "train.evaluate_every=100", "--out", "run")
     forked.run_two("-c", ONE_OF_TWO, *words, cwd=tmp_path, check=False)
     assert checkpoint.peek(tmp_path / "run/checkpoints/last.safetensors")["state"]["step"] == 2
-    assert json.loads((tmp_path / "run/run.json").read_text())["status"] == "stopped"
+    assert json.loads((tmp_path / "run/run.json").read_text("utf-8"))["status"] == "stopped"
 
 
 BLOCKED = """
@@ -191,7 +191,7 @@ def test_neither_a_blocked_thread_nor_a_worker_outlives_a_signal(tmp_path, numbe
     (tmp_path / "blocked.py").write_text(BLOCKED)
     with subprocess.Popen([sys.executable, "blocked.py"], cwd=tmp_path) as process:
         wait_for(tmp_path / "hangs", process)
-        worker = psutil.Process(int((tmp_path / "pid").read_text()))
+        worker = psutil.Process(int((tmp_path / "pid").read_text("utf-8")))
         os.kill(process.pid, number)
         assert process.wait(120) == code
     for _ in range(2400):

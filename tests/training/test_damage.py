@@ -51,7 +51,7 @@ def same(one, other) -> bool:
 @pytest.mark.slow
 def test_a_damaged_frame_costs_its_case_and_no_run(medvid, damaged, tmp_path, capsys):
     medvid(*WORDS, "--data", damaged, "--out", tmp_path / "run")
-    notes = json.loads((tmp_path / "run" / "run.json").read_text())["notes"]
+    notes = json.loads((tmp_path / "run" / "run.json").read_text("utf-8"))["notes"]
     (said,) = [note for note in notes if note.startswith("left out c from step ")]
     assert "004.jpg" in said
     assert said in capsys.readouterr().err
@@ -90,7 +90,7 @@ def test_a_batch_without_a_readable_clip_teaches_nothing(medvid, damaged, tmp_pa
     """With one clip per step, a damaged clip leaves the weights as they are, apart from the optimiser's momentum."""
     words = (*WORDS, "train.batch_size=1", "optimizer.name=sgd", "optimizer.momentum=0", "optimizer.weight_decay=0")
     medvid(*words, "--data", damaged, "--out", tmp_path / "run")
-    lines = [json.loads(line) for line in (tmp_path / "run" / "metrics.jsonl").read_text().splitlines()]
+    lines = [json.loads(line) for line in (tmp_path / "run" / "metrics.jsonl").read_text("utf-8").splitlines()]
     nothing = [line for line in lines if line["kind"] == "train" and line["loss"] == 0]
     assert nothing
     assert all(line["grad_norm"] == 0 for line in nothing)
@@ -101,13 +101,13 @@ def test_damaged_validation_cases_do_not_stop_a_run(medvid, vtus, tmp_path):
     """Neither one of several, nor all: then the last weights are kept, as without validation."""
     root = vtus([("Train", name) for name in "abcdef"] + [("Test", "t")])
     medvid(*WORDS, "--data", root, "--out", tmp_path / "first", "train.max_steps=1", "split.val=0.4")
-    val = json.loads((tmp_path / "first" / "splits.json").read_text())["val"]
+    val = json.loads((tmp_path / "first" / "splits.json").read_text("utf-8"))["val"]
     assert len(val) == 2
     for number, name in enumerate(val):
         (root / "Train" / name / "001.jpg").write_text(POINTER)
         run = tmp_path / f"run{number}"
         medvid(*WORDS, "--data", root, "--out", run, "train.max_steps=4", "split.val=0.4")
-        notes = json.loads((run / "run.json").read_text())["notes"]
+        notes = json.loads((run / "run.json").read_text("utf-8"))["notes"]
         said = "validation is not possible, so the last weights are kept" if number else f"left out {name}: "
         assert any(note.startswith(said) for note in notes), notes
 
@@ -135,7 +135,7 @@ def test_a_validation_that_fails_once_leaves_the_best_weights(medvid, vtus, tmp_
     medvid(*WORDS, "train.evaluate_every=1", "--data", root, "--out", tmp_path / "run")
     assert len(results) > 2
     assert len(kept) == 1
-    record = json.loads((tmp_path / "run" / "run.json").read_text())
+    record = json.loads((tmp_path / "run" / "run.json").read_text("utf-8"))
     assert record["best"] == {"step": kept[0], "value": 0.9}
     assert "validation is not possible, so those of earlier steps stay the best: The drive is away." in record["notes"]
 
@@ -145,15 +145,15 @@ def test_a_case_damaged_while_a_run_is_stopped_costs_no_more_than_itself(medvid,
     """And where the last test case has gone, the result is said to be another."""
     root, run = vtus([("Train", name) for name in "abcdefgh"]), tmp_path / "run"
     medvid(*WORDS, "--data", root, "--out", run, "train.max_steps=2")
-    splits = json.loads((run / "splits.json").read_text())
+    splits = json.loads((run / "splits.json").read_text("utf-8"))
     (root / "Train" / splits["train"][0] / "004.jpg").write_text(POINTER)
     for name in splits["test"]:
         shutil.rmtree(root / "Train" / name)
         shutil.rmtree(root / "Train_GT" / name)
     config = run / "config.yaml"
-    config.write_text(config.read_text().replace("max_steps: 2", "max_steps: 12"))
+    config.write_text(config.read_text("utf-8").replace("max_steps: 2", "max_steps: 12"))
     medvid("train", "--resume", run)
-    record = json.loads((run / "run.json").read_text())
+    record = json.loads((run / "run.json").read_text("utf-8"))
     assert list(record["damaged"]) == [splits["train"][0]]
     assert record["split"] == "val"
     assert "no test cases: the result is that of the val cases, and too optimistic" in record["notes"]
@@ -175,11 +175,11 @@ def test_a_frame_damaged_during_a_cross_validation_costs_its_case(medvid, refuse
     with monkeypatch.context() as patch:
         patch.setattr(train, "train", trained)
         medvid(*words)
-    records = [json.loads((tmp_path / f"fold{number}" / "run.json").read_text()) for number in range(3)]
+    records = [json.loads((tmp_path / f"fold{number}" / "run.json").read_text("utf-8")) for number in range(3)]
     assert any("c" in record.get("damaged", ()) for record in records)
     frame.write_bytes(whole)
     medvid(*words)
-    assert [json.loads((tmp_path / f"fold{number}" / "run.json").read_text()) for number in range(3)] == records
+    assert [json.loads((tmp_path / f"fold{number}" / "run.json").read_text("utf-8")) for number in range(3)] == records
     Image.fromarray(np.zeros((36, 40), np.uint8)).save(root / "Train" / "d" / "004.jpg")
     assert "was trained on other recordings of d. Restore them, or remove this run" in refused(*words)
 
@@ -210,17 +210,17 @@ def test_cases_that_come_and_go_change_no_part(medvid, vtus, tmp_path, capsys):
     root = vtus([("Train", name) for name in "abcdefgh"])
     run = tmp_path / "run"
     medvid(*WORDS, "--data", root, "--out", run, "train.max_steps=2")
-    splits = json.loads((run / "splits.json").read_text())
+    splits = json.loads((run / "splits.json").read_text("utf-8"))
     image = Image.fromarray(np.random.default_rng(7).integers(0, 255, (36, 40), np.uint8))
     for kind in ("Train", "Train_GT"):
         shutil.copytree(root / kind / "a", root / kind / "new")
         shutil.rmtree(root / kind / splits["train"][0])
     image.save(root / "Train" / "new" / "000.jpg")
     config = run / "config.yaml"
-    config.write_text(config.read_text().replace("max_steps: 2", "max_steps: 4"))
+    config.write_text(config.read_text("utf-8").replace("max_steps: 2", "max_steps: 4"))
     capsys.readouterr()
     medvid("train", "--resume", run)
     said = capsys.readouterr().err
     assert f"1 case(s) of the run are gone, and the run continues without them: {splits['train'][0]}\n" in said
     assert "1 case(s) came after the run began and are in no part of it: new\n" in said
-    assert json.loads((run / "splits.json").read_text()) == splits
+    assert json.loads((run / "splits.json").read_text("utf-8")) == splits

@@ -37,7 +37,7 @@ def torchrun(*words, cwd, program=("-m", "medvid")) -> subprocess.CompletedProce
 
 
 def log(run):
-    return [json.loads(line) for line in (run / "metrics.jsonl").read_text().splitlines()]
+    return [json.loads(line) for line in (run / "metrics.jsonl").read_text("utf-8").splitlines()]
 
 
 @pytest.fixture
@@ -57,16 +57,16 @@ def together(tmp_path_factory):
 
 def test_two_processes_train_as_one(together, tiny_run):
     """World size 2 is on record; losses agree within 1e-4; each step is logged once."""
-    record = json.loads((together / "run.json").read_text())
+    record = json.loads((together / "run.json").read_text("utf-8"))
     assert record["hardware"]["processes"] == 2
     assert record["status"] == "done"
-    assert json.loads((tiny_run / "run.json").read_text())["hardware"]["processes"] == 1
+    assert json.loads((tiny_run / "run.json").read_text("utf-8"))["hardware"]["processes"] == 1
     one, two = log(tiny_run), log(together)
     assert [(line["kind"], line["step"]) for line in two] == [(line["kind"], line["step"]) for line in one]
     for first, second in zip(one, two, strict=True):
         for key in ("loss", "dice", "cross_entropy", "mae"):
             assert second.get(key, 0) == pytest.approx(first.get(key, 0), abs=1e-4)
-    assert (together / "splits.json").read_text() == (tiny_run / "splits.json").read_text()
+    assert (together / "splits.json").read_text("utf-8") == (tiny_run / "splits.json").read_text("utf-8")
 
 
 @pytest.mark.exhaustive
@@ -80,7 +80,7 @@ def test_two_processes_leave_out_the_same_clips(medvid, vtus, tmp_path, by_two):
     by_two(*words, "--out", tmp_path / "two")
     one, two = ([line["loss"] for line in log(tmp_path / at) if line["kind"] == "train"] for at in ("one", "two"))
     assert one == pytest.approx(two, abs=1e-4)
-    notes = [json.loads((tmp_path / at / "run.json").read_text())["notes"] for at in ("one", "two")]
+    notes = [json.loads((tmp_path / at / "run.json").read_text("utf-8"))["notes"] for at in ("one", "two")]
     assert [sum("left out c from step" in note for note in each) for each in notes] == [1, 1]
 
 
@@ -90,8 +90,8 @@ def test_evaluation_by_two_processes_gives_the_same_table(medvid, tiny_run, tmp_
     done = by_two("evaluate", tiny_run, "--split", "all", "--out", tmp_path / "two")
     one, two = (tmp_path / name / "cases.csv" for name in ("one", "two"))
     assert one.read_bytes() == two.read_bytes()
-    assert one.read_text().count("\n") == 8
-    summaries = [json.loads((tmp_path / name / "summary.json").read_text()) for name in ("one", "two")]
+    assert one.read_text("utf-8").count("\n") == 8
+    summaries = [json.loads((tmp_path / name / "summary.json").read_text("utf-8")) for name in ("one", "two")]
     assert summaries[0]["results"] == summaries[1]["results"]
     assert [summary["hardware"]["processes"] for summary in summaries] == [1, 2]
     printed = done.stdout.count("dice/lv ")
@@ -111,7 +111,7 @@ def test_processes_part_before_they_end(tmp_path):
     )
     done = torchrun(cwd=tmp_path, program=(str(script),))
     assert done.returncode == 0, done.stderr
-    assert [(tmp_path / f"{rank}.txt").read_text() for rank in range(2)] == ["parted", "parted"]
+    assert [(tmp_path / f"{rank}.txt").read_text("utf-8") for rank in range(2)] == ["parted", "parted"]
 
 
 @pytest.mark.exhaustive
@@ -132,10 +132,10 @@ def test_processes_score_the_network_that_is_saved(tmp_path, by_two, forked):
     done = by_two(*words, "--out", tmp_path / "run")
     assert "find_unused_parameters" not in done.stderr
     logged = [line for line in log(tmp_path / "run") if line["kind"] == "evaluation"]
-    best = json.loads((tmp_path / "run" / "run.json").read_text())["best"]
+    best = json.loads((tmp_path / "run" / "run.json").read_text("utf-8"))["best"]
     check = forked.run("-m", "medvid", "evaluate", "run", "--split", "val", "--out", "val", cwd=tmp_path)
     assert f"{best['value']:.4f}" in check.stdout.splitlines()[0]
-    summary = json.loads((tmp_path / "val" / "summary.json").read_text())["results"]
+    summary = json.loads((tmp_path / "val" / "summary.json").read_text("utf-8"))["results"]
     chosen = next(line for line in logged if line["step"] == best["step"])
     assert chosen["mae"] == pytest.approx(summary["mae"], abs=1e-7)
 
@@ -147,7 +147,7 @@ def test_two_killed_processes_are_replaced_by_two_others(tiny_run, tmp_path, by_
         (out / f".medvid-{files._host()}-{name}" / "new" / "masks").mkdir(parents=True)
     by_two("predict", tiny_run, *data, "--out", out)
     assert [folder.name for folder in sorted(out.glob("*/"))] == [f"echo-0000{number}" for number in range(4)]
-    assert len((out / "predictions.csv").read_text().splitlines()) == 5
+    assert len((out / "predictions.csv").read_text("utf-8").splitlines()) == 5
     assert not list(out.glob(".*"))
 
 

@@ -33,7 +33,7 @@ def trained(medvid, tmp_path):
     def run(*words, name="run"):
         out = tmp_path / name
         medvid("--model", "unet", *WORDS, *words, "--out", out)
-        log = [json.loads(line) for line in (out / "metrics.jsonl").read_text().splitlines()]
+        log = [json.loads(line) for line in (out / "metrics.jsonl").read_text("utf-8").splitlines()]
         return log, checkpoint.read(out / "checkpoints" / "last.safetensors")[0]
 
     return run
@@ -372,7 +372,7 @@ def test_a_loss_that_is_no_number_stops_the_run_with_advice(medvid, refused, tmp
     step = int(head.rpartition(" ")[2])
     assert head in (f"The loss is nan at step {step}", f"The loss is inf at step {step}")
     assert "). Start a new run with a lower optimizer.lr (here 1e+30) or with optimizer.clip_norm=1" in rest
-    assert json.loads((out / "run.json").read_text())["status"] == "failed"
+    assert json.loads((out / "run.json").read_text("utf-8"))["status"] == "failed"
 
 
 def test_clip_norm_logs_the_norm_before_clipping(trained):
@@ -427,5 +427,5 @@ def test_weights_survive_a_kill_before_the_first_checkpoint(medvid, trained, tmp
         with pytest.raises((OSError, SystemExit)):
             medvid("--model", "unet", *WORDS, *words, "--out", tmp_path / "begun")
     medvid("train", "--resume", tmp_path / "begun")
-    log = [json.loads(line) for line in (tmp_path / "begun" / "metrics.jsonl").read_text().splitlines()]
+    log = [json.loads(line) for line in (tmp_path / "begun" / "metrics.jsonl").read_text("utf-8").splitlines()]
     assert steps(log, "loss") == steps(whole, "loss")

@@ -186,7 +186,7 @@ def test_keyframes_of_cvat_count_and_its_interpolation_does_not(tmp_path, stand_
     assert case.drop_model_labels().labelled == (3, 8)
     for frame in range(FRAMES):
         assert np.array_equal(found[frame, :10], truth(frame)[:10] * (frame < 8))
-    assert (out / "export" / "a" / "cvat.xml").read_text().count("<mask ") == 8
+    assert (out / "export" / "a" / "cvat.xml").read_text("utf-8").count("<mask ") == 8
     with (out / "review.csv").open() as table:
         assert next(csv.DictReader(table))["frame"] == "7"
 
@@ -264,7 +264,7 @@ def test_the_path_of_weights_is_relative_and_moves_along(data, stand_in, tmp_pat
     out = Project(data, settings=SETTINGS).out
     (out / place).write_bytes(b"weights")
     annotate(data, "--weights", str(out / place))
-    assert json.loads((out / "annotated.json").read_text())["model"]["weights"] == place
+    assert json.loads((out / "annotated.json").read_text("utf-8"))["model"]["weights"] == place
     assert not any(tmp_path.name.encode() in content for content in contents(out).values())
     shutil.move(tmp_path / "home", tmp_path / "elsewhere")
     project = Project(tmp_path / "elsewhere" / out.name)
@@ -394,7 +394,7 @@ def test_a_folder_in_format_1_opens_and_continues(stand_in, tmp_path):
 
 def test_a_folder_of_a_later_version_is_refused(data, stand_in):
     head = annotate(data, *SETTINGS) / "annotated.json"
-    head.write_text(json.dumps(json.loads(head.read_text()) | {"format": 99}))
+    head.write_text(json.dumps(json.loads(head.read_text("utf-8")) | {"format": 99}))
     with pytest.raises(DataError, match="later version of medvid: its format is 99"):
         medvid_core.open_dataset(head.parent)
 

@@ -125,9 +125,9 @@ def test_corrections_follow_a_class_that_is_renamed_in_the_users_file(videos):
     outline_in_a_file(videos)
     Project(videos).draw("a", 3, Drawing(mask=paint(right=1)))
     file = videos / "annotations.xml"
-    file.write_text(file.read_text().replace('"left"', '"Left"'))
+    file.write_text(file.read_text("utf-8").replace('"left"', '"Left"'))
     assert Project(videos).classes == ("left",)
-    file.write_text(file.read_text().replace('"Left"', '"nodule"'))
+    file.write_text(file.read_text("utf-8").replace('"Left"', '"nodule"'))
     project = Project(videos)
     assert project.origins("a")[3] == "model-labelled"
     rename_class(project, 1, "nodule")
@@ -157,6 +157,6 @@ def test_saved_pictures_are_no_video_of_their_own(tmp_path):
     frames[4].save(folder / "a_0.png")
     outline_in_a_file(folder.parent)
     file = folder.parent / "annotations.xml"
-    file.write_text(file.read_text().replace("a/0.png", "a_0.png"))
+    file.write_text(file.read_text("utf-8").replace("a/0.png", "a_0.png"))
     project = Project(folder.parent)
     assert {name: project.keyframes(name) for name in project.videos} == {"a": [4]}

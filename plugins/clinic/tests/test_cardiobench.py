@@ -18,7 +18,7 @@ def bench(tmp_path, monkeypatch):
         Path(file).write_text(table.replace(" ", "\n"))
         main(["cardiobench", ".", *words.split()])
         out = Path("cardiobench")
-        return {p.relative_to(out).as_posix(): " ".join(p.read_text().split()) for p in out.rglob("*.csv")}
+        return {p.relative_to(out).as_posix(): " ".join(p.read_text("utf-8").split()) for p in out.rglob("*.csv")}
 
     return run
 

@@ -123,7 +123,7 @@ def identifiers(export: Path) -> set[str]:
             if value and element.VR == "DA":
                 year, month, day = value[:4], value[4:6], value[6:]
                 found |= {f"{year}-{month}-{day}", f"{day}.{month}.{year}", f"{month}/{day}/{year}"}
-    return {*found, "FAKE", "ANNA", "BERT", "CLARA", key_file().read_text().strip()}
+    return {*found, "FAKE", "ANNA", "BERT", "CLARA", key_file().read_text("utf-8").strip()}
 
 
 EMBEDDED = re.compile(rb"data:(\w+)/[\w+]+;base64,([A-Za-z0-9+/=\s]+)")

@@ -55,8 +55,8 @@ def write(path, *lines):
 
 
 def edit(path, old, new):
-    assert old in path.read_text()
-    path.write_text(path.read_text().replace(old, new, 1))
+    assert old in path.read_text("utf-8")
+    path.write_text(path.read_text("utf-8").replace(old, new, 1))
 
 
 def lvh(root):
@@ -269,7 +269,7 @@ def test_operations_learnt_in_one_data_set_are_not_scored_in_the_other(
     for k, words in enumerate([("--split", "all"), ("dataset.val=[]", "dataset.test=[1,2,30-99]")]):
         run(*evaluate, made / other, *words, "--out", tmp_path / str(k))
         assert [row["case_id"] for row in read_rows(tmp_path / str(k) / "cases.csv")] == left
-        assert "2 case(s) left out, which the model learnt" in (tmp_path / str(k) / "summary.json").read_text()
+        assert "2 case(s) left out, which the model learnt" in (tmp_path / str(k) / "summary.json").read_text("utf-8")
     capsys.readouterr()
     with pytest.raises(SystemExit):
         run(*evaluate, made / other, "dataset.test=[1]")
@@ -296,7 +296,7 @@ def test_a_new_operation_is_predicted_at_one_frame_a_second(made, tmp_path, name
 @pytest.mark.parametrize(("model", "metric", "per_cm"), [("unet-points", "length-error", 10), ("cnn", "mae", 1)])
 def test_thickness_is_scored_from_points_and_from_numbers(made, tmp_path, model, metric, per_cm):
     run("--model", model, "--data", made / "echonet-lvh", *QUICK, "--out", tmp_path / "run")
-    error = json.loads((tmp_path / "run/run.json").read_text())["results"][f"{metric}/LVIDd"] / per_cm
+    error = json.loads((tmp_path / "run/run.json").read_text("utf-8"))["results"][f"{metric}/LVIDd"] / per_cm
     run("cardiobench", tmp_path / "run", "EchoNet-LVH/LVIDd", "--out", tmp_path)
     rows, true = read_rows(tmp_path / "EchoNet-LVH/LVIDd/medvid.csv"), {"0X3": 4.3, "0X4": 4.4}
     assert np.mean([abs(float(row["LVIDd_pred"]) - true[row["HashedFileName"]]) for row in rows]) == pytest.approx(

@@ -99,11 +99,11 @@ def table(path: Path) -> list[dict[str, str]]:
 
 
 def record_of(run: Path) -> dict:
-    return json.loads((run / "run.json").read_text())
+    return json.loads((run / "run.json").read_text("utf-8"))
 
 
 def log(run: Path, kind: str) -> list[dict]:
-    lines = [json.loads(line) for line in (run / "metrics.jsonl").read_text().splitlines()]
+    lines = [json.loads(line) for line in (run / "metrics.jsonl").read_text("utf-8").splitlines()]
     return [line for line in lines if line["kind"] == kind]
 
 
@@ -145,7 +145,7 @@ def test_a_run_leaves_what_it_promises(asked):
     record = record_of(run)
     assert record["status"] == "done"
     rows = table(run / "cases.csv")
-    assert [row["case_id"] for row in rows] == json.loads((run / "splits.json").read_text())["test"]
+    assert [row["case_id"] for row in rows] == json.loads((run / "splits.json").read_text("utf-8"))["test"]
     columns = list(rows[0])
     assert columns[:4] == ["case_id", "group_id", "frames", "scored_frames"]
     predicted = [name for name in columns if name.split("/")[0] in ("true", "predicted", "last", "p", "score")]
@@ -164,7 +164,7 @@ def test_a_run_leaves_what_it_promises(asked):
         frames = table(run / "frames.csv")
         assert list(frames[0]) == ["case_id", "frame", *of_frames]
         assert len(frames) == sum(int(row["frames"]) for row in rows)
-    assert "<html" in (run / "report.html").read_text()[:500]
+    assert "<html" in (run / "report.html").read_text("utf-8")[:500]
     assert len(list((run / "overlays").glob("*.webm"))) == 2
 
 
@@ -176,7 +176,7 @@ def test_evaluation_repeats_the_table_and_takes_another_phantom(asked, tmp_path)
     for name in ("cases.csv", *(["frames.csv"] if (run / "frames.csv").exists() else [])):
         assert (tmp_path / "same" / name).read_bytes() == (run / name).read_bytes()
     medvid("evaluate", run, "dataset.seed=1", "dataset.patients=3", "--out", tmp_path / "other")
-    summary = json.loads((tmp_path / "other" / "summary.json").read_text())
+    summary = json.loads((tmp_path / "other" / "summary.json").read_text("utf-8"))
     assert (
         summary["dataset"]["cases"] == len(table(tmp_path / "other" / "cases.csv")) == (9 if question == "order" else 3)
     )
@@ -362,5 +362,5 @@ def test_two_processes_train_and_score_as_one(question, tmp_path, forked):
     two("evaluate", tmp_path / "one", "--split", "all", "--out", tmp_path / "e2")
     for name in ("cases.csv", *(["frames.csv"] if question == "phase" else [])):
         assert (tmp_path / "e1" / name).read_bytes() == (tmp_path / "e2" / name).read_bytes()
-    results = [json.loads((tmp_path / name / "summary.json").read_text())["results"] for name in ("e1", "e2")]
+    results = [json.loads((tmp_path / name / "summary.json").read_text("utf-8"))["results"] for name in ("e1", "e2")]
     assert results[0] == results[1]

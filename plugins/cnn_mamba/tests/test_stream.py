@@ -121,7 +121,7 @@ def test_file_through_the_command(model_file, video, tmp_path, capsys):
     assert [int(row["frame"]) for row in found] == list(range(FRAMES))
     assert float(found[1]["time_s"]) == pytest.approx(0.04)
     assert sum(float(found[-1][f"view/{name}"]) for name in "abc") == pytest.approx(1, abs=1e-5)
-    figures = json.loads((tmp_path / "latency.json").read_text())
+    figures = json.loads((tmp_path / "latency.json").read_text("utf-8"))
     assert figures["predicted"] == FRAMES
     assert 0 < figures["work_ms_median"] <= figures["work_ms_max"]
     text = capsys.readouterr().err
@@ -287,6 +287,6 @@ def test_a_stream_that_breaks_off_has_its_figures(model_file, images, tmp_path, 
     with pytest.raises(SystemExit):
         command(model_file, folder, "--stream", "--idle", 0.2, "--out", out)
     assert len(rows(out)) == 2
-    assert json.loads((out / "latency.json").read_text())["predicted"] == 2
+    assert json.loads((out / "latency.json").read_text("utf-8"))["predicted"] == 2
     text = capsys.readouterr().err
     assert text.index("latency  median") < text.index("2.png cannot be read")

@@ -112,7 +112,7 @@ def test_a_planned_run_finds_two_seconds_in_a_minute(medvid, tmp_path):
     data = write_classes(tmp_path / "data", draw, count=40, fps=2)
     words = ("preset=auto", "--weights", "random", "train.max_steps=40", "model.motion_size=16", "clip.size=[16,16]")
     medvid("--model", "cnn-mamba", "--data", data, "--out", tmp_path / "run", *words, "evaluate.overlays=0")
-    assert json.loads((tmp_path / "run" / "run.json").read_text())["results"]["auroc"] == 1
+    assert json.loads((tmp_path / "run" / "run.json").read_text("utf-8"))["results"]["auroc"] == 1
 
 
 @pytest.mark.parametrize(("size", "side"), [((120, 160), 64), ((16, 24), 32)])

@@ -89,7 +89,7 @@ def rewrite(file: str, more: dict | None = None, **changes) -> None:
 
 
 def amend(file: str, **changes) -> None:
-    Path(file).write_text(json.dumps(json.loads(Path(file).read_text()) | changes))
+    Path(file).write_text(json.dumps(json.loads(Path(file).read_text("utf-8")) | changes))
 
 
 @pytest.mark.slow
@@ -115,7 +115,7 @@ def test_a_pulled_model_predicts_evaluates_and_trains_on(capsys):
 
 def test_the_card_holds_the_recorded_numbers_and_invents_nothing(capsys):
     run("push run shared")
-    record, text = json.loads(Path("run/run.json").read_text()), card()
+    record, text = json.loads(Path("run/run.json").read_text("utf-8")), card()
     values = [each["accuracy"] for each in (record["results"], *record["baselines"].values())]
     assert f"| Accuracy | {' | '.join(f'{value:.3f}' for value in values)} |" in text
     assert "### manifest, test: 6 videos" in text
@@ -183,7 +183,7 @@ def test_results_need_the_weights_that_the_run_scored(capsys):
 
 
 def test_results_say_how_they_were_measured():
-    info, record = described(), json.loads(Path("run/run.json").read_text())
+    info, record = described(), json.loads(Path("run/run.json").read_text("utf-8"))
     top = {"pool": "top", "top": 3, "views": ["a4c"]}
     usual = {"evaluate": {"prompt": "none", "at": "source"}, "overlap": 0, "blend": info.blend, "weights_hash": ""}
     usual |= {"dataset": {"name": "x", "split": "test", "cases": 6}, "results": {}}
@@ -216,7 +216,7 @@ def test_card_and_page_say_if_the_training_data_were_synthetic(recorded, synthet
     """Model files of 0.1.0 do not tell, and its records only by the lack of a folder."""
     tensors, written = checkpoint.read(Path("run/model.safetensors"))
     checkpoint.write(Path("run/model.safetensors"), tensors, {"kind": "model", "model": written["model"]})
-    dataset = json.loads(Path("run/run.json").read_text())["dataset"]
+    dataset = json.loads(Path("run/run.json").read_text("utf-8"))["dataset"]
     del dataset["synthetic"]
     amend("run/run.json", dataset=dataset | recorded)
     run("push run shared")
@@ -246,7 +246,7 @@ def test_nothing_that_identifies_anyone_leaves(trained):
     origin = {"name": "Zyxwell.pth", "terms": "", "trained_on": "", "datasets": ""}
     more = {"imported": {"file": "Zyxwell.pth", "source": "timm"}, "note": "MRN770"}
     rewrite(file, more, weights=origin, fps=[29.8734, 51.3377], version="0.1.0+g1.19530417")
-    record = json.loads(Path("run/run.json").read_text())
+    record = json.loads(Path("run/run.json").read_text("utf-8"))
     amend("run/run.json", notes=["seen by Dr Quill"], hardware={"host": platform.node()}, user=getpass.getuser())
     hashes = {record["dataset"]["fingerprint"][:8], record["dataset"]["recordings"], record["key_fingerprint"]}
     secrets = {"Zyxwell", "MRN77", "Quill", "data.csv", "29.8734", "19530417", record["started"][:10], *hashes}
@@ -317,7 +317,7 @@ def test_the_advice_for_a_path_works(refused):
 def test_the_plugin_of_a_preprocessor_is_required():
     rewrite("run/model.safetensors", preprocess={"name": "medvid-two-stream/gait"})
     run("push run shared")
-    assert '"medvid-two-stream"' in Path("shared/medvid.json").read_text()
+    assert '"medvid-two-stream"' in Path("shared/medvid.json").read_text("utf-8")
 
 
 @pytest.mark.parametrize("name", ["0123456789abcdef", "seen 2024-03-01", "1.3.2024", "1.2.840.113619.2.55"])
@@ -357,7 +357,7 @@ def test_inherited_terms_carry_over(listed, refused, capsys):
     assert "add --yes" in refused("push shared hf://lab/heart")
     run("pull shared")
     assert "terms    of heart: research only" in capsys.readouterr().out
-    record = json.loads(Path("run/run.json").read_text())
+    record = json.loads(Path("run/run.json").read_text("utf-8"))
     amend("run/run.json", begun_from={"source": None}, dataset=record["dataset"] | {"name": "camus"})
     run("push run later")
     assert "unknown. They build on heart: research only" in card("later")

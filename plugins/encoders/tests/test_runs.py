@@ -70,7 +70,7 @@ def echonet():
 
 
 def record(folder):
-    return json.loads(Path(folder, "run.json").read_text())
+    return json.loads(Path(folder, "run.json").read_text("utf-8"))
 
 
 @pytest.mark.slow

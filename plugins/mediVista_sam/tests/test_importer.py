@@ -60,7 +60,7 @@ def medivista(wiring="paper", classes=4, variant="tiny", **config):
 
 def table(name):
     """Key, shape and further columns of a list of keys; tensors on the meta device."""
-    lines = (TABLES / name).read_text().splitlines()
+    lines = (TABLES / name).read_text("utf-8").splitlines()
     rows = [dict(zip(lines[0].split("\t"), line.split("\t"), strict=True)) for line in lines[1:]]
     key = next(iter(rows[0]))
     shapes = {r[key]: [int(n) for n in r["shape"].split("x")] if r["shape"] not in ("", "scalar") else [] for r in rows}

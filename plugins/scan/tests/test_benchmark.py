@@ -46,7 +46,7 @@ def test_the_page_has_every_measurement_and_replaces_no_other(medvid, capsys, tm
     page = (tmp_path / "medvid-benchmark-2.md").read_text("utf-8")
     assert f"| cnn-mamba | 2 x 4 x 32 x 32 | bfloat16 | cpu | {half['ms']:.2f} | {half['peak_mib']:.0f} |" in page
     assert f"torch {doctor.versions()['torch']}" in page
-    assert (tmp_path / "medvid-benchmark.md").read_text() == "earlier"
+    assert (tmp_path / "medvid-benchmark.md").read_text("utf-8") == "earlier"
 
 
 def test_a_system_that_fails_costs_only_its_rows(medvid, monkeypatch, tmp_path):

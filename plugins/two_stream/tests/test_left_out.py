@@ -37,17 +37,17 @@ def train(data: Path, cache: Path, out: Path) -> None:
 def test_parts_are_drawn_from_what_is_left(tmp_path, monkeypatch):
     data = videos(tmp_path / "data", autism="wwe", normal="weww")
     train(data, tmp_path / "cache", tmp_path / "run")
-    parts = json.loads((tmp_path / "run" / "splits.json").read_text())
+    parts = json.loads((tmp_path / "run" / "splits.json").read_text("utf-8"))
     assert {part: len(names) for part, names in parts.items()} == {"train": 3, "val": 1, "test": 1}
-    record = json.loads((tmp_path / "run" / "run.json").read_text())
+    record = json.loads((tmp_path / "run" / "run.json").read_text("utf-8"))
     assert len(record["dataset"]["skipped"]) == 2
     assert all("No walking person is found" in reason for reason in record["dataset"]["skipped"].values())
     assert (record["preprocess"]["cases"], record["preprocess"]["left_out"]) == (5, 2)
 
     monkeypatch.setattr("medvid_two_stream.preprocess.stages.cut_out", lambda *_: pytest.fail("looked at again"))
     train(data, tmp_path / "cache", tmp_path / "again")
-    assert json.loads((tmp_path / "again" / "splits.json").read_text()) == parts
-    again = json.loads((tmp_path / "again" / "run.json").read_text())
+    assert json.loads((tmp_path / "again" / "splits.json").read_text("utf-8")) == parts
+    again = json.loads((tmp_path / "again" / "run.json").read_text("utf-8"))
     assert again["dataset"] == record["dataset"]
     assert (again["preprocess"]["computed"], again["preprocess"]["from_cache"]) == (0, 5)
 
@@ -68,16 +68,16 @@ def test_folds_are_drawn_from_what_is_left(tmp_path):
     words = ["cv", "--model", "two-stream", "--data", str(data), *GAIT, "preset=tiny", "train.max_steps=1",
              "evaluate.overlays=0", f"cache={tmp_path / 'cache'}", "--folds", "2", "--resamples", "100"]  # fmt: skip
     main([*words, "--out", str(out)])
-    folds = json.loads((out / "folds.json").read_text())["folds"]
+    folds = json.loads((out / "folds.json").read_text("utf-8"))["folds"]
     names = sorted(name for fold in folds for name in fold["test"])
     assert names == [f"{name}/{name}{number}" for name in ("autism", "normal") for number in (0, 2, 3)]
     for number, fold in enumerate(folds):
-        parts = json.loads((out / f"fold{number}" / "splits.json").read_text())
+        parts = json.loads((out / f"fold{number}" / "splits.json").read_text("utf-8"))
         assert (set(parts["test"]), set(parts["val"])) == (set(fold["test"]), set(fold["val"]))
         assert fold["val"]
     main([*words, "--out", str(out)])  # the file of folds is read again
     lost = ["autism/autism1", "normal/normal1"]
-    assert json.loads((out / "folds.json").read_text())["left_out"] == lost
+    assert json.loads((out / "folds.json").read_text("utf-8"))["left_out"] == lost
 
     words = ["cv", "--model", "cnn-lstm", "model.input=rgb", "--data", str(data), "preprocess=none", *TRAIN[:1],
              "train.max_steps=1", "evaluate.overlays=0", f"split.file={out / 'folds.json'}", "--resamples", "100",
@@ -85,12 +85,12 @@ def test_folds_are_drawn_from_what_is_left(tmp_path):
     main(words)
     for number, fold in enumerate(folds):
         run = tmp_path / "other" / f"fold{number}"
-        parts = json.loads((run / "splits.json").read_text())
+        parts = json.loads((run / "splits.json").read_text("utf-8"))
         assert sorted(name for part in parts.values() for name in part) == names
         assert set(parts["test"]) == set(fold["test"])
     note = f"2 case(s) could not be used when the folds were made, are in none, and are left out: {', '.join(lost)}"
-    assert note in json.loads((run / "run.json").read_text())["notes"]
-    assert note in (tmp_path / "other" / "cv.md").read_text()
+    assert note in json.loads((run / "run.json").read_text("utf-8"))["notes"]
+    assert note in (tmp_path / "other" / "cv.md").read_text("utf-8")
 
 
 def test_the_command_counts_all_that_is_left_out(tmp_path, capsys):

@@ -2,6 +2,7 @@
 
 import json
 import math
+import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -55,7 +56,7 @@ def case_of(path: Path) -> Case:
 
 def details(prepared) -> dict:
     folder = Path(prepared.case.streams["video"].paths[0]).parent
-    return json.loads((folder / "entry.json").read_text())["content"]["details"]
+    return json.loads((folder / "entry.json").read_text("utf-8"))["content"]["details"]
 
 
 @pytest.mark.slow
@@ -309,7 +310,12 @@ def test_the_originals_choice_and_crops():
     for antialias in (False, True):
         for name, cut in (("pad", original_crops.crop_padded), ("square", original_crops.crop_square)):
             found = cut(kept, boxes, known["img_size"], antialias).transpose(0, 1)
-            assert torch.equal(found, tensors[f"{name}_antialias_{antialias}"]), (name, antialias)
+            rounding = int(
+                antialias and sys.platform != "linux"
+            )  # other builds of PyTorch round the filter differently
+            torch.testing.assert_close(
+                found.int(), tensors[f"{name}_antialias_{antialias}"].int(), rtol=0, atol=rounding
+            )
 
 
 @pytest.mark.exhaustive

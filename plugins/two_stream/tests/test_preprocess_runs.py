@@ -39,7 +39,7 @@ def run(tmp_path_factory, cache) -> Path:
 
 
 def record(folder: Path, name="run.json") -> dict:
-    return json.loads((folder / name).read_text())["preprocess"]
+    return json.loads((folder / name).read_text("utf-8"))["preprocess"]
 
 
 @pytest.mark.slow
@@ -51,7 +51,7 @@ def test_training_computes_once(run, cache, tmp_path):
     main(["--model", "two-stream", "--data", "gait-phantom", *GAIT, *DATA, *TRAIN, f"cache={cache}", "--out", str(out)])
     again = record(out)
     assert (again["from_cache"], again["computed"], again["seconds"]) == (4, 0, 0)
-    assert (run / "cases.csv").read_text() == (out / "cases.csv").read_text(), "the same from the cache"
+    assert (run / "cases.csv").read_text("utf-8") == (out / "cases.csv").read_text("utf-8"), "the same from the cache"
 
 
 def test_the_trained_model_prepares_in_the_same_way(run, cache, tmp_path):

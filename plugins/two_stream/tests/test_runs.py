@@ -44,7 +44,7 @@ def test_both_streams_by_default_and_again_from_the_cache(tmp_path, capsys):
     """With nothing but the model's name: the phantom is prepared without weights, once."""
     for name in ("one", "two"):
         main(["--model", "two-stream", "--out", str(tmp_path / name), *PHANTOM])
-    record = json.loads((tmp_path / "two" / "run.json").read_text())
+    record = json.loads((tmp_path / "two" / "run.json").read_text("utf-8"))
     assert record["preprocess"]["computed"] == 0
     one, two = ((tmp_path / name / "cases.csv").read_bytes() for name in ("one", "two"))
     assert one == two

@@ -65,15 +65,15 @@ def test_a_run_leaves_what_it_promises(tiny_run):
         "checkpoints/best.safetensors",
     } <= files
     assert not [name for name in files if Path(name).name.startswith(".")]
-    record = json.loads((tiny_run / "run.json").read_text())
+    record = json.loads((tiny_run / "run.json").read_text("utf-8"))
     assert record["status"] == "done"
     assert set(record["baselines"]) == {"untrained", "constant"}
-    splits = json.loads((tiny_run / "splits.json").read_text())
+    splits = json.loads((tiny_run / "splits.json").read_text("utf-8"))
     rows = list(csv.DictReader((tiny_run / "cases.csv").open()))
     assert [row["case_id"] for row in rows] == splits["test"]
     assert list(rows[0])[:4] == ["case_id", "group_id", "frames", "scored_frames"]
     assert float(rows[0]["dice"]) == pytest.approx((float(rows[0]["dice/lv"]) + float(rows[0]["dice/myocardium"])) / 2)
-    assert "<html" in (tiny_run / "report.html").read_text()[:500]
+    assert "<html" in (tiny_run / "report.html").read_text("utf-8")[:500]
     assert json.dumps(record)
 
 
@@ -81,8 +81,8 @@ def test_evaluate_repeats_the_table_of_the_run(medvid, tiny_run, tmp_path, capsy
     """The same cases, windows and metrics: the same numbers, and no other file of the run is touched."""
     medvid("evaluate", tiny_run, "--out", tmp_path / "e")
     assert (tmp_path / "e" / "cases.csv").read_bytes() == (tiny_run / "cases.csv").read_bytes()
-    summary = json.loads((tmp_path / "e" / "summary.json").read_text())
-    assert summary["results"] == json.loads((tiny_run / "run.json").read_text())["results"]
+    summary = json.loads((tmp_path / "e" / "summary.json").read_text("utf-8"))
+    assert summary["results"] == json.loads((tiny_run / "run.json").read_text("utf-8"))["results"]
     assert f"dice                         {summary['results']['dice']:.4f}\n" in capsys.readouterr().out
     medvid("evaluate", tiny_run, "--out", tmp_path / "m", "evaluate.at=model", "metrics=dice")
     rows = list(csv.DictReader((tmp_path / "m" / "cases.csv").open()))
@@ -108,7 +108,7 @@ def test_cases_added_after_training_make_no_training_case_a_test_case(medvid, vt
     root = vtus([("Train", name) for name in "bcdefgh"])
     run = tmp_path / "run"
     medvid(*QUICK, "--data", root, "--out", run)
-    splits = json.loads((run / "splits.json").read_text())
+    splits = json.loads((run / "splits.json").read_text("utf-8"))
     part = "test" if splits["test"] else "val"
     for new in ("a", "z"):
         for kind in ("Train", "Train_GT"):
@@ -132,7 +132,7 @@ def table_run(medvid, vtus, tmp_path) -> tuple[Path, Path, dict[str, list[str]]]
     table.write_text("\n".join(["case_id,file,mask", *(f"{name},Train/{name},Train_GT/{name}" for name in "abcdefgh")]))
     run = tmp_path / "run"
     medvid(*QUICK, "dataset.classes=[nodule]", "metrics=dice", "--data", table, "--out", run)
-    return run, table, json.loads((run / "splits.json").read_text())
+    return run, table, json.loads((run / "splits.json").read_text("utf-8"))
 
 
 @pytest.mark.slow
@@ -143,7 +143,7 @@ def test_cases_of_the_run_are_known_wherever_they_lie(medvid, refused, table_run
     table.parent.rename(tmp_path / "copy")
     copy = tmp_path / "copy" / "manifest.csv"
     gone, kept = splits["test"]
-    lines = [line for line in copy.read_text().splitlines() if not line.startswith(f"{gone},")]
+    lines = [line for line in copy.read_text("utf-8").splitlines() if not line.startswith(f"{gone},")]
     write_frames(copy.parent / "new" / "frames", height=36, width=40)
     copy.write_text("\n".join([*lines, "new,new/frames,Train_GT/a"]))
     medvid("evaluate", run, "--data", copy, "--out", tmp_path / "e")
@@ -156,7 +156,7 @@ def test_cases_of_the_run_are_known_wherever_they_lie(medvid, refused, table_run
     (folder,) = run.glob("evaluation-*")
     assert folder.name == "evaluation-manifest-copy-all"
     assert len(ids(folder)) == 8
-    record = json.loads((folder / "summary.json").read_text())
+    record = json.loads((folder / "summary.json").read_text("utf-8"))
     learnt = splits["train"] + splits["val"]
     assert sorted(record["dataset"]["learnt_by_the_run"]) == sorted(learnt)
     assert f"note     the model was trained or validated on {len(learnt)} of these recordings: " in (
@@ -172,11 +172,11 @@ def test_test_cases_of_a_patient_the_run_trained_on_are_named(medvid, table_run,
     """Groups count as well as ids."""
     run, table, splits = table_run
     trained, tested = splits["train"][0], splits["test"][0]
-    lines = table.read_text().split()[1:]
+    lines = table.read_text("utf-8").split()[1:]
     lines = [f"{line},{trained if line.startswith(f'{tested},') else line[0]}" for line in lines]
     table.write_text("\n".join(["case_id,file,mask,group_id", *lines]))
     medvid("evaluate", run, "--out", tmp_path / "e")
-    assert json.loads((tmp_path / "e" / "summary.json").read_text())["dataset"]["learnt_by_the_run"] == [tested]
+    assert json.loads((tmp_path / "e" / "summary.json").read_text("utf-8"))["dataset"]["learnt_by_the_run"] == [tested]
 
 
 @pytest.mark.slow
@@ -215,7 +215,7 @@ def test_an_evaluation_is_never_written_over(medvid, refused, table_run, tmp_pat
     run, table, _ = table_run
     medvid("evaluate", run, "evaluate.at=model", "clip.overlap=1")
     folder = run / "evaluation-manifest-vtus-test"
-    record = json.loads((folder / "summary.json").read_text())
+    record = json.loads((folder / "summary.json").read_text("utf-8"))
     assert (record["dataset"]["root"], record["evaluate"]["at"]) == (str(table), "model")
     assert (record["metrics"], record["overlap"], record["dataset"]["cases"]) == (["dice"], 1, 2)
     before = (folder / "summary.json").read_bytes()
@@ -507,11 +507,11 @@ def test_the_backend_of_the_scan_is_on_record(medvid, tiny_run, tmp_path, capsys
     medvid(*SCANS, "model.scan_backend=torch", "--out", tmp_path / "run")
     assert "\nscan     torch: asked for by name\n" in capsys.readouterr().err
     wanted = {"backend": "torch", "reason": "asked for by name"}
-    assert json.loads((tmp_path / "run" / "run.json").read_text())["scan"] == wanted
+    assert json.loads((tmp_path / "run" / "run.json").read_text("utf-8"))["scan"] == wanted
     medvid("evaluate", tmp_path / "run", "--out", tmp_path / "e")
     assert "\nscan     torch: asked for by name\n" in capsys.readouterr().err
-    assert json.loads((tmp_path / "e" / "summary.json").read_text())["scan"] == wanted
-    assert json.loads((tiny_run / "run.json").read_text())["scan"] is None
+    assert json.loads((tmp_path / "e" / "summary.json").read_text("utf-8"))["scan"] == wanted
+    assert json.loads((tiny_run / "run.json").read_text("utf-8"))["scan"] is None
 
 
 def test_a_scan_backend_that_cannot_be_used_is_refused_before_training(refused, tmp_path, monkeypatch):
@@ -561,7 +561,7 @@ def test_one_case_is_trained_and_scored_on_itself(medvid, vtus, tmp_path):
     """Too little to learn from, but no crash: what was scored is on record."""
     run = tmp_path / "run"
     medvid(*QUICK, "--data", vtus([("Train", "a")], frames=2), "--out", run)
-    assert json.loads((run / "run.json").read_text())["split"] == "train"
+    assert json.loads((run / "run.json").read_text("utf-8"))["split"] == "train"
 
 
 def test_settings_may_stand_anywhere(medvid, refused, capsys):

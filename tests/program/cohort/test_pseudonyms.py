@@ -77,7 +77,7 @@ def test_a_damaged_key_is_not_replaced(home):
     key_file().write_text("abc")
     with pytest.raises(ConfigError, match=r"is damaged.*move it away"):
         key_fingerprint()
-    assert key_file().rename(home / "old").read_text() == "abc"
+    assert key_file().rename(home / "old").read_text("utf-8") == "abc"
     assert key_fingerprint()
 
 
@@ -120,7 +120,7 @@ def test_a_phantom_needs_no_key_and_says_nothing_of_one(home, medvid, tmp_path, 
     medvid("evaluate", "run", "--split", "all", "--out", "scored")
     assert not re.search("key|secret|pseudonym", "".join(capsys.readouterr()))
     assert not key_file().exists()
-    assert json.loads((tmp_path / "scored/summary.json").read_text())["dataset"]["learnt_by_the_run"]
+    assert json.loads((tmp_path / "scored/summary.json").read_text("utf-8"))["dataset"]["learnt_by_the_run"]
     for page in ("run/report.html", "scored/evaluation.html"):
         assert "The data are synthetic" in (tmp_path / page).read_text("utf-8")
     assert key_fingerprint()

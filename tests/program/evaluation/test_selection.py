@@ -38,7 +38,7 @@ def write_table(root: Path, names: dict[str, str], **columns) -> None:
 
 
 def record(folder: Path) -> dict:
-    return json.loads((folder / "summary.json").read_text())
+    return json.loads((folder / "summary.json").read_text("utf-8"))
 
 
 def ids(folder: Path) -> list[str]:
@@ -67,7 +67,7 @@ def test_another_hospitals_patient_of_the_same_name_is_somebody_else(medvid, tra
 
 @pytest.mark.slow
 def test_recordings_the_model_has_learnt_from_are_known_under_any_name(medvid, refused, trained, tmp_path, capsys):
-    splits = json.loads((trained / "run" / "splits.json").read_text())
+    splits = json.loads((trained / "run" / "splits.json").read_text("utf-8"))
     other = hospital(tmp_path / "other", ["a", "b", "c"], 1)
     shutil.copytree(trained / "data" / "clips" / splits["train"][0], other / "clips" / "z")
     shutil.copytree(trained / "data" / "masks" / splits["train"][0], other / "masks" / "z")
@@ -86,7 +86,7 @@ def test_recordings_the_model_has_learnt_from_are_known_under_any_name(medvid, r
 
 def test_new_recordings_of_a_patient_the_model_has_learnt_from_are_named(medvid, trained, tmp_path, capsys):
     """By the id of the patient; a result on them is better than one on strangers."""
-    splits = json.loads((trained / "run" / "splits.json").read_text())
+    splits = json.loads((trained / "run" / "splits.json").read_text("utf-8"))
     groups = {name: f"id{(int(name[-1]) - 1) // 2}" for name in splits["train"]}
     other = hospital(tmp_path / "other", "pqr", 1, group_id={"p": groups[splits["train"][0]], "q": "new", "r": "r"})
     medvid("evaluate", trained / "run", "--data", other, "--out", tmp_path / "e")
@@ -97,7 +97,7 @@ def test_new_recordings_of_a_patient_the_model_has_learnt_from_are_named(medvid,
 @pytest.mark.slow
 def test_data_that_hold_a_few_of_the_runs_recordings_are_others(medvid, trained, tmp_path, capsys):
     """An archive that has grown since, and one new clip beside a copy: all are scored, and those learnt from named."""
-    splits = json.loads((trained / "run" / "splits.json").read_text())
+    splits = json.loads((trained / "run" / "splits.json").read_text("utf-8"))
     archive = hospital(tmp_path / "archive", [f"new{number}" for number in range(9)], 1)
     for kind in ("clips", "masks"):
         shutil.copytree(trained / "data" / kind, archive / kind, dirs_exist_ok=True)
@@ -114,7 +114,7 @@ def test_data_that_hold_a_few_of_the_runs_recordings_are_others(medvid, trained,
 
 def test_test_cases_are_found_under_new_names(medvid, trained, tmp_path):
     """The run's own data, renamed and elsewhere, are divided as when it was trained."""
-    splits = json.loads((trained / "run" / "splits.json").read_text())
+    splits = json.loads((trained / "run" / "splits.json").read_text("utf-8"))
     copy = shutil.copytree(trained / "data", tmp_path / "copy")
     names = {f"case{name[-1]}": name for part in splits.values() for name in part}
     write_table(copy, names)
@@ -126,11 +126,11 @@ def test_data_at_their_place_are_the_runs_own_though_saved_anew(medvid, trained,
     """Other bytes, the same names and pictures: no training case becomes a test case."""
     home = shutil.copytree(trained, tmp_path / "home")
     config = home / "run" / "config.yaml"
-    config.write_text(config.read_text().replace(str(trained), str(home)))
+    config.write_text(config.read_text("utf-8").replace(str(trained), str(home)))
     for path in (home / "data" / "clips").rglob("*.png"):
         Image.open(path).save(path, compress_level=1)
     medvid("evaluate", home / "run", "--out", tmp_path / "e")
-    assert ids(tmp_path / "e") == json.loads((home / "run" / "splits.json").read_text())["test"]
+    assert ids(tmp_path / "e") == json.loads((home / "run" / "splits.json").read_text("utf-8"))["test"]
     assert "note     8 recording(s) have changed since, and are known by name: patient01, " in capsys.readouterr().err
 
 
@@ -148,13 +148,13 @@ def test_a_model_without_its_run_does_not_know_whom_it_has_seen(medvid, trained,
         "--out",
         tmp_path / "f",
     )
-    assert ids(tmp_path / "f") == json.loads((trained / "run" / "splits.json").read_text())["test"]
+    assert ids(tmp_path / "f") == json.loads((trained / "run" / "splits.json").read_text("utf-8"))["test"]
 
 
 def test_what_a_run_remembers_stays_in_its_folder_and_names_nobody(trained):
     """Hashes with a salt of the run's own, in one file."""
     run = trained / "run"
-    memory = json.loads((run / "identities.json").read_text())
+    memory = json.loads((run / "identities.json").read_text("utf-8"))
     hashes = {each[key] for each in memory["cases"].values() for key in ("patient", "recording")}
     assert len(hashes) == 4 + 8
     assert "id0" not in json.dumps(memory)

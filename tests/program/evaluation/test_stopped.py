@@ -154,6 +154,9 @@ def test_prediction(medvid, stopped, tiny_run, tmp_path, capsys):
         for name in ("lv", "myocardium")
     }
     assert not list(out.glob(".*"))
-    assert json.loads((out / rows[0]["folder"] / "made.json").read_text())["model"]["name"] == "medvid-standard/unet"
+    assert (
+        json.loads((out / rows[0]["folder"] / "made.json").read_text("utf-8"))["model"]["name"]
+        == "medvid-standard/unet"
+    )
     medvid(*words)
     assert "kept     4 of 4 cases" in capsys.readouterr().err

@@ -114,7 +114,7 @@ def test_terms_are_shown_and_stay_with_all_that_is_made_from_the_weights(theirs,
     assert "terms    your own" in "".join(capsys.readouterr())
     medvid("train", "--resume", tmp_path / "first")
     medvid(*words, "--weights", tmp_path / "first/model.safetensors", "--out", tmp_path / "second")
-    assert json.loads((tmp_path / "second/run.json").read_text())["weights"]["terms"] == "your own"
+    assert json.loads((tmp_path / "second/run.json").read_text("utf-8"))["weights"]["terms"] == "your own"
     assert load_model(tmp_path / "second").medvid.weights["name"] == "videomae-tiny"
 
 
@@ -151,7 +151,7 @@ def test_every_output_names_the_initial_weights_and_a_model_file_brings_its_netw
             medvid(*command)
             assert f"weights: {name}\n" in "".join(capsys.readouterr())
         for record, page in (("run.json", "report.html"), ("e/summary.json", "e/evaluation.html")):
-            assert json.loads((run / record).read_text())["weights"]["name"] == name
+            assert json.loads((run / record).read_text("utf-8"))["weights"]["name"] == name
             assert f"weights: {name}" in (run / page).read_text("utf-8")
     assert load_model(file).medvid.weights == {}
     assert load_model(run).medvid.config == load_model(file).medvid.config

@@ -318,12 +318,12 @@ def test_training_evaluation_and_prediction_crop_alike(vtus, medvid, refused, tm
     run = tmp_path / "run"
     words = ("preset=tiny", "train.max_steps=2", "evaluate.overlays=1", "clip.fan_crop=mask")
     medvid("--model", "unet", "--data", root, *words, "--out", run)
-    scored = (run / "cases.csv").read_text()
+    scored = (run / "cases.csv").read_text("utf-8")
     medvid("evaluate", run, "--out", tmp_path / "again")
-    assert (tmp_path / "again/cases.csv").read_text().split("\n")[0] == scored.split("\n")[0]
-    assert (tmp_path / "again/cases.csv").read_text() == scored
+    assert (tmp_path / "again/cases.csv").read_text("utf-8").split("\n")[0] == scored.split("\n")[0]
+    assert (tmp_path / "again/cases.csv").read_text("utf-8") == scored
     medvid("predict", run, root / "Test/d", "--out", tmp_path / "out")
-    told = json.loads((tmp_path / "out/d/crop.json").read_text())
+    told = json.loads((tmp_path / "out/d/crop.json").read_text("utf-8"))
     assert told == {
         "fan_crop": "mask",
         "top": 4,

@@ -248,6 +248,6 @@ def test_a_command_gets_batches_and_resumable_folders(tmp_path):
         videos.write_folders(tmp_path / "out", "list", write, depth=1)
     (tmp_path / "mended").touch()
     assert videos.write_folders(tmp_path / "out", "list", write, depth=1) == [tmp_path / "out" / "b"]
-    assert (tmp_path / "out" / "a" / "frames.txt").read_text() == "[0, 1, 2, 3, 4]"
+    assert (tmp_path / "out" / "a" / "frames.txt").read_text("utf-8") == "[0, 1, 2, 3, 4]"
     with pytest.raises(DataError, match="already holds a list made with other settings"):
         videos.write_folders(tmp_path / "out", "list", write, depth=2)

@@ -196,11 +196,11 @@ def test_from_packed_phantoms_to_other_pictures(tmp_path, monkeypatch):
         Image.fromarray(RED + np.uint8(number)).save(f"{number}.gif")
     write_rows(Path("red.csv"), [{"file": f"{n}.gif", "ejection_fraction": 50 + n} for n in range(6)])
     run("evaluate run --data red.csv --out scored evaluate.overlays=0 dataset.targets=[ejection_fraction]")
-    record = json.loads(Path("scored/summary.json").read_text())
+    record = json.loads(Path("scored/summary.json").read_text("utf-8"))
     assert SYNTHETIC in record["notes"]
     assert len(record["unlike_training"]) == 6
     run("explain run 0.gif")
-    assert len(json.loads(Path("explanations/0/explanation.json").read_text())["cautions"]) == 2
+    assert len(json.loads(Path("explanations/0/explanation.json").read_text("utf-8"))["cautions"]) == 2
     run("stream run 0.gif --out live")
     assert "unlike" in next(read_rows(Path("live/stream.csv")))["cautions"]
 

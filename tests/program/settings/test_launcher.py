@@ -102,10 +102,13 @@ def test_the_real_launcher_trains_as_our_own_settings_do(medvid, tmp_path):
     subprocess.run([sys.executable, *words], cwd=tmp_path, env={**os.environ, "OMP_NUM_THREADS": "1"}, check=True)
     medvid(*UNET, *SHORT, "train.precision=bf16", "train.accumulate=2", "--device", "cpu", "--out", tmp_path / "ours")
     theirs, ours = (
-        [json.loads(line).get("grad_norm") for line in (tmp_path / name / "metrics.jsonl").read_text().splitlines()]
+        [
+            json.loads(line).get("grad_norm")
+            for line in (tmp_path / name / "metrics.jsonl").read_text("utf-8").splitlines()
+        ]
         for name in ("theirs", "ours")
     )
     assert theirs == ours
-    record = json.loads((tmp_path / "theirs" / "run.json").read_text())
+    record = json.loads((tmp_path / "theirs" / "run.json").read_text("utf-8"))
     origins = record["origins"]["train.precision"], record["origins"]["train.accumulate"]
     assert {*origins, record["hardware"]["device_origin"]} == {"accelerate launch"}

@@ -228,7 +228,9 @@ def test_training_evaluating_and_predicting(medvid, apple, tmp_path, model, sett
     words = ("preset=tiny", "train.max_steps=2", "train.workers=0", "evaluate.overlays=1")
     medvid("--model", model, *words, *settings, "--out", run)
     medvid("evaluate", run, "--out", tmp_path / "e")
-    record, again = (json.loads(path.read_text()) for path in (run / "run.json", tmp_path / "e" / "summary.json"))
+    record, again = (
+        json.loads(path.read_text("utf-8")) for path in (run / "run.json", tmp_path / "e" / "summary.json")
+    )
     assert record["hardware"]["device_type"] == again["hardware"]["device_type"] == "mps"
     assert record["peak_memory_mib"] == 7
     assert again["results"] == pytest.approx(record["results"], nan_ok=True)

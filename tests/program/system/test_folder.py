@@ -42,7 +42,7 @@ def test_new_folders_are_taken_once(tmp_path):
     for job in jobs:
         job.join()
     assert found == ["a", *(f"a-{number}" for number in range(1, 8))]
-    assert len({(tmp_path / "runs" / name / "mine").read_text() for name in found}) == 8
+    assert len({(tmp_path / "runs" / name / "mine").read_text("utf-8") for name in found}) == 8
 
 
 def test_a_folder_in_which_nothing_was_written_is_freed(tmp_path):
@@ -50,7 +50,7 @@ def test_a_folder_in_which_nothing_was_written_is_freed(tmp_path):
         if there:
             (tmp_path / "a").mkdir()
         with pytest.raises(FileNotFoundError), reserved(create_accelerator(), tmp_path / "a") as folder:
-            (folder / "absent").read_text()
+            (folder / "absent").read_text("utf-8")
         assert [path.name for path in tmp_path.rglob("*")] == ["a"] * there
 
 
@@ -113,12 +113,12 @@ def test_a_new_run_takes_nothing_over_from_a_start_that_was_killed(medvid, tmp_p
         patch.setattr("medvid.training.setup.describe_environment", killed)
         with pytest.raises(SystemExit):
             medvid(*SHORT, "dataset.cases=8", "split.seed=1", "--out", tmp_path / "run")
-    before = {name: (tmp_path / "run" / name).read_text() for name in ("splits.json", "identities.json")}
+    before = {name: (tmp_path / "run" / name).read_text("utf-8") for name in ("splits.json", "identities.json")}
     medvid(*SHORT, "dataset.cases=8", "split.test=0.5", "--out", tmp_path / "run")
     medvid(*SHORT, "dataset.cases=8", "split.test=0.5", "--out", tmp_path / "other")
-    splits = (tmp_path / "run" / "splits.json").read_text()
-    assert splits == (tmp_path / "other" / "splits.json").read_text() != before["splits.json"]
-    assert (tmp_path / "run" / "identities.json").read_text() != before["identities.json"]
+    splits = (tmp_path / "run" / "splits.json").read_text("utf-8")
+    assert splits == (tmp_path / "other" / "splits.json").read_text("utf-8") != before["splits.json"]
+    assert (tmp_path / "run" / "identities.json").read_text("utf-8") != before["identities.json"]
 
 
 ONE_SECOND = """
@@ -139,7 +139,7 @@ def test_three_runs_at_once_give_three_results(tmp_path, forked):
     for job in jobs:
         _, errors = job.communicate(timeout=600)
         assert job.returncode == 0, errors
-    records = [json.loads(path.read_text()) for path in sorted((tmp_path / "runs").glob("*/run.json"))]
+    records = [json.loads(path.read_text("utf-8")) for path in sorted((tmp_path / "runs").glob("*/run.json"))]
     assert [record["status"] for record in records] == ["done"] * 3
     assert sorted(record["seed"] for record in records) == [0, 1, 2]
     assert len(list(tmp_path.glob("runs/*/model.safetensors"))) == 3

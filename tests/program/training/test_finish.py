@@ -18,7 +18,7 @@ def test_an_unreadable_test_case_costs_that_case(medvid, vtus, tmp_path):
     torn.write_bytes(torn.read_bytes()[:200])
     run = tmp_path / "run"
     medvid("--model", "unet", "--data", root, "preset=tiny", "train.max_steps=2", "--out", run)
-    record = json.loads((run / "run.json").read_text())
+    record = json.loads((run / "run.json").read_text("utf-8"))
     assert record["status"] == "done"
     (note,) = [note for note in record["notes"] if note.startswith("left out d: ")]
     assert str(torn) in note
@@ -56,7 +56,7 @@ def test_a_run_is_done_only_when_all_is_written(medvid, monkeypatch, tmp_path, p
     statuses = []
 
     def killed(*_):
-        statuses.append(json.loads((run / "run.json").read_text())["status"])
+        statuses.append(json.loads((run / "run.json").read_text("utf-8"))["status"])
         raise SystemExit(9)
 
     with monkeypatch.context() as patched:
@@ -69,7 +69,7 @@ def test_a_run_is_done_only_when_all_is_written(medvid, monkeypatch, tmp_path, p
     medvid("train", "--resume", run)
     assert StoredRun(run).finished
     assert (run / "report.html").exists()
-    record = json.loads((run / "run.json").read_text())
+    record = json.loads((run / "run.json").read_text("utf-8"))
     assert (record["status"], record["split"]) == ("done", "test")
 
 
@@ -77,7 +77,7 @@ def test_no_step_scores_the_weights_as_they_are(medvid, tmp_path):
     """The table is that of the untrained baseline."""
     words = ("preset=tiny", "dataset.cases=5", "dataset.frames=5", "train.max_steps=0", "evaluate.overlays=0")
     medvid("--model", "unet", *words, "--out", tmp_path / "run")
-    record = json.loads((tmp_path / "run" / "run.json").read_text())
+    record = json.loads((tmp_path / "run" / "run.json").read_text("utf-8"))
     assert record["status"] == "done"
     assert record["results"] == record["baselines"]["untrained"]
 
@@ -111,4 +111,4 @@ def test_pretrained_weights_are_scored_once_and_not_called_untrained(medvid, tin
     medvid(*start, "train.max_steps=0", "evaluate.overlays=0", "--out", tmp_path / "run")
     assert scored == ["test cases", "constant baseline"]
     assert "untrained" not in capsys.readouterr().err.replace(str(tmp_path), "")
-    assert list(json.loads((tmp_path / "run" / "run.json").read_text())["baselines"]) == ["constant"]
+    assert list(json.loads((tmp_path / "run" / "run.json").read_text("utf-8"))["baselines"]) == ["constant"]

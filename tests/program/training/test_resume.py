@@ -41,7 +41,7 @@ WORDS = (
 
 
 def log(run, *without):
-    lines = [json.loads(line) for line in (run / "metrics.jsonl").read_text().splitlines()]
+    lines = [json.loads(line) for line in (run / "metrics.jsonl").read_text("utf-8").splitlines()]
     return [{key: value for key, value in line.items() if key not in without} for line in lines]
 
 
@@ -99,7 +99,7 @@ def assert_same_run(run, whole):
         assert digest(run / file) == digest(whole / file), file
     assert log(run, "seconds") == log(whole, "seconds")
     assert (run / "cases.csv").read_bytes() == (whole / "cases.csv").read_bytes()
-    assert json.loads((run / "run.json").read_text())["status"] == "done"
+    assert json.loads((run / "run.json").read_text("utf-8"))["status"] == "done"
 
 
 @pytest.mark.posix
@@ -125,7 +125,7 @@ def test_sigterm_stops_in_order_and_says_how_to_go_on(medvid, whole, tmp_path, f
     step = log(out)[-1]["step"]
     assert f"medvid-run: Stopped at step {step}. Resume with: medvid-run train --resume {out}\n" in errors
     assert "Traceback" not in errors
-    record = json.loads((out / "run.json").read_text())
+    record = json.loads((out / "run.json").read_text("utf-8"))
     assert record["status"] == "stopped"
     medvid("train", "--resume", out)
     assert_same_run(out, whole)
@@ -268,7 +268,7 @@ def test_a_run_whose_data_have_moved_is_told_where_they_are(medvid, refused, tmp
 def test_a_run_whose_cache_is_full_goes_on_with_another(medvid, whole, tmp_path):
     run = copied(whole, tmp_path)
     medvid("train", "--resume", run, f"cache={tmp_path / 'elsewhere'}")
-    assert f"cache: {tmp_path / 'elsewhere'}" in (run / "config.yaml").read_text()
+    assert f"cache: {tmp_path / 'elsewhere'}" in (run / "config.yaml").read_text("utf-8")
     assert_same_run(run, whole)
 
 

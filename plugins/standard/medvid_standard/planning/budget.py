@@ -404,7 +404,7 @@ def fitted(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
     if math.prod(best.size) > 1.2 * math.prod(data.size):
         return best, f"{source}, and this network works on nothing smaller"
     if best is not options[-1]:
-        return best, f"{source}, but at a larger size the time budget pays for too few steps"
+        return best, f"{source}, but a larger size would leave too few steps in the time budget"
     return best, source + ("" if len(sides) < len(candidate.sides) else ", and this network is not made for more")
 
 

@@ -286,7 +286,9 @@ def _describe_windows(schedule: Schedule) -> Choice:
         )
     else:
         reason = f"windows cover each video: the longest ({longest:,} frames) takes {covering}"
-        reason += ". Their answers are averaged, so a finding in only one of them counts little" if covering > 1 else ""
+        reason += (
+            ". Their answers are averaged, so a finding in only one window has little weight" if covering > 1 else ""
+        )
     return Choice("scoring", reason, {"clip.windows": most})
 
 
@@ -352,7 +354,11 @@ def _steps(schedule: Schedule, patient: bool) -> Choice:
         settings["train.max_steps"] = steps
     on = counted(machine.cores, "core") if machine.device == "cpu" else counted(machine.processes, "GPU")
     limit = f"the budget is train.minutes={machine.minutes:g}"
-    why = limit if schedule.affordable_steps < schedule.useful_steps else f"plans make no more passes, though {limit}"
+    why = (
+        limit
+        if schedule.affordable_steps < schedule.useful_steps
+        else f"a plan sets no more epochs than these, although {limit}"
+    )
     what = f"{counted(epochs, 'epoch')}, about {steps:,} steps of {counted(schedule.batch_size, 'clip')}"
     if not steps:
         what, why = "no training steps", limit

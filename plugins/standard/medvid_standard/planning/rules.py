@@ -62,17 +62,19 @@ def validation(data: Survey, needed: bool, calibrates: bool = False, weighs: boo
     if weighs and patients:
         reason = f"appearance and motion are both trained, and then weighed on about {who}"
         if patients < LEAST_VALIDATION and not calibrates:
-            reason += ", from whom the linear probe then learns too"
+            reason += ". Afterwards, the linear probe also learns from them"
             return data.val, Choice("validation", reason, {"train.refit_probe": True})
         return data.val, Choice("validation", reason)
     if calibrates and 1 < patients < LEAST_VALIDATION and any(map(has_findings, data.outputs)):
         return data.val, Choice("validation", f"about {who} calibrate the last weights: too few to choose among others")
     if patients < LEAST_VALIDATION:
-        reason = f"none, and the last weights are kept: fewer than {LEAST_VALIDATION} patients would choose by chance"
+        reason = f"none, and the last weights are kept: fewer than {LEAST_VALIDATION} patients are too few to choose a checkpoint"
         return 0.0, Choice("validation", reason, {"split.val": 0.0})
     if data.level == "pixel" and patients > ENOUGH_VALIDATION:
         share = round(ENOUGH_VALIDATION / data.patients, 4)
-        reason = f"about {ENOUGH_VALIDATION} patients choose the checkpoint: enough with a label for every pixel"
+        reason = (
+            f"about {ENOUGH_VALIDATION} patients choose the checkpoint, which is enough when every pixel has a label"
+        )
         return share, Choice("validation", reason, {"split.val": share})
     return data.val, Choice("validation", f"about {who} choose the checkpoint")
 
@@ -123,13 +125,13 @@ def clip_shape(data: Survey, candidate: Candidate) -> tuple[int, int, str]:
         frames, wanted = min(frames, 3), round(fps / FRAMES_PER_S)
         aim = f"only {data.labelled:.3g} of them are labelled"
     else:
-        wanted, aim = round(fps / FRAMES_PER_S), f"about {FRAMES_PER_S} frames a second differ enough"
+        wanted, aim = round(fps / FRAMES_PER_S), f"about {FRAMES_PER_S} frames a second are enough to show motion"
     if frames == data.length:
-        return frames, 1, f"{videos}, and a clip holds as many"
+        return frames, 1, f"{videos}, so one clip holds a whole video"
     if frames == 1:
         return 1, 1, f"{videos}, and this network sees one at a time"
     if data.prepared or not data.even:
-        return frames, 1, f"{videos}, and none can be skipped"
+        return frames, 1, f"{videos}, and no frame can be skipped"
     return frames, max(1, min(wanted, data.length // frames)), f"{videos}, and {aim}"
 
 
@@ -163,7 +165,11 @@ def augmentation(data: Survey, candidate: Candidate, patients: int) -> Choice:
     masks = masks_of(data.outputs)
     if few and masks and len(data.outputs) == 1 and len(task_of(masks).classes(masks)) == 1:
         settings["augment.horizontal_flip"] = 0.5
-        return Choice("augmentation", f"{reason}; mirrored, since a single structure has no sides to confuse", settings)
+        return Choice(
+            "augmentation",
+            f"{reason}; mirrored, since with a single class, left and right cannot be confused",
+            settings,
+        )
     return Choice("augmentation", f"{reason}; not mirrored, since a label may depend on left and right", settings)
 
 
@@ -171,7 +177,7 @@ def exposure(patients: int) -> Choice | None:
     """Take brightness and contrast out of the frames if the training patients are too few to show their range."""
     if patients >= FEW_PATIENTS:
         return None
-    reason = f"each frame is standardised: {counted(patients, 'patient')} cannot show the range of brightness"
+    reason = f"each frame is standardised: the brightness varies more than {counted(patients, 'patient')} can show"
     return Choice("exposure", reason, {"model.standardise": True})
 
 
@@ -193,7 +199,7 @@ def hide_frame_order(data: Survey) -> Choice | None:
         return None
     reason = (
         f"training shuffles the frames of a clip: a video has only {data.labelled:.2g} masks, with a Dice of "
-        f"{stillness:.2f} between them, so a frame's place in the clip could give its mask away"
+        f"{stillness:.2f} between them, so the network could guess a mask from its frame's position"
     )
     return Choice("order", reason, {"model.shuffle_frames": True})
 
@@ -216,7 +222,7 @@ def class_weights(data: Survey) -> Choice | None:
     if not any(data.counts):
         return None
     most, least = max(data.counts), min(count for count in data.counts if count)
-    examples = f"{least:,} to {most:,} {'videos' if data.level == 'clip' else 'frames'} a class"
+    examples = f"{least:,} to {most:,} {'videos' if data.level == 'clip' else 'frames'} in each class"
     if most < IMBALANCE * least:
         return Choice("classes", f"equal weights: {examples}")
     inverse = [min(MOST_WEIGHT, most / count) if count else 1.0 for count in data.counts]

@@ -65,12 +65,12 @@ def test_a_model_of_one_vendor_on_those_of_all(medvid, aster_run, tmp_path, caps
         assert float(found[vendor]["dice"]) == pytest.approx(np.mean(values))
         assert (found[vendor]["cases"], found[vendor]["patients"]) == (str(len(values)), str(len(values)))
         assert re.search(rf"^{vendor} +{len(values)} +{len(values)}  {np.mean(values):.3f} ", said, re.MULTILINE)
-    summary = json.loads((out / "summary.json").read_text())
+    summary = json.loads((out / "summary.json").read_text("utf-8"))
     assert float(found[ALL]["dice"]) == pytest.approx(summary["results"]["dice"])
     splits = {row["split"]: int(row["cases"]) for row in table(out / "by_split.csv")}
-    recorded = json.loads((aster_run / "splits.json").read_text())
+    recorded = json.loads((aster_run / "splits.json").read_text("utf-8"))
     assert splits == {ALL: 12, UNKNOWN: 5, **{part: len(names) for part, names in recorded.items()}}
-    page = (out / "evaluation.html").read_text()
+    page = (out / "evaluation.html").read_text("utf-8")
     for wanted in ("<h2>By vendor</h2>", "<h2>By split</h2>", "Dice by vendor, with cases"):
         assert wanted in page
 
@@ -82,8 +82,8 @@ def test_without_a_column_there_is_a_page_and_no_table(medvid, aster_run, tmp_pa
     medvid("evaluate", aster_run, "--out", tmp_path / "e")
     assert {path.name for path in (tmp_path / "e").iterdir()} == WRITTEN | {"overlays"}
     for page in (tmp_path / "e" / "evaluation.html", aster_run / "report.html"):
-        assert "<h2>Metrics</h2>" in page.read_text()
-        assert "are withheld and enter no mean" in page.read_text()  # after four steps, the masks are in pieces
+        assert "<h2>Metrics</h2>" in page.read_text("utf-8")
+        assert "are withheld and enter no mean" in page.read_text("utf-8")  # after four steps, the masks are in pieces
 
 
 def test_a_column_that_no_case_has_is_refused_before_anything_is_scored(refused, aster_run, tmp_path):

@@ -348,7 +348,7 @@ def test_damaged_and_mismatched_files_are_named_with_the_frame(root, body, meta,
 
 def test_entities_are_never_expanded(root):
     file = export(root / "x.xml", single(2, label="&e;"))
-    file.write_text(file.read_text().replace("<annotations>", '<!DOCTYPE a [<!ENTITY e "x">]><annotations>'))
+    file.write_text(file.read_text("utf-8").replace("<annotations>", '<!DOCTYPE a [<!ENTITY e "x">]><annotations>'))
     with pytest.raises(DataError, match="DOCTYPE"):
         cases(root)
 
@@ -431,11 +431,11 @@ def test_predictions_for_dicom_come_with_frames_and_find_their_cine_again(medvid
     save_model(create_model("unet", outputs=(output,), preset="tiny"), model := tmp_path / "m.safetensors")
     medvid("predict", model, data, "--format", "cvat", "--no-video", "--out", out := data / "predictions")
     (file,) = out.glob("*/cvat.xml")
-    assert "Doe" not in file.read_text() + str(file.relative_to(out))
+    assert "Doe" not in file.read_text("utf-8") + str(file.relative_to(out))
     assert zipfile.ZipFile(file.with_name("cvat-frames.zip")).namelist() == re.findall(
-        r'name="(.*?)"', file.read_text()
+        r'name="(.*?)"', file.read_text("utf-8")
     )
-    assert [each["name"] for each in json.loads((out / "_cvat-labels.json").read_text())] == [
+    assert [each["name"] for each in json.loads((out / "_cvat-labels.json").read_text("utf-8"))] == [
         "wall",
         "cavity",
         "no-object",

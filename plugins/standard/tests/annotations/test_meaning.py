@@ -199,5 +199,5 @@ def test_a_model_trains_on_its_part_of_tags_and_outlines(exports, medvid, tmp_pa
         shapes = [exports.polygon(NODULE[1], label="nodule")] * (number > 0)
         tag(exports, tmp_path / "data", name, {0: "xy"[number % 2]}, *shapes)
     medvid("--model", model, "--data", tmp_path / "data", "preset=tiny", "train.max_steps=2", "--out", tmp_path / "run")
-    record = json.loads((tmp_path / "run" / "run.json").read_text())
+    record = json.loads((tmp_path / "run" / "run.json").read_text("utf-8"))
     assert (record["status"], [each["name"] for each in record["dataset"]["outputs"]]) == ("done", [output])

@@ -372,7 +372,7 @@ def test_a_run_decodes_less_and_ends_as_without_the_cache(medvid, tmp_path, deco
     for name, setting in (("on", f"train.workers={workers}"), ("off", "train.cache_gb=0")):
         decoded.clear()
         medvid(*words, f"cache={tmp_path / 'cache'}", setting, "--out", tmp_path / name)
-        lines = (tmp_path / name / "metrics.jsonl").read_text().splitlines()
+        lines = (tmp_path / name / "metrics.jsonl").read_text("utf-8").splitlines()
         logs.append([repr(json.loads(line) | {"seconds": 0}) for line in lines])
         counts.append(len(decoded))
     assert logs[0] == logs[1]
@@ -400,7 +400,7 @@ def test_two_processes_end_as_without_the_cache(forked, tmp_path):
     logs = []
     for size in (1, 0):
         forked.run_two(*words, f"train.cache_gb={size}", "--out", str(tmp_path / str(size)))
-        lines = (tmp_path / str(size) / "metrics.jsonl").read_text().splitlines()
+        lines = (tmp_path / str(size) / "metrics.jsonl").read_text("utf-8").splitlines()
         logs.append([repr(json.loads(line) | {"seconds": 0}) for line in lines])
     assert logs[0] == logs[1]
     assert not list((tmp_path / "cache").iterdir())

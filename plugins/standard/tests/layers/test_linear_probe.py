@@ -122,7 +122,7 @@ PROBED = ("model.frozen=true", "model.linear_probe=true", "model.motion=true")
 def results(run):
     with open(run / "cases.csv") as file:
         sure = [float(row[f"p/label/{row['true/label']}"]) for row in csv.DictReader(file)]
-    return np.array(sure), "\n".join(json.loads(Path(run, "run.json").read_text())["notes"])
+    return np.array(sure), "\n".join(json.loads(Path(run, "run.json").read_text("utf-8"))["notes"])
 
 
 @pytest.mark.slow
@@ -150,7 +150,7 @@ def test_a_probe_is_fitted_anew_for_other_classes(fading, tmp_path):
     main(words(fading, tmp_path / "first", *fit))
     other = shutil.copytree(fading, tmp_path / "other")
     manifest = other / "manifest.csv"
-    manifest.write_text(manifest.read_text().replace(",down,", ",fading,").replace(",up,", ",down,"))
+    manifest.write_text(manifest.read_text("utf-8").replace(",down,", ",fading,").replace(",up,", ",down,"))
     main(words(other, tmp_path / "second", *fit, "--weights", str(tmp_path / "first")))
     assert results(tmp_path / "second")[0].min() > 0.7
 

@@ -82,15 +82,15 @@ def test_a_planned_run_starts_from_its_weights_and_can_be_repeated(medvid, refus
     medvid("--model", "vivim", "--data", vtus(), *QUICK, "optimizer.lr=1e-9", "schedule.final_lr=0", "--out", run)
     shown = capsys.readouterr().err
     assert "plan     validation: none, and the last weights are kept" in shown
-    record = json.loads((run / "run.json").read_text())
+    record = json.loads((run / "run.json").read_text("utf-8"))
     assert (record["preset"], record["weights"]["name"], record["plan"]["weights"]) == ("auto", "resnet18", "resnet18")
     assert record["origins"]["clip.frames"] == "plan: clips"
     trained = load_model(run).state_dict()
     torch.testing.assert_close(trained["encoder.net.conv1.weight"], served["conv1.weight"])
     medvid("--config", run / "config.yaml", "--out", again)
     torch.testing.assert_close(load_model(again).state_dict(), trained, rtol=0, atol=0)
-    assert json.loads((again / "run.json").read_text())["plan"]["weights"] == "resnet18"
-    (tmp_path / "copy.yaml").write_text((run / "config.yaml").read_text())
+    assert json.loads((again / "run.json").read_text("utf-8"))["plan"]["weights"] == "resnet18"
+    (tmp_path / "copy.yaml").write_text((run / "config.yaml").read_text("utf-8"))
     assert refused("--config", tmp_path / "copy.yaml").startswith("Name the weights to start from")
     medvid("evaluate", run, "--out", tmp_path / "scores")
     assert (tmp_path / "scores" / "cases.csv").is_file()
@@ -104,7 +104,7 @@ def test_offline_the_run_says_what_it_could_not_get(medvid, capsys, vtus, offlin
     report = (tmp_path / "run" / "report.html").read_text("utf-8")
     assert note[1:] in report
     assert "none, and the last weights are kept" in report
-    assert json.loads((tmp_path / "run" / "run.json").read_text())["plan"]["weights"] == ""
+    assert json.loads((tmp_path / "run" / "run.json").read_text("utf-8"))["plan"]["weights"] == ""
 
 
 def test_a_model_cannot_be_created_from_a_plan_that_nobody_made():
@@ -123,7 +123,9 @@ def test_a_cross_validation_keeps_its_plan_on_another_machine(medvid, vtus, serv
     monkeypatch.setattr("medvid_standard.planning.survey.SCALING", 0.0)
     monkeypatch.setattr("medvid_standard.planning.survey.MINUTES", {"cpu": 1.0, "mps": 1.0, "cuda": 1.0})
     medvid(*words, "--resamples", "100")
-    first, second = (json.loads((tmp_path / "cv" / fold / "run.json").read_text()) for fold in ("fold0", "fold1"))
+    first, second = (
+        json.loads((tmp_path / "cv" / fold / "run.json").read_text("utf-8")) for fold in ("fold0", "fold1")
+    )
     assert first["plan"] == second["plan"]
     assert second["weights"]["name"] == "resnet18"
 
@@ -134,8 +136,8 @@ def test_a_comparison_plans_each_model_on_the_same_split(medvid, vtus, served, t
     medvid(*words)
     medvid(*words)  # accepts its own runs
     runs = [tmp_path / "both" / model / "seed0" for model in ("vivim", "unet")]
-    assert [json.loads((run / "run.json").read_text())["weights"]["name"] for run in runs] == ["resnet18"] * 2
-    assert len({(run / "splits.json").read_text() for run in runs}) == 1
+    assert [json.loads((run / "run.json").read_text("utf-8"))["weights"]["name"] for run in runs] == ["resnet18"] * 2
+    assert len({(run / "splits.json").read_text("utf-8") for run in runs}) == 1
 
 
 @pytest.mark.slow
@@ -143,4 +145,4 @@ def test_a_cross_validation_begun_without_a_plan_continues_without(medvid, capsy
     words = ("cv", "--model", "unet", "--data", vtus(), *QUICK, "--folds", "2", "--out", tmp_path / "cv")
     medvid(*words, "preset=full", "--max-folds", "1")
     medvid(*words)
-    assert json.loads((tmp_path / "cv" / "fold1" / "run.json").read_text())["preset"] == "full"
+    assert json.loads((tmp_path / "cv" / "fold1" / "run.json").read_text("utf-8"))["preset"] == "full"

@@ -67,7 +67,7 @@ def reason(plan, topic):
 def test_a_clip_is_no_longer_than_the_videos():
     plan, config = planned(replace(MASKS, length=2, mean_length=2, labelled=2))
     assert (config.preset, config.clip.frames, config.clip.stride) == ("auto", 2, 1)
-    assert reason(plan, "clips") == "2 frames at stride 1: videos have 2 frames at 30 fps, and a clip holds as many"
+    assert reason(plan, "clips").endswith(" stride 1: videos have 2 frames at 30 fps, so one clip holds a whole video")
 
 
 @pytest.mark.parametrize(("fps", "stride"), [(1.0, 1), (30.0, 6), (60.0, 12)])

@@ -150,7 +150,7 @@ def test_commands_count_studies(words, medvid, refused, monkeypatch):
     Path("1A.png").write_bytes(Path("1A.png").read_bytes()[:200])
     medvid("evaluate", "attention", "--split", "all", "--out", "damaged")
     assert answers("damaged/cases.csv")["s1"] == pytest.approx(answers("b/cases.csv")["s1"])
-    assert "left out 1A" in str(json.loads(Path("damaged/summary.json").read_text())["notes"])
+    assert "left out 1A" in str(json.loads(Path("damaged/summary.json").read_text("utf-8"))["notes"])
 
 
 def notes(record):
@@ -192,7 +192,7 @@ def test_attention_does_not_depend_on_the_cache_of_features(words, medvid, monke
     medvid(*words[2:], "--model", "probe", "model.tuning=frozen", "study.pool=attention", "--out", "run")
     for out in ("cold", "warm"):
         medvid("evaluate", "run", "--split", "all", "cache=new", "--out", out)
-    assert Path("cold/clips.csv").read_text() == Path("warm/clips.csv").read_text()
+    assert Path("cold/clips.csv").read_text("utf-8") == Path("warm/clips.csv").read_text("utf-8")
 
 
 @pytest.mark.exhaustive

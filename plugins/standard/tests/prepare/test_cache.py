@@ -341,7 +341,7 @@ def test_two_processes_never_compute_the_same(tmp_path, start):
     keys = [f"{number:02d}key" for number in range(6)]
     workers = [start(0.2, *keys) for _ in range(2)]
     assert [worker.communicate()[0] for worker in workers] == ["done\n", "done\n"]
-    assert sorted((tmp_path / "log").read_text().split()) == keys
+    assert sorted((tmp_path / "log").read_text("utf-8").split()) == keys
 
 
 @pytest.mark.slow
@@ -350,7 +350,7 @@ def test_a_kill_in_the_middle_loses_one_at_most(tmp_path, start):
     keys = [f"{number:02d}key" for number in range(4)]
     worker = start(0.3, *keys)
     log = tmp_path / "log"
-    while not log.exists() or len(log.read_text().split()) < 3:
+    while not log.exists() or len(log.read_text("utf-8").split()) < 3:
         assert worker.poll() is None
         time.sleep(0.01)
     worker.send_signal(signal.SIGKILL)
@@ -359,7 +359,7 @@ def test_a_kill_in_the_middle_loses_one_at_most(tmp_path, start):
     assert left == ["02key"], "it was killed at work on the third"
     again = start(0.0, *keys)
     assert again.communicate()[0] == "done\n"
-    assert log.read_text().split() == [*keys[:3], *keys[2:]], "the first two were kept, the third begun anew"
+    assert log.read_text("utf-8").split() == [*keys[:3], *keys[2:]], "the first two were kept, the third begun anew"
     assert list((tmp_path / "cache" / "unfinished").iterdir()) == []
 
 
@@ -379,6 +379,6 @@ def test_what_another_process_is_at_is_not_swept_away(tmp_path):
 
 def test_the_record_says_what_was_made(cache):
     made = Counted().prepare(drawn(), cache)
-    record = json.loads((Path(made.case.streams["light"].paths[0]).parent / "entry.json").read_text())
+    record = json.loads((Path(made.case.streams["light"].paths[0]).parent / "entry.json").read_text("utf-8"))
     assert record["files"].keys() == {"light.frames"}
     assert record["content"]["streams"] == {"light": {"kind": "mask", "file": "light.frames"}}

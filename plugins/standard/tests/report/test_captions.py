@@ -172,7 +172,7 @@ def test_captions_of_a_run(tmp_path, record):
             progress=Progress(enabled=False),
         )
     )
-    index = json.loads((tmp_path / "overlays" / "index.json").read_text())
+    index = json.loads((tmp_path / "overlays" / "index.json").read_text("utf-8"))
     best, worst = index
     assert (best["case_id"], worst["case_id"]) == ("c", EVIL)
     assert best["shows"] == "captions"

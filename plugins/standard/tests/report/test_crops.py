@@ -80,7 +80,7 @@ def test_a_corrupt_test_video_costs_its_case_alone(medvid, vtus, tmp_path):
     for folder in (tmp_path / "run", tmp_path / "scored"):
         assert [row["case_id"] for row in rows(folder)][-1] == "e"
         assert "d" not in [row["case_id"] for row in rows(folder)]
-    assert list(json.loads((tmp_path / "run" / "run.json").read_text())["dataset"]["skipped"]) == ["d"]
+    assert list(json.loads((tmp_path / "run" / "run.json").read_text("utf-8"))["dataset"]["skipped"]) == ["d"]
     assert (tmp_path / "scored" / "evaluation.html").is_file()
 
 
@@ -102,11 +102,11 @@ def test_a_run_shows_its_first_cases_once(medvid, vtus, tmp_path, monkeypatch):
     medvid("--model", "unet", "--data", vtus(), *words, "--out", run)
     before = rows(run)
     assert len(before) == 2
-    record = json.loads((run / "run.json").read_text())
+    record = json.loads((run / "run.json").read_text("utf-8"))
     (run / "run.json").write_text(json.dumps(record | {"status": "stopped"}))
     monkeypatch.setattr("medvid_standard.report.crops.find_crop", None)  # calling it would fail
     medvid("--resume", run)
-    assert json.loads((run / "run.json").read_text())["status"] == "done"
+    assert json.loads((run / "run.json").read_text("utf-8"))["status"] == "done"
     assert rows(run) == before
 
 

@@ -57,7 +57,7 @@ def report(run_files):
 
 def checked(path):
     """Return a report's text, its words and its elements, having checked what holds of all."""
-    text = path.read_text()
+    text = path.read_text("utf-8")
     page = Page(text)
     assert path.name == "report.html"
     assert not re.search(r"https?://", text)
@@ -143,10 +143,10 @@ def test_class_names_are_escaped_in_pictures_too(run_files):
 
 def test_only_run_json(tmp_path, record):
     (tmp_path / "run.json").write_text(json.dumps({"metrics": {}}))
-    assert "No result" in read_report(tmp_path).read_text()
+    assert "No result" in read_report(tmp_path).read_text("utf-8")
     record["results"] = {}
     (tmp_path / "run.json").write_text(json.dumps(record))
-    assert "No result" in read_report(tmp_path).read_text()
+    assert "No result" in read_report(tmp_path).read_text("utf-8")
 
 
 def test_no_run(tmp_path):
@@ -164,7 +164,7 @@ def test_damaged_files_cost_only_themselves(run_files):
         file.write('{"kind": "train", "st')
     (directory / "overlays").mkdir()
     (directory / "overlays" / "index.json").write_text('{"no": "list"}')
-    assert "The model beats" in read_report(directory).read_text()
+    assert "The model beats" in read_report(directory).read_text("utf-8")
 
 
 def test_one_case_without_validation(run_files):

@@ -231,7 +231,7 @@ def test_write_overlays(tmp_path):
             progress=Progress(enabled=False),
         )
     )
-    best, worst = json.loads((tmp_path / "overlays" / "index.json").read_text())
+    best, worst = json.loads((tmp_path / "overlays" / "index.json").read_text("utf-8"))
     assert (best["case_id"], best["kind"], best["value"], best["metric"]) == (EVIL, "best", 0.9, "dice")
     assert (best["frames"], best["frames_shown"], best["first_frame"]) == (70, 64, 0)
     assert len(decoded(tmp_path / "overlays" / best["video"])[0]) == 64

@@ -235,7 +235,7 @@ def test_bars_of_errors_fill_the_scale(tmp_path, record):
 
 def test_predictors_from_earlier_visits_are_named(tmp_path, record):
     write_run(tmp_path, record, [output("regression", ("ef",))], numbers(), constant=numbers(predicted=(46,) * 4))
-    found = (tmp_path / "run.json").read_text()
+    found = (tmp_path / "run.json").read_text("utf-8")
     (tmp_path / "run.json").write_text(found.replace('"untrained"', '"carry-forward"', 1))
     _, words, _ = checked(read_report(tmp_path))
     assert "The model does not beat the last value carried forward (0.250)." in words
@@ -323,7 +323,7 @@ def test_evil_names(tmp_path, record, task):
 def test_damaged_tables_cost_the_section(tmp_path, record, damage, said):
     write_run(tmp_path, record, [output("classification")], [case(i, [0.75, 0.25], i % 2) for i in range(3)])
     path = tmp_path / "cases.csv"
-    path.write_text(damage(path.read_text()))
+    path.write_text(damage(path.read_text("utf-8")))
     _, words, _ = checked(read_report(tmp_path))
     assert "Not shown: " in words
     assert said in words

@@ -139,7 +139,7 @@ class Hosts:
         return self.wait(started)
 
     def said(self, host):
-        return (self.folder / f"{host}.log").read_text()
+        return (self.folder / f"{host}.log").read_text("utf-8")
 
     def signal(self, host, number):
         """Send a signal to all processes of a host."""
@@ -219,7 +219,7 @@ def test_three_processes_on_two_hosts_give_the_tables_of_one(hosts):
     assert "error" not in said
     assert said.count("runs on  3 processes on 2 hosts: 2 on alder (10.77.0.1), 1 on birch (10.77.0.2)") == 5
     one, two = hosts.folder / "one", hosts.folder / "two"
-    hardware = json.loads((two / "run" / "run.json").read_text())["hardware"]
+    hardware = json.loads((two / "run" / "run.json").read_text("utf-8"))["hardware"]
     assert (hardware["processes"], hardware["hosts"]) == (3, 2)
     ours, theirs = (numbers(each / "run" / "cases.csv") for each in (one, two))
     assert ours == pytest.approx(theirs, abs=1e-3)

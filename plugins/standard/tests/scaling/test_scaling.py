@@ -134,7 +134,7 @@ def test_a_resumed_run_keeps_its_batch_size(medvid, tmp_path, monkeypatch):
         medvid("--model", "unet", *MANY, "train.max_steps=2", "--out", run)
     monkeypatch.setattr(batch_size, "usable_bytes", lambda device: 0)
     medvid("train", "--resume", run)
-    record = json.loads((run / "run.json").read_text())
+    record = json.loads((run / "run.json").read_text("utf-8"))
     assert (record["status"], record["batch_size"]) == ("done", 16)
 
 
@@ -162,7 +162,11 @@ def test_a_compiled_run_learns_the_same_and_saves_the_same_names(medvid, tmp_pat
     medvid(*words, "train.compile=true", "train.checkpointing=true", "--out", tmp_path / "compiled")
     assert 2 <= counters["stats"]["unique_graphs"] <= 4  # the compiler's trial and the network, but not every step
     losses = [
-        [line["loss"] for line in map(json.loads, (run / "metrics.jsonl").read_text().splitlines()) if "loss" in line]
+        [
+            line["loss"]
+            for line in map(json.loads, (run / "metrics.jsonl").read_text("utf-8").splitlines())
+            if "loss" in line
+        ]
         for run in (tmp_path / "plain", tmp_path / "compiled")
     ]
     assert losses[1] == pytest.approx(losses[0], abs=1e-4)

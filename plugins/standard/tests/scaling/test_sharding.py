@@ -74,11 +74,11 @@ def runs(tmp_path_factory, forked):
 
 
 def held(run):
-    return [json.loads((run / f"held-{rank}.json").read_text()) for rank in range(2)]
+    return [json.loads((run / f"held-{rank}.json").read_text("utf-8")) for rank in range(2)]
 
 
 def logged(run, key):
-    lines = map(json.loads, (run / "metrics.jsonl").read_text().splitlines())
+    lines = map(json.loads, (run / "metrics.jsonl").read_text("utf-8").splitlines())
     return [line[key] for line in lines if key in line]
 
 
@@ -100,7 +100,7 @@ def test_sharding_changes_no_result(runs, model):
     sharded, copies = runs / f"{model}-true", runs / f"{model}-false"
     for key in ("loss", "grad_norm"):
         assert logged(sharded, key) == pytest.approx(logged(copies, key), rel=1e-3)
-    records = [json.loads((run / "run.json").read_text()) for run in (sharded, copies)]
+    records = [json.loads((run / "run.json").read_text("utf-8")) for run in (sharded, copies)]
     assert records[0]["best"] == pytest.approx(records[1]["best"], abs=1e-3)
     for file in ("model.safetensors", "checkpoints/last.safetensors"):
         ours, theirs = (load_file(run / file) for run in (sharded, copies))
@@ -117,7 +117,7 @@ def test_only_the_weights_that_some_process_uses_are_updated(runs):
 
 
 def test_a_sharded_run_resumes_to_the_bit(runs):
-    assert json.loads((runs / "stopped" / "run.json").read_text())["status"] == "done"
+    assert json.loads((runs / "stopped" / "run.json").read_text("utf-8"))["status"] == "done"
     for file in ("model.safetensors", "checkpoints/last.safetensors"):
         resumed, straight = (load_file(runs / run / file) for run in ("stopped", "vivim-true"))
         torch.testing.assert_close(resumed, straight, rtol=0, atol=0)

@@ -213,7 +213,7 @@ def test_start_reads_no_shard_and_a_clip_only_its_frames(packed, requests, monke
 def test_the_original_data_set_still_suggests_its_settings_and_no_others(vtus, tmp_path):
     root, out = vtus(), tmp_path / "out"
     pack(str(root), [], str(out), 10)
-    head = json.loads((out / layout.HEAD).read_text())
+    head = json.loads((out / layout.HEAD).read_text("utf-8"))
     defaults = {**head["defaults"], "cache": "elsewhere", "clip.black_out": False}
     (out / layout.HEAD).write_text(json.dumps({**head, "defaults": defaults}))
     ours, theirs = (compose(registry(), "unet", str(each)) for each in (out, root))
@@ -480,7 +480,7 @@ def test_other_urls_and_other_tar_files_get_a_sentence(tmp_path):
     with pytest.raises(ConfigError, match="dataset=manifest reads no URL"):
         compose(registry(), "unet", "memory://echo", ["dataset=manifest"])
     (tmp_path / "theirs").mkdir()
-    with webdataset.TarWriter(str(tmp_path / "theirs" / "train-000.tar")) as tar:
+    with open(tmp_path / "theirs" / "train-000.tar", "wb") as file, webdataset.TarWriter(file) as tar:
         tar.write({"__key__": "a", "png": np.zeros((8, 8, 3), np.uint8), "cls": 1})
     with pytest.raises(ConfigError, match=r"written by others.*tar -xf"):
         compose(registry(), "unet", str(tmp_path / "theirs"))

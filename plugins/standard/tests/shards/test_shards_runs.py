@@ -59,8 +59,8 @@ def original(vtus, medvid, tmp_path, monkeypatch):
 
 def result(run):
     weights = {name: array.tobytes() for name, array in load_file(run / "model.safetensors").items()}
-    log = [json.loads(line) for line in (run / "metrics.jsonl").read_text().splitlines()]
-    tables = {path.name: path.read_text() for path in (*run.glob("*.csv"), run / "splits.json")}
+    log = [json.loads(line) for line in (run / "metrics.jsonl").read_text("utf-8").splitlines()]
+    tables = {path.name: path.read_text("utf-8") for path in (*run.glob("*.csv"), run / "splits.json")}
     assert "cases.csv" in tables
     return weights, [line.get("loss") for line in log], tables, record(run)["baselines"]
 
@@ -75,7 +75,7 @@ def test_every_command_gives_what_it_gives_on_the_original(original, served, med
     for run, data in (("original", served.url), ("local", "vtus")):  # each knows its recordings in the other form
         out = tmp_path / f"scored-{run}"
         medvid("evaluate", run, "--data", data, "--out", out)
-        assert (out / "cases.csv").read_text() == (original / "cases.csv").read_text()
+        assert (out / "cases.csv").read_text("utf-8") == (original / "cases.csv").read_text("utf-8")
         assert record(out, "summary.json")["dataset"]["of_the_run"]
     medvid("evaluate", "original", "--data", served.url, "--split", "all", "--out", "all")
     assert len(record(tmp_path / "all", "summary.json")["dataset"]["learnt_by_the_run"]) == 5
@@ -86,7 +86,7 @@ def test_every_command_gives_what_it_gives_on_the_original(original, served, med
     assert masks[0] == masks[1]
     assert len(masks[0]) == 35
     medvid("data", "check", served.url, "--out", "check")
-    assert len((tmp_path / "check" / "cases.csv").read_text().splitlines()) == 8
+    assert len((tmp_path / "check" / "cases.csv").read_text("utf-8").splitlines()) == 8
 
 
 def kill(process, when):
@@ -120,7 +120,7 @@ def test_a_kill_and_an_outage_change_nothing(original, served, forked, medvid, r
 def test_an_outage_saves_the_run_and_an_altered_case_is_left_out(original, served, medvid, refused, tmp_path, capsys):
     served.left = 16
     refused(*WORDS, "--data", served.url, "--out", "run")
-    steps = len((tmp_path / "run" / "metrics.jsonl").read_text().splitlines())
+    steps = len((tmp_path / "run" / "metrics.jsonl").read_text("utf-8").splitlines())
     shard = tmp_path / "packed" / layout.shard_name(0)
     shard.write_bytes(shard.read_bytes().replace(b"IDAT", b"IDAX"))
     medvid("train", "--resume", "run", "--data", "packed")

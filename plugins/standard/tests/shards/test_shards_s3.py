@@ -82,7 +82,9 @@ def test_pack_and_train_through_outages_as_from_the_folder(s3, vtus, medvid, ref
     assert "resumes  at step" in said
     ours, theirs = (load_file(tmp_path / run / "model.safetensors") for run in ("bucket", "folder"))
     assert {name: each.tobytes() for name, each in ours.items()} == {n: each.tobytes() for n, each in theirs.items()}
-    assert (tmp_path / "bucket" / "cases.csv").read_text() == (tmp_path / "folder" / "cases.csv").read_text()
+    assert (tmp_path / "bucket" / "cases.csv").read_text("utf-8") == (tmp_path / "folder" / "cases.csv").read_text(
+        "utf-8"
+    )
 
     assert all("HTTP_RANGE" in each for each in s3.asked if each["REQUEST_METHOD"] != "HEAD")  # none is fetched whole
     assert all("AKIAHIDDENKEYID" in request["HTTP_AUTHORIZATION"] for request in s3.asked)

@@ -299,8 +299,9 @@ def test_files_without_their_ending_or_in_another_case():
     for name in ("a.avi", "a.csv", "b.avi", "c.avi", "c.mp4"):
         Path(name).touch()
     rows, table = read_rows(written("file,label\na,x\nB.AVI,y\nc,x"), ManifestConfig())
-    assert [row.cells["file"] for row in rows] == ["a.avi", "b.avi", "c"]
-    assert "in rows 2, 3 the only file" in table.notes[0]
+    ignores_case = Path("B.AVI").exists()  # as Windows and macOS do
+    assert [row.cells["file"] for row in rows] == ["a.avi", "B.AVI" if ignores_case else "b.avi", "c"]
+    assert f"in {'row 2' if ignores_case else 'rows 2, 3'} the only file" in table.notes[0]
 
 
 @pytest.mark.parametrize(

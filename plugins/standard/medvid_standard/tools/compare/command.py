@@ -8,6 +8,7 @@ comparison.md, .tex, .csv, .json and .html to DIR.
 from __future__ import annotations
 
 import argparse
+import glob
 import os
 from dataclasses import replace
 from pathlib import Path
@@ -91,7 +92,9 @@ def _outsets(
 def _sorted_out(words: list[str]) -> tuple[list[Path], list[str]]:
     """Return which words are runs and which are settings: a setting has a ``=`` and is not a folder."""
     settings = [word for word in words if "=" in word and not Path(word).is_dir()]
-    return [Path(word) for word in words if word not in settings], settings
+    runs = [word for word in words if word not in settings]
+    matches = (sorted(glob.glob(word)) if "*" in word else () for word in runs)  # Windows' shells do not expand these
+    return [Path(each) for word, found in zip(runs, matches, strict=True) for each in found or [word]], settings
 
 
 def _check(arguments: argparse.Namespace, models: list[str], runs: list[Path], settings: list[str]) -> None:

@@ -137,7 +137,7 @@ def test_evaluate_and_predict_calibrate_the_pooled_answer(model, medvid):
     validation, true = np.log([predicted[f"s{k}"] for k in range(15, 30)]), np.arange(15) % 3
     assert np.argmin([log_loss(true, softmax(validation * f, 1)) for f in (0.99, 1, 1.01)]) == 1
 
-    found, y = json.loads((out / "summary.json").read_text())["probabilities"][2], true == 2
+    found, y = json.loads((out / "summary.json").read_text("utf-8"))["probabilities"][2], true == 2
     for state, values in (("uncalibrated", raw), ("calibrated", p)):
         assert found[state]["brier"][0] == pytest.approx(np.mean((values[:, 2] - y) ** 2))
     point = found["operating_points"][0]
@@ -155,7 +155,7 @@ def test_classes_are_mapped_after_calibration(model, medvid, refused):
     medvid("evaluate", model, "evaluate.map=[b+c:any]", "--out", "any")
     (fit,), raw = describe(load_model(model)).calibration, np.array([*probabilities("run/cases.csv").values()])
     (renamed,), (merged,) = (
-        json.loads(Path(out, "summary.json").read_text())["probabilities"] for out in ("ill", "any")
+        json.loads(Path(out, "summary.json").read_text("utf-8"))["probabilities"] for out in ("ill", "any")
     )
     assert {point["rule"]: point["threshold"] for point in renamed["operating_points"][:2]} == fit.thresholds["c"]
     assert [point["rule"] for point in merged["operating_points"]] == ["best possible"]
@@ -178,7 +178,7 @@ def test_labels_and_grades_through_the_commands(model, medvid):
             "--out",
             f"{name}/e",
         )
-        first, *merged = json.loads(Path(name, "e/summary.json").read_text())["probabilities"]
+        first, *merged = json.loads(Path(name, "e/summary.json").read_text("utf-8"))["probabilities"]
         assert first["method"].startswith("Platt" if name == "labels" else "temperature")
         assert ["calibrated" in entry for entry in merged] == [False] * (name == "labels")
 
@@ -224,7 +224,7 @@ def test_two_processes_write_the_same_file(model, forked):
 @pytest.mark.slow
 def test_thresholds_and_prevalence_are_those_of_the_disease_not_of_normal(model, medvid):
     medvid("evaluate", model, "evaluate.map=[a:abnormal,b+c:normal]", "--out", "abnormal")
-    (found,) = json.loads(Path("abnormal/summary.json").read_text())["probabilities"]
+    (found,) = json.loads(Path("abnormal/summary.json").read_text("utf-8"))["probabilities"]
     (fit,) = describe(load_model(model)).calibration
     assert (found["finding"], found["positive"]) == ("abnormal", 5)
     assert found["prevalence"]["assumed"] == pytest.approx(fit.prior[0])

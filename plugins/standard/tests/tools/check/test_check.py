@@ -42,7 +42,7 @@ def check(medvid, capsys, tmp_path):
             medvid("data", "check", *words, "--out", out)
         except SystemExit as stop:
             code = stop.code
-        return code, capsys.readouterr().out, (out / "check.html").read_text()
+        return code, capsys.readouterr().out, (out / "check.html").read_text("utf-8")
 
     return run
 
@@ -137,6 +137,7 @@ def test_the_page_is_not_written_among_the_data(refused, data, monkeypatch):
     )
 
 
+@pytest.mark.posix
 def test_names_cannot_steer_the_terminal(check, data):
     for kind in ("JPEGImages", "Annotations"):
         (data / kind / "p2").rename(data / kind / "p\x1b[2J")

@@ -47,7 +47,9 @@ def test_what_nobody_said_is_not_stated_until_the_authors_say_it(tiny_run, check
     assert "synthetic videos" in found["7"]
     assert "own initialisation" in found["24"]
     study = Path("run/study.yaml")
-    study.write_text(study.read_text().replace("funding: >", "funding: >\n  Grant #7: a | b\n  <i>") + "conflicts: no")
+    study.write_text(
+        study.read_text("utf-8").replace("funding: >", "funding: >\n  Grant #7: a | b\n  <i>") + "conflicts: no"
+    )
     found = checklist("tripod")
     assert (found["18a"], found["18b"], found["24"]) == (r"Grant #7: a \| b &lt;i>", "no", "not stated")
 
@@ -103,7 +105,7 @@ def test_export_pooling_calibration_and_other_data(medvid, checklist, refused, m
     assert "test: 40 videos of 20 patients" in claim["19"]
     assert claim["20"] == "Disjoint by patient."
     assert "pooled by mean" in claim["22"]
-    result = json.loads(Path("external/summary.json").read_text())["results"]["brier"]
+    result = json.loads(Path("external/summary.json").read_text("utf-8"))["results"]["brier"]
     assert re.search(rf"20 of 20 studies .* {result:.3f} \(.* to .*as = ill", claim["33"])
     assert "north: 18 patients; 1 group of fewer than 10" in claim["36"]
     assert "NOT independent: the model learnt from 40" in claim["37"]
@@ -117,13 +119,13 @@ def test_export_pooling_calibration_and_other_data(medvid, checklist, refused, m
     assert "NOT independent" in checklist("claim", "--evaluation", "seen")["38"]
 
     medvid("cardiobench", "run/a", "TMED2/AS")
-    fit = json.loads(Path("run/a/summary.json").read_text())["model"]["calibration"][0]
+    fit = json.loads(Path("run/a/summary.json").read_text("utf-8"))["model"]["calibration"][0]
     cut = fit["thresholds"]["as"]["largest Youden index"]
     assert f"{cut:.4g}" in tripod["15"]
     rows = list(read_rows(Path("cardiobench/TMED2/AS/medvid.csv")))
     assert {(row["as_pred"], float(row["prob_as"]) >= cut) for row in rows} == {("0", False), ("1", True)}
 
-    ours.write_text(re.sub(r",(split|train|val|test),", ",", ours.read_text()))
+    ours.write_text(re.sub(r",(split|train|val|test),", ",", ours.read_text("utf-8")))
     leaky = ("split.group=none", "study.pool=none", "train.max_steps=1", "metrics=[accuracy]")
     medvid(*SMALL, "--data", ours, *leaky, "--weights", "run/model.safetensors", "--out", "next")
     claim = checklist("claim", run="next")

@@ -5,6 +5,7 @@ import csv
 import dataclasses
 import json
 import math
+import re
 
 import numpy as np
 import pytest
@@ -171,7 +172,7 @@ def test_tables_that_do_not_hold_what_is_needed_are_refused(tmp_path):
         read_scored(run, [more])
     renamed = dataclasses.replace(VIEW, classes=("a2c", "a4c", "subcostal"))
     table = run / "cases.csv"
-    table.write_text(table.read_text().replace("p/view/plax", "p/view/subcostal"))
+    table.write_text(table.read_text("utf-8").replace("p/view/plax", "p/view/subcostal"))
     with pytest.raises(DataError, match="'plax' is none of the classes a2c, a4c, subcostal"):
         read_scored(run, [renamed])
     with pytest.raises(DataError, match=r"There is no file .*frames\.csv"):
@@ -275,7 +276,7 @@ def test_different_numbers_of_seeds_have_no_swap_test(tmp_path):
 def test_one_run_alone_is_a_table_with_one_row(pair, tmp_path):
     result = compare(pair[:1], tmp_path / "out", resamples=RESAMPLES)
     assert [table.title for table in tables(result)] == ["Results"]
-    rows = list(csv.DictReader((tmp_path / "out" / "comparison.csv").open()))
+    rows = list(csv.DictReader((tmp_path / "out" / "comparison.csv").open(encoding="utf-8")))
     assert [row["model"] for row in rows] == ["cnn", "constant prediction"]
 
 
@@ -290,22 +291,22 @@ def test_every_recorded_trivial_predictor_is_copied(tmp_path):
     run = finish(tmp_path / "run", cases(0.6), record={"baselines": baselines})
     found = compare([run], tmp_path / "out", resamples=RESAMPLES)
     assert dict(found.entries[0].untrained) == {"accuracy": 0.11}
-    shown = (tmp_path / "out" / "comparison.md").read_text()
+    shown = (tmp_path / "out" / "comparison.md").read_text("utf-8")
     assert "| constant prediction |  | 0.340 | – |" in shown
     assert "| last value carried forward |  | 0.520 | 0.510 |" in shown
     assert "| straight line through earlier values |  | 0.530 | – |" in shown
     assert "untrained" not in shown
-    written = json.loads((tmp_path / "out" / "comparison.json").read_text())
+    written = json.loads((tmp_path / "out" / "comparison.json").read_text("utf-8"))
     assert written["baselines"] == {
         "constant": {"accuracy": 0.34},
         "carry-forward": {"accuracy": 0.52, "f1": 0.51},
         "trend": {"accuracy": 0.53},
     }
-    model, *others = csv.DictReader((tmp_path / "out" / "comparison.csv").open())
+    model, *others = csv.DictReader((tmp_path / "out" / "comparison.csv").open(encoding="utf-8"))
     assert (model["accuracy:untrained"], model["f1:untrained"]) == ("0.11", "")
     assert [row["accuracy"] for row in others] == ["0.34", "0.52", "0.53"]
-    assert "last value carried forward" in (tmp_path / "out" / "comparison.html").read_text()
-    assert "last value carried forward" in (tmp_path / "out" / "comparison.tex").read_text()
+    assert "last value carried forward" in (tmp_path / "out" / "comparison.html").read_text("utf-8")
+    assert "last value carried forward" in (tmp_path / "out" / "comparison.tex").read_text("utf-8")
 
 
 def test_intervals_end_where_the_metric_does(tmp_path):
@@ -322,9 +323,9 @@ def test_intervals_end_where_the_metric_does(tmp_path):
     assert (first.values["accuracy"].low, first.values["accuracy"].high) == (0, 1)
     assert -1 <= other.differences["accuracy"].low <= other.differences["accuracy"].high <= 1
     for kind in ("md", "tex", "html"):
-        text = (tmp_path / "out" / f"comparison.{kind}").read_text()
+        text = (tmp_path / "out" / f"comparison.{kind}").read_text("utf-8")
         assert f"{uncut.value:.3f} (0.000 to 1.000)" in text
-    (row, *_) = csv.DictReader((tmp_path / "out" / "comparison.csv").open())
+    (row, *_) = csv.DictReader((tmp_path / "out" / "comparison.csv").open(encoding="utf-8"))
     assert (row["accuracy:low"], row["accuracy:high"]) == ("0.0", "1.0")
 
 
@@ -363,8 +364,8 @@ def test_the_same_runs_give_the_same_files(pair, tmp_path):
 def test_few_patients_are_called_few(tmp_path):
     runs = [finish(tmp_path / str(k), cases(0.6, patients=3, seed=k), f"lab/{k}") for k in range(2)]
     compare(runs, tmp_path / "out", resamples=RESAMPLES)
-    assert "n too small: 3 patients" in (tmp_path / "out" / "comparison.md").read_text()
-    assert "so that p cannot fall below" in (tmp_path / "out" / "comparison.html").read_text()
+    assert "n too small: 3 patients" in (tmp_path / "out" / "comparison.md").read_text("utf-8")
+    assert "so that p cannot fall below" in (tmp_path / "out" / "comparison.html").read_text("utf-8")
 
 
 @pytest.mark.parametrize(
@@ -460,7 +461,7 @@ def test_what_was_measured_before_is_read_back(tmp_path):
     same(found[0].last, first.last)
     assert [dict(case.last) for case in found[1:]] == [{}]
     run = finish(tmp_path / "without", known, outputs=OUTPUTS, metrics=("accuracy",))
-    assert "last/" not in (run / "cases.csv").read_text()
+    assert "last/" not in (run / "cases.csv").read_text("utf-8")
     assert [dict(case.last) for case in read_scored(run, OUTPUTS)] == [{}, {}]
 
 
@@ -553,14 +554,17 @@ def test_measured_and_estimated_stand_apart(with_cost, tmp_path):
     assert [row[-1] for row in by_title["At a glance"].rows] == ["0.8", "n/a"]
     assert by_title["Spike rates of cnn-mamba"].rows == [["lif1", "18"], ["lif2", "0"]]
     write_comparison(with_cost, tmp_path / "out")
-    assert "| lif1 | 18 |" in (tmp_path / "out" / "comparison.md").read_text()
-    assert '<th scope="row">lif1</th><td>18</td>' in (tmp_path / "out" / "comparison.html").read_text()
+    assert "| lif1 | 18 |" in (tmp_path / "out" / "comparison.md").read_text("utf-8")
+    assert '<th scope="row">lif1</th><td>18</td>' in (tmp_path / "out" / "comparison.html").read_text("utf-8")
     for kind in ("md", "html", "json"):
-        assert "arXiv 2409.08290" in (tmp_path / "out" / f"comparison.{kind}").read_text()
-    rows = list(csv.DictReader((tmp_path / "out" / "comparison.csv").open()))
+        assert "arXiv 2409.08290" in (tmp_path / "out" / f"comparison.{kind}").read_text("utf-8")
+    rows = list(csv.DictReader((tmp_path / "out" / "comparison.csv").open(encoding="utf-8")))
     assert [row["energy per clip, J"] for row in rows] == ["0.8", "", ""]  # the last is the constant prediction
     assert [row["(estimated) estimated energy per clip, µJ"] for row in rows] == ["5750.0", "5750.0", ""]
-    assert json.loads((tmp_path / "out" / "comparison.json").read_text())["entries"][0]["cost"]["latency_s"] == 0.012
+    assert (
+        json.loads((tmp_path / "out" / "comparison.json").read_text("utf-8"))["entries"][0]["cost"]["latency_s"]
+        == 0.012
+    )
 
 
 @pytest.mark.parametrize(
@@ -588,7 +592,7 @@ def test_the_first_table_shows_what_papers_print(tmp_path, outputs, metrics, sho
 def test_the_load_of_the_machine_is_read_before_our_own(pair, tmp_path, monkeypatch):
     """Once, as the command begins: from then on the load is ours, and every model but the first would be accused."""
     loads = iter([0.25])
-    monkeypatch.setattr(cli.os, "getloadavg", lambda: (next(loads), 9.0, 9.0))
+    monkeypatch.setattr(cli.os, "getloadavg", lambda: (next(loads), 9.0, 9.0), raising=False)
     given = []
     monkeypatch.setattr(
         "medvid_standard.tools.compare.compare.measure_cost", lambda *words: given.append(words[-1]) or a_cost()
@@ -654,7 +658,7 @@ def test_models_are_trained_and_masks_compared(trained, tmp_path, capsys):
     printed = capsys.readouterr().out
     assert printed.startswith("# 1 model on echo-phantom\n")
     assert "| constant prediction |" in printed
-    row, _ = csv.DictReader((tmp_path / "out" / "comparison.csv").open())
+    row, _ = csv.DictReader((tmp_path / "out" / "comparison.csv").open(encoding="utf-8"))
     for name in ("dice", "dice/lv", "mae"):
         each = [run.record["results"][name] for run in finished]
         assert float(row[name]) == pytest.approx(np.mean(each), nan_ok=True)
@@ -667,7 +671,7 @@ def test_finished_runs_are_kept_and_stopped_ones_go_on(trained):
     """Nothing is trained twice; a run that lost its end gets the same end again."""
     out, runs, _ = trained
     before = (runs[0] / "model.safetensors").read_bytes(), (runs[1] / "cases.csv").read_bytes()
-    record = json.loads((runs[1] / "run.json").read_text())
+    record = json.loads((runs[1] / "run.json").read_text("utf-8"))
     (runs[1] / "run.json").write_text(json.dumps(record | {"status": "stopped"}))
     touched = (runs[0] / "model.safetensors").stat().st_mtime_ns
     said = []
@@ -702,7 +706,7 @@ def test_what_cannot_be_trained_is_refused_before_anything_is(trained, tmp_path)
     plan = lambda models, settings=QUICK, seeds=1: train_missing(  # noqa: E731
         models, None, seeds, settings, out, plugins.registry(), pytest.fail
     )
-    with pytest.raises(ConfigError, match=f"{runs[0]} was trained with train.max_steps=1, not 2"):
+    with pytest.raises(ConfigError, match=re.escape(f"{runs[0]} was trained with train.max_steps=1, not 2")):
         plan(["unet"], (*QUICK, "train.max_steps=2"))
     with pytest.raises(ConfigError, match="--models names unet twice"):
         plan(["unet", "unet"])

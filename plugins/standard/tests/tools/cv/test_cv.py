@@ -32,7 +32,7 @@ SHORT = ("train.epochs=2", "train.max_steps=2")
 
 
 def record(path):
-    return json.loads(path.read_text())
+    return json.loads(path.read_text("utf-8"))
 
 
 def table(path):
@@ -104,17 +104,17 @@ def test_results_are_pooled_over_folds(validated):
 
 
 def test_the_report_says_what_it_shows(validated):
-    text = (validated / "cv.md").read_text()
+    text = (validated / "cv.md").read_text("utf-8")
     assert text.startswith("# unet on echo-phantom: 3-fold cross-validation")
     assert "positive is each class in turn, against all others" in text
     assert "Every patient has one case" in text
-    html = (validated / "cv.html").read_text()
+    html = (validated / "cv.html").read_text("utf-8")
     assert "not a medical device" in html
     assert "The data are synthetic" in html
     assert "Confusion matrix of mask: pixels" in html
     assert "<script" not in html
     assert "http" not in html.replace("http-equiv", "")
-    assert (validated / "confusion.svg").read_text().startswith("<?xml")
+    assert (validated / "confusion.svg").read_text("utf-8").startswith("<?xml")
     lines = {row["of"]: row for row in table(validated / "cv.csv")}
     assert [*lines] == ["fold 0", "fold 1", "fold 2", "pooled", "mean over folds", "deviation over folds"]
     assert float(lines["pooled"]["dice"]) == pytest.approx(record(validated / "cv.json")["pooled"]["dice"]["value"])
@@ -158,7 +158,7 @@ def test_an_edited_file_is_verified(medvid, refused, validated, tmp_path):
     (out / "cv.json").unlink()
     medvid("cv", *TINY, *SHORT, "--out", out)
     for name in ("cv.json", "fold1/run.json"):
-        assert (out / name).read_text() == (validated / name).read_text()
+        assert (out / name).read_text("utf-8") == (validated / name).read_text("utf-8")
     data = record(out / "folds.json")
     first, second = data["folds"][0], data["folds"][1]
     moved = first["test"][0]
@@ -227,9 +227,9 @@ def test_folds_that_cannot_be_pooled_are_refused(refused, validated, tmp_path, c
     """A case that was learnt from, masks drawn again, other weights or data, validation cases for test cases."""
     out = shutil.copytree(validated, tmp_path / "copy")
     change(out)
-    before = (out / "contents.json").read_text()
+    before = (out / "contents.json").read_text("utf-8")
     assert text in refused("cv", *TINY, *SHORT, "--out", out)
-    assert (out / "contents.json").read_text() == before
+    assert (out / "contents.json").read_text("utf-8") == before
 
 
 def test_other_weights_are_refused(refused, validated):
@@ -244,7 +244,7 @@ def test_masks_are_looked_at_once(medvid, validated, tmp_path, monkeypatch):
     monkeypatch.setattr("medvid.cohort.contents._SCANNED", {})
     monkeypatch.setattr("medvid.cohort.contents._scan_masks", None)  # calling it would fail
     medvid("cv", *TINY, *SHORT, "--out", out)
-    assert (out / "contents.json").read_text() == (validated / "contents.json").read_text()
+    assert (out / "contents.json").read_text("utf-8") == (validated / "contents.json").read_text("utf-8")
 
 
 def test_fan_masks_are_checked_before_anything_is_trained(refused, vtus, tmp_path):
@@ -302,7 +302,7 @@ def test_a_grid_is_chosen_by_validation_and_the_final_model_trained(medvid, caps
     assert len(load(out).model) == 2
     assert len(found["folds"]) == 2
     assert found["data"]["cases"] == 4
-    text = (out / "cv.md").read_text()
+    text = (out / "cv.md").read_text("utf-8")
     assert "2 of 3 folds were trained" in text
     assert "The test cases of the folds had no part in the choice" in text
     final = record(out / "final" / "run.json")
@@ -333,7 +333,7 @@ def test_a_test_part_that_the_data_fix_is_held_out(medvid, vtus, tmp_path):
     final = record(out / "final" / "run.json")
     assert final["dataset"]["cases"] == {"train": 3, "val": 0, "test": 1}
     assert final["split"] == "test"
-    assert "1 case(s) are held out: they are in no fold" in (out / "cv.md").read_text()
+    assert "1 case(s) are held out: they are in no fold" in (out / "cv.md").read_text("utf-8")
     medvid("evaluate", out, "--out", tmp_path / "score")
     assert [row["case_id"] for row in table(tmp_path / "score" / "cases.csv")] == list(folds.held_out)
 
@@ -344,7 +344,7 @@ def test_patients_with_several_cases_have_results_of_their_own(medvid, tmp_path)
     out = tmp_path / "out"
     words = ("--model", "cnn", "preset=tiny", "dataset.patients=4", "train.max_steps=1", "evaluate.overlays=0")
     medvid("cv", *words, "--resamples", 100, "--folds", 2, "--max-folds", 1, "--out", out)
-    text = (out / "cv.md").read_text()
+    text = (out / "cv.md").read_text("utf-8")
     assert "order has no result per patient: cases of one patient differ in it" in text
     assert "order: positive is each class in turn, against all others." in text
     rows = table(out / "cases.csv")

@@ -149,16 +149,16 @@ def test_confusion_of_cases_and_of_patients(found):
         written = {row["group_id"]: row for row in csv.DictReader(file)}
     assert sorted(float(row["p/gait/ill"]) for row in written.values()) == pytest.approx(sorted(p))
     for name in ("confusion", "confusion-patients"):
-        assert (out / f"{name}.svg").read_text().startswith("<?xml")
-    assert "Confusion matrix of gait: patients" in (out / "cv.html").read_text()
+        assert (out / f"{name}.svg").read_text("utf-8").startswith("<?xml")
+    assert "Confusion matrix of gait: patients" in (out / "cv.html").read_text("utf-8")
 
 
 def test_what_is_positive_is_said(found):
     out, _ = found
-    text = (out / "cv.md").read_text()
+    text = (out / "cv.md").read_text("utf-8")
     assert "gait: positive is ill (class 1, the other is healthy)" in text
     assert text == markdown_of(found[1])
-    data = json.loads((out / "cv.json").read_text())
+    data = json.loads((out / "cv.json").read_text("utf-8"))
     assert data["classes"][0]["positive"].startswith("gait: positive is ill")
 
 
@@ -194,13 +194,12 @@ def test_every_fold_has_intervals_of_its_own(found):
             assert fold.intervals[name].patients == 6
         low, high = fold.intervals["accuracy"].low, fold.intervals["accuracy"].high
         assert low < fold.values["accuracy"] < high
-        lines = csv.DictReader((out / "cv.csv").read_text().splitlines())
+        lines = csv.DictReader((out / "cv.csv").read_text("utf-8").splitlines())
         line = next(line for line in lines if line["of"] == f"fold {fold.fold}")
         assert (float(line["accuracy:low"]), float(line["accuracy:high"])) == (low, high)
-    assert (
-        f"{result.folds[0].values['accuracy']:.3f} ({result.folds[0].intervals['accuracy'].low:.3f} to"
-        in (out / "cv.md").read_text()
-    )
+    assert f"{result.folds[0].values['accuracy']:.3f} ({result.folds[0].intervals['accuracy'].low:.3f} to" in (
+        out / "cv.md"
+    ).read_text("utf-8")
 
 
 def test_what_was_left_out_and_noted_is_told(tmp_path):
@@ -208,7 +207,7 @@ def test_what_was_left_out_and_noted_is_told(tmp_path):
     runs = []
     for fold in range(2):
         directory = finish(tmp_path / f"fold{fold}", fold, cases(fold))
-        record = json.loads((directory / "run.json").read_text())
+        record = json.loads((directory / "run.json").read_text("utf-8"))
         record["dataset"]["skipped"] = {"lost": "no person is seen.", f"lost{fold}": "truncated"}
         record["notes"] = ["patient names 4 for 9 cases", f"only of fold {fold}", "left out lost: no person is seen"]
         (directory / "run.json").write_text(json.dumps(record))

@@ -65,7 +65,7 @@ def test_grad_cam_from_the_command(medvid, refused, tmp_path, capsys):
     file, video = model_file(tmp_path, "cnn", VIEW, motion=False), write_video(tmp_path / "v.mp4")
     medvid("explain", file, video, "--out", tmp_path / "out")
     folder = tmp_path / "out" / "v"
-    record = json.loads((folder / "explanation.json").read_text())
+    record = json.loads((folder / "explanation.json").read_text("utf-8"))
     name = record["class"]
     assert name in VIEW.classes
     assert record["is_predicted"]
@@ -116,7 +116,7 @@ def test_integrated_gradients_of_a_number(medvid, tmp_path):
     words = ("--method", "integrated-gradients", "--overlap", "2")
     medvid("explain", file, video, *words, "--out", tmp_path / "out")
     folder = tmp_path / "out" / "v"
-    record = json.loads((folder / "explanation.json").read_text())
+    record = json.loads((folder / "explanation.json").read_text("utf-8"))
     assert (record["class"], record["explains"], record["overlap"]) == ("ef", "ef", 2)
     assert "probability" not in record
     assert record["windows"] == 3
@@ -135,7 +135,7 @@ def test_a_class_by_name(medvid, tmp_path):
     asked = ("explain", file, video, "--output", "grade", "--class")
     medvid(*asked, "1", "--out", tmp_path / "up")
     medvid(*asked, "not above 1", "--out", tmp_path / "down")
-    up, down = (json.loads((tmp_path / name / "v" / "explanation.json").read_text()) for name in ("up", "down"))
+    up, down = (json.loads((tmp_path / name / "v" / "explanation.json").read_text("utf-8")) for name in ("up", "down"))
     assert (up["class"], down["class"]) == ("above 1", "not above 1")
     assert up["probability"] + down["probability"] == pytest.approx(1)
     assert not up["is_predicted"]
@@ -149,7 +149,7 @@ def test_the_second_video_is_predicted_as_the_first(medvid, tmp_path):
     for name in "ab":
         write_video(videos / f"{name}.mp4")
     medvid("explain", file, videos, "--out", tmp_path / "out")
-    first, second = (json.loads((tmp_path / "out" / name / "explanation.json").read_text()) for name in "ab")
+    first, second = (json.loads((tmp_path / "out" / name / "explanation.json").read_text("utf-8")) for name in "ab")
     assert first["number"] == second["number"]
     assert first["streams"] == second["streams"]
 
@@ -231,7 +231,7 @@ def test_a_video_for_each_stream(numbered, tmp_path):
     case, found = numbered
     case = replace(case, source_frames=tuple(range(20, 34, 2)), times_s=tuple(2 + t / 10 for t in range(7)))
     write_explanation(tmp_path / "case", case, found, Numbered(), "numbered", {"model": "m"})
-    record = json.loads((tmp_path / "case" / "explanation.json").read_text())
+    record = json.loads((tmp_path / "case" / "explanation.json").read_text("utf-8"))
     assert list(record["streams"]) == ["video", "flow"]
     assert record["model"] == "m"
     assert (record["frame_index"], record["time_s"][:2]) == ([20, 22, 24, 26, 28, 30, 32], [2.0, 2.1])
