@@ -242,7 +242,7 @@ class Candidate:
         cost: the cost of a training step, forward and backward, without ``encoder_cost``.
         encoder_cost: the cost of a frozen encoder whose features are cached, paid once for each frame; 0 if there is
             none. Such a network is trained without augmentation, on the same clips in every epoch.
-        least_steps: it is not chosen if the time budget allows fewer optimiser steps than this.
+        least_steps: other candidates go first if the time budget allows fewer optimiser steps than this.
         least_patients: it is not chosen if there are fewer training patients than this.
         output_stride: by how much its masks are coarser than its frames, before they are enlarged.
         patches: the side lengths, in rising order, of the patches that it trains on, instead of whole frames. Such a

@@ -160,8 +160,8 @@ class AugmentConfig:
     Attributes:
         preset: sets all the other keys: ``light``, ``medium``, ``heavy``, or ``none`` for no change at all; keys given
             beside it win. ``custom``: the keys as they are.
-        horizontal_flip: probability.
-        vertical_flip: probability.
+        horizontal_flip: probability of swapping left and right.
+        vertical_flip: probability of turning a clip upside down.
         crop: probability of cutting out a part, which is resized to the clip's size.
         crop_side: shortest and longest side of that part, as a fraction of the clip's.
         rotation_deg: largest rotation either way, in degrees.
@@ -240,7 +240,7 @@ class SplitConfig:
             of annotated frames and its amount of each mask class; ``none``: nothing.
         attempts: number of random splits tried, of which the most balanced is kept; 0: ``cv`` does not shuffle the
             patients.
-        file: folds to use, as ``cv`` writes them (``folds.json``); None for none.
+        file: folds to use, as ``cv`` writes them (``folds.json``); None: no such file is used.
         fold: the fold of ``file`` to test on; None: train on all of its cases.
     """
 
@@ -281,7 +281,7 @@ class OptimizerConfig:
         decay: which parameters decay: ``all``, or only ``weights``, those with two or more dimensions: no biases, no
             norms, and nothing that a layer exempts, such as the scan's A.
         betas: decay rates of the running averages of adam and adamw.
-        momentum: of sgd, madgrad and muon.
+        momentum: the momentum of sgd, madgrad and muon.
         clip_norm: largest gradient norm; larger ones are scaled down. 0: no clipping.
     """
 
@@ -316,9 +316,9 @@ class ScheduleConfig:
             following the fraction of steps left to the power ``power``), ``step`` (multiplied by ``gamma`` every
             ``every`` epochs), or ``constant``.
         final_lr: learning rate at the end of ``cosine`` and ``poly``.
-        power: of ``poly``; 1 is a straight line.
-        gamma: of ``step``.
-        every: of ``step``.
+        power: the exponent of ``poly``; 1 gives a straight line.
+        gamma: the factor of ``step``.
+        every: the number of epochs after which ``step`` applies its factor.
         warmup: fraction of all steps over which the rate rises linearly from 0.
         warmup_steps: the same in steps; only one of the two may be above 0.
         unit: ``step`` changes the rate at every step; ``epoch`` holds it for a whole epoch.
@@ -355,7 +355,8 @@ class TrainConfig:
 
     Attributes:
         epochs: passes over the training cases.
-        minutes: the time budget from which ``preset=auto`` plans; None: 15 on a CPU, 120 on a GPU.
+        minutes: the time budget from which ``preset=auto`` plans; None: 15 on a CPU, 30 on Apple's GPU and
+            120 on other GPUs.
         max_steps: stop after this many optimiser steps; None for all epochs; 0 scores the weights as they are.
         batch_size: clips per optimiser step, over all processes; ``auto``: as many as fit into memory.
         accumulate: number of parts each process splits its share of the batch into, to fit its memory.
@@ -371,7 +372,7 @@ class TrainConfig:
         evaluate_every: epochs between evaluations on the validation cases.
         patience: evaluations without improvement after which training stops; 0 for never.
         save_every_s: seconds between checkpoints, besides one at every evaluation.
-        workers: loading processes; None for none on a CPU, and on a GPU as many as cores and memory allow.
+        workers: loading processes; None: 0 on a CPU, and on a GPU as many as cores and memory allow.
         cache_gb: gigabytes of disk on each host for decoded frames, until training ends; 0 for none; None for half of
             the free space, up to 100.
         trainable: which of the model's named selections of parameters to train.
@@ -442,7 +443,8 @@ class EvaluateConfig:
             ``a+b:c`` merges, ``a:-`` drops, ``~a`` marks a different definition, ``data/a@mm`` gives a unit.
         prevalence: a share between 0 and 1 at which ``evaluate`` also gives the predictive values of each finding.
         consecutive: whether the cases are a consecutive sample of patients, as needed for decision curves.
-        model_labelled: whether masks that a model made are scored like drawn ones. If none is drawn, they always are.
+        model_labelled: whether masks that a model made are scored like drawn ones. They are always scored if the
+            data have no drawn mask.
         frames_alone: after training, at most this many test cases are also scored with each frame shown alone. The
             report then says whether the model relies on other frames. 0 switches that off.
     """

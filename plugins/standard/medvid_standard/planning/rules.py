@@ -68,7 +68,7 @@ def validation(data: Survey, needed: bool, calibrates: bool = False, weighs: boo
     if calibrates and 1 < patients < LEAST_VALIDATION and any(map(has_findings, data.outputs)):
         return data.val, Choice("validation", f"about {who} calibrate the last weights: too few to choose among others")
     if patients < LEAST_VALIDATION:
-        reason = f"none, and the last weights are kept: fewer than {LEAST_VALIDATION} patients are too few to choose a checkpoint"
+        reason = f"none, and the last weights are kept: choosing a checkpoint needs {LEAST_VALIDATION} patients"
         return 0.0, Choice("validation", reason, {"split.val": 0.0})
     if data.level == "pixel" and patients > ENOUGH_VALIDATION:
         share = round(ENOUGH_VALIDATION / data.patients, 4)
