@@ -1,6 +1,6 @@
 """What the training engine adds to a plain PyTorch loop, and how often a step lets the host wait for a GPU.
 
-Run from the repository: ``python benchmarks/engine.py [--before CHECKOUT]``. Nothing is downloaded: the networks have
+Run from the repository: ``python benchmarks/engine.py``. Nothing is downloaded: the networks have
 random weights. The waits are counted on the stand-in of ``tests/gpu``, which needs PyTorch for CUDA on Linux.
 """
 
@@ -12,11 +12,10 @@ import statistics
 import tempfile
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-import checkouts
+from measuring import measure_in_child, table
 
 if TYPE_CHECKING:
     from medvid_core.data import Batch
@@ -115,7 +114,7 @@ def overhead(model: str, seconds: float, folder: Path) -> dict[str, float]:
     return {"plain_ms": 1000 * statistics.median(times[plain]), "ratio": statistics.median(ratios), "n": len(ratios)}
 
 
-def waits(checkout: Path) -> list[int]:
+def waits() -> list[int]:
     """Count the waits in the second step of each of `COUNTED`."""
     short = "preset=tiny train.max_steps=2 train.workers=0 train.precision=bf16"
     with tempfile.TemporaryDirectory() as folder:
@@ -123,21 +122,15 @@ def waits(checkout: Path) -> list[int]:
             f"{words} {short} {DATA[words.split()[1]]} 'cache={folder}/cache' --out '{folder}/{number}'"
             for number, words in enumerate(COUNTED.values())
         ]
-        script = str(checkouts.HERE / "tests" / "gpu" / "on_cuda.py")
-        runs = checkouts.measure(checkout, script, "--steps-only", *commands)
+        script = str(Path(__file__).resolve().parents[1] / "tests" / "gpu" / "on_cuda.py")
+        runs = measure_in_child(script, "--steps-only", *commands)
     if failed := [run["error"] for run in runs if run["error"]]:
         raise RuntimeError(failed[0])
     return [sum(run["waits"][1].values()) for run in runs]
 
 
-def show(head: list[str], rows: list[list[Any]]) -> None:
-    """Print a Markdown table."""
-    print(*(f"| {' | '.join(map(str, row))} |" for row in (head, ["---"] * len(head), *rows)), "", sep="\n")
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    checkouts.add_option(parser)
     parser.add_argument("--models", nargs="+", choices=RECIPES, default=list(RECIPES))
     parser.add_argument("--seconds", type=float, default=7.0, help="of steps for each model; at least four pairs")
     parser.add_argument("--no-waits", action="store_true", help="do not count the waits")
@@ -153,19 +146,11 @@ def main() -> None:
                 found[model] = overhead(model, arguments.seconds, Path(folder))
         print(json.dumps(found))
         return
-    sides = checkouts.sides(arguments.before)
-    words = "--here", "--seconds", str(arguments.seconds), "--models", *arguments.models
-    with ThreadPoolExecutor() as pool:  # each side has one thread, and is its own yardstick
-        timed = list(pool.map(lambda checkout: checkouts.measure(checkout, __file__, *words), sides.values()))
-        counted = [] if arguments.no_waits else list(pool.map(waits, sides.values()))
-    columns = [f"{what}, {side}" for side in sides for what in ("plain step, ms", "engine / plain (pairs)")]
-    cells = {
-        model: [f"{side[model]['plain_ms']:.0f} | {side[model]['ratio']:.3f} ({side[model]['n']})" for side in timed]
-        for model in arguments.models
-    }
-    show(["model", *columns], [[model, *row] for model, row in cells.items()])
-    if counted:
-        show(["waits for the GPU in a step", *sides], [list(row) for row in zip(COUNTED, *counted, strict=True)])
+    timed = measure_in_child(__file__, "--here", "--seconds", str(arguments.seconds), "--models", *arguments.models)
+    rows = [[model, f"{each['plain_ms']:.0f}", f"{each['ratio']:.3f} ({each['n']})"] for model, each in timed.items()]
+    print(table(["model", "plain step, ms", "engine / plain (pairs)"], rows), end="\n\n")
+    if not arguments.no_waits:
+        print(table(["model", "waits for the GPU in a step"], zip(COUNTED, map(str, waits()), strict=True)))
 
 
 if __name__ == "__main__":

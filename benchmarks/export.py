@@ -4,7 +4,7 @@ Run from the repository: ``python benchmarks/export.py RUN > benchmarks/results/
 ``medvid-run --model vivim``. Installed models are not trained; noise is added to their weights, so that parts that
 start at zero count too.
 
-``--speed`` or ``--before CHECKOUT`` prints the tables of ``benchmarks/results/export_speed.md`` instead.
+``--speed`` prints the table of ``benchmarks/results/export_speed.md`` instead.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ from __future__ import annotations
 import argparse
 import datetime
 import functools
-import json
 import math
 import os
 import statistics
@@ -23,10 +22,9 @@ from typing import Any
 
 os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")
 
-import checkouts
 import onnxruntime
 import torch
-from measuring import interleaved, machine, say, table, verdict
+from measuring import interleaved, machine, say, table
 from torch import nn
 
 from medvid_core.models.build import create_model, describe, list_models, load_model, model_spec
@@ -133,29 +131,18 @@ def speed_of(recipe: str, rounds: int) -> dict[str, Any]:
     return found
 
 
-def report_speed(recipes: Sequence[str], rounds: int, before: Path | None) -> None:
-    """Measure each checkout in a process of its own, and print the tables."""
+def report_speed(recipes: Sequence[str], rounds: int) -> None:
+    """Measure the recipes, and print the table."""
     print(f"onnxruntime {onnxruntime.__version__}, {machine(torch.device('cpu'))} {datetime.date.today()}.\n")
-    words = ("--child", "--rounds", str(rounds), "--recipes", *recipes)
-    sides = {side: checkouts.measure(path, __file__, *words) for side, path in checkouts.sides(before).items()}
-    now, cases = sides["now"], [(recipe, str(threads)) for recipe in recipes for threads in THREADS]
-    titles = {"onnx": "onnxruntime, one clip", "torch": "PyTorch, one clip", "step": "training, two clips"}
-    for what, title in titles.items():
-        head = [title, "threads", *(f"{side}, ms" for side in sides), *["before / now"] * (len(sides) - 1)]
-        head += [f"{side} / PyTorch" for side in sides if what == "onnx"] + ["frames/s"] * (what == "torch")
-        rows = []
-        for recipe, threads in cases:
-            each = [side[recipe][threads] for side in sides.values()]
-            row = [f"{times[what]:.1f}" for times in each]
-            row += [f"{times[what] / each[-1][what]:.2f}" for times in each[:-1]]
-            row += [f"{times['onnx'] / times['torch']:.2f}" for times in each if what == "onnx"]
-            row += [f"{1000 * RECIPES[recipe][3][0] / each[-1][what]:.0f}"] * (what == "torch")
-            rows.append([recipe, threads, *row])
-        print(table(head, rows), end="\n\n")
+    found, rows = {recipe: speed_of(recipe, rounds) for recipe in recipes}, []
     for recipe in recipes:
-        ratios = [now[recipe][str(threads)]["onnx"] / now[recipe][str(threads)]["torch"] for threads in THREADS]
-        found = f"{' and '.join(f'{ratio:.2f}' for ratio in ratios)}; outputs differ by {now[recipe]['error']:.0e}"
-        print(verdict(f"{recipe}: onnxruntime within 1.5 times PyTorch", max(ratios) <= 1.5, found))
+        for threads in map(str, THREADS):
+            onnx, ours, step = (found[recipe][threads][what] for what in ("onnx", "torch", "step"))
+            rate = 1000 * RECIPES[recipe][3][0] / ours
+            cells = [f"{onnx:.1f}", f"{ours:.1f}", f"{onnx / ours:.2f}", f"{rate:.0f}", f"{step:.1f}"]
+            rows.append([recipe, threads, *cells, f"{found[recipe]['error']:.0e}"])
+    head = ["recipe", "threads", "onnxruntime, ms", "PyTorch, ms", "onnxruntime / PyTorch", "PyTorch, frames/s"]
+    print(table([*head, "training, ms", "outputs differ by"], rows))
 
 
 def main(words: Sequence[str] | None = None) -> None:
@@ -163,18 +150,13 @@ def main(words: Sequence[str] | None = None) -> None:
     parser.add_argument("runs", nargs="*", type=Path, help="trained runs")
     parser.add_argument("--models", nargs="*", default=list_models(), help="default: all")
     parser.add_argument("--preset", default="tiny")
-    parser.add_argument("--speed", action="store_true", help="measure speed instead; --before implies it")
+    parser.add_argument("--speed", action="store_true", help="measure speed instead")
     parser.add_argument("--recipes", nargs="+", choices=RECIPES, default=list(RECIPES)[:3], help="whose speed")
     parser.add_argument("--rounds", type=int, default=9)
-    parser.add_argument("--child", action="store_true", help=argparse.SUPPRESS)
-    checkouts.add_option(parser)
     options = parser.parse_args(words)
     torch.set_num_threads(1)
-    if options.child:
-        print(json.dumps({recipe: speed_of(recipe, options.rounds) for recipe in options.recipes}))
-        return
-    if options.speed or options.before:
-        report_speed(options.recipes, options.rounds, options.before)
+    if options.speed:
+        report_speed(options.recipes, options.rounds)
         return
     print(f"# Export to ONNX\n\nonnxruntime {onnxruntime.__version__}, {machine(torch.device('cpu'))}", end=" ")
     remarks: list[str] = []

@@ -1,13 +1,11 @@
 """Measure how many frames one core feeds to training, in the first epoch and in later ones.
 
-python benchmarks/feeding.py [--before CHECKOUT] [--videos 8]
+python benchmarks/feeding.py [--videos 8]
 """
 
 from __future__ import annotations
 
 import argparse
-import contextlib
-import hashlib
 import io
 import json
 import shutil
@@ -18,12 +16,11 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-import checkouts
 import numpy as np
 import psutil
+from measuring import measure_in_child, table
 from PIL import Image
 
-AIM = 2000
 LENGTH, FRAMES, SIZE, BATCH = 48, 16, (224, 224), 4
 KINDS = {
     "480p.mp4": "480p H.264",
@@ -118,37 +115,28 @@ def epochs(folder: Path, kind: str, augment: dict[str, Any], workers: int = 0) -
     clip, spec, steps = ClipConfig(frames=FRAMES, size=SIZE), ClipSpec(), -(-len(cases) // BATCH)
     config = SimpleNamespace(clip=clip, train=TrainConfig(), cache="")
     asked = {"config": config, "training": cases, "validation": (), "epochs": 100, "accelerator": None, "say": print}
-    hook = getattr(registry().manager.hook, "medvid_frame_caches", None)
-    with hook(**asked) if hook else contextlib.nullcontext() as caches:
-        plan = ClipPlan(clip, spec, frame_cache=caches[0]) if caches else ClipPlan(clip, spec)
+    with registry().manager.hook.medvid_frame_caches(**asked) as caches:
+        plan = ClipPlan(clip, spec, frame_cache=caches[0])
         clips = TrainingClips(cases, [ClipItem(n, None) for n in range(len(cases))], plan, AugmentConfig(**augment), 0)
         clips.compact = True
         order = RankBatches(0, len(cases), BATCH, 1, 0, 1, 0, 100 * steps)
-        loading, digest = iter(build_loader(clips, order, workers, pin=False)), hashlib.sha256()
+        loading = iter(build_loader(clips, order, workers, pin=False))
         children = psutil.Process().children() if workers else []
 
-        def rate(count: int, hashed: bool = False) -> float:
+        def rate(count: int) -> float:
             spent = 0.0
             for _ in range(count * steps):
                 began = cpu_s(children)
-                batch = batches.expand_batch(next(loading), spec, clip.padding) if hook else next(loading)
-                if hashed:
-                    paused = time.process_time()
-                    digest.update(batch["video"].numpy())
-                    digest.update(batch["mask"].numpy())
-                    spent -= time.process_time() - paused
-                del batch
+                batches.expand_batch(next(loading), spec, clip.padding)
                 spent += cpu_s(children) - began
             return count * steps * BATCH * FRAMES / spent
 
-        first = rate(1, hashed=not workers)
-        # a worker runs ahead, which counts for little in many epochs; without a cache, all epochs are alike
-        later = rate(20 if workers else 5) if hook else first if augment else rate(1)
-    return {"first": first, "later": later, "hash": digest.hexdigest()}
+        # a worker runs ahead, which counts for little in many epochs
+        return {"first": rate(1), "later": rate(20 if workers else 5)}
 
 
 def measure(folder: Path) -> dict[str, Any]:
-    """Return all figures of the medvid that is imported."""
+    """Return all figures."""
     from medvid_core.data import transforms  # noqa: F401 - importing is no part of an epoch
     from medvid_core.data.readers import read_images
 
@@ -162,30 +150,19 @@ def main(words: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--videos", type=int, default=8, help="of each kind")
     parser.add_argument("--measure", type=Path, help=argparse.SUPPRESS)
-    checkouts.add_option(parser)
     options = parser.parse_args(words)
     if options.measure:
         print(json.dumps(measure(options.measure)))
         return 0
     with tempfile.TemporaryDirectory() as folder:
         make_inputs(Path(folder), options.videos)
-        sides = checkouts.sides(options.before)
-        found = {side: checkouts.measure(checkout, __file__, "--measure", folder) for side, checkout in sides.items()}
+        found = measure_in_child(__file__, "--measure", folder)
     rows = [(name, "first", "none", f"{kind} none") for kind, name in KINDS.items()]
     for how in AUGMENTATIONS:
         rows += [(name, "later", how, f"{kind} {how}") for kind, name in KINDS.items()]
     rows.append(("480p H.264, through a worker", "later", "none", "worker"))
-    columns = ["source", "epoch", "augmentation", *(f"{side}, frames/s" for side in sides)]
-    columns += [*(("ratio", "same bits") if options.before else ()), f"aim of {AIM:,}"]
-    print(f"| {' | '.join(columns)} |\n|{' --- |' * len(columns)}")
-    for name, epoch, how, key in rows:
-        rates = [figures[key][epoch] for figures in found.values()]
-        cells = [name, epoch, how, *(f"{each:,.0f}" for each in rates)]
-        if options.before:
-            alike = "yes" if found["before"][key]["hash"] == found["now"][key]["hash"] else "no"
-            cells += [f"{rates[1] / rates[0]:.1f}", "" if key == "worker" else alike]
-        cells.append("" if epoch == "first" else "met" if rates[-1] >= AIM else "missed")
-        print(f"| {' | '.join(cells)} |")
+    cells = [[name, epoch, how, f"{found[key][epoch]:,.0f}"] for name, epoch, how, key in rows]
+    print(table(["source", "epoch", "augmentation", "frames/s"], cells))
     return 0
 
 

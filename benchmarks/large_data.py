@@ -1,6 +1,6 @@
 """A real run over many synthetic index rows: time to the first step, memory, order; and what a clip costs to read.
 
-Run from the repository: ``python benchmarks/large_data.py --before CHECKOUT --inputs FOLDER``. It prints the tables of
+Run from the repository: ``python benchmarks/large_data.py --inputs FOLDER``. It prints the tables of
 ``benchmarks/results/large_data.md``. Inputs that the folder lacks are made first.
 """
 
@@ -12,6 +12,7 @@ import datetime
 import gzip
 import hashlib
 import json
+import os
 import subprocess
 import sys
 import tempfile
@@ -21,11 +22,10 @@ from pathlib import Path
 from unittest import mock
 
 import av
-import checkouts
 import numpy as np
 import psutil
 import torch
-from measuring import MIB, machine, table, verdict
+from measuring import MIB, machine, table, thread_limits, verdict
 
 from medvid import open_dataset
 from medvid_core.config.settings import AUGMENT_PRESETS, AugmentConfig, ClipConfig
@@ -38,7 +38,7 @@ from medvid_standard.tools.pack.pack import pack
 
 RANKS, BATCH = 64, 512
 WORDS = ("preset=tiny", "train.workers=1", "train.epochs=2")
-AIM_ROWS, AIM_S, AIM_MIB = 1_000_000, 60, 200
+MILLION = 1_000_000
 SMALL = ("dataset.cases=8", "dataset.frames=6", "dataset.size=[48,48]")
 
 
@@ -96,12 +96,12 @@ def peak_mib(process: psutil.Process) -> float:
     return int(status.read_text().partition("VmHWM:")[2].split()[0]) / 1024
 
 
-def first_step(checkout: Path, run: Path, *words: str) -> list[float]:
+def first_step(run: Path, *words: str) -> list[float]:
     """Start a command, and kill it after a step; return seconds, CPU seconds, and peak MiB of it and of its worker."""
     (run / "metrics.jsonl").unlink(missing_ok=True)
     command, began = [sys.executable, "-m", "medvid", *words], time.perf_counter()
     with tempfile.TemporaryFile() as said:
-        environment = checkouts.environment(checkout)
+        environment = os.environ | thread_limits()
         process = psutil.Popen(command, stderr=said, stdout=subprocess.DEVNULL, env=environment, cwd=run.parent)
         while not steps_of(run):
             if process.poll() is not None:
@@ -119,27 +119,16 @@ def first_step(checkout: Path, run: Path, *words: str) -> list[float]:
 
 
 def starts(options: argparse.Namespace, inputs: Path, runs: Path) -> None:
-    """Print what it takes to reach the first step on shards, and whether the aims are met."""
-    rows, now, compared = [], {}, options.rows[(len(options.rows) - 1) // 2]
+    """Print what it takes to reach the first step on shards."""
+    rows = []
     for count in options.rows:
-        data, found = made(inputs, synthetic, count), {}
-        for side, checkout in checkouts.sides(options.before if count == compared else None).items():
-            run = runs / f"{side}-{count}"
-            found[side] = first_step(checkout, run, "--model", options.model, f"--data={data}", f"--out={run}", *WORDS)
-        now[count] = found["now"]
+        data, run = made(inputs, synthetic, count), runs / f"run-{count}"
+        found = {f"{count:,}": first_step(run, "--model", options.model, f"--data={data}", f"--out={run}", *WORDS)}
         if count == options.resume:
-            found["now, resumed"] = first_step(checkouts.HERE, run, "train", "--resume", str(run))
-        rows += [[f"{count:,}, {side}", *(f"{figure:.0f}" for figure in figures)] for side, figures in found.items()]
-        if "before" in found:
-            rows.append(
-                [f"{count:,}, now / before", *(f"{each:.2f}" for each in np.divide(now[count], found["before"]))]
-            )
+            found[f"{count:,}, resumed"] = first_step(run, "train", "--resume", str(run))
+        rows += [[name, *(f"{figure:.0f}" for figure in figures)] for name, figures in found.items()]
     print(f"### To the first step\n\n`medvid-run --model {options.model} --data SHARDS {' '.join(WORDS)}`\n")
     print(table(["rows", "seconds", "CPU seconds", "peak MiB", "peak MiB of the worker"], rows))
-    if AIM_ROWS in now:
-        seconds, added = now[AIM_ROWS][0], max(0.0, now[AIM_ROWS][3] - now[min(now)][3])
-        print(f"\n- {AIM_ROWS:,} rows start in {AIM_S} s: {'met' if seconds <= AIM_S else 'missed'} ({seconds:.0f} s)")
-        print(f"- they add under {AIM_MIB} MiB a worker: {'met' if added < AIM_MIB else 'missed'} ({added:.0f} MiB)")
     files = [data / layout.INDEX, run / "identities.json", run / "splits.json", run / "run.json"]
     print(f"\n### Files for {count:,} rows\n")
     print(table(["file", "MB"], [[f"`{file.name}`", f"{file.stat().st_size / 1e6:.2f}"] for file in files]))
@@ -150,7 +139,7 @@ def listing_costs(folder: Path) -> list[str]:
     began = time.perf_counter()
     files = len(open_dataset(folder).cases)
     each_s = (time.perf_counter() - began) / files
-    return [f"{files:,}", f"{each_s * 1000:.1f}", f"{each_s * AIM_ROWS / 60:.0f}"]
+    return [f"{files:,}", f"{each_s * 1000:.1f}", f"{each_s * MILLION / 60:.0f}"]
 
 
 def order(items: int) -> list[str]:
@@ -198,11 +187,8 @@ def clip_costs(folder: Path, side: int) -> list[str]:
 
 def main(words: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    checkouts.add_option(parser)
     parser.add_argument("--inputs", type=Path, metavar="FOLDER", help="where inputs are kept for the next run")
-    parser.add_argument(
-        "--rows", type=int, nargs="+", default=[1000, 100_000, AIM_ROWS], help="rising; --before runs the middle one"
-    )
+    parser.add_argument("--rows", type=int, nargs="+", default=[1000, 100_000, MILLION], help="in rising order")
     parser.add_argument("--resume", type=int, metavar="ROWS", help="also resume the run on so many rows")
     parser.add_argument("--files", type=int, default=500, help="of the manifest")
     parser.add_argument("--model", default="cnn", choices=["cnn", "unet"], help="unet learns the masks")

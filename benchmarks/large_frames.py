@@ -1,6 +1,6 @@
 """Time and memory from a large video to its masks, and the host's work in validation.
 
-    python benchmarks/large_frames.py [--before CHECKOUT] [--quick]
+    python benchmarks/large_frames.py [--quick]
 
 The method is in benchmarks/results/large_frames.md. Needs Linux or macOS.
 """
@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import resource
 import subprocess
 import sys
@@ -18,7 +19,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import checkouts
+from measuring import measure_in_child, table, thread_limits
 
 VIDEOS = {"480p": (480, 640, 64), "1080p": (1080, 1920, 64), "4K": (2160, 3840, 16)}
 """Height, width and number of frames."""
@@ -154,52 +155,37 @@ def validating(folder: Path) -> None:
         )
 
 
-def prepare(folder: Path, oldest: Path, quick: bool) -> None:
-    """Make the inputs. The oldest checkout trains the model, so that all can load it."""
+def prepare(folder: Path, quick: bool) -> None:
+    """Train the model, and write the videos and frames."""
     words = ["--model", "vivim", "--out", str(folder / "run"), "preset=small", "dataset.cases=8", "evaluate.overlays=0"]
     words += [f"train.max_steps={10 if quick else 40}", "train.evaluate_every=1000"]
     command = [sys.executable, "-m", "medvid", *words]
-    subprocess.run(command, check=True, capture_output=True, cwd=folder, env=checkouts.environment(oldest, 2))
+    subprocess.run(command, check=True, capture_output=True, cwd=folder, env=os.environ | thread_limits(2))
     write_video(folder / "warm.mp4", 240, 320, 32)
     for name, (height, width, frames) in VIDEOS.items():
         write_video(folder / f"{name}.mp4", height, width, 16 if quick else frames)
     write_frames(folder / "frames")
 
 
-def report(folder: Path, sides: dict[str, Path], quick: bool) -> None:
-    """Measure each side, and print the tables."""
-    print(
-        "| video | threads | checkout | frames/s | speed-up | CPU ms a frame | of decoding and network alone |",
-        end="",
-    )
-    print(" time / alone | CPU / alone | peak GB |\n" + "| --- " * 10 + "|")
+def report(folder: Path, quick: bool) -> None:
+    """Measure, and print the tables."""
+    rows = []
     for name, threads in RUNS[-1:] if quick else RUNS:
-        first = None
-        for side, checkout in (sides if threads > 1 else checkouts.sides(None)).items():
-            found = checkouts.measure(checkout, __file__, "--inputs", str(folder), "--video", name, threads=threads)
-            whole, alone, frames = found["whole"], found["alone"], found["frames"]
-            gain, first = f"{first / whole['wall']:.1f}" if first else "", whole["wall"]
-            print(
-                f"| {name} | {threads} | {side} | {frames / whole['wall']:.1f} | {gain} "
-                f"| {1000 * whole['cpu'] / frames:.0f} | {1000 * alone['cpu'] / frames:.0f} "
-                f"| {whole['wall'] / alone['wall']:.2f} | {whole['cpu'] / alone['cpu']:.2f} | {found['peak_gb']:.2f} |",
-                flush=True,
-            )
-    print(
-        "\n| validation | checkout | CPU ms a frame, all threads | before / this | ms a frame that the network waits |"
-    )
-    print("| --- " * 5 + "|")
-    hosts = {side: checkouts.measure(checkout, __file__, "--inputs", str(folder)) for side, checkout in sides.items()}
-    for which, oldest in next(iter(hosts.values())).items():
-        for side, host in hosts.items():
-            cpu, wall = host[which]["cpu"], host[which]["wall"]
-            print(f"| {which} | {side} | {cpu:.1f} | {oldest['cpu'] / cpu:.1f} | {wall:.1f} |")
+        found = measure_in_child(__file__, "--inputs", str(folder), "--video", name, threads=threads)
+        whole, alone, frames = found["whole"], found["alone"], found["frames"]
+        cpu_ms = [f"{1000 * each['cpu'] / frames:.0f}" for each in (whole, alone)]
+        ratios = [f"{whole[clock] / alone[clock]:.2f}" for clock in ("wall", "cpu")]
+        rows.append([name, str(threads), f"{frames / whole['wall']:.1f}", *cpu_ms, *ratios, f"{found['peak_gb']:.2f}"])
+    head = ["video", "threads", "frames/s", "CPU ms a frame", "of decoding and network alone"]
+    print(table([*head, "time / alone", "CPU / alone", "peak GB"], rows), end="\n\n")
+    host = measure_in_child(__file__, "--inputs", str(folder))
+    rows = [[which, f"{each['cpu']:.1f}", f"{each['wall']:.1f}"] for which, each in host.items()]
+    print(table(["validation", "CPU ms a frame, all threads", "ms a frame that the network waits"], rows))
 
 
 def main() -> None:
     """Carry out the command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    checkouts.add_option(parser)
     parser.add_argument("--quick", action="store_true", help="one short video, to try the script")
     parser.add_argument("--inputs", type=Path, help=argparse.SUPPRESS)
     parser.add_argument("--video", help=argparse.SUPPRESS)
@@ -209,10 +195,9 @@ def main() -> None:
     elif arguments.inputs:
         validating(arguments.inputs)
     else:
-        sides = checkouts.sides(arguments.before)
         with tempfile.TemporaryDirectory() as folder:
-            prepare(Path(folder), next(iter(sides.values())), arguments.quick)
-            report(Path(folder), sides, arguments.quick)
+            prepare(Path(folder), arguments.quick)
+            report(Path(folder), arguments.quick)
 
 
 if __name__ == "__main__":

@@ -89,6 +89,18 @@ def in_child(script: str, *words: str, **environment: str) -> Any:
     return json.loads(done.stdout.strip().splitlines()[-1])
 
 
+def thread_limits(threads: int = 1) -> dict[str, str]:
+    """Return the environment variables that limit a new process to this many threads."""
+    return dict.fromkeys(("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS"), str(threads))
+
+
+def measure_in_child(script: str, *words: str, threads: int = 1) -> Any:
+    """Call `in_child` with a limit on threads, and end the program if the child process fails."""
+    if (found := in_child(script, *words, **thread_limits(threads))) is None:
+        sys.exit(1)
+    return found
+
+
 def mean_and_spread(values: Sequence[float]) -> str:
     """The mean, ± the standard deviation if there are several values."""
     if not values:
@@ -108,10 +120,9 @@ def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
-def verdict(what: str, reached: bool | None, found: str) -> str:
-    """One line about a target."""
-    word = "not measured" if reached is None else "yes" if reached else "NO"
-    return f"- {what}: **{word}** ({found})"
+def verdict(what: str, holds: bool, found: str) -> str:
+    """One line that says whether a check of correctness has passed."""
+    return f"- {what}: **{'yes' if holds else 'NO'}** ({found})"
 
 
 def machine(device: torch.device) -> str:

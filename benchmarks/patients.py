@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import scipy
 import torch
-from measuring import machine, table, verdict
+from measuring import machine, table
 
 from medvid_standard.metrics.classification import confusion, f1_of
 from medvid_standard.stats import intervals as statistics
@@ -29,12 +29,9 @@ from medvid_standard.stats.curves import auroc
 
 Floats = np.ndarray[Any, np.dtype[np.float64]]
 
-FALSE_POSITIVES, COVERAGE = (0.035, 0.065), (0.93, 0.97)
 MEANS = ("absolute error", "accuracy")
 WHOLE = ("AUROC", "macro F1")
 SMALL = (10, 20)
-
-TOO_FEW = "The targets are for real numbers of repeats and are not checked here."
 
 NOTES = """
 Simulated: a patient is ill (40 %) or not; a model gives each clip the probability σ(g (2y - 1) + 0.8 u + 0.7 v + 0.7 e)
@@ -253,16 +250,11 @@ def percent(share: float) -> str:
     return f"{100 * share:.1f} %"
 
 
-def report(found: Mapping[Row, float], head: str, bounds: tuple[float, float], quick: bool) -> str:
-    """A table that compares patients with clips, and a line for each target."""
+def report(found: Mapping[Row, float], head: str) -> str:
+    """A table that compares patients with clips."""
     of_patients = {row[:2]: share for row, share in found.items() if row[2] == "patients"}
     rows = [[*row, percent(share), percent(found[(*row, "clips")])] for row, share in of_patients.items()]
-    low, high = bounds
-    lines = [
-        verdict(f"{head} {percent(low)} to {percent(high)}, {name} by {method}", low <= share <= high, percent(share))
-        for (name, method), share in of_patients.items()
-    ]
-    return table([head, "by", "patients", "clips (wrong)"], rows) + "\n\n" + (TOO_FEW if quick else "\n".join(lines))
+    return table([head, "by", "patients", "clips (wrong)"], rows)
 
 
 def small(spread: Spread, setting: Setting, truth: Mapping[str, float], repeats: int) -> str:
@@ -301,9 +293,9 @@ def main(words: list[str] | None = None) -> int:
         wrong = shares(spread, partial(false_positives, setting), repeats)
         held = shares(spread, partial(coverage, setting, truth), repeats)
         few = small(spread, setting, truth, repeats)
-    print(f"## Two models that are equally good\n\n{report(wrong, 'false positives', FALSE_POSITIVES, args.quick)}\n")
-    print(f"## Intervals of 95 %\n\n{report(held, 'coverage', COVERAGE, args.quick)}\n")
-    print(f"## Fewer patients\n\n{few}\n\nNo targets: these results set the limit for reporting `n too small`.")
+    print(f"## Two models that are equally good\n\n{report(wrong, 'false positives')}\n")
+    print(f"## Intervals of 95 %\n\n{report(held, 'coverage')}\n")
+    print(f"## Fewer patients\n\n{few}\n\nThese results set the limit for reporting `n too small`.")
     print(f"{NOTES}\nIt took {(time.perf_counter() - began) / 60:.1f} minutes.")
     different = list(disagreements(setting))
     for line in different:

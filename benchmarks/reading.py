@@ -1,19 +1,17 @@
 """What it costs to decode clips for the first time: beside other decoders, by kind of file, and by container.
 
-Run from the repository: ``python benchmarks/reading.py [--before CHECKOUT] [--rivals FOLDER]``. torchcodec, decord and
+Run from the repository: ``python benchmarks/reading.py [--rivals FOLDER]``. torchcodec, decord and
 OpenCV get rows if they can be imported. The method is described in ``benchmarks/results/reading.md``.
 """
 
 from __future__ import annotations
 
 import argparse
-import contextlib
 import functools
 import importlib
 import io
 import json
 import os
-import subprocess
 import sys
 import tempfile
 import time
@@ -21,8 +19,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-import checkouts
 import numpy as np
+from measuring import in_child, measure_in_child, thread_limits
 from PIL import Image
 
 WINDOW, SIDE, KEYFRAMES = 16, 224, 64
@@ -142,10 +140,9 @@ def open_medvid(path: str, resized: bool) -> Read:
 
     def read(first: int) -> Any:
         frames = range(first, first + WINDOW)
-        if resized and hasattr(readers, "each_image"):
+        if resized:
             return transforms.resize_each(readers.each_image(source, frames), WINDOW, None, (SIDE, SIDE))[0]
-        images = readers.read_images(source, frames)
-        return transforms.resize_frames(images, (SIDE, SIDE)) if resized else images
+        return readers.read_images(source, frames)
 
     return read
 
@@ -306,15 +303,13 @@ def work(reader: str, folder: Path, frames: int, rounds: int) -> dict[str, dict[
     }
 
 
-def table(title: str, ours: Mapping[str, Mapping[str, float]], rivals: Mapping[str, Mapping[str, float]]) -> None:
-    """Print rates with a column for each reader, and their ratios."""
-    ratios = {"now / before": [ours["before"]] if "before" in ours else [], "now / best rival": list(rivals.values())}
-    ratios = {name: others for name, others in ratios.items() if others}
-    columns = {**ours, **rivals}
-    print(f"| {title} | {' | '.join([*columns, *ratios])} |\n|---|{'--:|' * (len(columns) + len(ratios))}")
-    for row, now in ours["now"].items():
-        cells = [f"{column[row]:,.0f}" for column in columns.values()]
-        cells += [f"{now / max(other[row] for other in others):.2f}" for others in ratios.values()]
+def table(title: str, ours: Mapping[str, float], rivals: Mapping[str, Mapping[str, float]]) -> None:
+    """Print rates with a column for each reader, and the ratio of ours to the best rival's."""
+    head = ["medvid", *rivals, *["medvid / best rival"] * bool(rivals)]
+    print(f"| {title} | {' | '.join(head)} |\n|---|{'--:|' * len(head)}")
+    for row, rate in ours.items():
+        others = [rival[row] for rival in rivals.values()]
+        cells = [f"{each:,.0f}" for each in (rate, *others)] + ([f"{rate / max(others):.2f}"] if others else [])
         print(f"| {row} | {' | '.join(cells)} |")
     print()
 
@@ -322,7 +317,6 @@ def table(title: str, ours: Mapping[str, Mapping[str, float]], rivals: Mapping[s
 def main(words: Sequence[str] | None = None) -> None:
     """Print the tables."""
     parser = argparse.ArgumentParser(description=__doc__)
-    checkouts.add_option(parser)
     parser.add_argument("--rivals", type=Path, metavar="FOLDER", help="where other decoders were installed")
     parser.add_argument("--frames", type=int, default=2 * KEYFRAMES, help="length of the videos")
     parser.add_argument("--shrink", type=int, default=1, help="divide the sides of all frames by this, for a trial")
@@ -335,17 +329,12 @@ def main(words: Sequence[str] | None = None) -> None:
         return
     given = [f"--{name}={value}" for name in ("rivals", "frames", "rounds") if (value := getattr(options, name))]
     with tempfile.TemporaryDirectory() as folder:
-
-        def measure(checkout: Path, reader: str, threads: int = 1) -> Any:
-            return checkouts.measure(checkout, __file__, *given, "--work", reader, folder, threads=threads)
-
         write_inputs(Path(folder), options.frames, options.shrink)
         cores, rivals = os.cpu_count() or 1, {}
-        sides = checkouts.sides(options.before)
-        ours = {side: measure(tree, "medvid") | measure(tree, "alone", cores) for side, tree in sides.items()}
-        for reader in RIVALS:
-            with contextlib.suppress(subprocess.CalledProcessError):  # it has printed why
-                rivals |= measure(checkouts.HERE, reader)
+        ours = measure_in_child(__file__, *given, "--work", "medvid", folder)
+        ours |= measure_in_child(__file__, *given, "--work", "alone", folder, threads=cores)
+        for reader in RIVALS:  # one that fails prints why, and gets no column
+            rivals |= in_child(__file__, *given, "--work", reader, folder, **thread_limits()) or {}
     titles = {
         "decoding": "H.264 to uint8 clips, frames per CPU second",
         "loading": f"file to sample at {SIDE}², frames per CPU second",
@@ -353,7 +342,7 @@ def main(words: Sequence[str] | None = None) -> None:
         "windows": "64 × 48 pixels, frames per CPU second",
     }
     for part, title in titles.items():
-        table(title, {side: found[part] for side, found in ours.items()}, rivals if part == "decoding" else {})
+        table(title, ours[part], rivals if part == "decoding" else {})
 
 
 if __name__ == "__main__":

@@ -17,7 +17,7 @@ from collections.abc import Callable, Hashable, Mapping
 from typing import NamedTuple, TypeVar
 
 import torch
-from measuring import MIB, forget_peak, in_child, interleaved, machine, peak, seconds, table, verdict
+from measuring import MIB, forget_peak, in_child, interleaved, machine, peak, seconds, table
 from plain import plain_mixer, step_by_step
 from torch import Tensor
 
@@ -70,8 +70,6 @@ PROBLEMS = (Problem(1, 128, 20480, 16), Problem(1, 640, 1280, 16))
 """Stages one and three of Vivim on a 5x256x256 clip."""
 
 QUICK = (Problem(2, 16, 96, 4),)
-
-TOO_SMALL = "The targets are for real sizes and are not checked here."
 
 
 class Inputs(NamedTuple):
@@ -323,41 +321,10 @@ def report(problem: Problem, rows: dict[str, Row], floors: dict[str, list[float]
     return "\n\n".join(parts)
 
 
-def verdicts(rows: dict[str, Row], floors: dict[str, list[float]], name: str) -> list[str]:
-    """The targets on a CPU, for the backend `name` in its better layout."""
-    alike = [row for key, row in rows.items() if key.startswith(name)]
-    forward = min((row.forward for row in alike), key=statistics.median)
-    both = min((row.both for row in alike), key=statistics.median)
-    lines = [
-        _faster("forward at least 80 × faster than `selective_scan_ref`", rows[REF].forward, forward, 80),
-        _faster("forward at least 80 × faster than mambapy", _of(rows, "forward"), forward, 80),
-    ]
-    over = statistics.median(forward) / statistics.median(floors[FLOOR])
-    best = min(forward) / min(floors[FLOOR])
-    lines.append(verdict("forward within 1.0 × one `exp`", over <= 1, f"{over:.2f} ×; best over best {best:.2f} ×"))
-    lines.append(_faster("forward + backward at least 30 × faster than mambapy", _of(rows, "both"), both, 30))
-    return lines
-
-
-def _of(rows: dict[str, Row], times: str) -> list[float] | None:
-    return getattr(rows[MAMBAPY], times) if MAMBAPY in rows else None
-
-
-def _faster(what: str, slow: list[float] | None, fast: list[float], least: float) -> str:
-    if slow is None:
-        return verdict(what, None, "not installed")
-    ratio = statistics.median(slow) / statistics.median(fast)
-    return verdict(what, ratio >= least, f"{ratio:.0f} ×; best over best {min(slow) / min(fast):.0f} ×")
-
-
-def memory_verdict(name: str, problem: Problem, device: torch.device, found: float | None) -> str:
-    """Whether extra memory stays about the same with four times the states."""
-    more = None if found is None else memory_in_child(name, problem._replace(states=4 * problem.states), device)
-    what = "extra memory O(batch·d·length), not times the state"
-    if found is None or more is None or found < unit(problem):  # gradients alone are more than a unit
-        return verdict(what, None, "–")
-    grown = f"{found:.0f} MiB; {more:.0f} MiB with four times the states"
-    return verdict(what, more < 2 * found, grown)
+def report_memory(name: str, problem: Problem, device: torch.device) -> str:
+    """The extra memory of a backend with four times the states."""
+    more = memory_in_child(name, problem._replace(states=4 * problem.states), device)
+    return "" if more is None else f"With four times the states, {name} needs {more:.0f} MiB of extra memory."
 
 
 def measure_mixers(device: torch.device, rounds: int, quick: bool) -> str:
@@ -392,20 +359,6 @@ def measure_mixers(device: torch.device, rounds: int, quick: bool) -> str:
     return f"## Mixer, {tokens} tokens of width {width}\n\n" + table(head, lines)
 
 
-def gpu_verdicts(rows: dict[str, Row], name: str) -> list[str]:
-    """The targets on a GPU."""
-    lines = []
-    for title in ("forward", "both"):
-        kernel = getattr(rows[KERNEL], title) if KERNEL in rows else None
-        what = f"{'forward + backward' if title == 'both' else title} at least as fast as mamba-ssm's kernel"
-        if kernel is None:
-            lines.append(verdict(what, None, "mamba-ssm is not installed"))
-        else:
-            ratio = statistics.median(kernel) / statistics.median(getattr(rows[name], title))
-            lines.append(verdict(what, ratio >= 1, f"{ratio:.2f} ×"))
-    return lines
-
-
 def parser() -> argparse.ArgumentParser:
     options = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
     options.add_argument("--device", type=torch.device, default=torch.device("cpu"))
@@ -436,11 +389,8 @@ def main(words: list[str] | None = None) -> int:
                 row.memory = memory_in_child(name, problem, args.device)
             wrong += [f"{name} at {problem}"] if not max(row.errors) < TOLERANCE else []
         print(f"\n{report(problem, rows, floors, absent(args.device))}\n")
-        name = chosen(args.device)
-        lines = verdicts(rows, floors, name) if args.device.type == "cpu" else gpu_verdicts(rows, name)
         if not args.no_memory:
-            lines.append(memory_verdict(name, problem, args.device, rows[name].memory))
-        print(TOO_SMALL if args.quick else "\n".join(lines), flush=True)
+            print(report_memory(chosen(args.device), problem, args.device), flush=True)
     if args.device.type == "cuda" and absence("mamba_ssm") is None:
         print(f"\n{measure_mixers(args.device, args.rounds, args.quick)}")
     print(NOTES, end="")

@@ -1,7 +1,6 @@
 """Time to process a sequence of frame features against its length: Mamba, a GRU and a Transformer.
 
-Run from the repository: ``python benchmarks/sequence_length.py > benchmarks/results/sequence_length.md``. It also draws
-``sequence_length.svg`` into the same folder.
+Run from the repository: ``python benchmarks/sequence_length.py > benchmarks/results/sequence_length.md``.
 """
 
 from __future__ import annotations
@@ -9,10 +8,9 @@ from __future__ import annotations
 import argparse
 import statistics
 from collections.abc import Callable, Sequence
-from pathlib import Path
 
 import torch
-from measuring import interleaved, machine, table, verdict
+from measuring import interleaved, machine, table
 from torch import Tensor, nn
 
 from medvid_standard.layers.temporal import GRUStack, MambaStack, TransformerStack
@@ -21,8 +19,6 @@ from medvid_standard.tools.compare.operations import operations
 WIDTH, LAYERS = 256, 4
 LENGTHS = (32, 64, 128, 256, 512, 1024, 2048, 4096)
 QUICK = (8, 16)
-CROSSING = 512
-"""Number of frames from which Mamba has to be faster than the Transformer."""
 
 NOTES = """
 Features of frames [1,T,256] through 4 layers, causal Mamba (state 16), GRU of 256, Transformer of 8 heads and a
@@ -91,27 +87,10 @@ def gflops(length: int) -> dict[str, float]:
     return {name: operations(_Alone(network).eval(), batch).flops / 1e9 for name, network in networks().items()}
 
 
-def draw(lengths: Sequence[int], found: dict[int, dict[tuple[str, str], float]], path: Path) -> None:
-    """Draw time against length."""
-    from matplotlib.figure import Figure
-
-    figure = Figure(figsize=(8, 3.4), layout="constrained")
-    for place, kind in enumerate(("forward", "training")):
-        axes = figure.add_subplot(1, 2, place + 1)
-        for name, marker in zip(("Mamba", "GRU", "Transformer"), "o^s", strict=True):
-            axes.plot(lengths, [1e3 * found[length][name, kind] for length in lengths], marker=marker, label=name)
-        axes.set(xscale="log", yscale="log", xlabel="frames", ylabel="ms", title=kind)
-        axes.set_xscale("log", base=2)
-        axes.grid(alpha=0.3)
-        axes.legend(frameon=False)
-    figure.savefig(path)
-
-
 def main(words: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--quick", action="store_true", help="toy lengths, for the tests")
     parser.add_argument("--device", default="cuda" if torch.cuda.is_available() else "cpu")
-    parser.add_argument("--plot", type=Path, default=Path(__file__).with_name("results") / "sequence_length.svg")
     arguments = parser.parse_args(words)
     device = torch.device(arguments.device)
     lengths = QUICK if arguments.quick else LENGTHS
@@ -135,14 +114,7 @@ def main(words: Sequence[str] | None = None) -> None:
     counted = {length: gflops(length) for length in lengths if length <= 1024}
     rows = [[str(length), *(f"{value:.3f}" for value in row.values())] for length, row in counted.items()]
     print(table(["frames", "Mamba, GFLOP", "GRU, GFLOP", "Transformer, GFLOP"], rows), "\n")
-    for length in lengths:
-        if length >= CROSSING:
-            for kind in ("forward", "training"):
-                ratio = found[length]["Transformer", kind] / found[length]["Mamba", kind]
-                print(verdict(f"{kind} of {length} frames quicker than the Transformer", ratio > 1, f"{ratio:.2f} ×"))
     print(NOTES)
-    if not arguments.quick:
-        draw(lengths, found, arguments.plot)
 
 
 if __name__ == "__main__":

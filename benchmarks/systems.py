@@ -1,6 +1,6 @@
-"""The four systems on their planned recipes: against the machine's peak, other libraries and an older checkout.
+"""The four systems on their planned recipes: against the machine's peak and other libraries.
 
-Run from the repository: ``python benchmarks/systems.py [--before CHECKOUT]``. It uses the device that training would
+Run from the repository: ``python benchmarks/systems.py``. It uses the device that training would
 use. On a GPU, add ``--scale 8`` for larger batches, and try ``--precision bf16`` and ``--compile``.
 """
 
@@ -8,20 +8,18 @@ from __future__ import annotations
 
 import argparse
 import datetime
-import math
 import os
 import sys
 import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext, redirect_stdout
+from contextlib import redirect_stdout
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import av
-import checkouts
 import numpy as np
 import torch
 import torch.nn.functional as F
@@ -70,10 +68,6 @@ class Bench:
                 torch.mps.synchronize()
 
         return lambda: seconds(finished, self.device) / frames
-
-    def time(self, call: str) -> float:
-        """Return the seconds of one call of the network that was opened last."""
-        return self.timers[call]()
 
     def in_turns(self, timers: Mapping[str, Timer]) -> dict[str, float]:
         """Return the fastest time of each. They take turns, as a machine's speed drifts; short ones take more."""
@@ -141,47 +135,37 @@ class Bench:
         self.timers = {"frame": frame}
 
 
-def compare(bench: Bench, older: Callable[..., Any] | None, video: Path) -> tuple[dict[str, Figures], Figures]:
-    """Return the figures of the checkouts, by side, and those of the rivals; ``older`` asks the older checkout."""
+def compare(bench: Bench, video: Path) -> tuple[Figures, Figures]:
+    """Return our figures, and those of the rivals."""
     from rivals import Sam, rivals
 
-    asks: dict[str, Callable[..., Any]] = {"now": lambda method, *given: getattr(bench, method)(*given)}
-    asks |= {} if older is None else {"before": older}
-    sides: dict[str, Figures] = {side: {"recipes": {}, "frames": {}, "streams": {}} for side in asks}
+    ours: Figures = {"recipes": {}, "frames": {}, "streams": {}}
     theirs: Figures = {"recipes": {}, "frames": {}}
 
     def in_turns(call: str, others: Mapping[str, Bench]) -> dict[str, float]:
-        ours = {side: partial(ask, "time", call) for side, ask in asks.items()}
-        return bench.in_turns({**ours, **{name: other.timers[call] for name, other in others.items()}})
+        return bench.in_turns({name: each.timers[call] for name, each in {"ours": bench, **others}.items()})
 
     for name, recipe in chosen(bench.arguments).items():
         say(name)
         torch.compiler.reset()
-        found = {side: ask("open_recipe", name) for side, ask in asks.items()}
-        makers = rivals(name, bench.sized(recipe), found["now"]["forward_operations"])
+        found = {"ours": bench.open_recipe(name)}
+        makers = rivals(name, bench.sized(recipe), found["ours"]["forward_operations"])
         others = {rival: Bench(bench.arguments) for rival in makers}
         found |= {rival: others[rival].open_recipe(name, make()) for rival, make in makers.items()}
         for call in ("forward", "step"):
             for who, taken in in_turns(call, others).items():
                 found[who][call] = taken
-        for side in asks:
-            sides[side]["recipes"][name] = found.pop(side)
-        theirs["recipes"][name] = found
+        ours["recipes"][name], theirs["recipes"][name] = found.pop("ours"), found
     for name in SAMS if FROZEN.model in bench.arguments.models else ():
         other = Bench(bench.arguments)
         other.open_frame(name, Sam(bench.sized(SAMS[name]).size[0], "transformers", adapters=False))
-        for ask in asks.values():
-            ask("open_frame", name)
+        bench.open_frame(name)
         times = in_turns("frame", {"rival": other})
-        theirs["frames"][name] = times.pop("rival")
-        for side, taken in times.items():
-            sides[side]["frames"][name] = taken
+        ours["frames"][name], theirs["frames"][name] = times["ours"], times["rival"]
     for name in STREAMS if video.exists() else ():
-        for ask in asks.values():
-            ask("open_stream", name, str(video))
-        for side, taken in in_turns("frame", {}).items():
-            sides[side]["streams"][name] = 1 / taken
-    return sides, theirs
+        bench.open_stream(name, str(video))
+        ours["streams"][name] = 1 / in_turns("frame", {})["ours"]
+    return ours, theirs
 
 
 def chosen(arguments: argparse.Namespace) -> dict[str, Recipe]:
@@ -204,19 +188,7 @@ def write_video(path: Path, frames: int) -> None:
         container.mux(stream.encode())
 
 
-def change(sides: dict[str, Figures], *keys: str, unit: float = 1000, higher_is_better: bool = False) -> list[str]:
-    """Return the cells before, now and speed-up of a figure."""
-    values = []
-    for side in ("before", "now"):
-        value: Any = sides.get(side)
-        for key in keys:
-            value = value and value[key]
-        values.append(value or math.nan)
-    gain = (values[0] / values[1]) ** (-1 if higher_is_better else 1)
-    return [cell.replace("nan", "–") for cell in (*(f"{unit * value:.0f}" for value in values), f"{gain:.2f}")]
-
-
-def recipe_table(call: str, bench: Bench, sides: dict[str, Figures], theirs: Figures, peak: float) -> str:
+def recipe_table(call: str, bench: Bench, ours: Figures, theirs: Figures, peak: float) -> str:
     """Return the table of the ``step`` or of the ``forward`` pass."""
 
     def work(figures: Figures) -> list[str]:
@@ -224,51 +196,35 @@ def recipe_table(call: str, bench: Bench, sides: dict[str, Figures], theirs: Fig
         return [f"{count / 1e9:.3g}", f"{100 * count / figures[call] / peak:.0f} %"]
 
     rows = []
-    for name, own in sides["now"]["recipes"].items():
+    for name, own in ours["recipes"].items():
         rival, other = min(theirs["recipes"][name].items(), key=lambda item: item[1][call])
-        ours = [name, str(bench.sized(RECIPES[name])), *change(sides, "recipes", name, call), *work(own)]
-        rows.append([*ours, rival, f"{1000 * other[call]:.0f}", *work(other), f"{own[call] / other[call]:.2f}"])
-    head = ["recipe", "batch", "before, ms", "now, ms", "speed-up", "GFLOP", "of peak"]
+        cells = [name, str(bench.sized(RECIPES[name])), f"{1000 * own[call]:.0f}", *work(own)]
+        rows.append([*cells, rival, f"{1000 * other[call]:.0f}", *work(other), f"{own[call] / other[call]:.2f}"])
+    head = ["recipe", "batch", "ms", "GFLOP", "of peak"]
     return table([*head, "fastest rival", "ms", "GFLOP", "of peak", "ours / rival"], rows)
 
 
-def report(bench: Bench, sides: dict[str, Figures], theirs: Figures, peak: float) -> None:
+def report(bench: Bench, ours: Figures, theirs: Figures, peak: float) -> None:
     """Print the tables."""
-    now = sides["now"]
     print(f"Matrix-product peak in {bench.arguments.precision}: {peak / 1e9:.0f} GFLOP/s.")
     for title, call in (("Training step", "step"), ("Forward pass", "forward")):
-        print(f"\n### {title}\n\n{recipe_table(call, bench, sides, theirs, peak)}")
-    if now["frames"]:
-        ratios = {name: own / theirs["frames"][name] for name, own in now["frames"].items()}
+        print(f"\n### {title}\n\n{recipe_table(call, bench, ours, theirs, peak)}")
+    if ours["frames"]:
+        times = {name: (own, theirs["frames"][name]) for name, own in ours["frames"].items()}
         rows = [
-            [
-                name,
-                str(bench.sized(SAMS[name])),
-                *change(sides, "frames", name),
-                f"{1000 * other:.0f}",
-                f"{ratios[name]:.2f}",
-            ]
-            for name, other in theirs["frames"].items()
+            [name, str(bench.sized(SAMS[name])), f"{1000 * own:.0f}", f"{1000 * other:.0f}", f"{own / other:.2f}"]
+            for name, (own, other) in times.items()
         ]
-        head = ["MediViSTA-SAM", "batch", "before, ms", "now, ms", "speed-up", "transformers' SAM, ms", "ours / theirs"]
-        print(f"\n### A frame of SAM\n\n{table(head, rows)}\n")
-        for name, ratio in ratios.items():
-            print(verdict(f"{name}, within 1.3 times", ratio <= 1.3, f"{ratio:.2f}"))
-    if now["streams"]:
-        rows = [
-            [name, str(stride), *change(sides, "streams", name, unit=1, higher_is_better=True)]
-            for name, stride in STREAMS.items()
-        ]
-        head = ["model", "stride", "before, frames/s", "now, frames/s", "speed-up"]
-        print(f"\n### Streaming 1080p with CNN-Mamba\n\n{table(head, rows)}\n")
-        slowest = min(now["streams"].values())
-        print(verdict("25 frames/s", slowest >= 25, f"{slowest:.0f} at least"))
+        head = ["MediViSTA-SAM", "batch", "ms", "transformers' SAM, ms", "ours / theirs"]
+        print(f"\n### A frame of SAM\n\n{table(head, rows)}")
+    if ours["streams"]:
+        rows = [[name, str(stride), f"{ours['streams'][name]:.0f}"] for name, stride in STREAMS.items()]
+        print(f"\n### Streaming 1080p with CNN-Mamba\n\n{table(['model', 'stride', 'frames/s'], rows)}")
 
 
 def parser() -> argparse.ArgumentParser:
     """Return the parser of the command line."""
     found, models = argparse.ArgumentParser(description=__doc__), sorted({each.model for each in RECIPES.values()})
-    checkouts.add_option(found)
     found.add_argument("--models", nargs="+", choices=models, default=models)
     found.add_argument("--precision", choices=TOLERANCE, default="float32", help="of the networks, but not of stream")
     found.add_argument("--compile", action="store_true", help="use torch.compile; on a CPU it needs a C++ compiler")
@@ -276,30 +232,21 @@ def parser() -> argparse.ArgumentParser:
     found.add_argument("--threads", type=int, default=min(2, os.cpu_count() or 1))
     found.add_argument("--rounds", type=int, default=3)
     found.add_argument("--quick", action="store_true", help="tiny inputs, to see that it runs")
-    found.add_argument("--child", action="store_true", help=argparse.SUPPRESS)
     return found
 
 
 def main(words: Sequence[str] | None = None) -> int:
-    words = list(sys.argv[1:] if words is None else words)
     arguments = parser().parse_args(words)
     torch.set_num_threads(arguments.threads)
     bench = Bench(arguments)
-    if arguments.child:
-        checkouts.serve(bench)
-        return 0
     print(f"{machine(bench.device)} {datetime.date.today()}.")
-    before, threads = arguments.before, arguments.threads
-    server = (
-        checkouts.served(before.resolve(), __file__, *words, "--child", threads=threads) if before else nullcontext()
-    )
-    with tempfile.TemporaryDirectory() as folder, server as older:
+    with tempfile.TemporaryDirectory() as folder:
         video, peak = Path(folder, "video.mp4"), bench.peak()
         if "cnn-mamba" in arguments.models:
             write_video(video, 4 if arguments.quick else 64)
-        sides, theirs = compare(bench, older, video)
-    report(bench, sides, theirs, max(peak, bench.peak()))
-    errors = {name: figures["error"] for name, figures in sides["now"]["recipes"].items()}
+        ours, theirs = compare(bench, video)
+    report(bench, ours, theirs, max(peak, bench.peak()))
+    errors = {name: figures["error"] for name, figures in ours["recipes"].items()}
     right = all(error <= TOLERANCE[arguments.precision] for error in errors.values())
     if any(errors.values()):
         found = "; ".join(f"{name} {error:.0e}" for name, error in errors.items())

@@ -13,11 +13,9 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from unittest import mock
 
-import checkouts
 import torch
 import triton
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -118,24 +116,18 @@ def resources(cubin: bytes) -> dict[str, int]:
 def main(words: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("cases", nargs="*", default=CASES, metavar="SM:LAYER:DTYPE", help=", ".join(LAYERS))
-    parser.add_argument("--json", action="store_true", help="print this checkout's figures as JSON")
-    checkouts.add_option(parser)
+    parser.add_argument("--json", action="store_true", help="print the figures as JSON")
     arguments = parser.parse_args(words)
+    found = [usage(case) for case in arguments.cases]
     if arguments.json:
-        print(json.dumps([usage(case) for case in arguments.cases]))
+        print(json.dumps(found))
         return 0
-    sides = checkouts.sides(arguments.before)
-    with ThreadPoolExecutor() as pool:
-        found = list(
-            pool.map(lambda side: checkouts.measure(side, __file__, "--json", *arguments.cases), sides.values())
-        )
-    print(f"Triton {triton.__version__}; {' → '.join(sides)}.\n")
+    print(f"Triton {triton.__version__}.\n")
     print("| GPU | layer | type | registers | spilt, bytes | instructions | in the loop over states |")
     print("| --- " * 7 + "|")
-    for case, *each in zip(arguments.cases, *found, strict=True):
-        cells = [" → ".join(str(side[key]) for side in each) for key in each[0]]
-        print(f"| sm_{' | '.join([*case.split(':'), *cells])} |")
-    return int(any(each["spilt"] for each in found[-1]))
+    for case, each in zip(arguments.cases, found, strict=True):
+        print(f"| sm_{' | '.join([*case.split(':'), *map(str, each.values())])} |")
+    return int(any(each["spilt"] for each in found))
 
 
 if __name__ == "__main__":

@@ -16,7 +16,7 @@ from typing import Any
 
 import torch
 import torch.nn.functional as F
-from measuring import forget_peak, in_child, machine, peak, table, verdict
+from measuring import forget_peak, in_child, machine, peak, table
 from plain import Meter, PlainVivim, Scan, no_scan, step_by_step
 from torch import Tensor, nn
 from torch._subclasses.fake_tensor import FakeTensorMode
@@ -242,23 +242,6 @@ def ratio(found: dict[tuple[str, str], dict[str, Any]], mode: str, key: str) -> 
     return None if None in pair else pair[0][key] / pair[1][key]
 
 
-def verdicts(found: dict[tuple[str, str], dict[str, Any]], device: torch.device, memory: bool) -> list[str]:
-    """The targets."""
-    if device.type == "cuda":
-        wanted = [(f"{title} faster than as published", mode, "wall", 1) for mode, title in MODES.items()]
-    else:
-        wanted = [
-            ("forward in at most 1/6 of the CPU seconds", "forward", "cpu", 6),
-            ("training step in at most 1/8 of the CPU seconds", "step", "cpu", 8),
-            *([("training step in at most 1/3 of the peak memory", "step", "peak", 3)] if memory else []),
-        ]
-    lines = []
-    for what, mode, key, least in wanted:
-        value = ratio(found, mode, key)
-        lines.append(verdict(what, None, "–") if value is None else verdict(what, value >= least, f"1/{value:.2f}"))
-    return lines
-
-
 def parser() -> argparse.ArgumentParser:
     options = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
     options.add_argument("--device", type=torch.device, default=torch.device("cpu"))
@@ -301,11 +284,7 @@ def main(words: list[str] | None = None) -> int:
         if len(results) == 2:
             differences.append(f"- {title}: {difference(results['ours'], results['plain'])}")
     print(table(["", "CPU s", "wall s", "peak memory, MiB"], lines))
-    print("\nThe same is computed:\n\n" + "\n".join(differences) + "\n")
-    if args.preset == "full":
-        print("\n".join(verdicts(found, args.device, not args.no_memory)))
-    else:
-        print("The targets are for the full preset and are not checked here.")
+    print("\nBoth compute the same:\n\n" + "\n".join(differences))
     walls = {name: found[key, "forward"]["wall"] for key, name in VARIANTS.items() if (key, "forward") in found}
     if baseline := take(BASELINE, "forward", args.preset, args.device):
         walls[BASELINE] = baseline[0]["wall"]

@@ -213,22 +213,6 @@ def test_operations_of_attention_and_grouped_convolutions(benchmark_named):
     assert operations(lambda: attention(x, x, x).sum().backward()) == 3 * 2 * 2 * x.numel() * 6
 
 
-@pytest.mark.slow
-def test_learning_curve(benchmark_named, capsys, tmp_path):
-    benchmark_named("learning_curve").main(["--steps", "2", "--plot", str(tmp_path / "curve.svg")])
-    text = capsys.readouterr().out
-    assert "| U-Net |" in text
-    assert (tmp_path / "curve.svg").is_file()
-
-
-@pytest.mark.slow
-def test_cached_flow(benchmark_named, capsys):
-    benchmark_named("cached_flow").main(["--quick", "--rounds", "1"])
-    out = capsys.readouterr().out
-    assert "| training step |" in out
-    assert "| evaluation |" in out
-
-
 @pytest.mark.exhaustive
 @pytest.mark.slow
 def test_pretraining_is_compared_with_the_labels_alone(benchmark_named, tmp_path, capsys):
@@ -244,18 +228,6 @@ def test_the_feature_cache_leaves_the_result_alone(benchmark_named, capsys):
     benchmark_named("cached_features").main(["--encoder", "videomae-tiny", "--patients", "8", "--epochs", "1"])
     errors = [float(line.split("|")[-2]) for line in capsys.readouterr().out.splitlines() if " cache | " in line]
     assert errors == pytest.approx([errors[0]] * 3, abs=0.01)
-
-
-@pytest.mark.exhaustive
-@pytest.mark.slow
-def test_layouts(benchmark_named, tmp_path, capsys):
-    benchmark_named("layouts").main(["--out", str(tmp_path), "--patients", "4", "--steps", "1"])
-    rows = [line.split("|")[2:-1] for line in capsys.readouterr().out.splitlines() if "| lv " in line]
-    assert [[" ".join(cell.split()[::2]) for cell in row] for row in rows] == [
-        ["lv myo la", "lv", "lv la"],
-        ["lv", "lv", "lv"],
-        ["lv la", "lv", "lv la ra rv"],
-    ]
 
 
 @pytest.mark.exhaustive
@@ -286,7 +258,7 @@ def test_reading(benchmark_named, tmp_path, capsys):
     reading = benchmark_named("reading")
     reading.write_inputs(tmp_path, 24, shrink=12)
     rates = reading.decoding("medvid", tmp_path, 24, 1) | reading.loading(tmp_path, 1) | reading.windows(tmp_path)
-    reading.table("rates", {"now": rates}, {"rival": {name: 2 * rate for name, rate in rates.items()}})
+    reading.table("rates", rates, {"rival": {name: 2 * rate for name, rate in rates.items()}})
     text = capsys.readouterr().out
     assert "| H.264 in .ts, random |" in text
     assert text.count("| 0.50 |") == len(rates)

@@ -20,7 +20,7 @@ def large_data(monkeypatch):
 def test_it_runs(large_data, capsys):
     assert large_data.main(["--rows", "2000", "--resume", "2000", "--files", "20", "--sides", "48"]) == 0
     text = capsys.readouterr().out
-    assert "| 2,000, now, resumed |" in text
+    assert "| 2,000, resumed |" in text
     assert text.count("**yes**") == 4
 
 
