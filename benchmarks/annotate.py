@@ -1,4 +1,4 @@
-"""How good are the masks that ``medvid-run annotate`` spreads, its review list, and a Vivim trained on them?
+"""How good are the masks that ``medvid-run annotate`` spreads, and a Vivim trained on them?
 
     python benchmarks/annotate.py DATA WORK
 
@@ -9,7 +9,6 @@ resume, or start it twice to share the work. The process that finishes last prin
 from __future__ import annotations
 
 import argparse
-import csv
 import json
 import os
 import shutil
@@ -24,7 +23,6 @@ from xml.etree.ElementTree import Element, ElementTree, SubElement
 import numpy as np
 from filelock import FileLock, Timeout
 from PIL import Image
-from scipy.stats import spearmanr
 
 from medvid_core.data import Source, read_images
 from medvid_core.io import write_json
@@ -36,7 +34,7 @@ CLIPS = ("polyp", *SWEEPS)
 POLYP = "seg_colonoscopy_polyp/challenging_7_detectionsignal_480p.mp4"
 PLACES = (1 / 2, 1 / 6, 5 / 6, 1 / 3, 2 / 3)
 """Where frames are drawn, as shares of the clip: the first one, three or five of these."""
-COUNTS, TRAINED_FROM, LISTED, WORST = (1, 3, 5), 3, 3, 0.2
+COUNTS, TRAINED_FROM = (1, 3, 5), 3
 
 
 class Clip:
@@ -123,15 +121,9 @@ def spread(options: argparse.Namespace, name: str, count: int) -> dict[str, Any]
         raise SystemExit(f"The drawn frames of {name} have changed.")
     frames = [frame for frame in range(len(dices)) if frame not in drawn]
     nearest = [min(drawn, key=lambda other: abs(other - frame)) for frame in frames]
-    with (out / "review.csv").open() as table:
-        listed = [frames.index(int(row["frame"])) for row in csv.DictReader(table)]
     return {
         "dice": [dices[frame] for frame in frames],
         "copied": [dice(clip.truth[frame], clip.truth[other]) for frame, other in zip(frames, nearest, strict=True)],
-        "distance": [abs(frame - other) for frame, other in zip(frames, nearest, strict=True)],
-        "doubt": [float(record["doubts"][str(frame)].split()[0]) for frame in frames],
-        "frames": frames,
-        "listed": listed,
         "seconds": seconds,
     }
 
@@ -170,32 +162,13 @@ def two_commands(options: argparse.Namespace) -> dict[str, Any]:
     return {"report": (run / "report.html").is_file(), "seconds": seconds}
 
 
-def farthest(result: Mapping[str, Any], count: int) -> list[int]:
-    """Return the frames farthest from a drawn one, as far apart as those of the review list."""
-    frames, chosen = result["frames"], []
-    for place in np.argsort(-np.array(result["distance"]), kind="stable").tolist():
-        if all(abs(frames[place] - frames[other]) > max(3, len(frames) // 20) for other in chosen):
-            chosen.append(place)
-    return chosen[:count]
-
-
 def tables(results: Mapping[str, Any]) -> str:
     masks = ["| clip | drawn frames | spread | nearest drawn mask, copied |", "| --- " * 4 + "|"]
-    review = [
-        "| clip | drawn frames | Dice: listed | farthest | any | among the worst fifth: listed | farthest | "
-        "rank correlation: doubt | distance |",
-        "| --- " * 9 + "|",
-    ]
     for name in CLIPS:
         for count in COUNTS:
             result = results[f"{name}-{count}"]
-            dices, listed = np.array(result["dice"]), result["listed"][:LISTED]
+            dices = np.array(result["dice"])
             masks.append(f"| {name} | {count} | {dices.mean():.3f} | {np.mean(result['copied']):.3f} |")
-            picks, worst = (listed, farthest(result, len(listed) or LISTED)), dices <= np.quantile(dices, WORST)
-            cells = [f"{dices[each].mean():.2f}" if each else "none" for each in picks] + [f"{dices.mean():.2f}"]
-            cells += [f"{worst[each].sum()} of {len(each)}" for each in picks]
-            cells += [f"{spearmanr(result[by], -dices).statistic:.2f}" for by in ("doubt", "distance")]
-            review.append(f"| {name} | {count} | {' | '.join(cells)} |")
     trained = ["| trained on | masks | its undrawn frames | the other sweep |", "| --- " * 4 + "|"]
     for name in SWEEPS:
         for kind in ("drawn", "spread"):
@@ -204,7 +177,7 @@ def tables(results: Mapping[str, Any]) -> str:
     minutes = sum(result["seconds"] for result in results.values()) / 60
     report = "ended" if results["two-commands"]["report"] else "did not end"
     last = f"The two commands {report} in a report. All commands together took {minutes:.0f} CPU minutes."
-    return "\n\n".join([*map("\n".join, (masks, review, trained)), last])
+    return "\n\n".join([*map("\n".join, (masks, trained)), last])
 
 
 def main() -> None:

@@ -133,7 +133,7 @@ def rank_frames(data: Path, work: Path) -> str:
         views = [Followed(clip, tracker, folder / view, view == "mirrored") for view in ("plain", "mirrored")]
         measure = partial(measure_frames, *views, predict_from_drawn(clip, folder))
         runs[name] = [keep(folder / f"{count}.json", partial(measure, count)) for count in COUNTS]
-    return tabulate(runs)
+    return f"{tabulate(runs)}\n\n{choose_on_others(runs)}"
 
 
 def tabulate(runs: Mapping[str, Sequence[Signals]]) -> str:
@@ -143,6 +143,19 @@ def tabulate(runs: Mapping[str, Sequence[Signals]]) -> str:
         shares = [np.mean([share_found(r[name], r["dice"]) for r in each if name in r]) for each in runs.values()]
         rows.append([name, *(f"{share:.2f}" for share in (*shares, np.mean(shares)))])
     return table(["signal", *runs, "mean"], rows)
+
+
+def choose_on_others(runs: Mapping[str, Sequence[Signals]]) -> str:
+    """Return, for each clip, how the single signal does that is best on the other clips."""
+
+    def score(name: str, clips: Sequence[str]) -> float:
+        return float(np.mean([share_found(run[name], run["dice"]) for clip in clips for run in runs[clip]]))
+
+    names, rows = [name for name in next(iter(runs.values()))[0] if name not in ("dice", LISTED)], []
+    for clip in runs:
+        best = max(names, key=partial(score, clips=[other for other in runs if other != clip]))
+        rows.append([clip, best, f"{score(best, [clip]):.2f}", f"{score(DISTANCE, [clip]):.2f}", f"{WORST:.2f}"])
+    return table(["clip left out", "best signal on the others", "share found", "by distance", "by chance"], rows)
 
 
 def measure_videos(data: Path, run: Path) -> Signals:

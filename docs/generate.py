@@ -24,7 +24,7 @@ from medvid_core.specs import ModelSpec, Spec, resolve
 
 ROOT = Path(__file__).parents[1]
 PART = re.compile(r"^(<!-- medvid: (\S+)([^\n]*?) -->)\n.*?^<!-- end -->$", re.MULTILINE | re.DOTALL)
-_ADDRESS = re.compile(r"https://\S+")
+_ADDRESS = re.compile(r"https://\S*[\w/]")
 
 PLUGIN_TYPES = {
     "medvid_core.specs": "ModelSpec OutputSpec ClipSpec Card Weights Candidate DatasetSpec LossSpec MetricSpec "
@@ -96,7 +96,8 @@ def options(*command: str) -> str:
     for action in commands()[" ".join(command)]._actions:
         name = ", ".join(action.option_strings) or str(action.metavar or action.dest)
         if action.option_strings and action.nargs != 0:
-            name += f" {action.metavar or '{' + ','.join(action.choices or ()) + '}'}"
+            choices = "{" + ",".join(action.choices) + "}" if action.choices else action.dest.upper()
+            name += f" {action.metavar or choices}"
         rows.append((f"`{name}`", action.help or ""))
     return table(("argument", "meaning"), rows)
 

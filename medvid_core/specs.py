@@ -53,7 +53,7 @@ __all__ = [
 ]
 
 PLUGIN_API = (2, 4)
-"""The version (major, minor) of this core's plugin API; CHANGELOG.md says what changed in each."""
+"""The version (major, minor) of this core's plugin API; docs/reference/compatibility.md says what each adds."""
 
 RANDOM = "random"
 """The name that stands for random initial weights, in ``--weights`` and in a run's record."""

@@ -316,8 +316,7 @@ def _pretend_card():
         setattr(torch.cuda, name, lambda *_, answer=answer, **__: answer)
     torch.cuda.synchronize = lambda *_: WAITS.update([f"{_caller()} synchronize"])
     torch.backends.cudnn.enabled = False
-    with contextlib.suppress(ImportError):  # benchmarks also run older checkouts
-        importlib.import_module("medvid_scan.probe_triton").failure = lambda: None
+    importlib.import_module("medvid_scan.probe_triton").failure = lambda: None
 
 
 def _pretend_pinning():

@@ -7,24 +7,20 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from medvid_annotate.drawings import Drawing, Size, Track
+from medvid_annotate.drawings import Drawing, Size
 from medvid_annotate.plan import Origin, Plan
 from medvid_annotate.review import REASONS, combined
 from medvid_annotate.tracking import Found
 from medvid_core.arrays import Array
 from medvid_core.data import UNLABELLED
 
-_HALFWAY = 100
-"""At this many frames from the nearest drawing, distance alone gives a doubt of one half."""
-
 
 @dataclass(frozen=True)
 class _Side:
-    """What one keyframe says about a track in a frame; ``drawn_area`` is in pixels, ``distance`` in frames."""
+    """What one keyframe says about a track in a frame; ``distance`` is in frames, and the scores are SAM 2's own."""
 
     probability: Array
     distance: int
-    drawn_area: float
     present: float
     quality: float
 
@@ -40,8 +36,6 @@ class Fusion:
 
     def __init__(self, plan: Plan, size: Size, found: Callable[[int, int, int], Found]) -> None:
         self.plan, self.size, self.found = plan, size, found
-        self._areas: dict[tuple[int, tuple[Track, ...]], float] = {}
-        self._before: Array | None = None
 
     def mask(
         self, frame: int, drawing: Drawing | None, proposed: tuple[Array, float] | None = None
@@ -52,13 +46,12 @@ class Fusion:
         ``proposed`` are a trained model's classes and their doubt; they count for the classes that nobody has drawn.
         """
         if drawing is not None and drawing.is_complete and drawing.mask is not None:
-            self._before = drawing.mask
             return drawing.mask, 0.0, ""
         marks = drawing.all_marks() if drawing else ()
         mask, best = np.zeros(self.size, np.uint8), np.full(self.size, 0.5, np.float32)
         if proposed is not None:
             mask = np.where(np.isin(proposed[0], [mark.label for mark in marks]), mask, proposed[0])
-        judged: dict[int, list[dict[str, float]]] = {}
+        judged: list[dict[str, float]] = []
         for track in self.plan.tracks:
             origins = self.plan.origins(track, frame)
             sides = [side for origin in origins if (side := self._side(origin, frame)) is not None]
@@ -69,10 +62,7 @@ class Fusion:
             probability = np.tensordot(weights, [side.probability for side in sides], 1)
             mask[probability > best] = track[0]
             best = np.maximum(best, probability)
-            doubts = _doubts(sides, weights, int(np.count_nonzero(probability > 0.5)))
-            for gone in (origin for origin in origins if not origin.sources and (probability > 0.5).any()):
-                doubts["absent"] = sides[0].distance / (sides[0].distance + abs(gone.keyframe.frame - frame))
-            judged.setdefault(track[0], []).append(doubts)
+            judged.append(_list_doubts(sides, weights))
         if drawing is not None and drawing.ignored is not None:
             mask[drawing.ignored] = UNLABELLED
         for mark in marks:
@@ -80,12 +70,7 @@ class Fusion:
                 mask[mark.mask] = mark.label
         if proposed is not None:
             return mask, proposed[1], REASONS["proposed"]
-        if self._before is not None:
-            for label, each in judged.items():
-                for doubts in each:
-                    doubts["jump"] = 1 - dice(mask == label, self._before == label)
-        self._before = mask
-        worst = max((doubts for each in judged.values() for doubts in each), key=combined, default=None)
+        worst = max(judged, key=combined, default=None)
         return (mask, combined(worst), REASONS[max(worst, key=worst.__getitem__)]) if worst else (mask, 0.0, "")
 
     def _side(self, origin: Origin, frame: int) -> _Side | None:
@@ -94,25 +79,18 @@ class Fusion:
         if not sources:
             return None
         places = [keyframe.present.index(source) for source in sources]
-        if (keyframe.frame, sources) not in self._areas:
-            drawn = self.found(keyframe.frame, origin.direction, 0).probability(places, self.size)
-            self._areas[keyframe.frame, sources] = float(np.count_nonzero(drawn > 0.5))
         found = self.found(keyframe.frame, origin.direction, distance)
         present, quality = float(found.scores[places, 0].max()), float(found.scores[places, 1].min())
-        area = self._areas[keyframe.frame, sources]
-        return _Side(found.probability(places, self.size), distance, area, present, quality)
+        return _Side(found.probability(places, self.size), distance, present, quality)
 
 
-def _doubts(sides: list[_Side], weights: Array, area: int) -> dict[str, float]:
-    """Return the reasons to doubt the mask of one track, each as the share of Dice that it suggests is lost."""
-    distance = min(side.distance for side in sides)
-    doubts = {"far": distance / (distance + _HALFWAY)}
-    if len(sides) == 2:
-        doubts["disagree"] = 1 - dice(sides[0].probability > 0.5, sides[1].probability > 0.5)
-    if not area:  # it has left the picture, or was lost: at best even odds
-        return doubts | {"lost": 0.5 + 0.5 * float(weights @ [side.present for side in sides])}
-    expected, iou = float(weights @ [side.drawn_area for side in sides]), float(weights @ [s.quality for s in sides])
-    return doubts | {"unsure": 1 - 2 * iou / (1 + iou), "size": 1 - 2 * min(area, expected) / (area + expected)}
+def _list_doubts(sides: list[_Side], weights: Array) -> dict[str, float]:
+    """Return the reasons to doubt the mask of one track, each as the share of Dice that it suggests is lost.
+
+    Of the signals in ``benchmarks/review.py``, only these two beat the distance from a drawn frame on every clip.
+    """
+    present, iou = float(weights @ [side.present for side in sides]), float(weights @ [side.quality for side in sides])
+    return {"unsure": 1 - 2 * iou / (1 + iou), "lost": 1 - present}
 
 
 def dice(one: Array, other: Array) -> float:

@@ -13,14 +13,9 @@ from medvid_core.io import write_rows, write_text
 
 VIDEOS_TABLE = "review-videos.csv"
 REASONS = {
-    "disagree": "forwards and backwards disagree",
     "lost": "the object is lost or has left",
-    "absent": "the object is absent from a drawn frame nearby",
     "unsure": "SAM 2 is unsure of the outline",
-    "size": "its size differs from the drawn one",
-    "jump": "the mask jumps",
     "proposed": "the model is unsure of the outline",
-    "far": "far from a drawn frame",
 }
 
 LEAST_DOUBT = 0.2

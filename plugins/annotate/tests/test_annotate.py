@@ -156,7 +156,7 @@ def test_clicks_boxes_and_absence(tmp_path, stand_in):
     assert [frame for frame, origin in enumerate(project.origins("a")) if origin == "drawn"] == [9]
     for frame in range(FRAMES):
         assert np.array_equal(project.mask("a", frame)[0], (truth(frame) == 1) & (frame < 9))
-    assert (project.review()[0].frame, project.review()[0].reason[:20]) == (8, "the object is absent")
+    assert (project.review()[0].frame, project.review()[0].reason[:18]) == (8, "the object is lost")
     with pytest.raises(DataError, match="a, frame 3: there is no class 2"):
         project.draw("a", 3, Drawing(mask=truth(3)))
     for frame in (2, 9):
@@ -188,7 +188,7 @@ def test_keyframes_of_cvat_count_and_its_interpolation_does_not(tmp_path, stand_
         assert np.array_equal(found[frame, :10], truth(frame)[:10] * (frame < 8))
     assert (out / "export" / "a" / "cvat.xml").read_text("utf-8").count("<mask ") == 8
     with (out / "review.csv").open() as table:
-        assert next(csv.DictReader(table))["frame"] == "7"
+        assert list(csv.DictReader(table)) == []  # a good track is not doubtful
 
 
 def box(left, top, right, bottom, frame=3, keyframe=1):
