@@ -32,7 +32,9 @@ def add_run(parser: argparse.ArgumentParser) -> None:
 
 def add_path(parser: argparse.ArgumentParser) -> None:
     """Add what is read, and the settings that say how."""
-    parser.add_argument("path", metavar="PATH", help="a video, a folder of frames, a folder of either, or a data set's")
+    parser.add_argument(
+        "path", metavar="PATH", help="a video, a folder of frames, a folder of either, or the folder of a data set"
+    )
     parser.add_argument(
         "settings",
         metavar="key=value",

@@ -28,7 +28,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         default="list",
         help="list (the default), weights (what --weights takes by name), or new",
     )
-    parser.add_argument("name", metavar="NAME", nargs="?", help="of the new plugin, e.g. aorta")
+    parser.add_argument("name", metavar="NAME", nargs="?", help="the name of the new plugin, e.g. aorta")
     parser.add_argument("--json", action="store_true", help="as JSON")
 
 

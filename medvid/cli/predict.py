@@ -21,7 +21,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--no-video", action="store_true", help="write no overlay videos")
     parser.add_argument("--overlap", metavar="N", type=int, default=0, help="frames that neighbouring windows share")
     parser.add_argument("--prompts", metavar="FILE", type=Path, help="points, boxes and masks (JSON), see the docs")
-    parser.add_argument("--cache", metavar="DIR", help="where prepared videos are kept, for models that need such")
+    parser.add_argument("--cache", metavar="DIR", help="where prepared videos are kept, for models that need them")
 
 
 def run(arguments: argparse.Namespace) -> None:

@@ -25,7 +25,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     proposes = "a run, a model file or a cross-validation: it proposes masks for videos without drawings"
     parser.add_argument("--model", metavar="RUN", type=Path, help=proposes)
     parser.add_argument("--format", metavar="NAME", default="", help="also write this format, such as cvat")
-    weights = "of SAM 2.1 (default: sam2.1-hiera-tiny; see: medvid-run plugins weights)"
+    weights = "the weights of SAM 2.1 (default: sam2.1-hiera-tiny; see: medvid-run plugins weights)"
     parser.add_argument("--weights", metavar="NAME|FILE", default="", help=weights)
     size = "side in pixels at which SAM 2 sees the frames (default: 512; 1024 is finer, and several times slower)"
     parser.add_argument("--image-size", metavar="N", type=int, default=0, help=size)

@@ -22,7 +22,9 @@ PORT = 7861
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of the page."""
     parser.add_argument("--page", action="store_true", help="click, follow and correct in a browser on this machine")
-    parser.add_argument("--port", metavar="N", type=int, help=f"of the page (default: {PORT}; 0 takes a free one)")
+    parser.add_argument(
+        "--port", metavar="N", type=int, help=f"the port of the page (default: {PORT}; 0 takes a free one)"
+    )
 
 
 def open_port(arguments: argparse.Namespace) -> socket.socket | None:

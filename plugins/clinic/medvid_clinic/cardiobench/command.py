@@ -31,14 +31,18 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         default=Path("cardiobench"),
         help="gets SET/TASK/NAME.csv (default: cardiobench)",
     )
-    parser.add_argument("--name", default="medvid", help="of the model: letters, digits and - (default: medvid)")
+    parser.add_argument(
+        "--name", default="medvid", help="the name of the model: letters, digits and - (default: medvid)"
+    )
     parser.add_argument(
         "--column",
         action="append",
         default=[],
         help="holds the answer, such as p/label/severe; repeat it to add up classes",
     )
-    parser.add_argument("--threshold", metavar="P", type=float, help="for findings (default: the one from calibrate)")
+    parser.add_argument(
+        "--threshold", metavar="P", type=float, help="the threshold for findings (default: the one from calibrate)"
+    )
     parser.add_argument(
         "--truth", metavar="CSV", type=Path, help="CardioBench's table of true values, to check the keys"
     )

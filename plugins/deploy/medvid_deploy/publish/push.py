@@ -21,7 +21,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("target", metavar="TARGET", help="hf://OWNER/NAME, or a new folder")
     add("settings", metavar="key=value", nargs="*", help="model.KEY or preprocess.KEY to publish in place of a path")
     add("--intended-use", metavar="TEXT", default="", help="what the model is for, in your words")
-    add("--license", metavar="NAME", default="", help="of the weights, as the hub names it: apache-2.0, cc-by-nc-4.0")
+    add(
+        "--license",
+        metavar="NAME",
+        default="",
+        help="the licence of the weights, as the hub names it: apache-2.0, cc-by-nc-4.0",
+    )
     add("--data-license", metavar="TEXT", default="", help="the terms of the training data")
     add("--pretrained-license", metavar="TEXT", default="", help="the terms of the weights that training started from")
     add("--evaluation", metavar="DIR", type=Path, action="append", help="also show this result of evaluate; repeatable")

@@ -36,11 +36,29 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="N",
         type=int,
         default=usual.megabytes,
-        help=f"of a file (default: {usual.megabytes})",
+        help=f"the largest upload (default: {usual.megabytes})",
     )
-    add("--max-frames", metavar="N", type=int, default=usual.frames, help=f"of a clip (default: {usual.frames})")
-    add("--max-side", metavar="N", type=int, default=usual.side, help=f"of a frame, in pixels (default: {usual.side})")
-    add("--max-wait", metavar="S", type=int, default=usual.wait, help=f"of a program's clip (default: {usual.wait} s)")
+    add(
+        "--max-frames",
+        metavar="N",
+        type=int,
+        default=usual.frames,
+        help=f"the most frames of a video (default: {usual.frames})",
+    )
+    add(
+        "--max-side",
+        metavar="N",
+        type=int,
+        default=usual.side,
+        help=f"the longest side of a frame, in pixels (default: {usual.side})",
+    )
+    add(
+        "--max-wait",
+        metavar="S",
+        type=int,
+        default=usual.wait,
+        help=f"how long a program's video may wait (default: {usual.wait} s)",
+    )
 
 
 def run(arguments: argparse.Namespace) -> None:

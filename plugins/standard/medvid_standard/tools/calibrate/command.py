@@ -13,7 +13,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("run_directory", metavar="RUN", type=Path, help="a run directory")
     parser.add_argument("--data", metavar="PATH", help="where the run's data are now, if they have moved")
     parser.add_argument(
-        "--sensitivity", metavar="S", type=float, default=0.9, help="that a threshold must reach (default: 0.9)"
+        "--sensitivity",
+        metavar="S",
+        type=float,
+        default=0.9,
+        help="the sensitivity that a threshold must reach (default: 0.9)",
     )
     parser.add_argument(
         "--prevalence",
