@@ -162,10 +162,10 @@ class Registry:
         if advice := how_to_get(kind, wanted):
             raise PluginError(advice)
         known = sorted({p.spec.name for p in self.provided[kind]})
-        lines = [f"No {kind} is called {name!r}.{did_you_mean(wanted, known)} Known: {', '.join(known) or 'none'}."]
+        lines = [f"No {kind} is called '{name}'.{did_you_mean(wanted, known)} Known: {', '.join(known) or 'none'}."]
         if kind != "model" and len(known) > MOST_NAMES:
             remedy = did_you_mean(wanted, known).strip() or "See the names in: medvid-run plugins."
-            lines = [f"{remedy} No {kind} is called {name!r}."]
+            lines = [f"{remedy} No {kind} is called '{name}'."]
         lines += [str(problem) for problem in self.problems]
         raise PluginError("\n".join(lines))
 

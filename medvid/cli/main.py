@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import errno
 import io
 import os
 import sys
@@ -181,13 +182,23 @@ def main(argv: Sequence[str] | None = None) -> None:
         what = "" if isinstance(error, StoppedError) else "error: "
         print(printable(f"medvid-run: {what}{message_of(error)}"), file=sys.stderr)
         sys.exit(2)
-    except BrokenPipeError:  # what reads our output, such as head, has read enough
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # else Python reports it again at exit
-        sys.exit(141)  # as a shell counts a process ended by SIGPIPE
     except OSError as error:
+        if _is_closed_pipe(error):  # what reads our output, such as head, has read enough
+            os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # else Python reports it again at exit
+            sys.exit(141)  # as a shell counts a process ended by SIGPIPE
         if not trouble(error):
             raise
         print(printable(f"medvid-run: error: {trouble(error)}, and repeat the command."), file=sys.stderr)
         sys.exit(2)
     except KeyboardInterrupt:
         sys.exit(130)
+
+
+def _is_closed_pipe(error: OSError) -> bool:
+    """Tell whether the error comes from output that nobody reads any more."""
+    if sys.platform == "win32" and error.errno == errno.EINVAL:  # Windows says only "Invalid argument", so try again
+        try:
+            os.write(sys.stdout.fileno(), b"\n")
+        except OSError:
+            return True
+    return isinstance(error, BrokenPipeError)

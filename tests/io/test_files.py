@@ -21,12 +21,17 @@ with locked(Path(sys.argv[1])) as mine:
 """
 
 
+def named(pid):
+    """On Windows, nobody can read a locked file, so its holder has no name."""
+    return "another process" if sys.platform == "win32" else f"process {pid} on "
+
+
 def test_one_at_a_time(tmp_path):
     """Who holds it can be told; the file is gone in the end."""
     path = tmp_path / ".lock"
     with locked(path) as mine:
         assert mine
-        assert holder(path).startswith(f"process {os.getpid()} on ")
+        assert holder(path).startswith(named(os.getpid()))
         with locked(path) as second:
             assert not second
         assert path.exists()
@@ -40,7 +45,7 @@ def test_a_killed_process_blocks_nobody(tmp_path):
     assert process.stdout.readline() == "True\n"
     with locked(path) as mine:
         assert not mine
-    assert holder(path).startswith(f"process {process.pid} on ")
+    assert holder(path).startswith(named(process.pid))
     process.kill()
     process.communicate()
     assert path.exists()

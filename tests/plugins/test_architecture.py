@@ -63,7 +63,7 @@ def files(folder):
 
 
 def where(path):
-    return str(path.relative_to(ROOT))
+    return path.relative_to(ROOT).as_posix()
 
 
 def under(module, package):

@@ -449,7 +449,7 @@ def test_a_truncated_jpeg(refused, vtus, tmp_path):
         for bad in (root / "Train" / name).iterdir():
             bad.write_bytes(bad.read_bytes()[:400])
     text = refused(*QUICK, "--data", root, "--out", tmp_path / "run")
-    assert text.startswith(f"The image {root}/Train/")
+    assert text.startswith(f"The image {root / 'Train'}")
     assert text.endswith("Copy it again from its source, or remove its case from the data.")
 
 
@@ -459,8 +459,9 @@ def test_mask_values_outside_the_classes(refused, vtus, tmp_path):
         for path in (root / "Train_GT" / name).iterdir():
             Image.fromarray(np.full((36, 40), 7, np.uint8)).save(path)
     text = refused(*QUICK, "--data", root, "--out", tmp_path / "run")
+    mask = root / "Train_GT" / "a" / "000.png"
     assert text == (
-        f"No train case is left, as 3 of 4 case(s) cannot be used: a: The mask {root}/Train_GT/a/000.png holds the "
+        f"No train case is left, as 3 of 4 case(s) cannot be used: a: The mask {mask} holds the "
         "values 7, which belong to no class; allowed are 0, 255. Set dataset.mask_values=[…], one value for each class "
         "in order, or dataset.mask_nonzero=true if every non-zero pixel is the one class; and 2 more. Repair or "
         "replace some, or divide the cases differently."
