@@ -30,7 +30,7 @@ def for_path(path: Path | str, otherwise: str) -> str:
     """Return the path that was probably meant, or why this one went wrong; ``otherwise`` if nothing can be told."""
     text = str(path)
     if "*" in text:  # Windows' shells leave it to the program
-        return "Wildcards match nothing here: give the folder itself."
+        return "The wildcards match nothing, or this command takes none: give the folder itself."
     # Windows' shells expand no ~, and read "folder\" as folder"
     repaired = os.path.expanduser(text.strip("\"' ").replace("\\", "/"))
     drive = re.match("([A-Za-z]):(/?)", repaired) if os.name != "nt" else None

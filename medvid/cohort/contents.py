@@ -209,9 +209,14 @@ def read_in_parallel(read: Callable[[Case], T], cases: Sequence[Case]) -> Iterat
         yield from pool.map(read, cases)
 
 
+def has_foreign_reader(source: Source) -> bool:
+    """Whether the code that reads a source comes from a user or a third party."""
+    return ":" in reader_name(source.reader)
+
+
 def _allows_threads(source: Source) -> bool:
     """Whether several threads may read at once: plugins' readers need not allow it, NIfTI files are unpacked whole."""
-    ours = ":" in source.reader and ":" not in reader_name(source.reader)
+    ours = ":" in source.reader and not has_foreign_reader(source)
     return ours or source.reader in ("frames", "video", "dicom")
 
 

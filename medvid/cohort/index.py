@@ -14,7 +14,7 @@ from typing import Any
 from accelerate import Accelerator
 from torch import distributed
 
-from medvid.cohort.contents import MOST_MASKS, Content, MaskScanner, warn_of_empty_masks
+from medvid.cohort.contents import MOST_MASKS, Content, MaskScanner, has_foreign_reader, warn_of_empty_masks
 from medvid.cohort.drawn import SCORE_THEM, mask_notes, scores_drawn_only
 from medvid.cohort.identity import identify, is_keyed
 from medvid.cohort.known_files import load_facts, remembering_files, store_facts
@@ -304,7 +304,9 @@ def _scan_unknown_contents(
     cases: Sequence[Case], outputs: Sequence[OutputSpec], root: str | None
 ) -> dict[str, Content]:
     """Call `scan_contents`, without reading masks that an earlier command has read and that have not changed."""
-    if not root or masks_of(outputs) is None:
+    readers = {case.streams["mask"].reader: case.streams["mask"] for case in cases if "mask" in case.streams}
+    may_change = any(map(has_foreign_reader, readers.values()))  # its author may correct it between two commands
+    if not root or masks_of(outputs) is None or may_change:
         return scan_contents(cases, outputs)
     Content.remember((known := load_facts(root, "masks", Content)).values())
     contents = scan_contents(cases, outputs)

@@ -28,7 +28,7 @@ from medvid.media.threads import decoding_threads
 from medvid.media.timing import UNKNOWN
 from medvid_core import limits
 from medvid_core.data.readers.info import Signature, check_limits, signature
-from medvid_core.errors import DataError, UnavailableError, quoted, raise_if_unavailable
+from medvid_core.errors import DataError, UnavailableError, find_remedy, quoted, raise_if_unavailable
 
 if TYPE_CHECKING:
     from av.container import InputContainer
@@ -164,8 +164,10 @@ def named(path: str) -> Iterator[None]:
         if not is_ambiguous:
             raise_if_unavailable(error, f"The video {path}")
         cause = getattr(error, "strerror", "") or str(error)
-        kind = UnavailableError if error.errno == errno.EIO else DataError
-        raise kind(f"The video {path} cannot be decoded ({cause}). {remedy(path)}") from error
+        what = f"The video {path} cannot be decoded ({cause})."
+        if error.errno == errno.EIO:
+            raise UnavailableError(f"{what} {find_remedy(error)}, as the file may be intact. {remedy(path)}") from error
+        raise DataError(f"{what} {remedy(path)}") from error
 
 
 def decode(

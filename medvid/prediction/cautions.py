@@ -46,8 +46,8 @@ def on_rates(info: ModelInfo, cases: Sequence[Case]) -> list[str]:
         return []
     learnt = f"{low:.3g}" if low == high else f"{low:.3g} to {high:.3g}"
     return [
-        f"the model was trained at {learnt} fps, far from the rate of {few(off)}: its answers may be wrong. If its "
-        "data set skips frames, read these videos likewise with dataset=NAME"
+        f"the model was trained at {learnt} fps, far from the rate of {few(off)}: its answers may be wrong. If the "
+        "training data were read by a data set that skips frames, name it here too: dataset=NAME"
     ]
 
 

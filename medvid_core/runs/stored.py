@@ -308,7 +308,7 @@ class StoredRun:
         try:
             for line in read_rows(self / self.PIXELS):
                 found[classes.index(line["true"])] += int(line["frames"])
-        except (OSError, KeyError, ValueError) as error:
+        except (FileNotFoundError, KeyError, ValueError) as error:
             raise DataError(f"{self / self.PIXELS} is damaged: {error}. {self.how_to_rescore}") from error
         return found
 

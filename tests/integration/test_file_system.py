@@ -18,6 +18,7 @@ from medvid.system.folder import make_folder
 from medvid_core.data.readers import each_image
 from medvid_core.errors import DataError, UnavailableError, trouble
 from medvid_core.io import checkpoint, read_json
+from medvid_standard.formats import placed_masks
 
 QUICK = ["preset=tiny", "evaluate.overlays=0", "train.cache_gb=0", "train.workers=0"]
 
@@ -66,6 +67,26 @@ def test_an_intact_file_is_never_called_damaged(vtus, failures, number, said):
     with pytest.raises(UnavailableError, match=said) as raised:
         medvid.read_images(source, [0])
     assert "damaged" not in str(raised.value)
+
+
+def test_a_video_on_a_failing_drive_is_tried_with_patience(tmp_path, failures, monkeypatch):
+    frames, numbers, real = write_video(tmp_path / "a.mkv"), [errno.EIO] * 3, av.open
+
+    def open_or_fail(*arguments, **named):
+        if numbers:
+            av.error.err_check(-numbers.pop())
+        return real(*arguments, **named)
+
+    monkeypatch.setattr(av, "open", open_or_fail)
+    source = medvid.Source(reader="video", paths=(str(tmp_path / "a.mkv"),))
+    assert np.array_equal(medvid.read_images(source, range(4))[..., 0], frames)
+    assert not numbers
+
+
+def test_a_tiff_stack_that_is_away_is_not_damaged(tmp_path, failures):
+    failures[str(tmp_path / "a.tif")] = [errno.EIO]
+    with pytest.raises(UnavailableError, match="Check the drive"):
+        placed_masks.count_pages(str(tmp_path / "a.tif"))
 
 
 def test_nor_is_a_forbidden_record_or_model(tiny_run, monkeypatch):
@@ -144,6 +165,10 @@ def test_predict_expands_wildcards(tiny_run, tmp_path):
         write_video(tmp_path / name, seed)
     folders = medvid.predict(tiny_run, tmp_path / "p*" / "a.mkv", tmp_path / "out", video=False, progress=False)
     assert [folder.name for folder in folders] == ["p1_a", "p2_a"]
+    write_video(tmp_path / "p1" / "p3.mkv", 4)
+    write_video(tmp_path / "p4.mkv", 5)
+    folders = medvid.predict(tiny_run, tmp_path / "**" / "p?.mkv", tmp_path / "deep", video=False, progress=False)
+    assert [folder.name for folder in folders] == ["p1_p3", "p4"]
     with pytest.raises(DataError, match="give the folder"):
         medvid.predict(tiny_run, tmp_path / "*.mp4", tmp_path / "out")
 

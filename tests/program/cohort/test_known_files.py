@@ -1,6 +1,7 @@
 """A second start opens only the files that have changed, and finds the same."""
 
 import os
+from dataclasses import replace
 
 import av
 import numpy as np
@@ -9,6 +10,7 @@ from PIL import Image
 
 from medvid import open_dataset
 from medvid.cohort import Remark, contents, identity, known_files, open_data
+from medvid.cohort.index import _scan_unknown_contents
 from medvid.media import video
 from medvid.settings import compose
 from medvid_core.data import CineInfo, Stamps
@@ -84,3 +86,13 @@ def test_only_changed_masks_are_scanned_again(vtus, monkeypatch):
     Image.fromarray(np.zeros((36, 40), np.uint8)).save(root / "Train_GT" / "b" / "002.png")
     open_data(composed)
     assert [case.case_id.rpartition("/")[2] for case in scanned] == ["b"]
+
+
+def test_what_a_users_reader_has_returned_is_not_kept(vtus, monkeypatch, cache):
+    """Its author may correct it, and no file would tell."""
+    index = open_dataset(vtus())
+    monkeypatch.setattr("medvid.cohort.index.scan_contents", lambda *_: {"a": contents.Content(frozenset(), key="a")})
+    for reader, is_kept in (("my_reader:read_masks", False), ("frames", True)):
+        cases = [replace(case, streams={"mask": replace(case.streams["mask"], reader=reader)}) for case in index.cases]
+        _scan_unknown_contents(cases, index.outputs, str(cache))
+        assert bool(known_files.load_facts(str(cache), "masks", contents.Content)) == is_kept

@@ -4,6 +4,7 @@ import errno
 import json
 import multiprocessing
 import os
+import sys
 from pathlib import Path
 
 import numpy as np
@@ -19,7 +20,8 @@ SHORT = (*QUICK, "train.max_steps=2", "evaluate.overlays=0")
 
 
 def in_use(folder: Path) -> str:
-    return f"{folder} is in use: process {os.getpid()} on "
+    holder = "another process" if sys.platform == "win32" else f"process {os.getpid()} on "
+    return f"{folder} is in use: {holder}"
 
 
 def take_new(front, base: Path, start, names) -> None:

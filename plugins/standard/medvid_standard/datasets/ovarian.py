@@ -196,9 +196,9 @@ def read_cases(root: Path, cases: Sequence[str], notes: list[str]) -> dict[str, 
     for number, row in rows:
         name = spelt(root, row["case_id"])
         if name not in cases:
+            meant = did_you_mean(name.rpartition(".")[0] or name, cases)  # a video's case is named without its suffix
             raise DataError(
-                f"{path}, row {number}: there is no case {name!r}.{did_you_mean(name, cases)} Correct the row, or add "
-                "the folder."
+                f"{path}, row {number}: there is no case {name!r}.{meant} Correct the row, or add the case."
             )
         found[name] = row | {"group_id": patients.get(number, "")}
     return found

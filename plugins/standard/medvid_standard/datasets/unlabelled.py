@@ -151,7 +151,7 @@ def _find_base(path: Path) -> Path:
 
 def _match_pattern(pattern: Path, base: Path) -> list[Media]:
     """Return the videos and folders of frames that a path with wildcards names. Windows' shells do not expand these."""
-    names = glob.glob(str(pattern.relative_to(base)), root_dir=base)
+    names = glob.glob(str(pattern.relative_to(base)), root_dir=base, recursive=True)
     paths = [base / name for name in sorted(names, key=natural_key)]
     masks = masks_among(paths)
     files = [path for path in paths if path.is_file() and clip_reader(path) and path not in masks]

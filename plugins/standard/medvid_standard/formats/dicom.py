@@ -22,7 +22,7 @@ from medvid.cohort import PlainInfo, key_fingerprint, recall
 from medvid.media.fan import looked_at
 from medvid_core.arrays import Array
 from medvid_core.data import CineInfo, Signature, check_range, signature, spread
-from medvid_core.errors import ConfigError, DataError, UnavailableError, raise_if_unavailable
+from medvid_core.errors import ConfigError, DataError, UnavailableError, raise_if_unavailable, retry_reads
 from medvid_standard.formats import dicom_frames, ultrasound
 from medvid_standard.formats import dicom_header as header
 from medvid_standard.formats.burned_in import UNSAFE, Marks, find_marks
@@ -62,9 +62,14 @@ def recognises(path: Path) -> bool:
         return False
 
 
+@retry_reads
 def _begins_like_dicom(path: Path) -> bool:
-    with path.open("rb") as file:
-        start = file.read(132)
+    try:
+        with open(path, "rb") as file:
+            start = file.read(132)
+    except OSError as error:
+        raise_if_unavailable(error, "The file")
+        raise
     return start[128:] == b"DICM" or _lacks_preamble(start)
 
 
@@ -86,6 +91,7 @@ def probe(path: str) -> CineInfo:
     return found.info
 
 
+@retry_reads
 def layout(path: str) -> tuple[Frame, ...]:
     """Return where and when each stored frame of a file was taken; the header is read once for this and `probe`.
 

@@ -68,8 +68,9 @@ def text_notes(found: Mapping[str, Marks]) -> list[str]:
     if shares := [100 * marks.share for marks in found.values() if marks.share]:
         lines.append(
             f"marks outside the sector are blacked out in {len(shares)} of {counted(len(found), 'ultrasound clip')} "
-            f"looked at: {statistics.mean(shares):.1f} % of their picture, at most {max(shares):.1f} %; lines of text "
-            f"in {sum(marks.text_outside for marks in found.values())}"
+            f"looked at. They cover {statistics.mean(shares):.1f} % of a picture on average, and at most "
+            f"{max(shares):.1f} %. They include text in "
+            f"{counted(sum(marks.text_outside for marks in found.values()), 'clip')}"
         )
     if left := [name for name, marks in found.items() if marks.text_left]:
         lines.append(f"what looks like text stays visible: look at {few(left)} before you share pictures")

@@ -18,7 +18,7 @@ from medvid_core.arrays import Array
 from medvid_core.data import UNLABELLED, Source, check_limits
 from medvid_core.data.readers.frames import grey_if_equal
 from medvid_core.data.readers.masks import fit, to_classes
-from medvid_core.errors import DataError
+from medvid_core.errors import DataError, raise_if_unavailable
 from medvid_standard.formats import dicom, dicom_seg, nifti
 from medvid_standard.formats.nrrd_segments import Placement, layers_at
 from medvid_standard.formats.nrrd_storage import header
@@ -142,6 +142,7 @@ def _tiff(path: str) -> Iterator[Image.Image]:
     except DataError:
         raise
     except Exception as error:  # Pillow raises nearly anything on damaged data
+        raise_if_unavailable(error, f"The image {path}")
         raise DataError(f"The image {path} cannot be read ({error}). Copy it again from its source.") from error
 
 

@@ -350,7 +350,8 @@ def _steps(schedule: Schedule, patient: bool) -> Choice:
         "train.epochs": epochs,
         "train.evaluate_every": 1 if patient else epochs if few else math.ceil(epochs / max(1, schedule.validations)),
     }
-    if steps < epochs * schedule.epoch_steps:
+    is_cut = steps == schedule.fixed.get("train.max_steps")
+    if steps < epochs * schedule.epoch_steps and not is_cut:
         settings["train.max_steps"] = steps
     on = counted(machine.cores, "core") if machine.device == "cpu" else counted(machine.processes, "GPU")
     limit = f"the budget is train.minutes={machine.minutes:g}"
@@ -362,6 +363,8 @@ def _steps(schedule: Schedule, patient: bool) -> Choice:
     what = f"{counted(epochs, 'epoch')}, about {steps:,} steps of {counted(schedule.batch_size, 'clip')}"
     if not steps:
         what, why = "no training steps", limit
+    elif is_cut:
+        what, why = f"{counted(steps, 'step')} of {counted(schedule.batch_size, 'clip')}", "train.max_steps is set"
     return Choice("schedule", f"{what}, about {math.ceil(schedule.minutes)} min in all on {on}: {why}", settings)
 
 

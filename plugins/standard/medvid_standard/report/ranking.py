@@ -32,6 +32,7 @@ def best_and_worst(
     """Return the ids of the best and of the worst cases (see `merit`), without overlap."""
     merits = [(merit(row, metric, higher_is_better, outputs), row["case_id"]) for row in rows if row["scored_frames"]]
     ranked = sorted((pair for pair in merits if not math.isnan(pair[0])), key=lambda pair: pair[0], reverse=True)
-    best = [case_id for value, case_id in ranked[:count] if value > -math.inf]
+    better_half = ranked[: math.ceil(len(ranked) / 2)]
+    best = [case_id for value, case_id in better_half[:count] if value > -math.inf]
     worst = [case_id for _, case_id in reversed(ranked[len(best) :][-count:])] if count else []
     return best, worst

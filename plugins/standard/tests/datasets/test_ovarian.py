@@ -140,6 +140,9 @@ def test_a_table_says_whose_the_cases_are(tmp_path):
     (tmp_path / "cases.csv").write_text("case_id,group_id\nd,p1\n")
     with pytest.raises(DataError, match=r"row 2: there is no case 'd'\."):
         index(tmp_path)
+    (tmp_path / "cases.csv").write_text("case_id,group_id\na.mp4,p1\n")
+    with pytest.raises(DataError, match=r"there is no case 'a\.mp4'\. Did you mean 'a'\?"):
+        index(tmp_path)
 
 
 def test_it_is_recognised_and_cut_into_windows_as_the_fork_does(tmp_path):

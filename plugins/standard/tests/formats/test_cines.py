@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import builtins
+import errno
 import random
 import shutil
 from dataclasses import replace
@@ -14,7 +16,7 @@ import pytest
 from pydicom import uid
 from pydicom.dataset import Dataset, FileMetaDataset
 
-from medvid.cohort import fingerprints
+from medvid.cohort import find_loose_videos, fingerprints
 from medvid.cohort.identity import identify, video_fingerprint
 from medvid.cohort.pseudonyms import pseudonym
 from medvid_core.data.readers import read_images, read_masks
@@ -459,3 +461,19 @@ def test_a_t1_mapping_is_no_cine(tmp_path):
     with pytest.raises(DataError, match="T1 mapping"):
         find_cases(tmp_path)
     assert not cines.arrange([beat(0, t, inversion_ms=100) for t in range(5)], id)[0].fault
+
+
+@pytest.mark.parametrize("suffix", [".dcm", ""])
+def test_a_read_that_fails_once_cuts_no_frame_out_of_a_cine(tmp_path, monkeypatch, suffix):
+    for path in list(classic(tmp_path, slices=1).iterdir()):
+        path.rename(path.with_suffix(suffix))
+    failing, real = {str(tmp_path / f"2{suffix}")}, builtins.open
+
+    def open_or_fail(file, *arguments, **named):
+        if str(file) in failing:
+            failing.clear()
+            raise OSError(errno.EIO, "Input/output error")
+        return real(file, *arguments, **named)
+
+    monkeypatch.setattr(builtins, "open", open_or_fail)
+    assert ([case.frames for case in find_loose_videos(tmp_path).cases], failing) == ([4], set())

@@ -103,8 +103,12 @@ class Landmarker:
         border = round(around * image.shape[0])
         image = np.pad(image, ((border, border), (border, border), (0, 0)))
         height, width = image.shape[:2]
+        try:
+            found = _start_network(self.find()).detect(np.ascontiguousarray(image))
+        except OSError as error:
+            raise DataError(f"MediaPipe has failed on a frame ({error}). Repeat the command.") from error
         people = []
-        for landmarks, sure in _start_network(self.find()).detect(np.ascontiguousarray(image)):
+        for landmarks, sure in found:
             rows, columns = np.flatnonzero((sure > 0.5).any(1)), np.flatnonzero((sure > 0.5).any(0))
             if not len(rows):
                 continue

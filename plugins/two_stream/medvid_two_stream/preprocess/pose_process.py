@@ -45,9 +45,14 @@ class PoseProcess:
         """Return for each person in a frame [H,W,3] the x, y and visibility of 33 landmarks, and a mask [H,W]."""
         assert self._process.stdin is not None
         with self._lock:
-            pickle.dump(image, self._process.stdin)
-            self._process.stdin.flush()
-            return list(self._receive())
+            try:
+                pickle.dump(image, self._process.stdin)
+                self._process.stdin.flush()
+                return list(self._receive())
+            except BaseException:  # after Ctrl-C, the next frame would get this frame's answer
+                self._process.kill()
+                self._process.wait()
+                raise
 
     def _receive(self) -> Any:
         assert self._process.stdout is not None
@@ -83,7 +88,9 @@ def _answer_requests(file: str) -> None:
             poses = [[(each.x, each.y, each.visibility or 0.0) for each in pose] for pose in found.pose_landmarks]
             masks = [mask.numpy_view().reshape(image.shape[:2]).copy() for mask in found.segmentation_masks or ()]
             send(list(zip(poses, masks, strict=True)))
-    except (OSError, RuntimeError, ValueError) as error:
+    except ImportError as error:
+        send(OSError(str(error)))
+    except Exception as error:
         send(error)
     finally:
         os._exit(0)

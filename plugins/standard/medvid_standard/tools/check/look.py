@@ -96,8 +96,9 @@ def check_data(data: str, settings: Sequence[str], quick: bool, progress: Progre
     doubts += patient_notes(index.cases, hasattr(config, "group_column"))
     doubts += _on_empty_masks(usable, config) if masks_of(index.outputs) and not quick else []
     doubts += [] if index.synthetic else [*_on_lookalikes(seen), *_on_odd_clips(usable)]
+    doubts += [] if index.synthetic or quick else _on_shared_masks(usable)
     notes = [*doubts, *(note for note in index.notes if isinstance(note, Remark)), *_on_privacy(seen)]
-    notes += ["only three frames of each video were read"] if quick else _on_shared_masks(usable)
+    notes += ["at most three frames of each video were read"] if quick else []
     try:
         notes += _remarks(index, usable, quick)
     except DataError as error:

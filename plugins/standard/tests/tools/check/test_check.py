@@ -165,6 +165,13 @@ def test_black_frames_short_clips_and_copied_masks_are_not_safe(check, data):
     assert (code, "is safe" in said) == (0, False)
 
 
+def test_masks_that_are_copied_to_another_patient_are_not_safe(check, data):
+    shutil.copytree(data / "Annotations" / "p1", data / "Annotations" / "p2", dirs_exist_ok=True)
+    said = check(data)[1]
+    assert "have identical masks" in said
+    assert "is safe" not in said
+
+
 def test_the_frames_of_each_class_are_counted(check, data):
     rows = "".join(f"JPEGImages/p{patient},0-2:open;3-3:shut\n" for patient in range(6))
     (data / "frames.csv").write_text(f"file,frame_labels\n{rows}")
