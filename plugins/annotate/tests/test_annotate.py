@@ -311,12 +311,10 @@ def test_an_export_that_was_corrected_in_place_is_kept(data, stand_in):
     assert masks(out)[0].drop_model_labels().labelled == (4,)
 
 
+@pytest.mark.posix
 def test_linked_weights_keep_their_name(tmp_path):
     (tmp_path / "blob").write_bytes(b"weights")
-    try:
-        (link := tmp_path / "model.safetensors").symlink_to("blob")
-    except OSError:
-        pytest.skip("this user cannot make links")
+    (link := tmp_path / "model.safetensors").symlink_to("blob")
     tracker = Tracker(str(link), 512)
     assert tracker.weights == str(tmp_path.resolve() / "model.safetensors")
     assert tracker.identity == Tracker(str(tmp_path / "blob"), 512).identity

@@ -3,6 +3,7 @@
 import os
 import shlex
 import shutil
+import sys
 import zlib
 from pathlib import Path
 
@@ -373,7 +374,7 @@ def test_several_processes_without_a_cache_find_the_same(monkeypatch, capsys):
     assert "not cached" in capsys.readouterr().err
 
 
-@pytest.mark.skipif(not Path("/proc").is_dir(), reason="needs Linux's file names")
+@pytest.mark.skipif(sys.platform != "linux", reason="needs Linux's file names")
 def test_odd_files_cost_only_themselves():
     for name in ("-a [1],ü", "1.2.840.5", "b.jpg", "c ", "d\udcfc"):
         write(name)

@@ -396,8 +396,7 @@ def test_a_killed_server_leaves_no_file(tmp_path):
         page.stdout.readline()
         assert list(tmp_path.glob("*/clip"))
         page.kill()
-        page.stdout.read()  # ends with the last process that has inherited it
-    assert os.listdir(tmp_path) == []
+    assert any(time.sleep(0.02) or not os.listdir(tmp_path) for _ in range(5000))
 
 
 def status(uploads: Path, path: str, body: object = None, password: str = "", loopback: bool = True, **headers) -> int:

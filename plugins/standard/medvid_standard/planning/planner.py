@@ -243,7 +243,7 @@ def _on_time(request: PlanRequest, chosen: _Option, options: Sequence[_Option]) 
         and not schedule.affordable
     ):
         yield (
-            f"{budget} pays for {counted(schedule.steps, 'step')}, and this network needs about "
+            f"the budget {budget} allows {counted(schedule.steps, 'step')}, and this network needs about "
             f"{schedule.candidate.least_steps}: give it more with train.minutes"
         )
     if schedule.minutes > 1.5 * schedule.machine.minutes:

@@ -180,7 +180,9 @@ def describe_frames_alone(found: Mapping[str, Any]) -> str:
     )
     gains, loses = (low > 0, high < 0) if found["higher_is_better"] else (high < 0, low > 0)
     verdict = "These cases do not show that the model relies on other frames"
-    if gains or loses:
+    if (gains or loses) and max(abs(low), abs(high)) < 0.01 * abs(whole):  # certain, but less than a hundredth
+        verdict = "The other frames make hardly any difference"
+    elif gains or loses:
         verdict = "The model relies on other frames" if gains else "The model does better without the other frames"
     interval = (
         "too few patients for an interval" if math.isnan(low) else f"95 % interval {number(low)} to {number(high)}"

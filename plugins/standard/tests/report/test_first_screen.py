@@ -8,6 +8,7 @@ import pytest
 from medvid_standard.report.evidence import Evidence
 from medvid_standard.report.html import write_report
 from medvid_standard.report.rundata import read_run
+from medvid_standard.report.summary import describe_frames_alone
 
 
 def unfolded(run_files, drawn):
@@ -32,3 +33,18 @@ def test_the_headline_leaves_out_a_class_that_never_occurs(run_files):
     assert "No scored case shows wall" in text
     assert "does not beat the best constant map (0.100)" in text
     assert "0.53" not in text
+
+
+@pytest.mark.parametrize(
+    ("low", "high", "verdict"),
+    [
+        (0.03, 0.1, "The model relies on other frames"),
+        (0.0002, 0.001, "The other frames make hardly any difference"),
+        (-0.1, -0.03, "The model does better without"),
+        (-0.02, 0.1, "These cases do not show"),
+    ],
+)
+def test_the_verdict_on_other_frames_weighs_size_and_certainty(low, high, verdict):
+    difference = (low + high) / 2
+    found = {"whole": 0.9, "alone": 0.9 - difference, "difference": difference, "low": low, "high": high}
+    assert describe_frames_alone(found | {"higher_is_better": True, "cases": 70, "metric": "dice"}).startswith(verdict)
