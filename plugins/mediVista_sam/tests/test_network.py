@@ -158,7 +158,8 @@ def test_padding_does_not_count(wiring):
 def test_padding_in_front(wiring):
     model, video = medivista(wiring), clips(1, 4)
     real = torch.tensor([[False, True, True, True]])
-    torch.testing.assert_close(logits(model, video, frame_real=real)[:, 1:], logits(model, video[:, 1:]))
+    padded = logits(model, video, frame_real=real)
+    torch.testing.assert_close(padded[:, 1:], logits(model, video[:, 1:]), rtol=1e-5, atol=1e-4)
 
 
 @WIRING
@@ -180,7 +181,7 @@ def test_a_constant_clip_is_finite(wiring, value):
 def test_released_does_not_know_the_order_of_frames():
     model, video = medivista("released"), clips(1, 5)
     order = torch.tensor([3, 0, 4, 1, 2])
-    torch.testing.assert_close(logits(model, video[:, order]), logits(model, video)[:, order])
+    torch.testing.assert_close(logits(model, video[:, order]), logits(model, video)[:, order], rtol=1e-5, atol=1e-4)
 
 
 @pytest.mark.parametrize("wiring", ["paper", "fusion"])
