@@ -98,11 +98,9 @@ def test_no_patient_straddles_and_every_case_is_tested_once(rows, count, seed, v
         assert sum(map(len, owners)) == len(patients)
         rest = len(patients) - len(owners[2])
         wanted = min(max(round(val * rest), 1), rest - 1) if val else 0
-        labels = {name: {label for patient, label in rows if f"p{patient}" == name} for name in owners[0] | owners[1]}
-        needed = [
-            name for name in owners[0] if not labels[name] & set().union(*(labels[n] for n in labels if n != name))
-        ]
-        assert len(owners[1]) == wanted or (len(owners[1]) < wanted and needed)  # who alone has a class is trained on
+        labels = {name: {label for patient, label in rows if f"p{patient}" == name} for name in owners[0]}
+        needed = [name for name in owners[0] if labels[name] - set().union(*(labels[n] for n in labels if n != name))]
+        assert len(owners[1]) == wanted or (len(owners[1]) < wanted and needed)  # training keeps every class
 
 
 @pytest.mark.slow
