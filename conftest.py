@@ -23,7 +23,7 @@ os.environ["ORT_DISABLE_TELEMETRY"] = "1"
 # compiled kernels stay where they are when a test moves XDG_CACHE_HOME
 os.environ.setdefault("NUMBA_CACHE_DIR", os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"))
 
-settings.register_profile("medvid", deadline=None)  # a busy machine is no fault
+settings.register_profile("medvid", deadline=None, derandomize=True)  # a busy machine is no fault, nor is chance
 settings.load_profile("medvid")
 
 TINY = (

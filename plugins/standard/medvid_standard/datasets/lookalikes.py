@@ -65,7 +65,7 @@ def _some_pictures(path: Path) -> list[Array]:
 
 def looks_like_mask(image: Array) -> bool:
     """Whether a picture uint8 [H,W,3] consists of a few flat areas on black, even after lossy compression."""
-    grey = image.max(axis=-1)
+    grey = np.maximum.reduce(list(np.moveaxis(image, -1, 0)))  # ten times as fast as a maximum along the last axis
     counts = np.bincount(grey.ravel(), minlength=256)
     if min(grey.shape) < 8 or counts[:3].sum() < grey.size / 4 or counts[0] == grey.size:
         return False

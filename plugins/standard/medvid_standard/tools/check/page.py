@@ -24,6 +24,7 @@ from medvid_standard.tools.check.look import Findings, Seen
 
 SHOWN = 120
 """At most this many cases have a picture: those with a problem first, then others spread evenly over the data."""
+SHOWN_IF_QUICK = 24
 _TEXT = ("output", "class")
 _WIDTH = 240  # pixels of the longer side of a picture
 
@@ -144,7 +145,7 @@ def write_findings(folder: Path, found: Findings) -> Path:
     body = [tag("tr", "".join(_cell(name, row) for name in names)) for row in rows]
     bad = [seen for seen in found.seen if seen.problem]
     good = [seen for seen in found.seen if not seen.problem]
-    room = max(0, SHOWN - len(bad))
+    room = max(0, (SHOWN_IF_QUICK if found.quick else SHOWN) - len(bad))
     places = np.linspace(0, len(good) - 1, min(len(good), room)).astype(int) if good and room else ()
     shown = [*bad[:SHOWN], *(good[place] for place in places)]
     by_id = {seen.case.case_id: seen for seen in shown}
