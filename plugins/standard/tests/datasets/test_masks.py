@@ -404,9 +404,7 @@ def test_palettes_of_class_numbers(tmp_path):
 @pytest.mark.parametrize("layout", ["vos", "manifest"])
 def test_palettes_that_number_colours_differently(tmp_path, layout):
     """As Pillow makes them of pictures in colour: red is 2 beside green, and 1 without."""
-    colours = np.array([BLACK, RED, GREEN], np.uint8)
-    drawn = [colours[levels(1, 2)], colours[levels(1)]]
-    vos(tmp_path, [Image.fromarray(one).quantize(8, method=Image.Quantize.FASTOCTREE) for one in drawn])
+    vos(tmp_path, [palette(levels(2, 1), BLACK, GREEN, RED), palette(levels(1), BLACK, RED)])
     settings = {"classes": ["background", "red", "green"]}
     if layout == "manifest":
         (tmp_path / "manifest.csv").write_text("file,mask\nJPEGImages/a,Annotations/a\n")

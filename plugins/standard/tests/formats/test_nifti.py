@@ -132,10 +132,10 @@ def test_what_is_no_number_is_black(tmp_path):
     for slope in (1, -1):
         image = nibabel.Nifti1Image(frames.T, np.eye(4))
         image.header.set_slope_inter(slope, 0)
-        nibabel.save(image, tmp_path / "a.nii")
-        shown = read_images(source(tmp_path / "a.nii"), [0])[0, ..., 0]
+        nibabel.save(image, path := tmp_path / f"slope{slope}.nii")
+        shown = read_images(source(path), [0])[0, ..., 0]
         assert shown[0, 0] == 0
-        assert (shown[-1, -1] == 255) == (nibabel.load(tmp_path / "a.nii").dataobj.slope == 1)
+        assert (shown[-1, -1] == 255) == (nibabel.load(path).dataobj.slope == 1)
 
 
 # --- masks with other axes than their cine ------------------------------------------------------------------------

@@ -207,6 +207,7 @@ def data(fixed: str = "", lost: str = "", classes: str = "", recorded=None, **sp
         for number, name in enumerate("abcdefghij")
     ]
     config = SimpleNamespace(
+        data_root=None,
         split=SplitConfig(**{"val": 0.2, "test": 0.2, **split}),
         outputs=(),
         preprocess=SimpleNamespace(name="stub"),
