@@ -68,8 +68,8 @@ def validation(data: Survey, needed: bool, calibrates: bool = False, weighs: boo
     if calibrates and 1 < patients < LEAST_VALIDATION and any(map(has_findings, data.outputs)):
         return data.val, Choice("validation", f"about {who} calibrate the last weights: too few to choose among others")
     if patients < LEAST_VALIDATION:
-        needed = f"{LEAST_VALIDATION} validation patients"
-        reason = f"none, and the last weights are kept: choosing a checkpoint would need {needed}"
+        enough = f"{LEAST_VALIDATION} validation patients"
+        reason = f"none, and the last weights are kept: choosing a checkpoint would need {enough}"
         return 0.0, Choice("validation", reason, {"split.val": 0.0})
     if data.level == "pixel" and patients > ENOUGH_VALIDATION:
         share = round(ENOUGH_VALIDATION / data.patients, 4)
