@@ -122,6 +122,9 @@ nav:
 exclude_docs: |
   *.py
 
+hooks:
+  - docs/site_links.py
+
 plugins:
   - search
 

@@ -129,10 +129,11 @@ class TrainingRequest:
         from medvid.own.models import read_model_name
 
         given = user_layers(self.settings, None).plain()
-        model = self.model or given.get("model.name") or read_model_name(self.weights) or None
-        return replace(
-            self, model=model, settings=[*list_data_settings(self.weights, self.data, given), *self.settings]
-        )
+        trained = read_model_name(self.weights) or None
+        model = self.model or given.get("model.name") or trained
+        is_other = self.data and str(model).rpartition("/")[2] != str(trained).rpartition("/")[2]
+        kept = [] if is_other else list_data_settings(self.weights, self.data, given)  # it may have another task
+        return replace(self, model=model, settings=[*kept, *self.settings])
 
     def initial_weights(self) -> Outset:
         """Find the weights that are named and, unless the settings are only printed, download them; make no plan.

@@ -199,7 +199,7 @@ def test_a_planned_run_indexes_once_beside_the_callers_accelerator(vtus, tmp_pat
 
 @pytest.mark.slow
 def test_a_script_needs_no_main_guard(tiny_run, tmp_path):
-    settings = [*api._words(TINY), "train.workers=1"]
+    settings = [*api.to_words(TINY), "train.workers=1"]
     (tmp_path / "script.py").write_text(
         f"import medvid\nprint('begun')\nmedvid.train('unet', None, {settings}, out='run')"
     )

@@ -502,7 +502,7 @@ def test_slices_of_an_enhanced_file_refer_to_their_stored_frames(data, out):
 
 
 @pytest.mark.slow
-def test_stopped_predictions_resume_and_reports_grow(data, out, tmp_path, monkeypatch, change_key):
+def test_stopped_predictions_resume_and_reports_grow(data, out, tmp_path, monkeypatch):
     model, write, done = Known(MASKS), DicomWriter.write, []
 
     def stopping(self, predicted):
@@ -532,11 +532,11 @@ def test_stopped_predictions_resume_and_reports_grow(data, out, tmp_path, monkey
     second = pydicom.dcmread(only(out, "report"))
     before = second.PredecessorDocumentsSequence[0].ReferencedSeriesSequence[0].ReferencedSOPSequence[0]
     assert before.ReferencedSOPInstanceUID == first.SOPInstanceUID != second.SOPInstanceUID
-    change_key()
-    with pytest.raises(DataError, match="another header, view, spacing or pseudonym key"):
-        run()
     cine(data / "c.dcm", SOPInstanceUID=added.SOPInstanceUID, PatientName="CORRECTED^ANN")
     with pytest.raises(DataError, match="before the video's files were changed"):
+        run()
+    monkeypatch.setattr("medvid.cohort.changes.CaseFiles.differ_from", lambda *_: False)  # as in folders of 0.2.0
+    with pytest.raises(DataError, match="another header"):
         run()
     assert run(to=tmp_path / "other")
     assert errors("dciodvfy", only(out, "report")) == []

@@ -67,7 +67,7 @@ def test_agreement_of_what_is_measured_in_masks(run_files):
     bias = "from masks (%): bias (mean of predicted − true)"
     assert f"Ejection fraction {bias} 1.67, 95 % limits of agreement -4.63 to 7.97" in words
     assert "(bias ± 1.96 standard deviations), 3 cases." in words
-    assert f"Ejection fraction, biplane {bias} 1.00, no limits of agreement from a single" in words
+    assert "from masks, biplane (%): bias (mean of predicted − true) 1.00, no limits of agreement from a" in words
     assert "End-diastolic volume from masks" not in words
     assert page.count("Bland-Altman plot of Ejection fraction") == 2
     assert "Ejection fraction error in percentage points, 8 held-out test cases (lower is better)" in words
