@@ -16,7 +16,7 @@ import pytest
 import medvid
 from medvid.system.folder import make_folder
 from medvid_core.data.readers import each_image
-from medvid_core.errors import DataError, UnavailableError, trouble
+from medvid_core.errors import DataError, MedvidError, UnavailableError, trouble
 from medvid_core.io import checkpoint, read_json
 from medvid_standard.formats import placed_masks
 
@@ -95,7 +95,7 @@ def test_nor_is_a_forbidden_record_or_model(tiny_run, monkeypatch):
 
     monkeypatch.setattr(Path, "read_bytes", refuse)
     for read, name in ((read_json, "run.json"), (checkpoint.read, "model.safetensors")):
-        with pytest.raises(medvid.MedvidError, match=r"cannot be read \(Permission denied\)\. Get permission"):
+        with pytest.raises(MedvidError, match=r"cannot be read \(Permission denied\)\. Get permission"):
             read(tiny_run / name)
 
 

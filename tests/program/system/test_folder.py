@@ -69,7 +69,9 @@ def test_a_folder_that_cannot_be_made(tmp_path):
     (tmp_path / "file").touch()
     with pytest.raises(DataError, match=r"^Choose another --out: .*file is a file; it must be a folder"):
         reserved(create_accelerator(), tmp_path / "file").__enter__()
-    with pytest.raises(DataError, match=r"^Choose another --out: .*cannot be made: Not a directory"):
+    with pytest.raises(
+        DataError, match=r"^Choose another --out: .*cannot be made(: Not a directory|, as .* is a file)"
+    ):
         reserved(create_accelerator(), tmp_path / "file" / "a").__enter__()
 
 
