@@ -534,9 +534,9 @@ def checked(root, *settings):
 
 def test_the_check_doubts_mostly_empty_masks(tmp_path):
     said = functools.partial(checked, tmp_path)
-    for name in "abcdef":
+    for shift, name in enumerate("abcdef"):
         video(tmp_path / f"{name}.mkv", noise(FRAMES, *SIZE))
-        video(tmp_path / f"{name}_mask.mkv", 255 * np.uint8(only(truth(), (0, 3), 0) > 0))
+        video(tmp_path / f"{name}_mask.mkv", 255 * np.uint8(np.roll(only(truth(), (0, 3), 0), shift, -1) > 0))
     assert "18 of 30 masks are empty" in (text := said())
     assert "dataset.mask_sparse=true" in text
     assert "safe" not in text
@@ -577,9 +577,9 @@ def test_empty_slices_of_a_drawn_stack_are_no_doubt(tmp_path):
 
 
 def test_only_doubts_change_the_verdict(tmp_path):
-    for name in "abcdef":
+    for shift, name in enumerate("abcdef", 1):
         video(tmp_path / f"{name}.mkv", noise(FRAMES, *SIZE))
-        video(tmp_path / f"{name}_mask.mkv", 255 * np.uint8(truth() > 0))
+        video(tmp_path / f"{name}_mask.mkv", 255 * np.uint8(np.roll(truth(), shift, -1) > 0))
     rows = [f"{name}.mkv,{name}_mask.mkv" for name in "abcdeff"]
     (tmp_path / "manifest.csv").write_text("\n".join(["file,mask", *rows]))
     assert "left out as repeats" in (text := checked(tmp_path))
