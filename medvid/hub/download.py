@@ -73,8 +73,7 @@ class HubFile:
         from huggingface_hub import constants, get_hf_file_metadata, hf_hub_url
         from huggingface_hub.errors import HfHubHTTPError
 
-        to_answer = min(constants.HF_HUB_ETAG_TIMEOUT, 24 * 3600)  # the sockets of Windows refuse a much longer time
-        timeout: Any = (SILENCE_SECONDS, to_answer)  # the first is the time to connect
+        timeout: Any = (SILENCE_SECONDS, constants.HF_HUB_ETAG_TIMEOUT)  # to connect, and to answer
         end = time.monotonic() + RETRY_SECONDS
         while True:
             try:
