@@ -178,8 +178,11 @@ class Project:
             source = source.limit_to(label for label, name in enumerate(self.classes, 1) if name not in unknown)
         return source if own is None else own.over(source)
 
-    def draw(self, video: str, frame: int, drawing: Drawing | None) -> None:
-        """Set what a person drew on a frame. None removes it, which leaves what the user's own files have there."""
+    def draw(self, video: str, frame: int, drawing: Drawing | None, model_mask: Array | None = None) -> None:
+        """Set what a person drew on a frame. None removes it, which leaves what the user's own files have there.
+
+        A frame that is no longer completely drawn gets ``model_mask`` back, unless the model's masks were discarded.
+        """
         store = self.store(video, frame)
         if drawing is not None:
             drawing.check(store.size, len(self.classes), f"{video}, frame {frame}")
@@ -197,6 +200,9 @@ class Project:
             if drawing is not None and drawing.is_complete and drawing.mask is not None:
                 checksums[str(frame)] = store.write_mask(frame, drawing.mask)
                 drawn, by_model = drawn | {frame}, by_model - {frame}
+            elif model_mask is not None and record.get("doubts"):
+                checksums[str(frame)] = store.write_mask(frame, model_mask)
+                drawn, by_model = drawn - {frame}, by_model | {frame}
             elif frame not in by_model or store.edited(frame, _checksums(store)) is not None:
                 self.folder.mask_file(video, frame).unlink(missing_ok=True)
                 drawn, by_model = drawn - {frame}, by_model - {frame}

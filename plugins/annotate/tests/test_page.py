@@ -205,6 +205,17 @@ def test_corrections_and_undo(editor):
     assert "not been followed in clip0" in saved
 
 
+@pytest.mark.parametrize("tool", ["accept", "nothing", "brush", "inside"])
+def test_undo_brings_back_the_mask_of_the_model(editor, tool):
+    origins, before = followed(editor), editor.frame(0, 5)
+    use(editor, tool, (30.5, 30.5), frame=5)
+    for back in (True, False, True):
+        editor.retrace("", back=back)
+    assert editor.frame(0, 5) == before | {"revision": editor.state("", 0)["revision"]}
+    assert editor.state("", 0)["origins"] == origins
+    assert "0 drawn and 8 model-labelled frames" in editor.save()["summary"]
+
+
 def test_the_shown_command_reads_what_was_saved(editor):
     followed(editor)
     assert "accept or correct some in clip0" in editor.save()["summary"]

@@ -21,6 +21,7 @@ from medvid_annotate.page.pixels import to_runs
 from medvid_annotate.plan import digest_of
 from medvid_annotate.project import Project, Video
 from medvid_annotate.review import LEAST_DOUBT, Doubt
+from medvid_core.arrays import Array
 from medvid_core.errors import DataError, counted, few, quoted
 
 MOST_STEPS = 50
@@ -35,10 +36,11 @@ Place = tuple[int, int]
 
 @dataclass(frozen=True)
 class _Step:
-    """How to undo or redo an edit: put ``drawing`` there, provided that the frame's drawing still has this digest."""
+    """How to undo or redo an edit: put back what the frame had, provided that its drawing still has this digest."""
 
     place: Place
     drawing: Drawing | None
+    model_mask: Array | None
     digest: str
 
 
@@ -205,16 +207,20 @@ class Editor:
             return self._canvas(video, frame)
         return canvas
 
-    def _draw(self, tab: str, place: Place, before: Drawing | None, drawing: Drawing | None) -> _Step:
+    def _draw(
+        self, tab: str, place: Place, before: Drawing | None, drawing: Drawing | None, model_mask: Array | None = None
+    ) -> _Step:
         """Store a drawing, and return the step that takes it back."""
+        name, frame = self._videos[place[0]].name, place[1]
+        mask, origin = self.project.mask(name, frame)
         try:
-            self.project.draw(self._videos[place[0]].name, place[1], drawing)
+            self.project.draw(name, frame, drawing, model_mask)
         finally:
             self._changed(place[0])
         self._authors[place] = tab, self._revision
         if drawing is None:
             self._previews.pop(place, None)
-        return _Step(place, before, digest_of(self._canvas(*place).own))
+        return _Step(place, before, mask if origin == "model-labelled" else None, digest_of(self._canvas(*place).own))
 
     def edit(self, edit: Edit, video: int, frame: int) -> None:
         """Apply a tool to a frame, and store the result."""
@@ -237,7 +243,7 @@ class Editor:
             if digest_of(own) != step.digest:
                 where = f"Frame {frame} of {self._videos[video].name}"
                 raise DataError(f"{where} has since been changed in another tab or program, and stays as it is.")
-            self._steps[tab, not back].append(self._draw(tab, step.place, own, step.drawing))
+            self._steps[tab, not back].append(self._draw(tab, step.place, own, step.drawing, step.model_mask))
             return {"video": video, "frame": frame}
 
     def add_class(self, name: str) -> Json:
