@@ -20,10 +20,9 @@ _TISSUE, _COLOUR_FLOW, _CENTIMETRE = 1, 2, 3  # elements of a region, PS3.3 C.8.
 _M_MODE_BITS, _SPECTRAL_BITS, _VOLUME_BITS = 0x22, 0x0C, 0x40  # ImageType, PS3.3 C.8.5.6.1.1
 _MODALITIES = ("CT", "ES", "GM", "IVOCT", "IVUS", "MR", "NM", "OCT", "OP", "OPT", "PT", "RF", "XA", "XC")
 _VIEWS = {each.code: each.name for each in TERMS if each.kind == "view"}
-_CONTRADICTED = (
-    f"{CineInfo.UNSCALED}: PixelSpacing contradicts the ultrasound regions, as in a resized copy. Use the original, or "
-    "give spacing_mm in a manifest"
-)
+_RESIZED = "as in a resized copy. Use the original, or give spacing_mm in a manifest"
+_CONTRADICTED = f"{CineInfo.UNSCALED}: PixelSpacing contradicts the ultrasound regions, {_RESIZED}"
+_MISFIT = f"{CineInfo.UNSCALED}: the ultrasound regions extend beyond the picture, {_RESIZED}"
 
 
 def declared(dataset: Dataset) -> dict[str, Any]:
@@ -38,7 +37,8 @@ def declared(dataset: Dataset) -> dict[str, Any]:
     stated = (values[0], values[1]) if len(values) == 2 and min(values) > 0 else None
     if not dataset.get("SequenceOfUltrasoundRegions"):
         return found | {"spacing": stated}
-    parts = regions(dataset)
+    if (parts := regions(dataset)) is None:
+        return found | {"notes": (_MISFIT,)}
     scales = [part[4:] for part in parts if part[4]]
     if not scales:
         return found
@@ -50,10 +50,10 @@ def declared(dataset: Dataset) -> dict[str, Any]:
     return found | {"spacing": scales[0], "regions": () if whole else parts}
 
 
-def regions(dataset: Dataset) -> tuple[Region, ...]:
+def regions(dataset: Dataset) -> tuple[Region, ...] | None:
     """Return the sectors and strips of a picture, the largest first.
 
-    If one extends beyond the picture, that was cropped or resized after they were set, and none of them is valid.
+    None means that one extends beyond the picture: the picture was cropped or resized later, so no region is valid.
     """
     found = []
     for region in dataset.get("SequenceOfUltrasoundRegions") or ():
@@ -62,7 +62,7 @@ def regions(dataset: Dataset) -> tuple[Region, ...]:
             continue
         top, left, bottom, right = map(int, corners)
         if bottom > dataset.Rows or right > dataset.Columns:
-            return ()
+            return None
         scale = _scale(region)
         if top < bottom and left < right and scale:
             found.append((top, left, min(bottom + 1, dataset.Rows), min(right + 1, dataset.Columns), *scale))

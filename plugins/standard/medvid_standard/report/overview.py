@@ -48,6 +48,8 @@ def overview_table(run: RunData, absent: Sequence[str]) -> str:
         titles[column] = f"{title}, {counted(len(run.values(column)), 'case')}"
     patients = counted(len({row.get("group_id") or row.get("case_id") for row in run.scored}), "patient")
     rows = [[title, *_format_result(run, column)] for column, title in titles.items()]
+    if all(interval == UNDEFINED for _, _, interval in rows):
+        return text_table(["", f"result, {patients}"], [row[:2] for row in rows])
     return text_table(["", "result", f"95 % interval, {patients}"], rows)
 
 

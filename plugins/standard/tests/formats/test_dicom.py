@@ -335,6 +335,11 @@ def test_spacing(tmp_path, tags, spacing):
     assert info.spacing == (None if spacing is None else pytest.approx(spacing))
 
 
+def test_a_scale_that_does_not_fit_the_picture_is_named(tmp_path):
+    info = dicom.probe(str(write(tmp_path / "a.dcm", ramp(), SequenceOfUltrasoundRegions=[region((0, 0, 640, 480))])))
+    assert any("the pixel size is unknown: the ultrasound regions extend beyond" in note for note in info.notes)
+
+
 def test_patients_are_told_apart_by_a_pseudonym(tmp_path):
     write(tmp_path / "a.dcm", ramp())
     write(tmp_path / "b.dcm", ramp(), PatientID=f"{ID} ")

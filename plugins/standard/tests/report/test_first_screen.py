@@ -7,6 +7,7 @@ import pytest
 
 from medvid_standard.report.evidence import Evidence
 from medvid_standard.report.html import write_report
+from medvid_standard.report.overview import overview_table
 from medvid_standard.report.rundata import read_run
 from medvid_standard.report.summary import describe_frames_alone
 
@@ -22,6 +23,14 @@ def test_each_class_has_its_name_and_its_interval(run_files):
     text = unfolded(run_files, [9, 9, 9])
     assert "95 % interval, 8 patients Dice 0.800 0.712 to 0.888 Left ventricle (lv): Dice 0.830 0.742 to 0.918" in text
     assert "case-3" not in text
+
+
+def test_one_patient_gets_no_column_of_intervals(run_files):
+    run_files.rows = [row | {"group_id": "one"} for row in run_files.rows]
+    run_files.record.pop("intervals", None)
+    table = overview_table(read_run(run_files.write()), absent=())
+    assert "result, 1 patient" in table
+    assert "interval" not in table
 
 
 def test_the_headline_leaves_out_a_class_that_never_occurs(run_files):
