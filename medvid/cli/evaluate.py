@@ -15,8 +15,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--split",
         choices=["train", "val", "test", "all"],
-        help="which cases (default: test for the data of the run, or data that say which cases are for testing; "
-        "else all)",
+        help="which cases to score (default: test, if the data are those of the run or name their own test cases; "
+        "otherwise all)",
     )
     parser.add_argument(
         "--by",

@@ -21,12 +21,16 @@ if TYPE_CHECKING:
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of ``import``."""
     add_weights(parser, "weights")
-    parser.add_argument("--model", metavar="NAME", help="the model the weights are for (default: one that lists them)")
     parser.add_argument(
-        "--classes", metavar="A,B,…", default="foreground", help="class names, background first if many"
+        "--model",
+        metavar="NAME",
+        help="the model the weights are for (default: a model that lists them among its published weights)",
     )
-    parser.add_argument("--task", metavar="NAME", help="what it was trained for (default: the model's first task)")
-    parser.add_argument("--output", metavar="NAME", help="name of what it predicts (default: mask, or label)")
+    parser.add_argument(
+        "--classes", metavar="A,B,…", default="foreground", help="class names; of several, background first"
+    )
+    parser.add_argument("--task", metavar="NAME", help="the task of the weights (default: the model's first task)")
+    parser.add_argument("--output", metavar="NAME", help="name of the output (default: mask, or label)")
     parser.add_argument("--preset", metavar="NAME", default="", help="the model's preset (default: full)")
     parser.add_argument(
         "--out", metavar="FILE", type=Path, default=Path("model.safetensors"), help="model file to write"

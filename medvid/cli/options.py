@@ -33,13 +33,16 @@ def add_run(parser: argparse.ArgumentParser) -> None:
 def add_path(parser: argparse.ArgumentParser) -> None:
     """Add what is read, and the settings that say how."""
     parser.add_argument(
-        "path", metavar="PATH", help="a video, a folder of frames, a folder of either, or the folder of a data set"
+        "path",
+        metavar="PATH",
+        help="a video, a folder of frames, a folder that holds several of these, or the folder of a data set",
     )
     parser.add_argument(
         "settings",
         metavar="key=value",
         nargs="*",
-        help="how PATH is read, if its layout does not say: dataset=NAME, dataset.KEY=VALUE; for predict also study.…",
+        help="how to read PATH, if its layout is not recognised or needs settings: dataset=NAME, dataset.KEY=VALUE; "
+        "predict also takes study.…",
     )
 
 
@@ -56,9 +59,9 @@ def add_device(parser: argparse.ArgumentParser) -> None:
 def add_weights(parser: argparse.ArgumentParser, option: str = "--weights") -> None:
     """Add ``--weights``, ``--source`` and ``--yes``."""
     parser.add_argument(
-        option, metavar="NAME|FILE", type=Path, help="from a run or file, or by name (see: medvid-run plugins weights)"
+        option, metavar="NAME|FILE", type=Path, help="a run, a file or a name (see: medvid-run plugins weights)"
     )
-    parser.add_argument("--source", metavar="KIND", help="kind of FILE, if its keys do not tell, e.g. timm")
+    parser.add_argument("--source", metavar="KIND", help="origin of FILE, e.g. timm, if it is not recognised")
     parser.add_argument("--yes", action="store_true", help="accept the terms of NAME and download it without asking")
 
 
@@ -76,8 +79,8 @@ def add_training(parser: argparse.ArgumentParser) -> None:
     add_weights(parser)
     add_device(parser)
     parser.add_argument("--print-config", action="store_true", help="show every setting and its origin, then stop")
-    parser.add_argument("--expect-processes", metavar="N", type=int, help="refuse another number of processes")
-    parser.add_argument("settings", metavar="key=value", nargs="*", help="settings over all others")
+    parser.add_argument("--expect-processes", metavar="N", type=int, help="stop unless exactly N processes run")
+    parser.add_argument("settings", metavar="key=value", nargs="*", help="settings that override all others")
 
 
 _OPTIONS: dict[str, Callable[[argparse.ArgumentParser], None]] = {

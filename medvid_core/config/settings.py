@@ -46,19 +46,19 @@ class ClipConfig:
         frames: clip length T.
         size: height and width in pixels a frame is resized to.
         stride: take every n-th frame of the video.
-        sampling: which clips a training epoch sees: ``random`` and ``equispaced`` (``per_case`` clips per case),
-            ``dense`` (one clip around every frame), ``all`` (windows one after the other).
+        sampling: which clips a training epoch sees: ``random`` or ``equispaced`` (``per_case`` clips per case),
+            ``dense`` (one clip around every frame), or ``all`` (consecutive clips that cover the video).
         per_case: clips per case and epoch for ``random`` and ``equispaced``.
-        blend: how evaluation and prediction combine the windows that contain a frame: ``mean``, weighted less towards
-            the ends of a window; or ``centre``: every frame has its own window and is taken from its middle, number
-            ``(T - 1) // 2`` counted from zero. ``centre`` is for models trained on the middle frame only; it takes
+        blend: how evaluation and prediction combine the windows that contain a frame. ``mean`` averages them, with less
+            weight near the ends of a window. ``centre`` gives each frame its own window, in which it has position ``(T
+            - 1) // 2`` counted from zero. ``centre`` is for models trained on the middle frame only, and takes
             ``frames`` times as long.
         overlap: frames that neighbouring windows share with ``blend: mean``.
-        padding: what fills a clip where the video is too short: ``repeat`` its nearest frame, or ``zero``, the grey
-            that normalisation makes 0.
+        padding: what fills a clip if the video is too short: ``repeat`` repeats the nearest frame; ``zero`` adds grey
+            frames, which are 0 after normalisation.
         mean: mean subtracted from images scaled to [0, 1], one number or one per channel; empty: that of the model,
             or of the weights it starts from.
-        std: standard deviation the difference is divided by, given in the same way.
+        std: standard deviation by which images are then divided, given in the same way as ``mean``.
         fan_crop: crop to the sector of an ultrasound image: ``none``, ``mask`` (a fan mask beside the clip says where
             it is), ``estimate`` (from the clip) or ``auto`` (a fan mask where there is one, else the estimate).
         black_out: whether the model reads ultrasound DICOM with the text outside the sector blacked out. Pictures and
@@ -67,8 +67,8 @@ class ClipConfig:
             limit.
         numerosity: how these clips are chosen: ``equispaced``, the same in every epoch, or ``random``, drawn again
             every epoch.
-        windows: the most windows, evenly spread, on which a video is scored for answers about the whole of it; ``all``
-            then trains such answers on the same windows. 0: as many as hold every frame, at every phase of the stride.
+        windows: the largest number of evenly spread windows used for an answer about a whole video; with
+            ``sampling=all``, training uses the same windows. 0: enough to cover every frame, even with a stride.
         patch: height and width of the random parts of the frames that training sees; empty: whole frames. It makes a
             large ``size`` affordable for segmentation. Validation and prediction always see whole frames.
     """
@@ -158,8 +158,8 @@ class AugmentConfig:
     """Random changes of training clips, drawn once per clip so that its frames stay consistent.
 
     Attributes:
-        preset: sets all the other keys: ``light``, ``medium``, ``heavy``, or ``none`` for no change at all; keys given
-            beside it win. ``custom``: the keys as they are.
+        preset: ``light``, ``medium``, ``heavy`` or ``none`` (no augmentation) sets all the other keys, except those
+            that you also give. ``custom`` sets no other key.
         horizontal_flip: probability of swapping left and right.
         vertical_flip: probability of turning a clip upside down.
         crop: probability of cutting out a part, which is resized to the clip's size.
@@ -167,23 +167,23 @@ class AugmentConfig:
         rotation_deg: largest rotation either way, in degrees.
         scale: largest relative zoom either way.
         translate: largest shift either way, as a fraction of the size.
-        affine: probability of rotation, zoom and shift, which come together.
+        affine: probability of rotation, zoom and shift, which are applied together.
         brightness: largest relative change of brightness.
         contrast: largest relative change of contrast.
         saturation: largest relative change of saturation.
-        sharpness: largest relative change of sharpness. A factor of 0 blurs, 1 changes nothing; 2 draws factors from 0
-            to 3.
+        sharpness: largest change of the sharpness factor from 1, which leaves a frame as it is; a factor of 0 blurs.
+            For example, ``sharpness=2`` draws factors from 0 to 3.
         colour_per_frame: draw brightness, contrast, saturation and sharpness separately for every frame, as the
             original Vivim does.
         gamma: probability of a gamma curve.
         gamma_range: smallest and largest gamma; above 1 is darker.
         blur: probability of Gaussian blur.
         blur_sigma: smallest and largest standard deviation of the blur, in pixels of the clip.
-        noise: standard deviation of Gaussian noise, in units of the image range 1.
-        pad: pixels of border, 0 after normalisation, from which a window of the clip's size is cut at random.
+        noise: standard deviation of Gaussian noise, for pixel values from 0 to 1.
+        pad: pad frames by this many pixels (0 after normalisation), then crop to the clip's size at a random place.
         backend: what computes rotation, zoom, shift, brightness, contrast and gamma. ``opencv`` is several times as
-            fast as ``torchvision``. It rounds differently, repeats the border of a frame where the other fills in
-            black, and takes the mean for the contrast over the whole clip.
+            fast as ``torchvision``. It rounds differently, repeats the border of a frame instead of filling in black,
+            and changes the contrast around the mean of the whole clip.
     """
 
     preset: str = "custom"
@@ -230,18 +230,18 @@ class SplitConfig:
     """How cases without a split of their own are divided, group by group (no patient in two parts).
 
     Attributes:
-        val: fraction of the groups used to choose the best checkpoint.
-        test: fraction of the groups held out for the final evaluation.
+        val: fraction of the patients (groups) used to choose the best checkpoint.
+        test: fraction of the patients (groups) held out for the final evaluation.
         seed: seed of the division, separate from the training seed so that runs can be compared on the same split.
         group: ``patient``: all cases of a patient (``group_id``) stay together; ``none``: every case on its own, which
             makes results too optimistic if patients have several cases.
-        stratify: what is balanced across parts and folds. ``auto``: the class, grade or number of a case or, if only
-            masks are predicted, ``compound``; ``compound``: that target if there is one, the case's stratum, its number
-            of annotated frames and its amount of each mask class; ``none``: nothing.
+        stratify: what is balanced across parts and folds. ``auto``: the target (class, grade or number), or as
+            ``compound`` if only masks are predicted. ``compound``: any such target, the column ``stratum``, the number
+            of annotated frames and the amount of each mask class. ``none``: nothing.
         attempts: number of random splits tried, of which the most balanced is kept; 0: ``cv`` does not shuffle the
             patients.
-        file: folds to use, as ``cv`` writes them (``folds.json``); None: no such file is used.
-        fold: the fold of ``file`` to test on; None: train on all of its cases.
+        file: folds to use, as ``cv`` writes them (``folds.json``); null: no such file is used.
+        fold: the fold of ``file`` to test on; null: train on all of its cases.
     """
 
     val: float = 0.15
@@ -275,11 +275,11 @@ class OptimizerConfig:
         name: ``adam``, ``adamw``, ``sgd`` with momentum, ``madgrad`` from the timm library, or ``muon``, which
             orthogonalises the updates of weight matrices and leaves the other parameters to AdamW.
         lr: learning rate at the start of the schedule.
-        lr_scale: learning-rate factors by parameter name: ``{frames.encoder: 0.1}`` applies to all names that begin
-            like this, ``{"*.bias": 2}`` to all that end like this. If several match, the longest counts.
+        lr_scale: learning-rate factors by parameter name: ``{frames.encoder: 0.1}`` applies to names that begin like
+            this, ``{"*.bias": 2}`` to names that end like this. If several patterns match, the longest is used.
         weight_decay: decoupled decay (adamw, muon), L2 penalty (all others).
-        decay: which parameters decay: ``all``, or only ``weights``, those with two or more dimensions: no biases, no
-            norms, and nothing that a layer exempts, such as the scan's A.
+        decay: which parameters get weight decay: ``all``, or only ``weights`` with two or more dimensions. The latter
+            excludes biases, normalisation layers and what a layer exempts, such as the scan's matrix A.
         betas: decay rates of the running averages of adam and adamw.
         momentum: the momentum of sgd, madgrad and muon.
         clip_norm: largest gradient norm; larger ones are scaled down. 0: no clipping.
@@ -312,15 +312,15 @@ class ScheduleConfig:
     """The course of the learning rate.
 
     Attributes:
-        name: ``cosine`` (half a cosine from ``optimizer.lr`` to ``final_lr``), ``poly`` (also to ``final_lr``,
-            following the fraction of steps left to the power ``power``), ``step`` (multiplied by ``gamma`` every
-            ``every`` epochs), or ``constant``.
+        name: ``cosine`` (half a cosine from ``optimizer.lr`` to ``final_lr``), ``poly`` (falls to ``final_lr`` with the
+            remaining fraction of steps, raised to ``power``), ``step`` (multiplies the rate by ``gamma`` at intervals
+            of ``every`` epochs), or ``constant``.
         final_lr: learning rate at the end of ``cosine`` and ``poly``.
         power: the exponent of ``poly``; 1 gives a straight line.
         gamma: the factor of ``step``.
         every: the number of epochs after which ``step`` applies its factor.
         warmup: fraction of all steps over which the rate rises linearly from 0.
-        warmup_steps: the same in steps; only one of the two may be above 0.
+        warmup_steps: length of that warm-up in steps; only one of ``warmup`` and ``warmup_steps`` may be above 0.
         unit: ``step`` changes the rate at every step; ``epoch`` holds it for a whole epoch.
     """
 
@@ -355,16 +355,16 @@ class TrainConfig:
 
     Attributes:
         epochs: passes over the training cases.
-        minutes: the time budget from which ``preset=auto`` plans; None: 15 on a CPU, 30 on Apple's GPU and
+        minutes: the time budget from which ``preset=auto`` plans; null: 15 on a CPU, 30 on Apple's GPU and
             120 on other GPUs.
-        max_steps: stop after this many optimiser steps; None for all epochs; 0 scores the weights as they are.
+        max_steps: stop after this many optimiser steps; null for all epochs; 0 scores the weights as they are.
         batch_size: clips per optimiser step, over all processes; ``auto``: as many as fit into memory.
-        accumulate: number of parts each process splits its share of the batch into, to fit its memory.
+        accumulate: gradient accumulation: number of parts into which each process splits its batch, to save memory.
         precision: ``no`` (float32), ``bf16`` or ``fp16``.
-        tf32: whether training steps on a CUDA GPU round the factors of float32 products to TF32; None: as PyTorch has
-            it, which is in convolutions but not in matrix products.
-        cudnn_benchmark: whether training steps let cuDNN time its kernels and take the fastest; None: as PyTorch has
-            it, which is off.
+        tf32: whether training on a CUDA GPU uses the less precise TF32 format for float32 products; null: PyTorch's
+            default, which is TF32 in convolutions but not in matrix products.
+        cudnn_benchmark: whether training lets cuDNN time its kernels and take the fastest; null: PyTorch's default,
+            which is off.
         compile: whether training runs the network through ``torch.compile``.
         checkpointing: gradient checkpointing: saves memory by recomputing activations in the backward pass.
         shard: whether weights, gradients and the optimiser's state are divided among the processes (FSDP2).
@@ -372,18 +372,18 @@ class TrainConfig:
         evaluate_every: epochs between evaluations on the validation cases.
         patience: evaluations without improvement after which training stops; 0 for never.
         save_every_s: seconds between checkpoints, besides one at every evaluation.
-        workers: loading processes; None: 0 on a CPU, and on a GPU as many as cores and memory allow.
-        cache_gb: gigabytes of disk on each host for decoded frames, until training ends; 0 for none; None for half of
+        workers: processes that load data; null: 0 on a CPU, and on a GPU as many as cores and memory allow.
+        cache_gb: gigabytes of disk on each host for decoded frames, until training ends; 0 for none; null for half of
             the free space, up to 100.
-        trainable: which of the model's named selections of parameters to train.
-        save: ``all`` weights, or only the ``trained`` ones; for the rest, the model file names the published file they
-            come from, which must be available whenever the model is loaded.
+        trainable: which parameters to train: ``all``, or a selection that the model names, such as ``decoder``.
+        save: save ``all`` weights, or only the ``trained`` ones. With ``trained``, the other weights are read from
+            their published file, which must be available whenever the model is loaded.
         trackers: experiment trackers that follow the run: ``tensorboard``, ``wandb``, ``trackio``, or a plugin's.
         calibrate: whether probabilities of whole cases are calibrated on the validation cases once training ends.
-        refit_probe: whether a linear probe also learns from the validation cases, after they have weighed it. They can
-            then no longer calibrate or judge the model.
-        motion_share: the share of the answer, from 0 to 1, that a network for motion gets beside a linear probe; None:
-            the validation cases decide.
+        refit_probe: whether a linear probe is refitted with the validation cases, after they have decided its share of
+            the answer. These cases can then no longer be used to calibrate or evaluate the model.
+        motion_share: the weight, from 0 to 1, of the motion network in the answer; the linear probe gets the rest.
+            null: the validation cases decide.
     """
 
     epochs: int = 100
@@ -433,15 +433,15 @@ class EvaluateConfig:
     """Evaluation and prediction.
 
     Attributes:
-        at: ``source`` scores in the pixels of the original video, ``model`` in those the model sees.
+        at: ``source`` scores at the resolution of the original video, ``model`` at the resolution of the clips.
         batch_size: windows of one case computed together.
         overlays: number of best and of worst cases shown in the report.
-        prompt: for models that take prompts, what points at each class in the first annotated frame that shows it:
-            ``point``, ``box``, ``mask``, or ``none``. Such frames are not scored: an ejection fraction that needs one
-            is undefined.
+        prompt: for models that take prompts, the prompt that each class gets in the first annotated frame that shows
+            it: ``point``, ``box``, ``mask`` or ``none``. Prompted frames are not scored, so an ejection fraction that
+            needs such a frame is undefined.
         map: for the command ``evaluate``, rules that match the model's classes with the data's: ``a:b`` renames,
             ``a+b:c`` merges, ``a:-`` drops, ``~a`` marks a different definition, ``data/a@mm`` gives a unit.
-        prevalence: a share between 0 and 1 at which ``evaluate`` also gives the predictive values of each finding.
+        prevalence: a prevalence, between 0 and 1, for which ``evaluate`` also gives each finding's predictive values.
         consecutive: whether the cases are a consecutive sample of patients, as needed for decision curves.
         model_labelled: whether masks that a model made are scored like drawn ones. They are always scored if the
             data have no drawn mask.
@@ -474,11 +474,11 @@ class StudyConfig:
     """One answer per study, for classes, grades, labels and numbers.
 
     Attributes:
-        pool: ``mean``, ``median``, ``top``, ``views``, ``attention``, or ``none`` for one answer per video. ``auto``:
-            the mean, if studies (``study_id``) have several videos and one ground truth each.
+        pool: how the videos of a study are combined: ``mean``, ``median``, ``top``, ``views``, ``attention``, or
+            ``none``. ``auto``: ``mean`` if studies (``study_id``) have several videos and one ground truth each.
         views: only videos of these views are used, also in training; a study without any gets no answer. Empty: all.
         top: number of videos that ``top`` takes.
-        features: the layer whose input ``attention`` reads; empty: the first and the last linear layer.
+        features: the layer whose input is read by ``pool=attention``; empty: the first and the last linear layer.
     """
 
     pool: str = "auto"

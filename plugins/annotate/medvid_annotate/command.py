@@ -16,9 +16,9 @@ from medvid_annotate.page import server
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of ``annotate``."""
-    what = "videos with their annotation files, a data set with sparse masks, or an earlier DIR"
+    what = "videos with their annotation files, a data set with sparse masks, or an earlier output of annotate"
     parser.add_argument("folder", metavar="FOLDER", type=Path, help=what)
-    how = "how FOLDER is read, if its layout does not say: dataset=NAME, dataset.KEY=VALUE"
+    how = "how to read FOLDER, if it needs settings: dataset=NAME, dataset.KEY=VALUE"
     parser.add_argument("settings", metavar="key=value", nargs="*", help=how)
     parser.add_argument("--out", metavar="DIR", type=Path, help="the data set to write (default: FOLDER-annotated)")
     parser.add_argument("--prompts", metavar="FILE", type=Path, help="points, boxes and masks (JSON), as for predict")

@@ -15,29 +15,32 @@ class VideoNetConfig:
     """Common settings of networks over frames, for any temporal network.
 
     Attributes:
-        encoder: timm image network applied to each frame; ``none`` leaves only the network of ``motion_size``.
-        width: features D of a frame in the sequence.
+        encoder: timm image network applied to each frame; ``none``: use only the motion network (``motion_size``).
+        width: number of features D with which each frame enters the temporal network.
         layers: layers of the temporal network. CNN-Mamba may have 0, to show what its Mamba layers add.
-        motion: also see the changes since the previous frame.
+        motion: also give the network the changes since the previous frame.
         motion_width: number of features of these changes.
-        time_gaps: also see the time since the previous frame, for visits years apart.
-        history: to forecast a number for the next visit from those measured, and those the network sees, at earlier
-            ones; it predicts the change since the last.
-        pooling: from frames to the clip: ``mean``, or ``attention`` (a learnt weight per frame).
-        dropout: probability in front of the heads.
+        time_gaps: also give the network the time since the previous frame; useful if visits are years apart.
+        history: for a forecast of a number at the next visit, also use its values at earlier visits, both as measured
+            and as the network estimates them from the videos. The network predicts the change since the last
+            measurement.
+        pooling: how frames are combined over the clip: ``mean``, or ``attention`` (a learnt weight per frame).
+        dropout: dropout probability before the heads.
         drop_path: probability that a block of the encoder is skipped in training.
-        frozen_norm: keep the stored batch statistics: frames of a clip are alike, so a batch would represent only few
-            patients.
+        frozen_norm: do not update the statistics of batch normalisation. The frames of a clip are alike, so the
+            statistics of a batch would represent only a few patients.
         frozen: do not train the encoder. Its features are then cached, unless clips are augmented.
-        linear_probe: after training, solve a linear model of the frozen features for answers about whole clips; the
-            temporal network then counts only if validation patients show a gain.
-        encoder_size: side of a frame in pixels, for encoders that are built for one size; 0: timm's own.
-        motion_size: if set, the changes are read by a light network that sees each frame beside its normal flow, at
-            this many pixels a side. Beside a frozen encoder, training then reads the frames at this size and may
-            augment them. With a linear probe, validation patients weigh the probe against the network.
-        frame_gain: how strong the frames themselves are in that network's input, beside their motion.
+        linear_probe: after training, fit a linear model on the frozen encoder's features to predict answers about whole
+            clips. The temporal network is then used only if it improves the result on the validation patients.
+        encoder_size: side of a frame in pixels, for encoders that are built for one size; 0: timm's default size.
+        motion_size: if set, a small motion network reads each frame and its normal flow (the motion perpendicular to
+            edges), with this side length in pixels. If the encoder is frozen, training then loads the frames at this
+            size and may augment them. With a linear probe, the validation patients decide how the probe and the network
+            are weighted.
+        frame_gain: factor of the frames themselves, relative to their flow, in the input of the motion network.
         probe_stride: if set, the frozen encoder sees only every n-th frame of a clip, and only the linear probe reads
-            its features. The temporal network, which could learn few patients by heart from them, does not.
+            its features. The temporal network does not get them, because it could use them to memorise a small set of
+            patients.
     """
 
     encoder: str = "resnet18"
@@ -89,9 +92,10 @@ class CNNMambaConfig(VideoNetConfig):
 
     Attributes:
         state_size: states N of the selective scan.
-        bidirectional: look ahead as well as back; such a network cannot stream.
-        anomaly: ``head`` computes the score from the features and learns it from labels; ``forecast`` predicts the next
-            frame's features and scores its surprise, learning from normal videos alone (loss ``normal-only``).
+        bidirectional: use later frames as well as earlier ones; the command ``stream`` cannot run such a network.
+        anomaly: how the anomaly score is computed. ``head`` learns it from labels. ``forecast`` predicts the features
+            of the next frame and takes the error as the score; it learns from normal videos alone (loss
+            ``normal-only``).
         scan_backend: how the selective scan is computed; ``auto`` chooses.
     """
 
@@ -154,9 +158,9 @@ class CNNTCNConfig(VideoNetConfig):
 
     Attributes:
         layers: layers of each stage; layer l, counted from 0, sees the frames 2^l before and after.
-        stages: the first labels the frames, each further one corrects the labels of the one before. Outputs for whole
-            clips come from the first.
-        stage_width: channels of the further stages.
+        stages: number of stages. The first stage labels the frames, and each later stage corrects the labels of the
+            stage before it. Outputs for whole clips come from the first stage.
+        stage_width: channels of the stages after the first.
     """
 
     layers: int = 8
@@ -177,7 +181,7 @@ class R2Plus1DConfig:
     Attributes:
         width: channels of the stem and of the first stage; each later stage has twice as many. 64 is the original.
         blocks: residual blocks of each stage. (2, 2, 2, 2) is the original.
-        dropout: probability in front of the heads.
+        dropout: dropout probability before the heads.
     """
 
     width: int = 64
@@ -202,9 +206,9 @@ class SNNConfig:
         depth: convolutions of a stage.
         width: neurons of the last layer, which sees the whole frame.
         recurrent: the last layer also sees its own spikes from the previous frame.
-        tau: frames in which a membrane voltage decays to about 1/e; above 1.
-        readout_tau: the same for the readout membranes, which do not fire; at least 1.
-        dropout: probability in front of the heads.
+        tau: time constant of the membrane voltage, in frames; it must be above 1.
+        readout_tau: time constant of the readout neurons, which do not fire; it must be at least 1.
+        dropout: dropout probability before the heads.
     """
 
     widths: tuple[int, ...] = (32, 64, 128, 256)
@@ -234,7 +238,7 @@ class CNNSNNConfig(SNNConfig):
     """A spiking network whose first stages are analog: convolution, normalisation and ReLU on each frame.
 
     Attributes:
-        analog_stages: number of analog stages; at least one spiking stage must remain.
+        analog_stages: number of analog (non-spiking) stages; at least one spiking stage must remain.
     """
 
     analog_stages: int = 1

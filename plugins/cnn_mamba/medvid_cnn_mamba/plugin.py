@@ -90,8 +90,8 @@ _BLOCKS = ("MambaLayer", "BasicBlock", "Bottleneck", "InvertedResidual", "EdgeRe
 """The repeated blocks: ours, and those of timm's common networks."""
 
 _OWN_DESIGN = (
-    "a design of our own: the project it follows (CNN-Mamba for action, anomaly and disease progression) published a "
-    "README and a block diagram, no model, no training code, no weights and no result"
+    "a design of our own. The project it follows (CNN-Mamba for action, anomaly and disease progression) published "
+    "only a README and a block diagram, but no model, training code, weights or results"
 )
 
 
@@ -155,8 +155,8 @@ def _models() -> list[ModelSpec]:
             importers=_IMPORTERS,
             card=Card(
                 summary=(
-                    "An image network on each frame, optionally one on what changes, and Mamba layers over the "
-                    "sequence; classes and grades of clips, actions of frames, anomaly scores, numbers."
+                    "An image network on each frame, optionally a second one on the changes between frames, and Mamba "
+                    "layers over time. It predicts classes, grades, numbers, frame labels and anomaly scores."
                 ),
                 paper="Gu and Dao, Mamba, COLM 2024 (the layers); the whole is " + _OWN_DESIGN,
                 upstream="https://github.com/shadynagy111-eng/Mamba-Accelerated-Medical-Video-Analysis",
@@ -177,7 +177,7 @@ def _models() -> list[ModelSpec]:
             recipe=_RECIPE,
             importers=_IMPORTERS,
             card=Card(
-                summary="An image network on each frame and the mean over frames: the baseline without time.",
+                summary="An image network on each frame and the mean over frames: a baseline that ignores frame order.",
                 code_license="Apache-2.0",
             ),
         ),
@@ -281,7 +281,7 @@ def _models() -> list[ModelSpec]:
             recipe=_RECIPE,
             streaming=True,
             card=Card(
-                summary="Hybrid: an analog convolutional stem on each frame and a spiking body.",
+                summary="Hybrid: non-spiking (analog) convolutions on each frame, followed by spiking layers.",
                 paper="Fang et al., Science Advances 2023 (SpikingJelly)",
                 code_license="Apache-2.0",
             ),

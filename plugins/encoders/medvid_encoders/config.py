@@ -21,13 +21,13 @@ class EncoderConfig:
     """An encoder, and how it is trained.
 
     Attributes:
-        encoder: its name; ``--weights`` sets it.
+        encoder: name of the encoder; ``--weights`` sets it.
         tuning: ``frozen``, ``lora`` (low-rank adapters; Hu et al., ICLR 2022) or ``full``.
-        rank: of the adapters.
-        window: frames that a video encoder sees at once; 0: as published. ``clip.frames`` must be a multiple.
+        rank: rank of the low-rank adapters.
+        window: frames that a video encoder sees at once; 0: as published. ``clip.frames`` must be a multiple of it.
         colours: order of the channels that the encoder gets: ``published``, ``rgb`` or ``bgr``.
-        target_encoder: which of the two encoders in a V-JEPA 2 file is loaded: the moving average, which its authors
-            probe, or else the trained one, which they converted for transformers.
+        target_encoder: which of the two encoders in a V-JEPA 2 file is loaded. True: the moving average, which its
+            authors evaluate. False: the trained encoder, which they converted for the transformers library.
         cache: keep the features of a frozen encoder on disk as ``float32`` or ``float16``, or not at all: ``none``.
     """
 
@@ -67,7 +67,8 @@ class ProbeConfig(EncoderConfig):
     Attributes:
         head: ``linear``, ``attentive``, ``mamba`` or ``tcn`` (dilated convolutions over time).
         features: what the head reads: the encoder's ``tokens``, or the ``pooled`` vector that its authors use.
-            ``auto``: the vector for a linear head and for the echo encoders, unless it cannot tell frames apart.
+            ``auto``: the vector for a linear head and for the echo encoders, and otherwise the tokens. If each frame
+            needs its own answer and the encoder sees several frames at once, ``auto`` always takes the tokens.
         grid: the tokens of a time step are averaged down to this many rows and columns; 0 keeps all.
         width: features inside the head; 0: as many as the encoder's, as in the published attentive probe.
         layers: depth of the head.
@@ -76,10 +77,10 @@ class ProbeConfig(EncoderConfig):
         views: for one answer per study, the names of its views; empty: one answer per video.
         clips: clips of each view.
         view_stride: the clips of a view take about every n-th frame; 0: as published.
-        view_dropout: probability of hiding a view in training; one always stays.
+        view_dropout: probability of hiding a view in training; at least one view is always kept.
         scan_backend: how the Mamba head's scan is computed, see ``medvid-run doctor``.
-        linear_probe: after training, solve a linear model of the frozen features for answers about whole clips; the
-            head then counts only if validation patients show a gain.
+        linear_probe: after training, fit a linear model on the frozen encoder's features to predict answers about whole
+            clips. The head is then used only if it improves the result on the validation patients.
     """
 
     head: str = "attentive"
@@ -120,7 +121,7 @@ class SegmenterConfig(EncoderConfig):
 
     Attributes:
         width: channels of the decoder, a multiple of 16.
-        details: whether its last stage also sees the frame itself, for edges finer than a token.
+        details: whether the decoder's last stage also sees the frame itself, to find edges finer than a token.
     """
 
     width: int = 64
@@ -158,7 +159,7 @@ class UnlabelledConfig:
     """Videos for pretraining.
 
     Attributes:
-        read: how the data are read: words ``dataset=NAME`` and ``dataset.KEY=VALUE``, which ``pretrain`` passes on.
+        read: how the data are read: the arguments ``dataset=NAME`` and ``dataset.KEY=VALUE`` given to ``pretrain``.
     """
 
     read: tuple[str, ...] = ()

@@ -61,7 +61,7 @@ def medvid_models() -> list[ModelSpec]:
     card = Card(
         code_license="Apache-2.0",
         weights_license="none included; each has its own terms: medvid-run plugins weights",
-        reproduced="the originals' features and preprocessing, on fixtures; no published result",
+        reproduced="the features and preprocessing of the original code, on test inputs; no published score",
         weights=WEIGHTS,
     )
     probe = ModelSpec(
@@ -175,7 +175,10 @@ def medvid_tasks() -> list[TaskSpec]:
 @hookimpl
 def medvid_losses() -> list[LossSpec]:
     """The loss of pretraining."""
-    build, card = "medvid_encoders.pretrain.task:ReconstructionLoss", _card("The error that the network reports.")
+    build, card = (
+        "medvid_encoders.pretrain.task:ReconstructionLoss",
+        _card("The network's error in reconstructing hidden patches."),
+    )
     return [LossSpec(name="reconstruction", tasks=_RECONSTRUCTION, build=build, card=card)]
 
 

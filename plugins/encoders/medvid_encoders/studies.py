@@ -28,8 +28,8 @@ class StudiesConfig(ManifestConfig):
     """How the table is read, and the layout of a study; ``probe`` sets the layout from its own settings.
 
     Attributes:
-        views: the values of the column ``view`` that are used, in order; None for all.
-        clips: clips of each view. They are shared among the view's videos.
+        views: the values of the column ``view`` that are used, in order; null for all.
+        clips: number of clips of each view. If a view has several videos, the clips are spread over them.
         frames: frames of a clip.
         stride: a clip takes about every n-th frame.
     """

@@ -59,36 +59,40 @@ class MediViSTAConfig:
     """MediViSTA-SAM: SAM's encoder and decoder, extended to look across the frames of a clip.
 
     Attributes:
-        wiring: ``sam`` keeps SAM intact, and is what a command takes with SAM's weights unless it names a preset.
-            ``paper`` follows the abstract and figure of the first version; ``released`` follows its published code
-            exactly (only its last encoder block has an effect, and no frame knows which one precedes it); neither keeps
-            what SAM has learned. ``fusion`` is the second version, which keeps SAM's encoder but not its mask head.
+        wiring: how SAM's parts are connected with the new parts. ``sam`` keeps SAM intact; commands choose it if you
+            give SAM's weights and no preset. ``paper`` follows the abstract and figure of the first version of
+            MediViSTA-SAM. ``released`` follows that version's published code exactly, in which only the last encoder
+            block has an effect and the order of frames is unknown to the network. Both lose what SAM has learned.
+            ``fusion`` is the second version, which keeps SAM's encoder but not its mask head.
         variant: ``vit_b``, ``vit_l`` or ``vit_h`` (SAM's), ``small`` or ``tiny``.
-        grid: side of the stored table of positions, in patches of 16 pixels; None: the variant's, 64 for SAM's.
-            Frames may have any size. For a checkpoint trained at another size, set its grid here to keep its table.
+        grid: side of the stored position embedding, in patches of 16 pixels; null: the variant's own, which is 64 for
+            SAM. Frames may have any size. For a checkpoint trained at another size, give its grid to keep its
+            embedding.
         temporal: attention over the frames of the clip; with ``fusion`` and ``sam``, temporal-fusion attention.
         cross_frame: attention to the previous frame (``paper`` only).
         adapter: a bottleneck beside each block's feed-forward layer (``paper`` only).
-        mlp_residual: a skip connection around the feed-forward layer; figure and code have none (``paper`` only).
+        mlp_residual: a skip connection around the feed-forward layer, which the published figure and code lack
+            (``paper`` only).
         sam_positions: keep SAM's patch embedding, positions and windows in addition to the convolutional stem
             (``paper`` only). Trained from scratch, networks without them are no worse (benchmarks/results/wirings.md).
-        up_path: from tokens back to pixels: ``mhca``, attention that joins the stem's features, or ``sam``, transposed
-            convolutions (a choice for ``paper`` only; ``released`` has the first, the others the second).
+        up_path: how tokens are upsampled to pixels: ``mhca`` (attention that brings in the stem's features) or ``sam``
+            (transposed convolutions). Only the wiring ``paper`` has this choice; ``released`` always uses ``mhca``, and
+            the other wirings use ``sam``.
         cross_branch: a convolutional branch on the pixels. With ``fusion`` it sees the frame's wavelet detail, and the
             global blocks attend to it; with ``sam`` it is light, and adds to SAM's embedding and upscaling.
         low_rank: rank of the factors added to queries and values; 0: none (``fusion`` and ``sam``).
-        prompt_rate: share of training clips for which a prompt is drawn from the target, a point inside or a box
-            around one class in one labelled frame, so that the network learns to follow prompts.
-        checkpointing: recompute activations in the backward pass rather than keep them: a third more time for a
-            fraction of the memory.
+        prompt_rate: share of training clips that get a random prompt, so that the network learns to follow prompts. The
+            prompt is a point inside one class, or a box around it, in one labelled frame.
+        checkpointing: recompute activations in the backward pass rather than keep them. Training takes a third longer,
+            but needs only a fraction of the memory.
         frozen: leave SAM's image encoder as it is, without additions, and cache its features unless clips are
             augmented; only the convolutional branch then looks across frames (``sam`` only).
         jitter: strength, from 0 (none) to 2, of random rotation, zoom and shift of frames and their features inside the
             network, in training. Unlike ``augment``, it works with cached features (``sam`` only).
-        full_resolution: add a light path that corrects the masks at the frames' own resolution. Without it, they are
-            four times coarser, which loses thin structures (``sam`` only).
-        pixel_attention: in that path, each pixel attends to itself in all frames of the clip. It suits structures that
-            stand still, and is off without ``temporal``.
+        full_resolution: add a light path that corrects the masks at the frames' own resolution. Without it, the masks
+            are four times coarser than the frames, which loses thin structures (``sam`` only).
+        pixel_attention: in the path of ``full_resolution``, each pixel attends to the same pixel in all frames of the
+            clip. This suits structures that stand still. It has no effect without ``temporal``.
     """
 
     wiring: str = "paper"

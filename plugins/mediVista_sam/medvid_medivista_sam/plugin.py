@@ -381,8 +381,8 @@ def medvid_models() -> list[ModelSpec]:
             prompts="medvid_standard.prompts.follow",
             card=Card(
                 summary=(
-                    "The Segment Anything Model for medical video: attention across frames, a convolutional branch, "
-                    "a mask decoder of classes; prompts if you like, none needed."
+                    "The Segment Anything Model for medical video, with attention across frames, a convolutional "
+                    "branch and a decoder that predicts a mask for each class. Prompts are optional."
                 ),
                 paper=(
                     "Kim et al., MediViSTA-SAM, arXiv 2309.13539 (wiring=paper, released); MediViSTA, IEEE JBHI 2025, "
@@ -393,9 +393,9 @@ def medvid_models() -> list[ModelSpec]:
                 weights_license="none included, none published; Meta's SAM weights are Apache-2.0",
                 weights=_SAM_WEIGHTS,
                 reproduced=(
-                    "outputs and gradients of the published code of both versions, on random weights; what neither "
-                    "published (training code, the second version's fusion block) is a design of ours, as is "
-                    "wiring=sam, which gives the masks of transformers' SamModel with Meta's weights"
+                    "outputs and gradients of the published code of both versions, on random weights. The unpublished "
+                    "parts (training code, the second version's fusion block) are our own design. So is wiring=sam, "
+                    "which gives the same masks as transformers' SamModel with Meta's weights"
                 ),
             ),
         ),
@@ -458,7 +458,7 @@ def medvid_models() -> list[ModelSpec]:
                 "*.pixel_decoder.*.2.*",
             ),
             card=Card(
-                summary="SAM 3's video model from the transformers library: finds and tracks what words describe.",
+                summary="SAM 3's video model from the transformers library: finds and tracks objects named in text.",
                 paper="Carion et al., SAM 3: Segment Anything with Concepts, 2025",
                 upstream="https://github.com/facebookresearch/sam3",
                 code_license="Apache-2.0",

@@ -57,7 +57,8 @@ class SAM2Config:
         variant: the size of SAM 2.1 that ``--weights`` are loaded into: ``tiny``, ``small``, ``base_plus`` or
             ``large``. Published weights set it. Without ``--weights`` the network is untrained.
         image_size: the side in pixels that frames are resized to; a multiple of 32. Meta's weights were trained at
-            1024; those of MedSAM2 set 512. With ``weights``, 1024 stands for the size that they were made for.
+            1024, and MedSAM2's weights set it to 512. If ``weights`` is set, 1024 means the size that those weights
+            were made for.
         prompt_from: the prompt made from the annotation if a batch has no prompts. ``mask`` is the whole mask, as in
             the semi-supervised protocol of video object segmentation; ``box`` its bounding box; ``point`` the pixel
             furthest from its edge. See `medvid_medivista_sam.sam2.SAM2Video`.

@@ -24,8 +24,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     from medvid import add_device
 
     parser.add_argument("--json", action="store_true", help="as JSON")
-    parser.add_argument("--benchmark", action="store_true", help="also measure the scan and a step of each system")
-    parser.add_argument("--models", nargs="+", default=[], metavar="NAME", help="measure these instead of the systems")
+    parser.add_argument(
+        "--benchmark", action="store_true", help="also measure the scan and a training step of the four main models"
+    )
+    parser.add_argument("--models", nargs="+", default=[], metavar="NAME", help="measure these models instead")
     parser.add_argument("--preset", choices=("tiny", "small", "full"), help="default: full on a GPU, small on a CPU")
     parser.add_argument("--out", type=Path, metavar="FILE", help="the page to write; default: medvid-benchmark.md")
     add_device(parser)

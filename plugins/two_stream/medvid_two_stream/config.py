@@ -84,15 +84,15 @@ class TrunkConfig:
     Attributes:
         trunk: ``slow_r50``, ``slow_r101``, ``slow_r152`` (PyTorchVideo's layout), torchvision's ``r3d_18``,
             ``r2plus1d_18``, ``mvit_v2_s`` or ``swin3d_t``; or ``resnet18``, which looks at each frame alone.
-        width: channels of the stem of a slow network; stages have 4, 8, 16 and 32 times as many. Published weights
-            are for 64.
-        blocks: residual blocks of the four stages of a slow network; empty: those of its depth.
-        scratch: the slow network as PyTorchVideo builds it for training from scratch: a stem that spans three frames,
-            and with ``compat`` head windows of 4 frames, not 8.
-        dropout: probability in front of the classifier.
-        compat: compute the same as the original's code: two classes from one logit; the head as a mean over windows of
-            8x7x7, which weights frames as a trapezoid and needs 8 frames of at least 193 pixels; published stems
-            discarded. Use the preset ``original``, which also sets the clip and its normalisation.
+        width: channels of the stem of a ``slow_…`` trunk; its stages have 4, 8, 16 and 32 times as many. Published
+            weights need 64.
+        blocks: residual blocks of the four stages of a ``slow_…`` trunk; empty: the usual numbers for that trunk.
+        scratch: build a ``slow_…`` trunk as PyTorchVideo does for training from scratch: its stem spans three frames,
+            and with ``compat`` its head pools 4 frames instead of 8.
+        dropout: dropout probability before the classifier.
+        compat: compute the same as the original code. Two classes then come from one logit, and the pretrained stem is
+            discarded. The head averages over windows of 8x7x7, which gives the middle frames more weight and needs 8
+            frames of at least 193 pixels. Use the preset ``original``, which also sets the clip and its normalisation.
     """
 
     trunk: str = "slow_r50"
@@ -138,15 +138,16 @@ class TwoStreamConfig(TrunkConfig):
     """Networks with different inputs from the same clip, and the fusion of their answers.
 
     Attributes:
-        trunk: as in every network here; ``resnet50``; or ``compact``, a small network that learns from random weights
-            within minutes. The answers of a network for single frames are averaged over the clip.
-        inputs: the input of each stream: ``rgb``, ``masked-rgb`` (the person alone), ``flow``, ``mask``, ``skeleton``
-            (the joints alone), or several joined channel by channel: ``[rgb+flow+mask]`` is one stream, fused early.
-            One input is a single stream.
-        flow_trunk: trunk of the stream ``flow``; empty: ``trunk``.
-        fusion: ``separate`` trains each stream separately and decides by their mean probability (the original's
-            different_loss); ``sum`` trains the mean of their logits (sum_loss), ``learnt`` a weighted mean of them with
-            learnt weights; ``concat`` trains one classifier on all their features.
+        trunk: the backbone: any ``trunk`` that the model ``attention-branch`` accepts; ``resnet50``; or ``compact``, a
+            small network that learns from random weights within minutes. If it sees single frames, its answers are
+            averaged over the clip.
+        inputs: the input of each stream: ``rgb``, ``masked-rgb`` (the person alone), ``flow``, ``mask`` or ``skeleton``
+            (the joints alone). ``+`` joins inputs as channels of one stream (early fusion), as in ``[rgb+flow+mask]``.
+            A list with one entry gives a single stream.
+        flow_trunk: trunk of the stream ``flow``; empty: the same as ``trunk``.
+        fusion: how streams are combined. ``separate`` trains each stream separately and averages their probabilities
+            (the original's different_loss). ``sum`` trains on the mean of their logits (sum_loss), and ``learnt`` on a
+            mean with learnt weights. ``concat`` trains one classifier on the features of all streams.
         shuffled: look at the frames of a clip in random order, to find out how much can be recognised without their
             order.
     """
@@ -190,7 +191,7 @@ class AttentionBranchConfig(TrunkConfig):
     """A 3D network with an attention branch that tells it where to look (Fukui et al., CVPR 2019).
 
     Attributes:
-        input: what it looks at, as one of `TwoStreamConfig.inputs`.
+        input: the input of the network: any one entry that ``inputs`` of the model ``two-stream`` accepts.
     """
 
     input: str = "rgb"
@@ -205,8 +206,8 @@ class CrossAttentionConfig(TrunkConfig):
     """A 3D network whose features query a map of the same clip, by cross-attention over space and time.
 
     Attributes:
-        input: what it looks at, as one of `TwoStreamConfig.inputs`.
-        context: the map it queries: ``mask`` (where the person is) or ``flow`` (how the person moves).
+        input: the input of the network: any one entry that ``inputs`` of the model ``two-stream`` accepts.
+        context: the map that the network attends to: ``mask`` (where the person is) or ``flow`` (how the person moves).
     """
 
     input: str = "rgb"
@@ -224,7 +225,7 @@ class CNNLSTMConfig:
 
     Attributes:
         trunk: ``resnet50`` or ``resnet18``.
-        input: what it looks at, as one of `TwoStreamConfig.inputs`.
+        input: the input of the network: any one entry that ``inputs`` of the model ``two-stream`` accepts.
         features: number of features per frame.
         hidden: hidden size of the LSTM.
         layers: number of LSTM layers.

@@ -179,8 +179,8 @@ def medvid_models() -> list[ModelSpec]:
             shard_units=("Block",),
             card=Card(
                 summary=(
-                    "3D networks of what a walking person looks like (images, the person alone) and how it moves "
-                    "(optical flow), trained apart or together; also single streams, early fusion, networks of frames."
+                    "3D networks for a walking person's appearance (frames, masked or not) and motion (optical flow), "
+                    "trained separately or together. Single streams, early fusion and 2D networks are also possible."
                 ),
                 paper=f"{_PAPER}; the idea: Simonyan and Zisserman, NeurIPS 2014; the network: Feichtenhofer et al., "
                 "SlowFast, ICCV 2019",
@@ -189,8 +189,8 @@ def medvid_models() -> list[ModelSpec]:
                 weights_license=_WEIGHTS,
                 weights=_RESNETS,
                 reproduced=(
-                    "logits, losses and gradients of the original's code, all six of its combinations, on random "
-                    "weights (preset=original). The paper's scores are not: its patients' videos are private"
+                    "logits, losses and gradients of the original code, in all six of its combinations, on random "
+                    "weights (preset=original). The paper's scores are not reproduced, because its videos are private"
                 ),
             ),
         ),
@@ -226,7 +226,7 @@ def medvid_models() -> list[ModelSpec]:
                 code_license="Apache-2.0",
                 weights_license=_WEIGHTS,
                 weights=_FRAME_RESNETS,
-                reproduced="logits of the family's code on random weights",
+                reproduced="logits of the upstream code on random weights",
             ),
         ),
         ModelSpec(
@@ -251,7 +251,7 @@ def medvid_models() -> list[ModelSpec]:
                 code_license="Apache-2.0",
                 weights_license=_WEIGHTS,
                 weights=_RESNETS,
-                reproduced="number and shapes of the parameters of the family's code",
+                reproduced="number and shapes of the parameters of the upstream code",
             ),
         ),
         ModelSpec(
@@ -270,13 +270,13 @@ def medvid_models() -> list[ModelSpec]:
             importers=_TRUNK_WEIGHTS,
             shard_units=("Block",),
             card=Card(
-                summary="A 3D network whose features query, by attention, where the person is or how the person moves.",
+                summary="A 3D network with cross-attention to the person's mask or optical flow.",
                 paper="Vaswani et al., NeurIPS 2017 (attention)",
                 upstream="https://github.com/ChenKaiXuSan/ClinicalGait-CrossAttention",
                 code_license="Apache-2.0",
                 weights_license=_WEIGHTS,
                 weights=_RESNETS,
-                reproduced="output of the family's fusion module, whose map is another one there (a clinician's)",
+                reproduced="output of the upstream fusion module, which there attends to a clinician's map instead",
             ),
         ),
     ]

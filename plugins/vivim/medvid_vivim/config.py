@@ -49,40 +49,43 @@ class VivimConfig:
         widths: channels of each stage; empty: the variant's.
         heads: attention heads of each stage; each must divide the stage's width.
         reductions: factor per stage by which the grid is reduced for attention's keys and values.
-        decoder_width: channels in the decoder; None: the variant's (256 for b0 and b1, 768 for the others).
+        decoder_width: channels in the decoder; null: the variant's (256 for b0 and b1, 768 for the others).
         mamba_depths: number of Mamba layers at the end of each stage.
         state_size: number of states N of the selective scan.
-        conv_width: taps of the causal convolution before the scan.
-        expansion: inner width of the mixer, in multiples of the stage's width.
-        encoder_drop_path: probability that the last SegFormer block is skipped for a frame in training; it rises
-            linearly from 0 over the blocks of all stages.
+        conv_width: kernel size of the causal convolution before the scan.
+        expansion: inner width of a Mamba layer, in multiples of the stage's width.
+        encoder_drop_path: probability that the last SegFormer block is skipped for a frame in training. The probability
+            rises linearly from 0 at the first block to this value.
         mamba_drop_path: the same for the Mamba layers, per clip. (The original has such an argument, without effect.)
-        mamba_drop_path_by: ``layer``: the rate rises over all Mamba layers; ``stage``: both layers of stage i have the
-            rate of layer i, so most of the rise is never reached, as in the original's ovarian extension.
-        map_dropout: dropout of each stage's map before fusion, in training; for each map and batch it is applied with
-            probability 1/2. The ovarian extension has 0.15.
-        decoder_dropout: dropout of the fused decoder features in training. (The ovarian extension's 0.1 twice is 0.19.)
+        mamba_drop_path_by: how that probability rises. ``layer``: from each Mamba layer to the next. ``stage``: all
+            layers of stage i get the probability that layer i would have, so it stays well below ``mamba_drop_path``,
+            as in Vivim's ovarian extension.
+        map_dropout: dropout of each stage's feature map before the decoder fuses the maps. In each training batch, it
+            is applied to each map with probability 1/2. Vivim's ovarian extension uses 0.15.
+        decoder_dropout: dropout of the fused decoder features in training. The ovarian extension applies 0.1 twice,
+            which equals 0.19.
         channel_dropout: probability that a whole channel of these features is dropped afterwards. The ovarian extension
             has 0.3.
         edge: also predict object edges from the first stage, as output ``edge`` [B,T,C,H,W].
-        edge_head: ``released``: one 1x1 convolution to one channel, as the original's code; ``paper``: three
-            convolutions to two channels, no edge and edge.
-        details: channels of features at half the size of the frames, which the published network lacks; 0: none. They
-            sharpen the masks, and a small U-Net refines them from their motion: for thin structures, and for what only
-            motion shows. 8 suit small frames.
-        frames: number of chunks of the spatial-first scan. None follows the clip, as the paper describes; the
-            original's code always uses 5, which gives other results for clips of any other length.
+        edge_head: ``released``: one 1x1 convolution with one output channel, as in the original code; ``paper``: three
+            convolutions with two output channels, for "no edge" and "edge".
+        details: channels of the detail branch, which the published network lacks; 0: no branch. The branch sharpens the
+            masks with features at half the frames' size, and a small U-Net refines them using motion. It helps with
+            thin structures and with those that only motion reveals. For small frames, use 8.
+        frames: number of chunks into which the spatial-first scan divides the tokens; null: the clip length, as in the
+            paper. The original code always uses 5, which gives different results for clips of any other length.
         scan_backend: how the selective scan is computed; ``auto`` chooses.
         encoder: a timm network with a feature pyramid, such as ``resnet18``, in place of SegFormer; empty: SegFormer.
             The Mamba layers then follow its four coarsest levels, and the decoder is U-Net's, with ``decoder_width``
-            channels (None: 32) at a quarter of the frame's size. SegFormer's sizes and dropouts have no effect.
+            channels (null: 32) at a quarter of the frame's size. SegFormer's sizes and dropouts have no effect.
         coarsest: the last level of ``encoder`` reduces the frame by this factor: 32; 16, which saves a third of the
             time and suits small frames; or 8, which suits patches.
         standardise: scale each frame to mean 0 and variance 1 before ``encoder``, so that its exposure does not matter.
-        full_resolution: add a level with the size of the frames to ``encoder``, for thin structures. Without it, masks
-            are computed at half that size.
-        local_contrast: subtract from each pixel the mean of the 15 x 15 pixels around it before ``encoder``. It does
-            for thin structures what ``standardise`` does for large ones, and also works with ``clip.patch``.
+        full_resolution: add a level at the frames' own resolution to the network on ``encoder``, for thin structures.
+            Without it, masks are computed at half that resolution.
+        local_contrast: before ``encoder``, subtract from each pixel the mean of the 15 x 15 pixels around it. Like
+            ``standardise``, this evens out the exposure, but it suits thin structures and also works with
+            ``clip.patch``.
         clip_maximum: at every level of ``encoder``, give each pixel the maximum of its features over the clip. This
             gathers the evidence for structures that stand still but show in only some frames.
         mamba_start: how the Mamba layers on ``encoder`` begin: ``published``, with random outputs; or ``identity``,
@@ -90,8 +93,9 @@ class VivimConfig:
         shuffle_frames: in training, a network on ``encoder`` reads the frames of a clip in random order. If masks exist
             only at fixed moments, such as end diastole and end systole, it would otherwise learn a frame's phase from
             its place in the clip, and be wrong in between.
-        clip_statistics: give each frame the mean and standard deviation over the clip of the finer levels of
-            ``encoder``, and of the decoder's result. They fill in frames that show little, and tell what moves.
+        clip_statistics: give each frame the mean and standard deviation, over the clip, of the features from the finer
+            levels of ``encoder`` and from the decoder. These statistics help in frames that show little, and reveal
+            what moves.
     """
 
     variant: str = "mit_b3"
@@ -202,10 +206,10 @@ class StructureLossConfig:
             original does for odd T; ``all`` supervises every labelled frame.
         form: ``released``: unweighted cross-entropy, as in the original's code; ``intended``: weighted, as in the
             loss's paper; ``ovarian``: as in the original's ovarian extension, for several classes.
-        edge: terms that train the edge branch (model.edge): ``none``, ``released`` as in the original's code (one
-            class; its affine term has no gradient), ``paper`` as in its paper (model.edge_head=paper).
+        edge: terms that train the edge branch (model.edge): ``none``; ``released``, as in the original code (for one
+            class; its affine term has no gradient); or ``paper``, as in Vivim's paper (model.edge_head=paper).
         regressor: file of InverseForm's pretrained regressor (distance_measures_regressor.pth), for the affine term of
-            ``edge``, or a checkpoint that contains it; None: no affine term.
+            ``edge``, or a checkpoint that contains it; null: no affine term.
     """
 
     frames: str = "centre"

@@ -169,8 +169,9 @@ def medvid_models() -> list[ModelSpec]:
                 ),
                 weights=WEIGHTS,
                 reproduced=(
-                    "outputs and gradients of the original's code for the same weights, to float32 rounding. The "
-                    "paper's scores are not: its trained weights and two of its data sets' loaders are not published"
+                    "outputs and gradients of the original code for the same weights, up to float32 rounding. The "
+                    "paper's scores are not reproduced, because its trained weights and the loaders of two of its "
+                    "data sets are not published"
                 ),
             ),
         )

@@ -21,7 +21,7 @@ PORT = 7861
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of the page."""
-    parser.add_argument("--page", action="store_true", help="click, follow and correct in a browser on this machine")
+    parser.add_argument("--page", action="store_true", help="outline, track and correct objects in a local browser")
     parser.add_argument(
         "--port", metavar="N", type=int, help=f"the port of the page (default: {PORT}; 0 takes a free one)"
     )

@@ -29,7 +29,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="DIR",
         type=Path,
         default=Path("cardiobench"),
-        help="gets SET/TASK/NAME.csv (default: cardiobench)",
+        help="the table is written to DIR/SET/TASK/NAME.csv (default: cardiobench)",
     )
     parser.add_argument(
         "--name", default="medvid", help="the name of the model: letters, digits and - (default: medvid)"
@@ -38,13 +38,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--column",
         action="append",
         default=[],
-        help="holds the answer, such as p/label/severe; repeat it to add up classes",
+        help="the column with the prediction, such as p/label/severe; repeat the option to add up classes",
     )
     parser.add_argument(
         "--threshold", metavar="P", type=float, help="the threshold for findings (default: the one from calibrate)"
     )
     parser.add_argument(
-        "--truth", metavar="CSV", type=Path, help="CardioBench's table of true values, to check the keys"
+        "--truth", metavar="CSV", type=Path, help="CardioBench's ground-truth table, to check the row names"
     )
 
 

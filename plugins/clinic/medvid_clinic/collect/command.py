@@ -15,7 +15,7 @@ from medvid_core.errors import ConfigError, DataError, printable
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of ``data collect``."""
     add = parser.add_argument
-    add("export", metavar="EXPORT", type=Path, help="a folder of DICOM files, of any shape")
+    add("export", metavar="EXPORT", type=Path, help="a folder of DICOM files, with any subfolders")
     add("--out", metavar="FILE", type=Path, default=Path("manifest.csv"), help="the manifest (default: manifest.csv)")
     add("--labels", metavar="TABLE", type=Path, help="a CSV or Excel table with a row per study, patient or file")
     several = {
@@ -31,10 +31,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         action="extend",
         default=[],
         choices=kinds,
-        help="also use such cines; other: any modality (MR is used anyway if there is no ultrasound cine)",
+        help="also use these kinds of cine; other: any modality (MR is used anyway if there is no ultrasound cine)",
     )
     add("--workers", metavar="N", type=int, help="processes that read files (default: one per core, at most 8)")
-    add("--overwrite", action="store_true", help="replace both tables, including any corrections made in them")
+    add("--overwrite", action="store_true", help="replace the manifest and files.csv, including your corrections")
 
 
 def _check(arguments: argparse.Namespace, listing: Path) -> None:

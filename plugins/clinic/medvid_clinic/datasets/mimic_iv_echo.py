@@ -34,16 +34,17 @@ class MimicConfig:
     """What is predicted, and from which cines.
 
     Attributes:
-        targets: numbers to predict: ``ejection_fraction``, ``edv``, ``esv``, ``lvidd``, ``lvids``, ``ivsd``,
-            ``lvpwd``, ``la_volume``, or any field of the reports. Default: the first, unless ``label`` is set.
-        label: a field of words to predict, such as ``mitral_regurg``.
-        grades: a CSV file with the columns result and label, which gives each wording of that field its class; an
-            empty label leaves it out. Default: every wording is a class.
-        ordinal: the classes rise in the order in which ``grades`` names them.
+        targets: numbers to predict: ``ejection_fraction``, ``edv``, ``esv``, ``lvidd``, ``lvids``, ``ivsd``, ``lvpwd``,
+            ``la_volume``, or any field of the reports. Default: ``ejection_fraction``, unless ``label`` is set.
+        label: a text field of the reports to predict, such as ``mitral_regurg``.
+        grades: a CSV file with the columns ``result`` and ``label``, which maps each wording of that field to a class.
+            A wording with an empty ``label`` is left out. Default: every wording is a class.
+        ordinal: the classes are grades, which rise in the order in which the file ``grades`` lists them.
         test_types: the kinds of examination whose reports are used.
         include: cines to use besides B-mode at rest, as for ``data collect``: ``colour``, ``short``.
         views: a CSV file with the columns file and view, such as a view classifier's answers.
-        fixed_split: divide patients by a hash of ``subject_id``, the same for everybody; false: as ``split`` says.
+        fixed_split: split patients by a hash of ``subject_id``, so that every user gets the same split; false: use the
+            settings ``split.…``.
     """
 
     targets: tuple[str, ...] = ()

@@ -19,7 +19,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add("run_or_file", metavar="RUN|FILE", type=Path, help="a run directory, a model file, or a folder that push wrote")
     add("target", metavar="TARGET", help="hf://OWNER/NAME, or a new folder")
-    add("settings", metavar="key=value", nargs="*", help="model.KEY or preprocess.KEY to publish in place of a path")
+    add(
+        "settings",
+        metavar="key=value",
+        nargs="*",
+        help="for a setting that holds a path, the name to publish instead, e.g. model.weights=NAME",
+    )
     add("--intended-use", metavar="TEXT", default="", help="what the model is for, in your words")
     add(
         "--license",
@@ -30,9 +35,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--data-license", metavar="TEXT", default="", help="the terms of the training data")
     add("--pretrained-license", metavar="TEXT", default="", help="the terms of the weights that training started from")
     add("--evaluation", metavar="DIR", type=Path, action="append", help="also show this result of evaluate; repeatable")
-    add("--dry-run", action="store_true", help="show all that would leave, and send nothing")
+    add("--dry-run", action="store_true", help="show everything that would be published, and send nothing")
     add("--public", action="store_true", help="let everybody see the repository")
-    add("--yes", action="store_true", help="confirm that inherited terms allow you to pass the model on")
+    add(
+        "--yes",
+        action="store_true",
+        help="confirm that the terms of the data and of the pretrained weights allow you to publish",
+    )
 
 
 def run(arguments: argparse.Namespace) -> None:

@@ -30,7 +30,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--host", metavar="ADDRESS", default="127.0.0.1", help="where to listen (default: 127.0.0.1, this machine only)"
     )
     add("--port", metavar="N", type=int, default=7860, help="default: 7860; 0 takes a free one")
-    add("--password", action="store_true", help=f"ask visitors for a new password, or for the one in {PASSWORD}")
+    add(
+        "--password",
+        action="store_true",
+        help=f"generate a password that visitors must enter; if {PASSWORD} is set, they must enter its value "
+        "instead, even without this option",
+    )
     add(
         "--max-megabytes",
         metavar="N",
@@ -57,7 +62,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="S",
         type=int,
         default=usual.wait,
-        help=f"how long a program's video may wait (default: {usual.wait} s)",
+        help=f"how long an API request may wait for its turn (default: {usual.wait} s)",
     )
 
 

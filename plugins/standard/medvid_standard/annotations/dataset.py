@@ -59,9 +59,10 @@ class AnnotationsConfig(TagConfig):
         classes: the labels to use, in order; with or without ``background``. Default: those of the files.
         mask_nonzero: all labels are one class, whose name may be given in ``classes``.
         interpolated: use the shapes that the tool has interpolated between keyframes.
-        mask_empty: ``absent``: in a video with outlines, frames that the tool showed and nobody drew on show no object.
-            ``unlabelled``: even frames that were marked as empty are unlabelled.
-        mask_first_frame: the number of a video's first frame in the names of its images; -1: 0 or 1, whichever fits.
+        mask_empty: what frames without an outline mean. ``absent``: they show no object, if the annotation tool showed
+            them and their video has outlines. ``unlabelled``: they are unlabelled, even if they were marked as empty.
+        mask_first_frame: the number that a video's first frame has in the names of its images; -1: detect whether the
+            numbers start at 0 or at 1.
     """
 
     annotations: str = ""

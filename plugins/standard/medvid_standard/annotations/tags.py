@@ -30,11 +30,11 @@ class TagConfig:
     """How tags become labels.
 
     Attributes:
-        tags: what the tags of frames label: ``video``, ``frames``, or ``none`` to leave all tags out. By default, the
-            video, if those of each video stand on one frame or on all.
+        tags: what a tag on a frame labels: the whole ``video``, or only the tagged ``frames``; ``none`` ignores all
+            tags. By default, tags label the whole video if every video has its tags on just one frame or on all frames.
         labels: the tags to use, in order. Default: all.
-        untagged: the class of the frames that the tool showed and nobody has tagged. By default they are unlabelled.
-        timeline_fps: the ``frameRate`` of Label Studio's labelling configuration; 0: that of each video.
+        untagged: the class of frames that were shown in the annotation tool but have no tag. Default: unlabelled.
+        timeline_fps: the ``frameRate`` of Label Studio's labelling configuration; 0: each video's own frame rate.
     """
 
     tags: str = ""

@@ -37,7 +37,7 @@ def medvid_datasets() -> list[DatasetSpec]:
             index=f"{module}.echo_phantom:segments",
             config="medvid_standard.phantoms.segments:SegmentPhantomConfig",
             card=Card(
-                summary="Hearts of which one segment may stand still: masks that no single frame can tell",
+                summary="Hearts in which one wall segment may stand still; no single frame shows which one",
                 code_license="Apache-2.0",
             ),
         ),
@@ -157,7 +157,7 @@ def medvid_datasets() -> list[DatasetSpec]:
             index=f"{module}.predicted:index",
             config=f"{module}.predicted:PredictedConfig",
             card=Card(
-                summary="The folder that medvid-run predict wrote: its masks, as model-labelled, with their videos.",
+                summary="The masks that medvid-run predict wrote, used as model-labelled masks of their videos.",
                 code_license=LICENSE,
             ),
         ),
@@ -184,7 +184,8 @@ def medvid_datasets() -> list[DatasetSpec]:
             unlabelled=f"{drawn}:unlabelled",
             config=f"{drawn}:AnnotationsConfig",
             card=Card(
-                summary="Videos with what CVAT, labelme, Label Studio or 3D Slicer exports, COCO or DICOM SEG.",
+                summary="Videos with annotations from CVAT, labelme, Label Studio or 3D Slicer, or in COCO or DICOM "
+                "SEG.",
                 code_license=LICENSE,
             ),
         ),

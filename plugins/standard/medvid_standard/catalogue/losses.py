@@ -54,7 +54,8 @@ def medvid_losses() -> list[LossSpec]:
             build="medvid_standard.losses.imbalanced:build_tversky",
             config="medvid_standard.losses.config:TverskyConfig",
             card=Card(
-                summary="One minus the Tversky index of each frame and class: missing costs more than excess.",
+                summary="One minus the Tversky index of each frame and class: by default, false negatives cost more "
+                "than false positives.",
                 paper="Salehi et al., MLMI 2017",
                 code_license=LICENSE,
             ),
@@ -97,7 +98,8 @@ def medvid_losses() -> list[LossSpec]:
             build="medvid_standard.losses.tasks:build_by_task",
             config="medvid_standard.losses.config:ByTaskConfig",
             card=Card(
-                summary="The usual loss for the task of each output; anomaly also learns from labels of whole videos.",
+                summary="The usual loss for the task of each output; anomaly scores can also be learnt from labels of "
+                "whole videos.",
                 paper="Farha & Gall, CVPR 2019 (actions); Cao et al., 2020 (grades); Sultani et al., 2018 (anomaly)",
                 code_license=LICENSE,
             ),

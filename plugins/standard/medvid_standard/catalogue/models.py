@@ -63,7 +63,7 @@ def _unet() -> ModelSpec:
             "train.epochs": 100,
         },
         card=Card(
-            summary="U-Net applied to each frame separately: the baseline without time.",
+            summary="U-Net applied to each frame separately: a baseline that sees no other frames.",
             paper="Ronneberger et al., MICCAI 2015; residual units as in Kerfoot et al., STACOM 2018",
             upstream="MONAI, monai.networks.nets.UNet",
             weights=WEIGHTS,

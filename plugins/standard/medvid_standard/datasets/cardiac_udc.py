@@ -47,10 +47,10 @@ class CardiacUDCConfig:
 
     Attributes:
         views: views to use; 4 is the apical four-chamber view.
-        masks: whether to use the labels; without them, only the diagnosis is predicted.
+        masks: whether to use the masks; without them, only the diagnosis is predicted.
         classes: names of the label values from 0 on. Required for views other than 4.
-        empty_is_unlabelled: a frame without any label was not annotated, rather than showing no chamber.
-        fill_contours: fill what a label encloses: some are outlines.
+        empty_is_unlabelled: treat a frame with an empty mask as unlabelled, not as a frame that shows no chamber.
+        fill_contours: fill the area that a mask encloses, because some masks are only outlines.
         held_out_site: the folder used as test set; all others are for training. Empty: medvid draws the split.
     """
 

@@ -66,7 +66,8 @@ class ClassFoldersConfig:
     """How the folders are read.
 
     Attributes:
-        classes: the folders to use, in order; default: all, numbers by value, others in natural order.
+        classes: the folders to use, in order. Default: all folders, sorted by value if their names are numbers, and
+            otherwise in natural order (``a2`` before ``a10``).
         ordinal: the classes are grades in rising order.
     """
 

@@ -31,10 +31,11 @@ class LabelConfig:
     """The meaning of the columns of a table.
 
     Attributes:
-        labels: the class names of ``label`` in order; default: those found, numbers by value, others in natural
-            order.
+        labels: the class names of ``label``, in order. Default: the names found in the data, sorted by value if they
+            are numbers, and otherwise in natural order (``a2`` before ``a10``).
         ordinal: the labels are grades in rising order.
-        multilabel: a cell of ``label`` may contain several, separated by ``|``; ``|`` alone means that none applies.
+        multilabel: a cell of ``label`` may hold several labels, separated by ``|``; ``|`` alone means that none
+            applies.
         targets: columns that hold a number to predict.
         frame_classes: the class names of ``frame_labels`` in order; default: those found, in natural order.
     """

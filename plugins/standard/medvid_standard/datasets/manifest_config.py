@@ -15,11 +15,11 @@ class ManifestConfig(LabelConfig, MaskConfig):
     Attributes:
         classes: in a table without masks, a synonym of ``labels``.
         points: names of the points in order; default: those found, in natural order.
-        min_likelihood: points whose ``likelihood`` or ``confidence`` is lower are left out, in that column's scale.
+        min_likelihood: leave out points whose value in the column ``likelihood`` or ``confidence`` is lower than this.
         label_column: the column that holds the label.
         group_column: the column that names the patient.
         covariates: columns of numbers known in addition to the images, such as age; an empty cell is NaN.
-        progression: a column with a number to forecast: each case is then the visits of a patient so far, and its
+        progression: a column with a number to forecast. Each case then consists of a patient's earlier visits, and its
             target is the number at the next visit (see `medvid_standard.datasets.visits`).
     """
 

@@ -27,20 +27,20 @@ class MaskConfig:
     """How raw mask values are mapped to classes.
 
     Attributes:
-        classes: one name: binary, the name of the foreground. Several: the first is the background. None:
-            ``("foreground",)``, or as many as ``mask_values`` needs.
+        classes: the class names. One name is the foreground of a binary task. Of several names, the first is the
+            background. Empty: ``foreground``, or numbered classes if ``mask_values`` has more than two values.
         mask_values: raw pixel value of each class in order, background first (two values for a binary task). Default: 0
             and 255 for a binary task (0 and 1 if ``mask_ignore`` is 255), else 0, 1, 2, ….
-        mask_nonzero: every non-zero pixel belongs to the one foreground class; noise around objects does not.
+        mask_nonzero: treat every non-zero pixel as the one foreground class, except compression noise around objects.
         mask_ignore: raw value of unannotated pixels; -1 for none.
         mask_resize: resize masks (nearest neighbour) to the size of their frames if the two differ.
-        mask_sparse: only some frames are drawn, and the others are unlabelled: those without a mask file or, where
-            every frame has a mask, those whose mask is empty.
-        mask_empty: what an empty mask means, whatever ``mask_sparse`` implies: the frame is ``unlabelled``, or the
-            object is ``absent``, also from the frames that a DICOM Segmentation leaves out. ``absent_in_images``:
-            only an empty image file means absent, as in the runs of version 0.1.0.
-        mask_first_frame: the number of a video's first frame in the names of its mask files; -1: 0 or 1, whichever
-            fits.
+        mask_sparse: only some frames are annotated. A frame without a mask file is then unlabelled. If every frame has
+            a mask, a frame with an empty mask is unlabelled instead.
+        mask_empty: what an empty mask means; this overrides ``mask_sparse``. ``unlabelled``: the frame was not
+            annotated. ``absent``: the frame shows no object, and neither do frames that a DICOM Segmentation leaves
+            out. ``absent_in_images``: like ``absent``, but only for masks in image files, as in runs of version 0.1.0.
+        mask_first_frame: the number that a video's first frame has in the names of its mask files; -1: detect whether
+            the numbers start at 0 or at 1.
     """
 
     classes: tuple[str, ...] = ()

@@ -34,8 +34,8 @@ class OvarianConfig(MaskConfig):
     """The classes are the endings of the mask files, background first; with one name, that of the foreground.
 
     Attributes:
-        classes: any number of names. A pixel claimed by several files goes to the brightest, or to the first of equals;
-            a pixel claimed by none is background.
+        classes: any number of class names. A pixel that is marked in several mask files gets the class whose mask is
+            brightest there, or the first such class in a tie. A pixel that is marked in no file is background.
     """
 
     classes: tuple[str, ...] = ("background", "solid", "non-solid")

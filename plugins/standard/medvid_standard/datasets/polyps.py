@@ -45,8 +45,8 @@ class PolypsConfig(MaskConfig):
     """Masks are 0 and 255, or any grey: anything not black is the polyp.
 
     Attributes:
-        seen: test on SUN-SEG's clips of polyps used in training, rather than on those of other polyps. Every clip is
-            then its own group, and the result says nothing about other patients.
+        seen: test on SUN-SEG's clips of polyps that also occur in training, rather than on its clips of new polyps.
+            Every clip then counts as a separate patient, so the result says nothing about new patients.
     """
 
     classes: tuple[str, ...] = ("polyp",)

@@ -44,7 +44,7 @@ class PredictedConfig(MaskConfig):
     """The classes are the model's, and frames whose mask was deleted are unlabelled. See `MaskConfig`.
 
     Attributes:
-        videos: what was given to ``predict``, or a copy of it; empty: look beside the predictions.
+        videos: the videos that were given to ``predict``, or a copy of them; empty: look beside the predictions.
     """
 
     videos: str = ""

@@ -22,9 +22,9 @@ class DiceConfig:
     """Soft Dice loss.
 
     Attributes:
-        smooth: added to numerator and denominator, to avoid 0 / 0. Keep it small: at 1, clips without a class reward
-            pushing its probability to zero everywhere, and a rare class is unlearnt. With a small value, Dice ignores
-            such clips: use ``dice-ce`` to penalise false positives there.
+        smooth: added to numerator and denominator, to avoid 0 / 0. Keep it small. With 1, clips that lack a class push
+            its probability to zero everywhere, so the network unlearns a rare class. With a small value, Dice ignores
+            such clips; use ``dice-ce`` to penalise false positives in them.
     """
 
     smooth: float = 1e-5
@@ -50,11 +50,11 @@ class FocalConfig:
     """Class-balanced focal loss.
 
     Attributes:
-        gamma: exponent, 0 or at least 1; the higher, the less nearly correct pixels count.
+        gamma: exponent, 0 or at least 1. A higher value gives less weight to pixels that are nearly correct.
         alpha: one weight per class, the background first (two for a single class); empty: 0.05 for the background, the
             rest shared evenly.
-        balance: ``alpha``: those weights; ``frequency``: for each clip, one over the number of pixels of each class,
-            scaled to add up to 1.
+        balance: how classes are weighted. ``alpha``: by the setting ``alpha``. ``frequency``: in each clip, by one over
+            the number of pixels of each class, scaled to add up to 1.
     """
 
     gamma: float = 2.0
@@ -129,7 +129,7 @@ class BoundaryCEConfig:
     """Cross-entropy with more weight on the outlines of the classes.
 
     Attributes:
-        boundary_weight: factor of the part on outlines.
+        boundary_weight: factor of the boundary term.
     """
 
     boundary_weight: float = 0.5

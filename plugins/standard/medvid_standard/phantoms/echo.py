@@ -53,8 +53,8 @@ class EchoPhantomConfig:
         cases: number of patients, with one clip each.
         frames: frames per clip.
         size: height and width in pixels.
-        fps: frames per second. The default 16 frames at 20 per second cover about one beat.
-        seed: every case is a pure function of the seed and its index.
+        fps: frames per second. At 20 per second, 16 frames cover about one beat.
+        seed: seed of the random generator; the same seed gives the same cases.
         vendor: "mixed", or the style of one (invented) vendor: "aster", "borea", "cygna", "delos".
         abnormal_fraction: share of patients with an abnormally moving wall and a low ejection fraction.
         heart_rate_bpm: lowest and highest heart rate.

@@ -53,15 +53,15 @@ class GaitPhantomConfig:
 
     Attributes:
         cue: "both", "static" (trunk lean only) or "dynamic" (surging gait only).
-        setting: "room" (furnished, arms swing) or "laboratory" (plain backdrop, fists on the collarbones), where little
-            but the legs moves once the image follows the patient.
-        patients: number of patients; every other one has a deformity.
+        setting: "room" (furnished, arms swing) or "laboratory" (plain backdrop, fists on the collarbones). In the
+            laboratory, almost only the legs move once the video is cropped to the patient.
+        patients: number of patients; every second patient has a deformity.
         videos_per_patient: minimum and maximum number of videos per patient.
         frames: frames per video, at 30 per second.
         size: height and width in pixels.
         difficulty: 0 is easy; at 1 the difference in lean is 0.3 times as large, and surges are 0.45 times as strong.
         assistants: share of videos in which a taller person walks alongside or stands by.
-        seed: every case is a pure function of the configuration and its number.
+        seed: seed of the random generator; the same seed and settings give the same cases.
     """
 
     cue: str = "both"

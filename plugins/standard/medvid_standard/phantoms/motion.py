@@ -45,12 +45,12 @@ class MotionPhantomConfig:
     Attributes:
         question: "order", "ejection_fraction", "study", "arrhythmia", "stall", "phase" or "progression".
         patients: number of patients; each gives one case, three for "order", or two to six for "study".
-        frames: frames per clip, or per visit for "progression". None: 16; 48 for "arrhythmia" and "stall", 32 for
-            "phase".
-        beats: beats of usual length that these frames cover, which sets the frame rate. None: 1; 4 for "arrhythmia" and
-            "stall", 2 for "phase".
+        frames: frames per clip, or per visit for "progression". null: 16, but 48 for "arrhythmia" and "stall", and 32
+            for "phase".
+        beats: number of heartbeats of usual length in a clip, which sets the frame rate. null: 1, but 4 for
+            "arrhythmia" and "stall", and 2 for "phase".
         size: height and width in pixels.
-        seed: every case is a pure function of the configuration and its number.
+        seed: seed of the random generator; the same seed and settings give the same cases.
         vendor: "mixed", or the style of one (invented) vendor of the echo phantom.
         heart_rate_bpm: lowest and highest usual heart rate.
         ejection_fraction: lowest and highest ejection fraction in percent (at the first visit, for "progression").
@@ -58,9 +58,10 @@ class MotionPhantomConfig:
         abnormal_fraction: share of abnormal clips for "arrhythmia" and "stall".
         visits: minimum and maximum number of visits in a history ("progression").
         visit_interval_days: mean time between visits; the visit to be predicted comes exactly this long after the last.
-        slope_per_year: mean and standard deviation over patients of the drift, in points of ejection fraction per year.
-        visit_noise: standard deviation of the true ejection fraction around its drift, in points.
-        measurement_noise: standard deviation of the measured ejection fraction in the history around the true one.
+        slope_per_year: mean and standard deviation, over patients, of the yearly drift of the ejection fraction, in
+            percentage points.
+        visit_noise: standard deviation of the true ejection fraction around its drift, in percentage points.
+        measurement_noise: standard deviation of the error in the ejection fractions measured at earlier visits.
     """
 
     question: str = "order"

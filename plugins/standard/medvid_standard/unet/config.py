@@ -16,20 +16,23 @@ class UNetConfig:
         channels: feature maps at each level. The first has half the height and width of the image; each further level
             except the last halves them again.
         residual_units: convolutions in each residual unit.
-        dropout: probability.
-        time: what it sees of other frames: ``none``; ``channels``: the ``neighbours`` before and after each frame, as
-            further channels of the image; ``convolutions``: a 3D U-Net, whose convolutions also span three frames.
-        neighbours: number of frames on either side for ``time=channels``; at the ends of a clip the last one repeats.
-        encoder: a timm network with a feature pyramid, such as ``resnet18``, as the way down; empty: residual units.
-            The first of ``channels`` is then the decoder's width at a quarter of the image's size; the others,
-            ``residual_units`` and ``dropout`` have no effect.
+        dropout: dropout probability.
+        time: how the network sees other frames. ``none``: not at all. ``channels``: the ``neighbours`` before and after
+            each frame are extra image channels. ``convolutions``: it is a 3D U-Net, whose convolutions span three
+            frames.
+        neighbours: number of frames on either side for ``time=channels``; at the ends of a clip, the first or last
+            frame is repeated.
+        encoder: a timm network with a feature pyramid, such as ``resnet18``, to use as the encoder; empty: residual
+            units. With a timm network, the first value of ``channels`` is the decoder's width at a quarter of the
+            image's size, and its other values, ``residual_units`` and ``dropout`` have no effect.
         coarsest: the last level of ``encoder`` reduces the frame by this factor: 32; 16, which saves a third of the
             time and suits small frames; or 8, which suits patches.
         standardise: scale each frame to mean 0 and variance 1 before ``encoder``, so that its exposure does not matter.
-        full_resolution: add a level with the size of the frames to ``encoder``, for thin structures. Without it, masks
-            are computed at half that size.
-        local_contrast: subtract from each pixel the mean of the 15 x 15 pixels around it before ``encoder``. It does
-            for thin structures what ``standardise`` does for large ones, and also works with ``clip.patch``.
+        full_resolution: add a level at the frames' own resolution to the network on ``encoder``, for thin structures.
+            Without it, masks are computed at half that resolution.
+        local_contrast: before ``encoder``, subtract from each pixel the mean of the 15 x 15 pixels around it. Like
+            ``standardise``, this evens out the exposure, but it suits thin structures and also works with
+            ``clip.patch``.
     """
 
     in_channels: int = 3

@@ -36,26 +36,26 @@ class GaitConfig:
     """How a person is cut out of a video, and which streams are made.
 
     Attributes:
-        person: how people are found: by a detector of torchvision (``fasterrcnn_resnet50_fpn_v2``,
-            ``fasterrcnn_resnet50_fpn``, ``fasterrcnn_mobilenet_v3_large_fpn``), which needs its published weights; or
-            by ``background``, differences from the median frame, for a camera that stands still; or by MediaPipe's
-            ``pose_landmarker_full``, ``pose_landmarker_lite`` or ``pose_landmarker_heavy``, which needs its file.
-            ``none`` keeps the whole frame, for videos of anything.
+        person: how people are found. torchvision's detectors (``fasterrcnn_resnet50_fpn_v2``,
+            ``fasterrcnn_resnet50_fpn``, ``fasterrcnn_mobilenet_v3_large_fpn``) need their published weights.
+            ``background`` uses differences from the median frame, and needs a fixed camera. MediaPipe's
+            ``pose_landmarker_full``, ``pose_landmarker_lite`` and ``pose_landmarker_heavy`` need their model file.
+            ``none`` keeps the whole frame, so the video need not show a person.
         score: smallest confidence of a person detected by torchvision's networks, 0 to 1.
-        who: which of several people to follow, among those seen longest and walking farthest: ``walker`` is the one
-            nearest to the camera, whose feet are lowest in the frame, or the shorter one of those equally near;
-            ``shorter`` is the shorter one at any distance, as in the original, which takes the taller one for the
-            assistant.
+        who: whom to follow among the people who are seen longest and walk farthest. ``walker``: the person nearest to
+            the camera, whose feet are lowest in the frame; if two are equally near, the shorter one. ``shorter``: the
+            shorter person at any distance, because the original code assumes that the assistant is taller.
         size: height and width of the prepared video in pixels.
         stride: take every n-th frame of the recording; this is the distance between neighbouring frames in the prepared
             video and its flow.
         mask: how the person is separated from the background: by a network of torchvision
             (``maskrcnn_resnet50_fpn_v2``, ``maskrcnn_resnet50_fpn``, ``deeplabv3_resnet50``,
-            ``deeplabv3_mobilenet_v3_large``, ``lraspp_mobilenet_v3_large``), by one of MediaPipe's, or ``background``.
+            ``deeplabv3_mobilenet_v3_large``, ``lraspp_mobilenet_v3_large``), by a ``pose_landmarker_…`` of MediaPipe,
+            or by ``background``.
         flow: method for optical flow: ``raft_large`` or ``raft_small`` of torchvision; or ``dis`` or ``farneback`` of
             OpenCV, which need no weights.
-        joints: what finds the joints, for networks that look at the skeleton: one of MediaPipe's; or ``data``, if the
-            data set has the stream ``joints``.
+        joints: what finds the joints, for networks that look at the skeleton: a ``pose_landmarker_…`` of MediaPipe; or
+            ``data``, if the data set has the stream ``joints``.
     """
 
     person: str = "fasterrcnn_resnet50_fpn_v2"

@@ -21,7 +21,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--models", metavar="A,B,…", default="", help="only these models")
     parser.add_argument("--seeds", metavar="N", type=int, default=1, help="runs of each model (default: 1)")
     parser.add_argument(
-        "--folder", metavar="QUESTION=DIR", action="append", default=[], help="data of a question that are not built in"
+        "--folder",
+        metavar="QUESTION=DIR",
+        action="append",
+        default=[],
+        help="the data for a question that has no built-in data",
     )
     parser.add_argument(
         "--out", metavar="DIR", type=Path, default=Path("board"), help="where to write (default: board)"

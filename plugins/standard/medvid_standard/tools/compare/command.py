@@ -25,13 +25,17 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of ``compare``."""
     parser.add_argument("--models", metavar="A,B,…", help="models to train and compare")
     parser.add_argument("--data", metavar="NAME|PATH", help="with --models: a data set by name, or a folder or file")
-    parser.add_argument("--seeds", metavar="N", type=int, default=1, help="with --models: runs of each (default: 1)")
+    parser.add_argument(
+        "--seeds", metavar="N", type=int, default=1, help="with --models: runs of each model (default: 1)"
+    )
     parser.add_argument("--out", metavar="DIR", type=Path, required=True, help="where to write")
-    parser.add_argument("--yes", action="store_true", help="with --models: accept terms and download weights unasked")
+    parser.add_argument(
+        "--yes", action="store_true", help="with --models: accept the terms of weights and download them without asking"
+    )
     add_options(parser, "device")
     parser.add_argument("--no-cost", action="store_true", help="do not measure time, memory and energy")
     parser.add_argument(
-        "--resamples", metavar="N", type=int, default=2000, help="resamples of patients (default: 2000)"
+        "--resamples", metavar="N", type=int, default=2000, help="bootstrap resamples of patients (default: 2000)"
     )
     parser.add_argument(
         "settings",

@@ -28,7 +28,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--folds", metavar="N", type=int, help="number of folds (default: as in DIR/folds.json, else 5)"
     )
-    parser.add_argument("--max-folds", metavar="N", type=int, help="train only the first N of them")
+    parser.add_argument("--max-folds", metavar="N", type=int, help="train only the first N folds")
     parser.add_argument("--final", action="store_true", help="then train DIR/final on all cases, without validation")
     parser.add_argument(
         "--final-epochs",
@@ -40,7 +40,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--config", metavar="FILE", type=Path, help="settings from a YAML file")
     add_options(parser, "weights")
     parser.add_argument(
-        "--resamples", metavar="N", type=int, default=2000, help="resamples of patients (default: 2000)"
+        "--resamples", metavar="N", type=int, default=2000, help="bootstrap resamples of patients (default: 2000)"
     )
     add_options(parser, "device")
     parser.add_argument("--print-config", action="store_true", help="show every setting and its origin, then stop")

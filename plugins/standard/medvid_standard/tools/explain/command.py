@@ -17,8 +17,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         dest="wanted",
         metavar="NAME",
         default="",
-        help="class, label, grade to exceed, or number; 'not NAME' for the evidence against it (default: the "
-        "prediction for each video)",
+        help="what to explain: a class, a label, a number, or that a grade is exceeded; 'not NAME' shows the evidence "
+        "against it (default: the prediction for each video)",
     )
     parser.add_argument("--output", metavar="NAME", default="", help="the output to explain, if a model has several")
     parser.add_argument(

@@ -15,7 +15,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("data", metavar="NAME|PATH", help="a data set by name, or a folder or file of your own")
     parser.add_argument("--out", metavar="DIR|URL", required=True, help="where to write, such as s3://bucket/echo")
     parser.add_argument("--cases-per-shard", metavar="N", type=int, default=100, help="default: 100")
-    parser.add_argument("--keep-ids", action="store_true", help="pack even if case ids repeat patients' names or ids")
+    parser.add_argument("--keep-ids", action="store_true", help="pack even if case ids contain patients' names or ids")
     parser.add_argument("settings", metavar="key=value", nargs="*", help="dataset=NAME, dataset.KEY=VALUE")
 
 

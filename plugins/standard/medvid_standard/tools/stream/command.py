@@ -19,7 +19,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--out", metavar="DIR", type=Path, default=Path("predictions"), help="default: predictions")
     add_options(parser, "device")
     parser.add_argument("--device-format", metavar="KIND", help="PATH is a camera: v4l2, avfoundation, dshow, lavfi")
-    parser.add_argument("--queue", metavar="N", type=int, default=8, help="frames that may wait (default: 8)")
+    parser.add_argument("--queue", metavar="N", type=int, default=8, help="size of the queue of frames (default: 8)")
     parser.add_argument(
         "--drop", action="store_true", help="drop the oldest waiting frame instead of slowing the source"
     )
@@ -29,7 +29,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="S",
         type=float,
         default=5,
-        help="a folder ends after this many seconds without a new frame (default: 5)",
+        help="if PATH is a folder, stop after this many seconds without a new frame (default: 5)",
     )
 
 
