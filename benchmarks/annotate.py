@@ -175,8 +175,8 @@ def tables(results: Mapping[str, Any]) -> str:
             result = results[f"{name}-{kind}"]
             trained.append(f"| {name} | {kind} | {result['same']:.3f} | {result['other']:.3f} |")
     minutes = sum(result["seconds"] for result in results.values()) / 60
-    report = "ended" if results["two-commands"]["report"] else "did not end"
-    last = f"The two commands {report} in a report. All commands together took {minutes:.0f} CPU minutes."
+    report = "produced" if results["two-commands"]["report"] else "did not produce"
+    last = f"The two commands {report} a report. All commands together took {minutes:.0f} CPU minutes."
     return "\n\n".join([*map("\n".join, (masks, trained)), last])
 
 

@@ -22,6 +22,11 @@ from medvid.system.devices import create_accelerator
 VARIANTS = {"no cache": "none", "empty cache": "float32", "filled cache": "float32"}
 WORDS = ("model.tuning=frozen", "dataset.question=ejection_fraction", "clip.stride=1", "train.batch_size=4")
 
+NOTES = """
+The command runs three times: without the cache for the frozen encoder's features, with an empty cache, and with the
+cache that the second run has filled. The encoder has random weights. *test error* is the mean absolute error of the
+ejection fraction."""
+
 
 def main(words: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__)
@@ -44,6 +49,7 @@ def main(words: Sequence[str] | None = None) -> None:
             taken = [f"{seconds[-1]:.0f}", f"{seconds[0] / seconds[-1]:.1f}", f"{record['peak_memory_mib']:.0f}"]
             rows.append([name, *taken, f"{record['results']['mae']:.3f}"])
     print(table(["", "seconds", "times as fast", "peak memory, MiB", "test error"], rows))
+    print(NOTES)
 
 
 if __name__ == "__main__":

@@ -37,6 +37,15 @@ from medvid_vivim.candidates import CANDIDATES
 
 HEAD = ["model", "input", "compared at frames", "graph", "script", "two clips", "MB"]
 
+NOTES = """\
+- `graph` is the largest difference between the outputs of the ONNX graph and of PyTorch, before and after activation.
+- `script` is the largest difference between the exported `predict.py` and medvid, on a whole video.
+- `two clips` is the difference between the raw outputs for two different clips. It gives a scale for the other two.
+
+If the largest output value is above 1, the differences are divided by that value. A model that is not marked as trained
+has `preset={preset}` and random weights, and is built for the first task that it supports.
+"""
+
 NOISE = {"medivista-sam": 0.1}
 """Models whose answers hardly depend on the clip with the usual noise of 0.02."""
 
@@ -164,12 +173,7 @@ def main(words: Sequence[str] | None = None) -> None:
     for model in map(load_model, options.runs):
         rows.append(measure(f"{describe(model).name.partition('/')[2]}, trained", model, remarks))
     print(f"{datetime.date.today()}.\n\n{table(HEAD, rows)}\n")
-    print(
-        "`graph`: largest difference of raw and activated outputs from PyTorch. `script`: of `predict.py` from medvid, "
-        "on a whole video.\n`two clips`, for scale: between the raw outputs for two different clips. All are relative "
-        f"to the largest value, if that is above 1.\nUnless trained, a model has `preset={options.preset}`, its first "
-        "task and random weights.\n"
-    )
+    print(NOTES.format(preset=options.preset))
     print("\n".join(remarks))
 
 

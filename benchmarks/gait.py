@@ -59,11 +59,14 @@ COMMON = (
 QUICK = ("preset=tiny", "dataset.patients=12", "dataset.frames=16", "train.epochs=1", "evaluate.overlays=0")
 
 NOTES = """
-Accuracy on videos of patients not used for training, mean over {seeds} seeds; in brackets the 95 % interval over
-patients (Student's t, of the mean over seeds). Chance is 0.5. Patients are filmed in the laboratory: in front of a
-plain backdrop, arms held up, the image following them, so that flow shows the legs and almost nothing of the trunk.
-Flow is DIS, mask and crop by background subtraction; networks are slow-R50 with one block per stage and an eighth of
-the width.
+The table gives the accuracy on patients who were not used for training, as the mean over {seeds} seeds. Brackets hold
+the 95 % interval of this mean over patients (Student's t). Chance is 0.5. The *static* cue is the lean of the trunk,
+and the *dynamic* cue is the timing of the steps.
+
+The patients walk in the phantom's laboratory, in front of a plain backdrop and with their arms held up. The crop
+follows them, so the optical flow shows the legs and almost nothing of the trunk. The flow is computed by Dense Inverse
+Search (DIS), and the mask and the crop come from background subtraction. The networks are slow ResNet-50s (slow-R50)
+with one block per stage and an eighth of the usual width.
 """
 
 

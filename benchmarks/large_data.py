@@ -155,13 +155,17 @@ def order(items: int) -> list[str]:
     epochs, middle = shares.reshape(2, -1), steps // 2
     resumed = np.concatenate([drawn(rank, middle) for rank in range(RANKS)], 1)
     once = all(np.array_equal(np.sort(epoch[:items]), np.arange(items)) for epoch in epochs)
-    filled = f"{items} rows; {epochs.shape[1] - items} of them again, to fill the last batch"
+    filled = f"{items} rows; {epochs.shape[1] - items} of them are repeated to fill the last batch"
     return [
-        verdict("every training row once an epoch", once and not np.array_equal(*epochs), filled),
-        verdict(f"{RANKS} ranks are disjoint", all(len(set(step)) == BATCH for step in shares), f"batches of {BATCH}"),
-        verdict("together they draw what one process draws", np.array_equal(shares, drawn(0, 0, 1)), "two epochs"),
-        verdict("a resumed run draws the same", np.array_equal(resumed, shares[middle:]), f"from step {middle}"),
-        f"- drawing takes a rank {micro_s:.0f} µs of CPU a step",
+        verdict("each epoch uses every training row once", once and not np.array_equal(*epochs), filled),
+        verdict(
+            f"{RANKS} ranks share no row in a step",
+            all(len(set(step)) == BATCH for step in shares),
+            f"batches of {BATCH}",
+        ),
+        verdict("together, they get the rows of one process", np.array_equal(shares, drawn(0, 0, 1)), "two epochs"),
+        verdict("a resumed run gets the same rows", np.array_equal(resumed, shares[middle:]), f"from step {middle}"),
+        f"- choosing the rows takes each rank {micro_s:.0f} µs of CPU time per step",
     ]
 
 
@@ -201,7 +205,7 @@ def main(words: Sequence[str] | None = None) -> int:
         starts(options, inputs, folder)
         lines = order(min(65_000, options.rows[-1]))
         print("\n### Order\n", *lines, sep="\n")
-        print("\n### Loading a clip\n\n16 frames of the echo phantom with masks, at 224 × 224, lightly augmented.\n")
+        print("\n### Loading a clip\n\nA clip is 16 lightly augmented echo phantom frames with masks, at 224 × 224.\n")
         head = ["stored pixels", "kB a frame", "requests", "kB fetched", "CPU ms", "MB of tensors"]
         print(table(head, [clip_costs(folder / str(side), side) for side in options.sides]))
         print("\n### Opening a manifest\n")

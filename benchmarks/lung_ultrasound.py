@@ -85,7 +85,7 @@ def compared(p: Array, rival: Array, y: Array, patients: Array) -> dict[str, Int
 
     def statistic(drawn: Array) -> dict[str, float]:
         ours, theirs = scores(p[:, drawn], y[drawn]), scores(rival[:, drawn], y[drawn])
-        return ours | {f"{name} minus the rival's": ours[name] - theirs[name] for name in ours}
+        return ours | {f"{name} minus the reference's": ours[name] - theirs[name] for name in ours}
 
     return bootstrap_places(patients, statistic, 2000)
 

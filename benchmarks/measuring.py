@@ -130,4 +130,4 @@ def machine(device: torch.device) -> str:
     from medvid_standard.tools.compare.cost import device_name  # not at the top: it would add to measured memory
 
     load = f"load average at the start {os.getloadavg()[0]:.1f}" if hasattr(os, "getloadavg") else "load unknown"
-    return f"torch {torch.__version__}, {device_name(device)}, {torch.get_num_threads()} threads, {load},"
+    return f"torch {torch.__version__}, {device_name(device)}, threads: {torch.get_num_threads()}, {load},"

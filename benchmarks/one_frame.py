@@ -98,7 +98,7 @@ def main(words: Sequence[str] | None = None) -> None:
         ["exact contours of one frame", f"{informed:.3f}", f"{right:.3f}"],
         ["nothing", f"{blind:.3f}", f"{1 / 6:.3f}"],
     ]
-    print(table(["known", "best Dice", "segment named rightly"], rows))
+    print(table(["known", "best Dice", "segment identified correctly"], rows))
 
 
 if __name__ == "__main__":

@@ -34,18 +34,21 @@ WHOLE = ("AUROC", "macro F1")
 SMALL = (10, 20)
 
 NOTES = """
-Simulated: a patient is ill (40 %) or not; a model gives each clip the probability σ(g (2y - 1) + 0.8 u + 0.7 v + 0.7 e)
-with y the illness, u the patient's difficulty, shared by both models, v the patient's difficulty for each model, e the
-noise of the clip; all but y are standard normal. Both models have g = 1.2 for false positives; for coverage the second
-has g = 0.9, and the truth comes from 200,000 patients. Absolute error, |p - y|, and accuracy are means over clips;
-AUROC and macro F1 are defined only over all clips.
+Each simulated patient is ill (y = 1) with a probability of 40 %. A model gives each clip the probability σ(g (2y - 1) +
+0.8 u + 0.7 v + 0.7 e). Here, u is the patient's difficulty for both models, v is the patient's difficulty for this
+model alone, and e is the noise of the clip. All three are standard normal. To count false positives, both models have g
+= 1.2. To measure coverage, the second model has g = 0.9, and the true values come from 200,000 patients. The absolute
+error, |p - y|, and the accuracy are means over clips. AUROC and macro F1 are defined only over all clips together.
 
-False positives: how often p ≤ 0.05 although the models are equally good. Coverage: how often the 95 % interval
-contains the truth. *Clips* treats each clip as a separate patient, to show what that mistake costs. Sign flips and
-t-intervals come from `medvid_standard.stats`. For bootstrap and swapped predictions, that module draws the patients
-and turns metrics into intervals and p-values; the metrics are computed here, for all draws at once. The first repeat
-of each table is also computed by `bootstrap` and `swap_test`: the results agree within 1e-12, or this page ends with
-WRONG. A share of 5 % has a standard error of 0.7 % in 1,000 repeats.
+*False positives* says how often the p-value is at most 0.05 although the models are equally good. *Coverage* says how
+often the 95 % interval contains the true value. The column *by* names the method. The column *clips (wrong)* treats
+each clip as a separate patient, to show the effect of that mistake. A share of 5 % has a standard error of 0.7 % in
+1,000 repeats.
+
+The sign-flip tests and the t-intervals come from `medvid_standard.stats`. For the bootstrap and the swapped
+predictions, that module resamples the patients and computes the intervals and p-values, but this script computes the
+metrics, for all resamples at once. As a check, the first repeat of each table is also computed by the module's
+`bootstrap` and `swap_test`. If the results do not agree within 1e-12, this page ends with the word WRONG.
 """
 
 
@@ -295,7 +298,7 @@ def main(words: list[str] | None = None) -> int:
         few = small(spread, setting, truth, repeats)
     print(f"## Two models that are equally good\n\n{report(wrong, 'false positives')}\n")
     print(f"## Intervals of 95 %\n\n{report(held, 'coverage')}\n")
-    print(f"## Fewer patients\n\n{few}\n\nThese results set the limit for reporting `n too small`.")
+    print(f"## Fewer patients\n\n{few}\n\nmedvid's limit for reporting `n too small` is based on this table.")
     print(f"{NOTES}\nIt took {(time.perf_counter() - began) / 60:.1f} minutes.")
     different = list(disagreements(setting))
     for line in different:

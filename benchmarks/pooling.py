@@ -65,10 +65,12 @@ def main(words: Sequence[str] | None = None) -> None:
         for pool in POOLS
     ]
     print(f"# One answer per study\n\n{machine(create_accelerator().device)} {datetime.date.today()}.\n")
-    print(table(["`study.pool`", "error of the ejection fraction", "difference to the mean", "weight on hearts"], rows))
+    print(table(["`study.pool`", "error of the ejection fraction", "difference from `mean`", "weight on hearts"], rows))
     print(
-        f"\nMean absolute error in points: {errors['mean'].shape[1]} test studies, {options.seeds} seeds of a small "
-        "CNN-Mamba, 95 % intervals over patients.\nThe last column counts the studies that have both hearts and noise."
+        f"\nThe error is the mean absolute error in percentage points, on {errors['mean'].shape[1]} test studies.\n"
+        f"It is averaged over {options.seeds} seeds of a small CNN-Mamba. Brackets hold 95 % intervals over patients.\n"
+        "The last column is the share of the pooling weight that goes to videos of the heart rather than to noise.\n"
+        "It covers only the studies that have both kinds of video."
     )
 
 

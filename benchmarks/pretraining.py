@@ -38,9 +38,13 @@ ROWS = {
 """Row name → its column in ``cases.csv``, and the words of its runs."""
 
 NOTES = """
-± is the standard deviation over three seeds; in brackets the 95 % interval of the paired difference over test patients.
-The encoder is `videomae-mini`, pretrained from random weights for each seed. Pretraining holds out a tenth of its
-videos, and 4 of the 20 labelled patients choose the checkpoint. Both columns have the same settings.
+The column *20 labelled* is training on 20 labelled phantom patients alone. In the column *and 500 unlabelled*, the
+encoder is first pretrained on 500 unlabelled patients; all other settings are the same. ± is the standard deviation
+over three seeds, and brackets hold the 95 % interval of the paired difference over the test patients. *All trained*
+means that the encoder is trained too. *From its tokens alone* means that the decoder does not also see the frame.
+
+The encoder is `videomae-mini`, and is pretrained from random weights for each seed. Pretraining holds out a tenth of
+its videos. Of the 20 labelled patients, 4 are used to choose the checkpoint.
 """
 
 

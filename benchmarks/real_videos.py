@@ -99,14 +99,21 @@ QUESTIONS = {
     "backwards": Question(
         "KTH backwards, accuracy", BACKWARDS, WALKERS, "accuracy", WITH_TWIN | TWO_STREAM, "small_3d.py"
     ),
-    "noise": Question("with noise, encoded again", BACKWARDS, WALKERS, "accuracy", MAMBA | TWO_STREAM, change="noise"),
+    "noise": Question(
+        "KTH backwards with noise, accuracy", BACKWARDS, WALKERS, "accuracy", MAMBA | TWO_STREAM, change="noise"
+    ),
     "pan": Question(
-        "with noise and a panning camera", BACKWARDS, WALKERS, "accuracy", MAMBA | TWO_STREAM, change="pan"
+        "KTH backwards with noise and a panning camera, accuracy",
+        BACKWARDS,
+        WALKERS,
+        "accuracy",
+        MAMBA | TWO_STREAM,
+        change="pan",
     ),
     "step-back": Question("KTH step back, F1 of backward frames", STEP_BACK, WALKERS, "frame-f1/backward", WITH_TWIN),
     "anomaly": Question("as an anomaly, frame AUROC", "kth-step-back/anomaly.csv", WALKERS, "anomaly-auroc", MAMBA),
-    "between": Question("echo phantom with two labelled frames, Dice between them", "", (), "dice", ON_SPARSE),
-    "ends": Question("trained on videos of only those two frames", "", (), "dice", ON_SPARSE),
+    "between": Question("echo phantom with two labelled frames, Dice", "", (), "dice", ON_SPARSE),
+    "ends": Question("echo phantom with two-frame videos, Dice", "", (), "dice", ON_SPARSE),
     "segments": Question("segment phantom with blank frames, Dice of the wall", "", (), "dice/myocardium", ON_SEGMENTS),
 }
 

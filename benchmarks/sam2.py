@@ -112,15 +112,17 @@ def main(words: Sequence[str] | None = None) -> int:
         return 0
     print(f"# SAM 2 beside transformers\n\n`python benchmarks/sam2.py`: {machine(CPU)} float32.\n")
     print(
-        "SAM 2.1 tiny follows one object from a box through synthetic frames of 640 x 480 pixels, on one thread.\n"
-        "Times are mean CPU seconds a frame, without the prompted one. Only medvid's include making and resizing the\n"
-        "frame, which the library does beforehand. A frame takes longer until the memory is full, at the eighth.\n"
+        "SAM 2.1 tiny tracks one object, marked by a box, through synthetic frames of 640 x 480 pixels, on one\n"
+        "thread. *side* is the size in pixels to which the frames are resized. Times are mean CPU seconds per\n"
+        "frame, without the frame that has the box. medvid's times include generating and resizing the frame,\n"
+        "whereas transformers does this before the timing starts. The time per frame grows until the eighth frame,\n"
+        "when SAM 2's memory of earlier frames is full.\n"
     )
     head = ["side", "frames", "medvid", "transformers", "ratio", "largest difference of logits"]
     print(table(head, [timed(*pair) for pair in zip(arguments.sides, arguments.frames, strict=True)]), flush=True)
     given = ["--sides", str(side), "--lengths", *map(str, lengths)]
     peaks = {name: in_child(__file__, "--child", name, *given) for name in LOOPS}
-    print(f"\nPeak resident memory beyond the loaded model, in MiB, at a side of {side}:\n")
+    print(f"\nPeak resident memory in addition to the loaded model, in MiB, at a side of {side}:\n")
     rows = [[name, *(f"{value:.0f}" for value in values)] for name, values in peaks.items()]
     print(table(["", *(f"{length} frames" for length in lengths)], rows))
     return 0

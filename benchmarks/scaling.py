@@ -43,8 +43,11 @@ MODELS = {
 HEAD = ["model", "train.…=true", "step, ms", "speed-up", "first step, s", "memory, MiB"]
 
 NOTES = """
-Medians of {rounds} steps, measured in turns on one batch; speed-ups refer to the model's first row. The *first step*
-includes compiling. *memory*: the peak of the tensors that a step allocates; not measured for compiled steps."""
+Each time is the median of {rounds} steps on one batch.
+
+The settings of a model are timed alternately, and the *speed-up* is relative to the model's first row, which has
+neither setting. The *first step* includes compiling. *memory* is the peak size of the tensors that a step allocates. It
+is not measured for compiled steps."""
 
 
 def first_batch(session: Session) -> Batch:

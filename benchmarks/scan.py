@@ -37,20 +37,28 @@ TOLERANCE = 1e-3
 """Error relative to the largest value, up to which a row counts as the same function."""
 
 NOTES = """
-Every row computes the same function: step sizes with bias and softplus, the recurrence, skip, gate; gradients are for
-all eight inputs. Error: the largest absolute error over the largest value, worst over outputs (all gradients), against
-the step-by-step definition in float64. Calls of all rows take turns (A, B, C, A, B, C, …); slow rows get fewer calls.
-Ratios compare medians. Forward runs without gradients.
+The rows `reference`, `torch` and `cpu` are medvid's backends. Every implementation computes the same function: the step
+sizes with bias and softplus, the recurrence, the skip connection and the gate. *forward* runs without gradients, and
+*forward + backward* computes the gradients of all eight inputs. The implementations are called alternately (A, B, C, A,
+B, C, …), and slow ones are called less often. Ratios compare the median times.
 
-`selective_scan_ref` is rebuilt here from its description. Its backward pass as published is quadratic in the length
-(every step indexes the whole tensor) and does not finish here; forward + backward is timed on a repaired form, which
-separates all steps in one operation. *channels last*: u, delta, z, B and C come as [batch, length, channels] in memory,
-as a layer's matrix products leave them (mambapy also takes them this way). transformers' slow path is left out: it is
-the same loop as `selective_scan_ref`, but cannot be separated from its layer's projections and convolution.
+- *error* is the largest absolute difference from the step-by-step definition in float64, divided by the largest value.
+  For *forward + backward*, it is the worst error of all gradients.
+- *ref* is `selective_scan_ref`. *time over exp* divides the time by that of one `exp` of all states, into a given
+  tensor.
 
-Extra memory: growth of the peak resident set (on a GPU: of the allocated memory) over one forward + backward, in a
-separate process that has already run the same on a small problem; one unit is batch·d·length float32 numbers. The
-gradients of u, delta and z and the output together take four units.
+We reimplemented `selective_scan_ref` from its description. In the published form, every step indexes the whole tensor,
+so the time of the backward pass is quadratic in the length, and the pass does not finish here. *forward + backward*
+therefore uses a repaired form, which splits the tensor into its steps in one operation. The slow path of transformers
+is left out. It is the same loop as `selective_scan_ref`, but cannot be separated from its layer's projections and
+convolution.
+
+*channels last* means that u, delta, z, B and C are stored as [batch, length, channels], which is how a layer's matrix
+products produce them. mambapy also takes them in this layout.
+
+*extra memory* is how much the peak resident memory (on a GPU, the allocated memory) grows during one forward and
+backward pass. It is measured in a separate process that has already run the same code on a small problem. One *unit* is
+batch·d·length float32 numbers. The output and the gradients of u, delta and z together take four units.
 """
 
 

@@ -90,15 +90,20 @@ QUICK = ("preset=tiny", "dataset.cases=10", "dataset.size=[32,32]", "train.epoch
 QUICK_TESTED = ("dataset.seed=1", "dataset.cases=8", "dataset.size=[32,32]")
 
 NOTES = """
-In brackets the 95 % interval over patients, of the mean over seeds; ± is the standard deviation over seeds. *segment*:
-Dice of the segment that stands still, over all frames of a patient who has one. *false*: pixels marked as such a
-segment in the other patients, in percent of their wall. *cavity* is the Dice of the left ventricle. *minutes*: training
-steps of one run, without drawing the patients.
+- *segment* is the Dice of the segment that stands still, over all frames of a patient who has such a segment.
+- *false* is measured in the patients who have no such segment. It is the area that is wrongly marked as standing still,
+  in percent of the area of their wall.
+- *cavity* is the Dice of the left ventricle.
+- *minutes* is the time that the training steps of one run take, without the time to generate the phantom's videos.
 
-All networks are narrower than their preset `small`, and learn from the same 1,336 patients. 200 others are tested, of
-a phantom seed used for nothing else. *Vivim* has `model.details=8`, which the published network lacks; without Mamba
-layers it gets equal steps, not equal time. The U-Nets weigh cross-entropy by 0.2 instead of 1, since they marked no
-segment otherwise; this raises their false area.
+Each score is the mean over seeds. Brackets hold its 95 % interval over patients, and ± is the standard deviation over
+seeds.
+
+All networks have fewer channels than in their preset `small`, and learn from the same 1,336 patients. The 200 test
+patients come from a phantom seed that was used for nothing else. *Vivim* has our detail branch (`model.details=8`),
+which the published network lacks. Vivim without Mamba layers trains for the same number of steps as Vivim, and
+therefore for less time. The U-Nets give the cross-entropy loss a weight of 0.2 instead of 1, because with the full
+weight they marked no segment. The lower weight increases the area that they mark wrongly.
 """
 
 

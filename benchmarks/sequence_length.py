@@ -21,10 +21,13 @@ LENGTHS = (32, 64, 128, 256, 512, 1024, 2048, 4096)
 QUICK = (8, 16)
 
 NOTES = """
-Features of frames [1,T,256] through 4 layers, causal Mamba (state 16), GRU of 256, Transformer of 8 heads and a
-feed-forward of 512 that sees all frames; float32, batch 1. *forward* is without gradients, *training* is forward and
-backward. Calls take turns; medians. The image network in front of them is left out: it is the same for all, linear in
-the number of frames, and does most of the work (11 GFLOP for 32 frames of 112x112 with convnextv2_atto).
+Each network has 4 layers, and processes the features of T frames, with the shape [1,T,256], in float32. The Mamba
+network is causal and has a state size of 16. The GRU has a width of 256. The Transformer has 8 heads and a feed-forward
+width of 512, and sees all frames. *forward* runs without gradients, and *training* is the forward and backward pass.
+The networks are called alternately, and the times are medians.
+
+The image network that computes the features is not included. It is the same for all three networks, and its cost is
+linear in the number of frames. It does most of the work (11 GFLOP for 32 frames of 112x112 with convnextv2_atto).
 """
 
 

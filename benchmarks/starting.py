@@ -86,7 +86,7 @@ def main() -> None:
         ],
     }
     rows = [[name, f"{short:.1f}", f"{long:.1f}", f"{short / long:.2f}"] for name, (long, short) in pairs.items()]
-    print(table(["what", "CPU seconds", "of", "ratio"], rows))
+    print(table(["what", "CPU seconds", "compared with", "ratio"], rows))
 
 
 if __name__ == "__main__":

@@ -38,19 +38,23 @@ BASELINE = "unet"
 ROUNDS = {"plain": 1, "ours": 3, BASELINE: 3}
 
 NOTES = """
-*As published* is Vivim rebuilt for this benchmark from its description: three scans per mixer, each with its own copy
-of the sequence and computed step by step (`selective_scan_ref`), explicit attention, and a decoder that fuses all
-stages at full resolution. Both have the same parameters and input; drop path and dropout are off. With gradients, the
-steps of its scan are unbound in one operation: as published, with indexing at each step, the backward pass is quadratic
-in the length and does not finish. A training step is forward, cross-entropy, backward, without optimiser.
+*As published* is Vivim reimplemented for this benchmark from its description. Each of its mixers runs three scans, and
+each scan copies the sequence and is computed step by step (`selective_scan_ref`). It computes attention explicitly, and
+its decoder fuses all stages at full resolution. In the published scan, every step indexes the whole tensor, so the time
+of the backward pass is quadratic in the length, and the pass does not finish. When gradients are needed, we therefore
+split the tensor into its steps in one operation.
 
-Frames per second are measured in evaluation, one clip at a time, from memory, in float32; on a GPU the clock is read
-when it has finished. With `clip.blend=mean` every frame of a clip counts; with `clip.blend=centre`, as the original
-evaluates, only the centre does. The U-Net takes each frame separately.
+Both versions have the same parameters and input, and drop path and dropout are off. A training step consists of the
+forward pass, the cross-entropy loss and the backward pass, without the optimiser.
 
-Each row runs in a separate process, warmed up on a small clip; ours is the median of three. CPU seconds are summed over
-all threads; on a busy machine they include threads waiting for each other. Peak memory is that of the whole process,
-including Python, PyTorch, weights and their gradients.
+Frames per second are measured in evaluation mode and float32, on one clip at a time that is already in memory. On a
+GPU, the time is taken after the GPU has finished. With `clip.blend=mean`, the predictions for all frames of a clip are
+used. With `clip.blend=centre`, only the prediction for the centre frame is used, as in the original's evaluation. The
+U-Net takes each frame separately.
+
+Each row is measured in a separate process, after a warm-up on a small clip. The times of our version are medians of
+three runs. CPU seconds are summed over all threads, and on a busy machine they include the time that threads wait for
+each other. Peak memory is that of the whole process, including Python, PyTorch, the weights and their gradients.
 """
 
 
@@ -181,7 +185,7 @@ def difference(found: dict[str, Tensor], wanted: dict[str, Tensor]) -> str:
     """The difference between two results, in words."""
     if "logits" in wanted:
         largest = (found["logits"] - wanted["logits"]).abs().max()
-        return f"logits differ by at most {largest:.1e}, the largest is {wanted['logits'].abs().max():.2g}"
+        return f"logits differ by at most {largest:.1e}; the largest logit is {wanted['logits'].abs().max():.2g}"
     loss = (found["loss"] - wanted.pop("loss")).abs()
     return f"loss differs by {loss:.1e}, all gradients together by {apart(found, wanted):.1e} of their norm"
 
@@ -222,8 +226,8 @@ def report_parts(preset: str, seconds: dict[str, dict[str, float]]) -> str:
         lines.append([name, *cells, *("–" if s is None else f"{s:.2f}" for s in times)])
     head = ["part", *(f"GFLOP, {v}" for v in VARIANTS.values()), *(f"CPU s, {v}" for v in VARIANTS.values())]
     return (
-        f"Operations outside the scans (2 for a multiply-add); the scans, in the time but not in the count, are "
-        f"{in_scans(preset) / 1e9:.2f} GFLOP in both.\n\n{table(head, lines)}"
+        "The times include the scans, but the operation counts do not. A multiply-add counts as 2 operations.\n"
+        f"The scans add {in_scans(preset) / 1e9:.2f} GFLOP in both versions.\n\n{table(head, lines)}"
     )
 
 
@@ -233,7 +237,7 @@ def report_rates(seconds: dict[str, float], frames: int) -> str:
     for name, wall in seconds.items():
         centre = "–" if name == BASELINE else f"{1 / wall:.2f}"
         lines.append([name, f"{frames / wall:.2f}", centre])
-    return table(["", "frames/s, all of a clip", "frames/s, its centre alone"], lines)
+    return table(["", "frames/s, all frames of a clip", "frames/s, centre frame only"], lines)
 
 
 def ratio(found: dict[tuple[str, str], dict[str, Any]], mode: str, key: str) -> float | None:
@@ -284,11 +288,11 @@ def main(words: list[str] | None = None) -> int:
         if len(results) == 2:
             differences.append(f"- {title}: {difference(results['ours'], results['plain'])}")
     print(table(["", "CPU s", "wall s", "peak memory, MiB"], lines))
-    print("\nBoth compute the same:\n\n" + "\n".join(differences))
+    print("\nBoth versions compute the same results:\n\n" + "\n".join(differences))
     walls = {name: found[key, "forward"]["wall"] for key, name in VARIANTS.items() if (key, "forward") in found}
     if baseline := take(BASELINE, "forward", args.preset, args.device):
         walls[BASELINE] = baseline[0]["wall"]
-    print(f"\n## Frames per second\n\nEvaluation, batch 1.\n\n{report_rates(walls, size[0])}")
+    print(f"\n## Frames per second\n\nEvaluation, batch size 1.\n\n{report_rates(walls, size[0])}")
     seconds = {variant: found[variant, "forward"]["parts"] for variant in VARIANTS if (variant, "forward") in found}
     print(f"\n## Parts of the forward pass\n\n{report_parts(args.preset, seconds)}")
     print(NOTES, end="")

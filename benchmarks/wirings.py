@@ -57,9 +57,11 @@ QUICK = ("preset=tiny", f"dataset.vendor={TRAINED_ON}", "dataset.cases=8", "trai
 MEASURES = ("dice", "hd95")
 
 NOTES = """
-Mean over {seeds} seeds, ± their standard deviation; all cases of a vendor are new patients. Networks start from random
-weights here, so the table compares the wirings without SAM's training, on a small task: with SAM's weights the ranking
-may differ.
+The columns are the phantom's four invented ultrasound vendors, and no test patient was used for training. A *wiring*
+(`model.wiring`) is a variant of the network's architecture: `paper`, `released` or `fusion`. The networks start from
+random weights and learn a small task, so their ranking may differ with SAM's pretrained weights.
+
+Each figure is the mean over {seeds} seeds, and ± is the standard deviation over seeds.
 """
 
 Scores = Mapping[tuple[str, str], list[float]]
