@@ -1,6 +1,6 @@
 """A head on a frozen encoder of full size with random weights: the whole command, with and without the feature cache.
 
-Run from the repository: ``python benchmarks/cached_features.py > benchmarks/results/cached_features.md``.
+Run from the repository: ``python benchmarks/cached_features.py``.
 """
 
 from __future__ import annotations

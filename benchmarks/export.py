@@ -1,6 +1,6 @@
 """Does every installed model give the same answers in ONNX, and how fast are those with a scan?
 
-Run from the repository: ``python benchmarks/export.py RUN > benchmarks/results/export.md``, where RUN is the output of
+Run from the repository: ``python benchmarks/export.py RUN``, where RUN is the output of
 ``medvid-run --model vivim``. Installed models are not trained; noise is added to their weights, so that parts that
 start at zero count too.
 

@@ -1,6 +1,6 @@
 """Which stream sees which cue: the two-stream network on the gait phantom, with posture, timing, or both as cues.
 
-Run from the repository: ``python benchmarks/gait.py > benchmarks/results/gait.md``. The classes of the phantom differ
+Run from the repository: ``python benchmarks/gait.py``. The classes of the phantom differ
 in the lean of the trunk (static), in the timing of the steps (dynamic), or in both; networks see full frames, the
 person alone, flow, both streams, or frames in random order. Two processes train at a time, with one thread each. Runs
 are kept in ``--out``; repeat the command to resume after a stop.

@@ -1,6 +1,6 @@
 """How much does a single frame of the segment phantom say about which segment stands still? Prints Markdown.
 
-Run from the repository: ``python benchmarks/one_frame.py > benchmarks/results/one_frame.md``. A network is given the
+Run from the repository: ``python benchmarks/one_frame.py``. A network is given the
 exact contours of one frame: radius and thickness of both walls at many levels, and the length of the cavity. No network
 that sees one picture can know more. It names the segments whose mask has the largest expected Dice.
 """

@@ -1,6 +1,6 @@
 """Check the statistics on simulated patients, for whom the truth is known, and print Markdown.
 
-Run from the repository: ``python benchmarks/patients.py > benchmarks/results/statistics.md``. (Not named after the
+Run from the repository: ``python benchmarks/patients.py``. (Not named after the
 library's module: a file ``statistics.py`` here would hide Python's own from the other scripts.)
 """
 

@@ -1,6 +1,6 @@
 """How should the videos of a study become one answer? Four poolings of the same networks, on the phantom's studies.
 
-Run from the repository: ``python benchmarks/pooling.py > benchmarks/results/pooling.md``. Runs are kept in ``--out``;
+Run from the repository: ``python benchmarks/pooling.py``. Runs are kept in ``--out``;
 repeat the command to resume after a stop.
 """
 

@@ -1,6 +1,6 @@
 """What do videos without labels add? 500 unlabelled and 20 labelled patients against the 20 alone, on the phantom.
 
-Run from the repository: ``python benchmarks/pretraining.py > benchmarks/results/pretraining.md``. Videos and runs are
+Run from the repository: ``python benchmarks/pretraining.py``. Videos and runs are
 kept in ``--out``; repeat the command to resume after a stop.
 """
 

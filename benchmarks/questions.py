@@ -1,6 +1,6 @@
 """What video networks see in time: the motion phantom's questions, three seeds, beside a network of single frames.
 
-Run from the repository: ``python benchmarks/questions.py > benchmarks/results/questions.md``. Runs are kept in
+Run from the repository: ``python benchmarks/questions.py``. Runs are kept in
 ``--out``; repeat the command to resume after a stop. Two commands at a time, with different ``--questions`` and
 ``OMP_NUM_THREADS=1``, use two cores.
 """

@@ -111,7 +111,9 @@ QUESTIONS = {
         change="pan",
     ),
     "step-back": Question("KTH step back, F1 of backward frames", STEP_BACK, WALKERS, "frame-f1/backward", WITH_TWIN),
-    "anomaly": Question("as an anomaly, frame AUROC", "kth-step-back/anomaly.csv", WALKERS, "anomaly-auroc", MAMBA),
+    "anomaly": Question(
+        "KTH step back as an anomaly, frame AUROC", "kth-step-back/anomaly.csv", WALKERS, "anomaly-auroc", MAMBA
+    ),
     "between": Question("echo phantom with two labelled frames, Dice", "", (), "dice", ON_SPARSE),
     "ends": Question("echo phantom with two-frame videos, Dice", "", (), "dice", ON_SPARSE),
     "segments": Question("segment phantom with blank frames, Dice of the wall", "", (), "dice/myocardium", ON_SEGMENTS),

@@ -1,7 +1,7 @@
 """Time and memory of `SAM2Video.follow` beside transformers' own loop, with the weights of SAM 2.1 tiny.
 
 Run from the repository, after ``--weights sam2.1-hiera-tiny`` has downloaded them:
-``python benchmarks/sam2.py > benchmarks/results/sam2.md``.
+``python benchmarks/sam2.py``.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Time and memory of a training step with ``train.compile`` and with ``train.checkpointing``.
 
-Run from the repository: ``python benchmarks/scaling.py > benchmarks/results/scaling.md``. It calls the training loop's
+Run from the repository: ``python benchmarks/scaling.py``. It calls the training loop's
 own step, on the device that training would use. On a CPU, add ``--preset small``.
 """
 

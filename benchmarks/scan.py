@@ -1,6 +1,6 @@
 """Time our selective scan against those in use today, and print Markdown.
 
-Run from the repository: ``python benchmarks/scan.py > benchmarks/results/scan.md``. mambapy and mamba-ssm are included
+Run from the repository: ``python benchmarks/scan.py``. mambapy and mamba-ssm are included
 if they are installed.
 """
 

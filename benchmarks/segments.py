@@ -1,6 +1,6 @@
 """Which wall segment stands still? Vivim and three U-Nets on masks that no single frame can tell, in equal time.
 
-Run from the repository: ``python benchmarks/segments.py > benchmarks/results/segments.md``. It also draws
+Run from the repository: ``python benchmarks/segments.py``. It also draws
 ``docs/images/segments.webp``. Runs are kept in ``--out``; repeat the command to resume after a stop. With
 ``--seeds 1`` and then ``--seeds 3`` the experiment grows.
 """

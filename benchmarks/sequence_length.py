@@ -1,6 +1,6 @@
 """Time to process a sequence of frame features against its length: Mamba, a GRU and a Transformer.
 
-Run from the repository: ``python benchmarks/sequence_length.py > benchmarks/results/sequence_length.md``.
+Run from the repository: ``python benchmarks/sequence_length.py``.
 """
 
 from __future__ import annotations

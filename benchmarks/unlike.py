@@ -1,6 +1,6 @@
 """How many videos are flagged as unlike the training pictures? Prints Markdown; no network is trained.
 
-Run from the repository: ``python benchmarks/unlike.py CAMUS LUNG NAME=PATH … > benchmarks/results/unlike.md``. CAMUS
+Run from the repository: ``python benchmarks/unlike.py CAMUS LUNG NAME=PATH …``. CAMUS
 and LUNG are data sets that name their patients; each NAME=PATH is a further video, or folder, of another kind. Of
 CAMUS, every second patient is used: the statistics and limits were chosen on the others.
 """

@@ -1,6 +1,6 @@
 """Time our complete Vivim against the network as published with its reference scan, and print Markdown.
 
-Run from the repository: ``python benchmarks/vivim.py > benchmarks/results/vivim.md``.
+Run from the repository: ``python benchmarks/vivim.py``.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """MediViSTA-SAM trained on one vendor's images and tested on others': its wirings, and the contribution of each part.
 
-Run from the repository: ``python benchmarks/wirings.py > benchmarks/results/wirings.md``. All networks are trained from
+Run from the repository: ``python benchmarks/wirings.py``. All networks are trained from
 random weights on the echo phantom as one (invented) vendor draws it, with three seeds, and scored on new patients of
 all four. It also draws ``wirings.svg`` into the same folder. Runs are kept in ``--out``; repeat the command to resume
 after a stop.

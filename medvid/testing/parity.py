@@ -138,7 +138,7 @@ def print_table(title: str, about: str, fixtures: Fixtures, *notes: str) -> None
         DataError: a fixture yields no row.
     """
     print(f"# {title}\n\n{about}\n")
-    print(f"torch {torch.__version__}, {platform.machine()}, CPU, {torch.get_num_threads()} threads.\n")
+    print(f"torch {torch.__version__}, {platform.machine()}, CPU, threads: {torch.get_num_threads()}.\n")
     print("| fixture | values | largest error | largest share of its tolerance | where | all within |")
     print("| --- | --- | --- | --- | --- | --- |")
     for name in fixtures:

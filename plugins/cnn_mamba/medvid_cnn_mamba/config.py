@@ -25,7 +25,7 @@ class VideoNetConfig:
             and as the network estimates them from the videos. The network predicts the change since the last
             measurement.
         pooling: how frames are combined over the clip: ``mean``, or ``attention`` (a learnt weight per frame).
-        dropout: dropout probability before the heads.
+        dropout: dropout probability in the temporal layers and before the heads.
         drop_path: probability that a block of the encoder is skipped in training.
         frozen_norm: do not update the statistics of batch normalisation. The frames of a clip are alike, so the
             statistics of a batch would represent only a few patients.

@@ -119,7 +119,7 @@ def _most_general(model: nn.Module, folder: Path, tolerance: float) -> Exported:
         try:
             return _write(model, folder, axes, fixed, tolerance)
         except ExportError as error:
-            fixed.append(f"The {('batch size', 'clip length')[axes[-1]]} is fixed. With a free one, {error}.")
+            fixed.append(f"The {('batch size', 'clip length')[axes[-1]]} is fixed. If it may vary, {error}.")
     return _write(model, folder, (), fixed, tolerance)
 
 
