@@ -244,7 +244,7 @@ class Candidate:
             none. Such a network is trained without augmentation, on the same clips in every epoch.
         least_steps: other candidates go first if the time budget allows fewer optimiser steps than this.
         least_patients: it is not chosen if there are fewer training patients than this.
-        output_stride: by how much its masks are coarser than its frames, before they are enlarged.
+        output_stride: the side length of its frames divided by that of its masks, before the masks are enlarged.
         patches: the side lengths, in rising order, of the patches that it trains on, instead of whole frames. Such a
             candidate is chosen only if whole frames would lose the detail of the masks, and ``sides`` has no effect.
         if_still: further settings that apply if the masks are measured to stand still from frame to frame.

@@ -439,6 +439,6 @@ class Videos:
         return CaseFolders(Path(out), what, made_by(self.predictor.model, **settings), self.opened)
 
     def prepare(self, some: Opened) -> Opened:
-        """Run the model's preprocessor, if it has one, on some of the videos."""
+        """Run the model's preprocessor, if it has one, on the videos in ``some``, and return them prepared."""
         cache, predictor = self.windows.clips.cache, self.predictor
         return prepared(some, cache, predictor.accelerator, predictor.progress) if some.cases else some
