@@ -104,6 +104,8 @@ class HubFile:
             if not _busy(_status(error.__cause__)):
                 raise
         try:
+            if again and (path := self.cached()):
+                path.unlink()  # the client would keep it where it cannot make symbolic links, as on Windows
             options = {"revision": self.revision, "force_download": again, **self._token}
             return Path(hf_hub_download(self.repository, self.name, **options))
         except Exception as error:

@@ -103,7 +103,10 @@ def test_a_file_in_either_cache_needs_neither_network_nor_consent(mirror, monkey
     assert not mirror.asked
 
 
-def test_a_damaged_download_is_refused_and_then_replaced(mirror):
+@pytest.mark.parametrize("has_links", [True, False])
+def test_a_damaged_download_is_refused_and_then_replaced(mirror, monkeypatch, has_links):
+    if not has_links:  # as for most users of Windows
+        monkeypatch.setattr("huggingface_hub.file_download.are_symlinks_supported", lambda *_, **__: False)
     mirror.content = CONTENT[:-1] + b"x"
     with pytest.raises(CheckpointError, match="checksum is wrong"):
         found().fetch()
