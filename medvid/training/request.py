@@ -123,7 +123,10 @@ class TrainingRequest:
             return outset.train(composed, plugins.registry(), self.out, self.resume, self.expect_processes)
 
     def complete_from_weights(self) -> TrainingRequest:
-        """Return the request with the model of its weights and the data of their run, unless it names others."""
+        """Return the request with the model of its weights and the data of their run, unless it names others.
+
+        Another model takes nothing from that run's data, which may lack the labels for its task.
+        """
         if self.weights is None or self.config is not None:
             return self
         from medvid.own.models import read_model_name
@@ -131,8 +134,8 @@ class TrainingRequest:
         given = user_layers(self.settings, None).plain()
         trained = read_model_name(self.weights) or None
         model = self.model or given.get("model.name") or trained
-        is_other = self.data and str(model).rpartition("/")[2] != str(trained).rpartition("/")[2]
-        kept = [] if is_other else list_data_settings(self.weights, self.data, given)  # it may have another task
+        is_other = str(model).rpartition("/")[2] != str(trained).rpartition("/")[2]
+        kept = [] if is_other else list_data_settings(self.weights, self.data, given)
         return replace(self, model=model, settings=[*kept, *self.settings])
 
     def initial_weights(self) -> Outset:
