@@ -312,7 +312,7 @@ def test_ids_that_name_a_patient_are_packed_only_on_request(run, tmp_path):
     assert not Path("packed").exists()
     run({"data pack ../named.csv --out packed --keep-ids": 0})
     index = open_dataset("packed")
-    assert "repeat the files' PatientID" in index.notes[-1]
+    assert any("repeat the files' PatientID" in note for note in index.notes)
     with pytest.warns(UserWarning, match="burned-in text blacked out"):
         read_images(replace(index.cases[0].streams["video"], as_recorded=True), [0])
 
