@@ -23,7 +23,7 @@ And where to look for the rest:
 - ``models/`` builds, saves and loads models, and ``weights.py`` reads the weights of others.
 - ``runs/`` reads and writes the folder of a run, and ``io/`` has atomic files, JSON, CSV and safetensors.
 - ``runtime/`` deals with processes, progress and signals.
-- ``_moved.py`` keeps the import paths of earlier releases working.
+- ``_moved.py`` keeps the import paths of earlier releases working, and ``_moved.toml`` lists them.
 """
 
 from __future__ import annotations

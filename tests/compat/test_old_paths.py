@@ -279,7 +279,7 @@ def test_our_source_tests_and_docs_use_no_old_path():
         for path in paths
         if path.suffix in (".py", ".pyi", ".md", ".ipynb", ".toml", ".yml")
         and path.parent != Path(__file__).parent
-        and path.name not in ("_moved.py", "CHANGELOG.md")
+        and path.name not in ("_moved.toml", "CHANGELOG.md")
     }
     assert {path: names for path, names in found.items() if names} == {}
 

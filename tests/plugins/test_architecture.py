@@ -139,7 +139,7 @@ def test_core_and_program_name_no_other_package():
         named = {name for name in SHIPPED if name in path.read_text("utf-8")}
         if where(path) == "medvid_core/data/hashes.py":  # hashes of what was once part of the core stay as they were
             named.discard("medvid_standard")
-        assert named == set() or path.name == "_moved.py", where(path)
+        assert named == set(), where(path)
 
 
 @pytest.mark.parametrize("plugin", PLUGINS)
