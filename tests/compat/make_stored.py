@@ -3,7 +3,7 @@
     python tests/compat/make_stored.py tests/compat/stored/VERSION.tar.xz
 
 The archive holds synthetic data, what was made from them, ``checks.json`` (name → a command and the folder it writes)
-and ``answers/NAME``: the tables and weights that the command wrote. An archive is never made again: add another.
+and ``answers/NAME``: the tables, weights and masks that the command wrote. An archive is never made again: add another.
 """
 
 import contextlib
@@ -125,6 +125,21 @@ def write_plans():
     }
 
 
+def write_unlike_video() -> dict[str, str]:
+    """Write a video unlike those of the training: it is longer, wider and tinted, and shows a sector on black."""
+    rng = np.random.default_rng(0)
+    rows, columns = np.mgrid[-6:66, -48:64]
+    sector = (abs(columns) < 0.8 * rows) & (np.hypot(rows, columns) < 60)
+    folder = Path("data/unlike/sector")
+    folder.mkdir(parents=True)
+    for frame in range(10):
+        square = (abs(rows - 30 - frame) < 12) & (abs(columns - 2) < 12)
+        grey = sector * (16 * rng.integers(1, 5, sector.shape) + 160 * square)
+        Image.fromarray((grey[..., None] * (1, 0.9, 0.7)).astype(np.uint8)).save(folder / f"{frame}.png")
+    models = {"unet": "models/unet.safetensors", "vivim": "models/vivim.safetensors", "planned": "planned"}
+    return {f"unlike-{name}": f"predict {model} data/unlike --no-video" for name, model in models.items()}
+
+
 def write_model_labelled():
     """Write a folder of ``predict`` and one of ``annotate``. Both are data sets of model-labelled masks."""
     medvid("predict models/unet.safetensors data/masks --no-video --out predictions")
@@ -164,21 +179,22 @@ def write_things():
     medvid("push scratch/unet pushed --license apache-2.0 --yes")
     checks["pushed"] = checks["unet"].replace("models/unet.safetensors", "pushed")
     medvid("export scratch/unet --out onnx")
-    checks |= write_plans() | write_model_labelled()
+    checks |= write_plans() | write_unlike_video() | write_model_labelled()
     write_plugin()
     checks["plugin"] = f"--model pulse {TINY} train.max_steps=4 --strict-plugins"  # its data, loss and metric too
     return checks
 
 
 def answer(name, command):
-    """Keep the tables and weights that a command writes, and leave everything else as it was."""
+    """Keep the tables, weights and predicted masks that a command writes, and leave everything else as it was."""
     own = command.split()[-1] if name in CONTINUED else None
     check = {"words": command.split() + ([] if own else ["--out", f"found/{name}"]), "writes": own or f"found/{name}"}
     if own:
         shutil.copytree(own, f"scratch/before/{own}")
     main(check["words"])
     for path in Path(check["writes"]).rglob("*"):
-        if path.suffix == ".csv" or path.name == "model.safetensors":
+        is_mask = command.startswith("predict ") and path.match("masks/*.png")
+        if is_mask or path.suffix == ".csv" or path.name == "model.safetensors":
             kept = Path("answers", name, path.relative_to(check["writes"]))
             kept.parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(path, kept)

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from PIL import Image
 from safetensors.numpy import load_file
 
 from medvid.prediction.loading import load
@@ -43,6 +44,13 @@ def rows(path):
     return list(csv.DictReader(path.read_text("utf-8-sig").splitlines()))
 
 
+def assert_same_mask(stored: Path, found: Path) -> None:
+    """Compare two masks pixel by pixel. Other processors round differently, which may flip a few pixels."""
+    with Image.open(stored) as then, Image.open(found) as now:
+        assert now.size == then.size, found
+        assert np.count_nonzero(np.asarray(now) != np.asarray(then)) <= 2 + 0.002 * then.width * then.height, found
+
+
 def assert_same_answers(name, folder):
     """New files and columns are welcome; the stored ones must be there, with their values."""
     answers = Path("answers", name)
@@ -54,6 +62,9 @@ def assert_same_answers(name, folder):
             tensors = load_file(found)
             close = [np.isclose(tensors[key], tensor, atol=3e-4).ravel() for key, tensor in load_file(path).items()]
             assert np.concatenate(close).mean() > 0.95, found  # where a gradient is only rounding, Adam magnifies it
+            continue
+        if path.suffix == ".png":
+            assert_same_mask(path, found)
             continue
         for then, now in zip(rows(path), rows(found), strict=True):
             steady = [column for column in then if not any(word in column for word in OF_THE_MACHINE)]
@@ -70,6 +81,9 @@ def assert_same_answers(name, folder):
         "cnn-mamba",
         slow("two-stream"),
         "prediction",
+        "unlike-unet",
+        "unlike-vivim",
+        "unlike-planned",
         "interrupted",
         "shards",
         slow("comparison"),
