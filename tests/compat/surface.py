@@ -58,6 +58,15 @@ def _is_our_module(name):
     return name.partition(".")[0].partition("_")[0] == "medvid"
 
 
+def is_public_module(name: str) -> bool:
+    """Return whether a module is meant for users: no part of its path begins with an underscore or is the template."""
+    return not any(part.startswith("_") for part in name.split(".")) and not f"{name}.".startswith("medvid.template.")
+
+
+def _is_from_private_module(thing: object) -> bool:
+    return _ours(thing) and not is_public_module(thing.__module__)
+
+
 def _constants(module):
     """Return the names that the source of a module assigns to at its top level."""
     statements = ast.parse(inspect.getsource(module)).body
@@ -67,14 +76,17 @@ def _constants(module):
 
 
 def python_names():
-    """Yield ``module:name`` of all that a module exports or defines, and ``module:Class.member``."""
+    """Yield ``module:name`` of all that a public module exports or defines, and ``module:Class.member``.
+
+    The members of a class from a private module are listed under the public modules that export the class.
+    """
     packages = sorted(
         {name.partition(".")[0] for name in sys.modules if _is_our_module(name)} | {"medvid", "medvid_scan"}
     )
     for package in map(importlib.import_module, packages):
         below = (each.name for each in pkgutil.walk_packages(package.__path__, f"{package.__name__}."))
         for name in (package.__name__, *below):
-            if "._" in name or ".template" in name:
+            if not is_public_module(name):
                 continue
             try:
                 module = importlib.import_module(name)
@@ -84,7 +96,8 @@ def python_names():
             for key in {*defined, *_constants(module), *vars(module).get("__all__", ())}:
                 if not key.startswith("_"):
                     yield f"{name}:{key}"
-                    if key in defined and inspect.isclass(cls := getattr(module, key)):
+                    cls = getattr(module, key, None)
+                    if inspect.isclass(cls) and (key in defined or _is_from_private_module(cls)):
                         members = [member for member in vars(cls) if not member.startswith("_")]
                         yield from (f"{name}:{key}.{member}" for member in members if member != "model_config")
 

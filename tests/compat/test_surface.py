@@ -14,6 +14,9 @@ from medvid_deploy.serve.limits import Limits
 
 surface = SimpleNamespace(**runpy.run_path(str(Path(__file__).with_name("surface.py"))))
 RELEASES = sorted(Path(__file__).with_name("stored").glob("*.json.xz"))
+ROOT = Path(__file__).parents[2]
+NEW_PUBLIC_MODULES: set[str] = set()
+"""The modules and packages that are meant for users, and that no release has yet. Keep this list short."""
 ROUTES = {
     "GET": "/ /config /theme.css /favicon.ico /manifest.json /assets/a.js /static/a.js /svelte/a.js /gradio_api/info "
     "/gradio_api/upload_progress /gradio_api/queue/data /gradio_api/heartbeat/a",
@@ -34,6 +37,34 @@ def test_there_is_something_to_compare_with():
 def test_python_names_and_signatures(released):
     """If this fails, keep the old name as an alias, and put new parameters last, with a default."""
     assert surface.losses("python", released["python"], surface.python(released["python"])) == []
+
+
+def test_new_modules_are_private_unless_they_are_listed() -> None:
+    names = {name for path in RELEASES for name in json.loads(lzma.decompress(path.read_bytes()))["python"]}
+    modules = {name.partition(":")[0] for name in names}
+    released = {module.rsplit(".", up)[0] for module in modules for up in range(module.count(".") + 1)}
+    present = {
+        ".".join(path.relative_to(package.parent).with_suffix("").parts).removesuffix(".__init__")
+        for package in (ROOT / "medvid", ROOT / "medvid_core", *ROOT.glob("plugins/*/medvid_*"))
+        for path in package.rglob("*.py")
+    }
+    new = set(filter(surface.is_public_module, present - released))
+    assert not new - NEW_PUBLIC_MODULES, "Begin these names with an underscore, or add them to NEW_PUBLIC_MODULES."
+    assert not NEW_PUBLIC_MODULES - new, "These modules are released or gone. Remove them from NEW_PUBLIC_MODULES."
+
+
+@pytest.mark.parametrize(
+    ("module", "is_public"),
+    [
+        ("medvid_core.data.extra_streams", True),
+        ("medvid.templates", True),
+        ("medvid_core.data._streams", False),
+        ("medvid_core._data.streams", False),
+        ("medvid.template.medvid_pulse", False),
+    ],
+)
+def test_a_leading_underscore_makes_a_module_or_package_private(module: str, is_public: bool) -> None:
+    assert surface.is_public_module(module) == is_public
 
 
 @pytest.mark.parametrize("section", ["names", "settings", "presets"])
