@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from medvid_core.specs import PLUGIN_API
 from medvid_deploy.serve.guard import Guard
 from medvid_deploy.serve.limits import Limits
 
@@ -36,7 +37,11 @@ def test_there_is_something_to_compare_with():
 
 def test_python_names_and_signatures(released):
     """If this fails, keep the old name as an alias, and put new parameters last, with a default."""
-    assert surface.losses("python", released["python"], surface.python(released["python"])) == []
+    losses = surface.losses("python", released["python"], surface.python(released["python"]))
+    then = [int(number) for number in released["names"]["plugin API"][-1].split(".")]
+    # This default is the current plugin API in every release.
+    expected = f"medvid_core.plugins:Provided: the default of api was {then}, and is {list(PLUGIN_API)}"
+    assert [loss for loss in losses if loss != expected] == []
 
 
 def test_new_modules_are_private_unless_they_are_listed() -> None:
