@@ -46,11 +46,13 @@ if TYPE_CHECKING:
     from medvid_core.arrays import Array
     from medvid_core.config.resolved import ResolvedConfig
     from medvid_core.config.settings import AugmentConfig, ClipConfig, RunConfig
+    from medvid_core.data._adaptation import Adaptation
     from medvid_core.data.box import Box
     from medvid_core.data.cases import Case, Index
     from medvid_core.data.loader import FrameCache
     from medvid_core.evaluation.matching import Matching
     from medvid_core.evaluation.scored import Scored
+    from medvid_core.inference._seam import Judge, Preview
     from medvid_core.inference.results import Predicted
     from medvid_core.metrics.base import ScoredCase
     from medvid_core.models.info import Calibration, ModelInfo
@@ -224,12 +226,38 @@ def medvid_unlike(model: ModelInfo, video: Case) -> Sequence[str] | None:
     """
 
 
+@hookspec(firstresult=True)
+def medvid_form(session: Session, videos: Sequence[Case]) -> Mapping[str, Any] | None:
+    """Record what the next two hooks need to know of the training ``videos`` and the trained ``session.network``.
+
+    The answer becomes `ModelInfo.form`, and is published with the model: it must be plain data from which no patient
+    can be recognised. Never look at test cases. Every process calls it, and the answer of the first counts.
+    """
+
+
+@hookspec(firstresult=True)
+def medvid_adapt(model: ModelInfo, video: Case, preview: Preview | None) -> Adaptation | None:
+    """Choose how a video is brought into the form of the training videos, before the network sees it.
+
+    ``preview`` shows masks under any adaptation. It is None if no masks are predicted, or if they follow prompts. The
+    hook is asked if the model has a form, or with ``clip.adapt=true``, and never with ``clip.adapt=false``.
+    """
+
+
+@hookspec(firstresult=True)
+def medvid_judge(model: ModelInfo, video: Case) -> Judge | None:
+    """Return what estimates the quality of a video's masks. It is asked if the model has a form, or ``clip.adapt``."""
+
+
 @hookspec
-def medvid_measure(case: Case, output: OutputSpec, read_mask: Callable[[int], Array], unlike: bool) -> dict[str, Any]:
+def medvid_measure(
+    case: Case, output: OutputSpec, read_mask: Callable[[int], Array], unlike: bool | str
+) -> dict[str, Any]:
     """Measure the predicted masks of a video, and return columns for its row. The answers of all plugins are joined.
 
-    ``read_mask`` returns the class of each pixel in a frame, [H,W]. ``unlike`` says whether the video differs from the
-    training pictures. Two columns have a meaning: ``pixel_mm2`` scales the areas, and ``findings`` holds sentences.
+    ``read_mask`` returns the class of each pixel in a frame, [H,W]. Give no clinical value unless ``unlike`` is false.
+    It is `Quality.doubt` if the masks are doubtful, and true if the video is cautioned as unlike the training pictures.
+    Two columns have a meaning: ``pixel_mm2`` scales the areas, and ``findings`` holds sentences.
     """
     raise NotImplementedError
 

@@ -7,6 +7,7 @@ import functools
 import itertools
 import math
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +23,7 @@ from medvid.evaluation.cache import FOLDER as UNFINISHED
 from medvid.evaluation.cache import RowCache, forget
 from medvid.evaluation.plan import EvaluationPlan, check_settings, plan_evaluation
 from medvid.evaluation.tables import write_tables
-from medvid.prediction.cautions import unlike_lines, unlike_training
+from medvid.prediction.cautions import group_remarks, note_adapted, note_unlike, unlike_lines, unlike_training
 from medvid.prediction.clips import plan_clips
 from medvid.prediction.loading import Loaded, described
 from medvid.prediction.predictor import Predictor
@@ -176,7 +177,9 @@ def _score(plan: EvaluationPlan, predictor: Predictor, folder: Path) -> Scored:
         track = functools.partial(progress.track, what="evaluating")
         rows = score_cases(loaded.model, cases, scorer, accelerator, track, cache)
     set_alarms(rows, alarms)
-    unlike = _unlike(plan, cases, accelerator, progress)
+    unlike = _unlike(plan, cases, dataclasses.replace(predictor, progress=progress), scorer)
+    if not scorer.others and any("estimated_dice" in row for row in rows):
+        unlike = {name: note_unlike(caution) for name, caution in unlike.items()}
     for note in (*_notes_on(cases, rows, plan.outputs), *unlike_lines(unlike)):
         notes.append(note)
         progress.say(f"note     {note}")
@@ -237,26 +240,29 @@ def _score_baselines(
         return score_baselines(registry(), accelerator, data, score, lambda line: progress.say(f"note     {line}"))
 
 
-def _unlike(
-    plan: EvaluationPlan, cases: Sequence[Case], accelerator: Accelerator, progress: Progress
-) -> dict[str, str]:
+def _unlike(plan: EvaluationPlan, cases: Sequence[Case], predictor: Predictor, scorer: Scorer) -> dict[str, str]:
     """Return the caution for each case that is unlike the model's training pictures; each process takes a share."""
     if not plan.info.pictures or (plan.info.synthetic and plan.index.synthetic):  # nothing real is at stake
         return {}
+    accelerator, progress, found = predictor.accelerator, predictor.progress, {}
     group, share = (
         create_waiting_group(accelerator.num_processes),
         cases[accelerator.process_index :: accelerator.num_processes],
     )
     with progress:
-        found = {case.case_id: unlike_training(plan.info, case) for case in progress.track(share, "comparing")}
+        for case in progress.track(share, "comparing"):
+            with suppress(DataError):  # scoring has reported it
+                found[case.case_id] = unlike_training(plan.info, case, predictor.adapt(case, scorer.windows))
     return gather_results(
         {name: caution for name, caution in found.items() if caution}, accelerator.num_processes, group
     )
 
 
 def _notes_on(cases: Sequence[Case], rows: Sequence[CaseRow], outputs: Sequence[OutputSpec]) -> Iterator[str]:
-    """Yield what is known only after scoring: unreadable videos of studies, and classes that no case holds."""
-    for case, row in zip(cases, rows, strict=True):
+    """Yield what is known only after scoring: adapted and unreadable videos, and classes that no case holds."""
+    pairs = list(zip(cases, rows, strict=True))
+    yield from group_remarks({case.case_id: [note_adapted(case, row.get("adapted", ""))] for case, row in pairs})
+    for case, row in pairs:
         yield from unread_clips(case, row.scored)
     if unseen := unseen_classes(rows, outputs):
         yield f"no scored case holds {few(unseen)}: the result says nothing about it"
@@ -304,6 +310,7 @@ def _record(plan: EvaluationPlan, loaded: Loaded, scorer: Scorer) -> dict[str, A
         "key_fingerprint": "" if plan.index.synthetic else key_fingerprint(),
         "overlap": clip.overlap,
         "blend": clip.blend,
+        "adapt": clip.adapt,
         "metrics": list(plan.metrics),
     }
 

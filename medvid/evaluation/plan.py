@@ -28,7 +28,7 @@ from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import OutputSpec
 
-SETTABLE = ("clip.overlap", "clip.blend", "evaluate.", "metrics", "dataset.", "split.", "study.", "cache")
+SETTABLE = ("clip.overlap", "clip.blend", "clip.adapt", "evaluate.", "metrics", "dataset.", "split.", "study.", "cache")
 """Settings, or their prefixes, that an evaluation accepts; all others belong to the trained model."""
 
 
@@ -120,7 +120,7 @@ def plan_evaluation(
             *describe_pooling(chosen.cases, pooling),
             *warn_of_other_views(info.pooling, studies),
             *calibration_notes(describe(loaded.model)),
-            *on_rates(info, chosen.cases),
+            *on_rates(info, chosen.cases, composed.config.clip.adapt),
             *on_weights(info, composed.original),
         ],
     )

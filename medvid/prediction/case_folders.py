@@ -117,7 +117,7 @@ class CaseFolders:
             opened: the videos, prepared.
             front: the processes.
             progress: shows a bar.
-            write: fills the folder of a case.
+            write: fills the folder of a case. What it puts into ``made.json`` is kept.
 
         Returns:
             The folders this process wrote, and the reason for each video that no process can read.
@@ -143,7 +143,7 @@ class CaseFolders:
                         except DataError as error:
                             failed[case.case_id] = str(error)
                             continue
-                        write_json(folder / MADE, self._record(recorded[name]) | inputs)
+                        write_json(folder / MADE, read_json(folder / MADE) | self._record(recorded[name]) | inputs)
                         os.replace(folder, self.out / name)
                     folders.append(self.out / name)
         except KeyboardInterrupt as error:
@@ -166,6 +166,8 @@ def made_by(model: nn.Module, **settings: Any) -> dict[str, Any]:
     """Return what determines the results for any video, as recorded beside them; ``settings`` are plain JSON values."""
     info = describe(model)
     about = {"name": info.name, "version": info.version, "description": hash_of(info.to_dict())}
+    if info.form:
+        about["form"] = hash_of(info.form)
     if info.calibration:
         about["calibration"] = hash_of(info.to_dict()["calibration"])
     return {

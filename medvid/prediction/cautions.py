@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
+from itertools import zip_longest
 
+from medvid_core.data._adaptation import Adaptation
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError, counted, few
 from medvid_core.models.info import ModelInfo
@@ -19,29 +23,59 @@ def unlike_in(aspects: Sequence[str], what: str = "The video") -> str:
     return f"{what} is unlike the model's training pictures in {listed}: the answer may be wrong."
 
 
-def unlike_training(info: ModelInfo, case: Case) -> str:
-    """Return the caution for a case, prepared as for the model, that is unlike its training pictures; else nothing."""
+def unlike_training(info: ModelInfo, case: Case, adaptations: Sequence[Adaptation] = ()) -> str:
+    """Return the caution for a case, prepared as for the model, that is unlike its training pictures; else nothing.
+
+    With ``adaptations``, one for each of its videos, these are compared as the network sees them.
+    """
     aspects: list[str] = []
-    for video in case.videos if info.pictures else ():
+    for video, adaptation in zip_longest(case.videos, adaptations) if info.pictures else ():
+        model = replace(info, fan_crop="none") if adaptation and adaptation.streams else info
         with suppress(DataError):  # the prediction reports a video that cannot be read
-            aspects += registry().manager.hook.medvid_unlike(model=info, video=video) or ()
-    return unlike_in(list(dict.fromkeys(aspects)), "A video of the study" if len(case.videos) > 1 else "The video")
+            seen = adaptation.apply(video) if adaptation else video
+            aspects += registry().manager.hook.medvid_unlike(model=model, video=seen) or ()
+    return unlike_in(list(dict.fromkeys(aspects)), _name_subject(case))
+
+
+def note_unlike(caution: str) -> str:
+    """Turn the caution of `unlike_training` into a note, for masks whose quality is estimated."""
+    return caution and f"{caution.partition(':')[0]}."
+
+
+def note_adapted(case: Case, summary: str) -> str:
+    """Say what was done to a video, given `Adaptation.summary`; empty if nothing was."""
+    return summary and f"{_name_subject(case)} was {summary} for the model; clip.adapt=false turns that off."
+
+
+def _name_subject(case: Case) -> str:
+    return "A video of the study" if len(case.videos) > 1 else "The video"
 
 
 def unlike_lines(found: Mapping[str, str]) -> list[str]:
-    """Return each distinct caution of `unlike_training` once, with its cases; ``found`` has them by case id."""
+    """Return `group_remarks` for one caution of each case."""
+    return group_remarks({name: (caution,) for name, caution in found.items()})
+
+
+def group_remarks(found: Mapping[str, Sequence[str]]) -> list[str]:
+    """Return each distinct caution or note once, with its cases; ``found`` has them by case id."""
     cases: dict[str, list[str]] = {}
-    for name, caution in sorted(found.items()):
-        cases.setdefault(caution, []).append(name)
+    for name, remarks in sorted(found.items()):
+        for remark in remarks:
+            cases.setdefault(remark, []).append(name)
     return [f"{text[:-1]} ({counted(len(names), 'case')}: {few(names)})." for text, names in cases.items() if text]
 
 
-def on_rates(info: ModelInfo, cases: Sequence[Case]) -> list[str]:
-    """Warn of videos whose frame rate is more than three times off that of any training video."""
+def on_rates(info: ModelInfo, cases: Sequence[Case], adapt: bool | None = False) -> list[str]:
+    """Warn of videos whose frame rate is more than three times off that of any training video.
+
+    ``adapt`` is ``clip.adapt``. With it, the stride makes up for a higher rate, and for a lower one until it is 1.
+    """
     if not info.fps or info.preprocess:  # a preprocessor may choose the frames
         return []
     low, high = min(info.fps), max(info.fps)
-    off = [f"{case.case_id} ({case.fps:.3g})" for case in cases if case.fps and not low / 3 <= case.fps <= 3 * high]
+    adapts = bool(info.form) if adapt is None else adapt
+    least, most = (low / info.stride / 1.5, math.inf) if adapts else (low / 3, 3 * high)
+    off = [f"{case.case_id} ({case.fps:.3g})" for case in cases if case.fps and not least <= case.fps <= most]
     if not off:
         return []
     learnt = f"{low:.3g}" if low == high else f"{low:.3g} to {high:.3g}"

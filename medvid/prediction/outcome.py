@@ -14,9 +14,11 @@ import numpy as np
 from PIL import Image
 
 from medvid.prediction.colours import palette
+from medvid_core.data._adaptation import Adaptation
 from medvid_core.data.cases import Array, Case
 from medvid_core.data.geometry import to_source
 from medvid_core.data.readers import read_images
+from medvid_core.inference._blocks import Quality
 from medvid_core.inference.answers import case_columns, frame_columns
 from medvid_core.inference.calibration import Decision
 from medvid_core.inference.threads import map_behind, while_wanted
@@ -53,6 +55,8 @@ class Prediction:
         stills: a few small frames with their masks, as JPEG, by frame.
         measurements: what was measured in the masks, such as ``ejection_fraction_percent``, ``edv_ml`` and ``esv_ml``.
         findings: the same in sentences, with the reason for each value that is withheld.
+        quality: the estimated ``dice`` of the masks, and any ``doubt`` about them; None if there is no estimate.
+        adaptation: how the video was brought into the form of the training videos; None for a study.
     """
 
     case: Case
@@ -67,6 +71,8 @@ class Prediction:
     stills: Mapping[int, bytes] | None = None
     measurements: Mapping[str, Any] = field(default_factory=dict)
     findings: tuple[str, ...] = ()
+    quality: Quality | None = None
+    adaptation: Adaptation | None = None
 
     @property
     def areas(self) -> dict[str, Floats]:
@@ -80,8 +86,9 @@ class Prediction:
 
     def add_measurements(self, read_mask: Callable[[int], Array], unlike: bool) -> Prediction:
         """Return a copy with what the plugins measure in the masks; see the hook ``medvid_measure``."""
+        doubt = self.quality.doubt if self.quality else ""
         answers = registry().manager.hook.medvid_measure(
-            case=self.case, output=masks_of(self.outputs), read_mask=read_mask, unlike=unlike
+            case=self.case, output=masks_of(self.outputs), read_mask=read_mask, unlike=doubt or unlike
         )
         columns = {name: value for answer in answers for name, value in answer.items() if name != "findings"}
         findings = tuple(answer["findings"] for answer in answers if "findings" in answer)
@@ -151,6 +158,7 @@ class Prediction:
     def row(self) -> dict[str, Any]:
         """The video's row of ``prediction.csv``."""
         row: dict[str, Any] = {"case_id": self.case.case_id, "frames": self.case.frames}
+        row |= self.quality.columns if self.quality else {}
         for name, area in self._count_pixels().items():
             shown = area[area > 0]
             row |= {f"frames/{name}": len(shown), f"pixels/{name}": round(float(shown.mean()), 1) if len(shown) else 0}
@@ -159,6 +167,7 @@ class Prediction:
         row |= {**self.measurements, **({"findings": " ".join(self.findings)} if self.findings else {})}
         row |= case_columns(self.scored, without_masks(self.outputs)) if self.scored else {}
         row |= {name: value for decision in self.decisions for name, value in decision.columns.items()}
+        row |= {"adapted": self.adaptation.summary} if self.adaptation and self.adaptation.steps else {}
         return row | ({"cautions": " ".join(self.cautions)} if self.cautions else {})
 
     @property
@@ -200,6 +209,7 @@ class Prediction:
     def _summary(self) -> dict[str, str]:
         """Return a few words for each output."""
         words = {} if self.masks is None else {"masks": str(list(self.masks.shape))}
+        words |= {"estimated_dice": f"{self.quality.dice:.2f}"} if self.quality else {}
         for name, values in self.probabilities.items():
             likeliest = sorted(values.items(), key=lambda item: -item[1])[:3]
             listed = ", ".join(f"{label} {p:.2f}" for label, p in likeliest)

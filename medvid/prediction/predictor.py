@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Self, cast
@@ -20,7 +20,7 @@ from medvid.own.models import adapt, bring_for
 from medvid.own.network import Network
 from medvid.prediction.arrays import Frames, GivenPrompts, as_case, read_given, with_scales
 from medvid.prediction.case_folders import CaseFolders, made_by
-from medvid.prediction.cautions import on_rates, unlike_training
+from medvid.prediction.cautions import note_adapted, note_unlike, on_rates, unlike_training
 from medvid.prediction.loading import Loaded, load, unused_calibrations
 from medvid.prediction.outcome import Prediction, draw_stills, gather_masks
 from medvid.prediction.studies import describe_pooling, use_pooling, warn_of_other_views
@@ -30,9 +30,14 @@ from medvid.settings.parsing import GivenSettings, parse_overrides, to_words
 from medvid.system.devices import choose_backends, create_accelerator, create_local_accelerator
 from medvid.system.header import scan_lines
 from medvid.system.open_files import release_files
+from medvid_core.config.sections import build_section
+from medvid_core.config.settings import ClipConfig
+from medvid_core.data._adaptation import Adaptation
 from medvid_core.data.batches import collate, to_device
-from medvid_core.data.cases import Batch, Case
+from medvid_core.data.cases import Array, Batch, Case
 from medvid_core.errors import ConfigError, DataError, report_failed
+from medvid_core.inference._blocks import TrackedBlocks
+from medvid_core.inference._seam import choose_adaptation
 from medvid_core.inference.answers import unread_clips, with_truth
 from medvid_core.inference.calibration import Decision, calibrated, calibration_notes, uncalibrated
 from medvid_core.inference.ensemble import Ensemble
@@ -51,8 +56,8 @@ from medvid_core.tasks import masks_of, without_masks
 WINDOWS = 4
 """Windows of a video computed together."""
 
-CROP = "clip.fan_crop"
-"""The one setting of clips that may differ between training and prediction."""
+CROP, ADAPT = "clip.fan_crop", "clip.adapt"
+"""The settings of clips that may differ between training and prediction."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
@@ -178,7 +183,7 @@ class Predictor:
             own = pointed.get(case.case_id)
             found = videos.predictor.predict(case, videos.windows, own, mask_probabilities=mask_probabilities)
         notes = (*videos.notes, *case.notes, *getattr(own, "notes", ()), *unread_clips(case, found.scored))
-        return replace(found, notes=notes)
+        return replace(found, notes=(*notes, *found.notes))
 
     def __repr__(self) -> str:
         outputs = ", ".join(f"{output.name} ({output.task})" for output in self.info.outputs)
@@ -268,7 +273,8 @@ class Predictor:
         Args:
             source: a video, a folder of frames, a folder of either, or data that a data set reads; or cases.
             settings: ``dataset=NAME`` and ``dataset.KEY=VALUE``, if the layout alone does not say how it is read;
-                ``clip.fan_crop=auto`` to crop ultrasound to its sector, whatever the model was trained with.
+                ``clip.fan_crop=auto`` to crop ultrasound to its sector, whatever the model was trained with;
+                ``clip.adapt=false`` to show the videos to the network as they are.
             overlap: frames that neighbouring windows share.
             batch_size: windows computed together.
             cache: folder of prepared videos and features; empty: in the user's cache folder.
@@ -277,13 +283,14 @@ class Predictor:
             DataError: nothing is there. ConfigError: a setting or the overlap does not fit, or a stream is missing.
         """
         words = to_words(settings)
-        crop = parse_overrides(words).get(CROP)
+        crop, asked = map(parse_overrides(words).get, (CROP, ADAPT))
+        adapts = build_section(ClipConfig, "clip", {"adapt": asked}).adapt if asked is not None else None
         predictor = self if crop is None else self._with_crop(str(crop))
-        of_data = [word for word in words if not word.startswith(f"{CROP}=")]
+        of_data = [word for word in words if not word.startswith((f"{CROP}=", f"{ADAPT}="))]
         check_words(of_data)
         config_file = StoredRun.of_model(self.loaded.file).config_file if self.loaded else None
         opened = open_videos(predictor.info, source, overlap, batch_size, self.device, of_data, config_file)
-        clips = replace(opened.windows.clips, cache=str(cache))
+        clips = replace(opened.windows.clips, config=replace(opened.windows.clip, adapt=adapts), cache=str(cache))
         return Videos(predictor, replace(opened, windows=replace(opened.windows, clips=clips)))
 
     def _with_crop(self, fan_crop: str) -> Predictor:
@@ -320,29 +327,63 @@ class Predictor:
         """Return everything that the model says about a prepared case."""
         if (output := masks_of(self.info.outputs)) is None:
             return self.conclude(case, windows)
-        classes = len(output.classes)
-        masks, pixels, soft = gather_masks(self.masks(case, windows, prompts), case.frames, classes, mask_probabilities)
-        found = self.conclude(case, windows, pixels)
-        found = found.add_measurements(masks.__getitem__, unlike=found.cautions != self.cautions())
+        classes, blocks = len(output.classes), TrackedBlocks(self.masks(case, windows, prompts))
+        masks, pixels, soft = gather_masks(iter(blocks), case.frames, classes, mask_probabilities)
+        found = self.conclude(case, windows, pixels, blocks=blocks, read_mask=masks.__getitem__)
         return replace(found, masks=masks, mask_probabilities=soft, stills=draw_stills(case, masks, classes))
 
-    def conclude(
-        self, case: Case, windows: Windows, pixels: Integers | None = None, unlike: Callable[[], str] | None = None
-    ) -> Prediction:
-        """Return the prediction for a prepared case without its masks, which have ``pixels`` [T,K] of each class.
+    def adapt(self, case: Case, windows: Windows) -> list[Adaptation]:
+        """Return how each video of a prepared case is adapted, as far as that is decided without predicting masks."""
+        if not case.clips:
+            return [choose_adaptation(self.model, case, windows)]
+        adaptations = [Adaptation()] * len(case.clips)
+        for number, video in enumerate(case.clips):
+            with suppress(DataError):  # a study gets its answer from the videos that can be read
+                adaptations[number] = choose_adaptation(self.model, video, windows)
+        return adaptations
 
-        ``unlike`` gives the result of the method of that name, if it is computed meanwhile.
+    def conclude(
+        self,
+        case: Case,
+        windows: Windows,
+        pixels: Integers | None = None,
+        unlike: Callable[[], str] | None = None,
+        *,
+        blocks: TrackedBlocks | None = None,
+        read_mask: Callable[[int], Array] | None = None,
+    ) -> Prediction:
+        """Return the prediction for a prepared case, without holding its masks.
+
+        Args:
+            case: the video or study.
+            windows: how it is read.
+            pixels: how many pixels of each class its masks have, [T,K].
+            unlike: gives the result of the method of that name, if it is computed meanwhile.
+            blocks: the masks, after all have been taken.
+            read_mask: returns the mask of a frame, for measurements.
         """
-        others = without_masks(self.info.outputs)
-        scored = with_truth(case, others, self.answers(case, windows)) if others else None
-        return Prediction(
+        others, quality = without_masks(self.info.outputs), blocks.quality if blocks else None
+        adaptations = [blocks.adaptation] if blocks and blocks.adaptation else self.adapt(case, windows)
+        adaptation = None if case.clips else adaptations[0]
+        scored = with_truth(case, others, self.answers(case, windows.with_adaptation(adaptation))) if others else None
+        is_changed = any(each.streams for each in adaptations)
+        differs = unlike() if unlike and not is_changed else unlike_training(self.info, case, adaptations)
+        notes = [note_adapted(case, summary) for summary in dict.fromkeys(each.summary for each in adaptations)]
+        if quality and not others:  # the estimate speaks only for masks
+            notes, differs = [*notes, note_unlike(differs)], ""
+        cautions = tuple(filter(None, [differs, quality.caution if quality else ""]))
+        found = Prediction(
             case=case,
             outputs=self.info.outputs,
             pixels=pixels,
             scored=scored,
             decisions=Decision.all_for(self.info, scored.predicted) if scored else (),
-            cautions=(*self.cautions(), *filter(None, [unlike() if unlike else self.unlike(case)])),
+            cautions=(*self.cautions(), *cautions),
+            notes=tuple(filter(None, notes)),
+            quality=quality,
+            adaptation=adaptation,
         )
+        return found.add_measurements(read_mask, unlike=bool(cautions)) if read_mask else found
 
 
 @dataclass(frozen=True, eq=False)
@@ -372,7 +413,8 @@ class Videos:
     @property
     def notes(self) -> list[str]:
         """What a user should know about the answers for these videos."""
-        return [*self.study_notes, *self.predictor.notes(), *on_rates(self.predictor.info, self.found)]
+        rates = on_rates(self.predictor.info, self.found, self.windows.clip.adapt)
+        return [*self.study_notes, *self.predictor.notes(), *rates]
 
     def __iter__(self) -> Iterator[Case]:
         """Yield the prepared videos. DataError: at the end, if some cannot be read."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
@@ -17,9 +18,9 @@ from PIL import Image, PngImagePlugin
 from medvid.cohort.notes import case_notes
 from medvid.own.network import Network
 from medvid.prediction.case_folders import MADE, CaseFolders
-from medvid.prediction.cautions import unlike_lines
+from medvid.prediction.cautions import group_remarks, unlike_lines
 from medvid.prediction.colours import palette
-from medvid.prediction.predictor import CROP, Predictor, Videos
+from medvid.prediction.predictor import ADAPT, CROP, Predictor, Videos
 from medvid.prediction.videos import Opened
 from medvid.settings.datasets import check_words
 from medvid.settings.parsing import GivenSettings, to_words
@@ -30,6 +31,7 @@ from medvid_core.data.cases import Array, Case
 from medvid_core.data.loader import find_crop
 from medvid_core.data.readers import image_size
 from medvid_core.errors import ReportError, counted, report_failed, trouble
+from medvid_core.inference._blocks import TrackedBlocks
 from medvid_core.inference.answers import unread_clips
 from medvid_core.inference.prompted import Prompts
 from medvid_core.inference.results import Predicted, Request, Writer
@@ -74,8 +76,9 @@ def predict(
     ``<case>/prediction.csv`` and, if frames have values, ``<case>/frames.csv`` have the columns of a run's
     ``cases.csv`` and ``frames.csv``; for masks, they hold areas and other measurements, which ``<case>/areas.svg``
     plots. The first also has the decisions at a calibrated model's thresholds, and ``cautions`` if there are any.
-    ``predictions.csv`` has a row for every case. If clips are cropped to the sector, masks still cover whole frames,
-    with background outside of the crop, and ``<case>/crop.json`` gives the crop in source pixels.
+    ``predictions.csv`` has a row for every case, the doubtful ones first. Masks always cover whole frames, with
+    background where the network saw nothing. ``<case>/made.json`` says how the video was adapted to the model, and with
+    ``clip.fan_crop``, ``<case>/crop.json`` gives the crop in source pixels.
 
     A command that was stopped goes on where it was if it is repeated: with the same model, settings and videos.
 
@@ -91,7 +94,7 @@ def predict(
         cache: folder of prepared videos, for models whose videos are prepared; empty: in the user's cache folder.
         settings: ``dataset=NAME`` and ``dataset.KEY=VALUE``, if the layout alone does not say how ``path`` is read;
             ``study.KEY=VALUE`` for how the videos of a study get one answer, in one folder; ``clip.fan_crop=auto`` to
-            crop ultrasound to its sector.
+            crop ultrasound to its sector; ``clip.adapt=false`` to show the videos to the network as they are.
         progress: shows lines and bars; false: nothing is printed.
         model: for a stored network of your own, what `train` took.
 
@@ -109,7 +112,7 @@ def predict(
     """
     settings = to_words(settings)
     of_data = [word for word in settings if not word.startswith("study.")]
-    check_words([word for word in of_data if not word.startswith(f"{CROP}=")])
+    check_words([word for word in of_data if not word.startswith((f"{CROP}=", f"{ADAPT}="))])
     spec = registry().get(WriterSpec, format) if format else None
     predictor = Predictor.load(model_or_run, progress, model=model)
     videos = predictor.open(path, settings=of_data, overlap=overlap, cache=cache).by_study(settings)
@@ -135,7 +138,8 @@ class _Job:
     """Writes the predictions of one command, and keeps what is reported at its end.
 
     Attributes:
-        unlike: by case id, the caution for each video that is unlike the training pictures.
+        cautions: by case id, the cautions that concern this video alone.
+        notes: likewise, the notes.
         failed: the errors of plugins that could not show a prediction.
     """
 
@@ -144,7 +148,8 @@ class _Job:
     prompts: Mapping[str, Prompts]
     writer: Writer | None
     video: bool
-    unlike: dict[str, str]
+    cautions: dict[str, str]
+    notes: dict[str, tuple[str, ...]] = field(default_factory=dict)
     failed: list[ReportError] = field(default_factory=list)
     reports: Observers = field(default_factory=lambda: Observers(registry()))
 
@@ -152,7 +157,8 @@ class _Job:
         """Fill the folder of a case, and let plugins add to it. DataError: the case cannot be read."""
         predicted = self._write_files(case, folder)
         if predicted.unlike:
-            self.unlike[case.case_id] = predicted.cautions[-1]
+            self.cautions[case.case_id] = " ".join(predicted.cautions[len(self.predictor.cautions()) :])
+        self.notes[case.case_id] = predicted.prediction.notes
         self.predictor.say("note", unread_clips(case, predicted.scored))
         if self.writer:
             self.writer.write(predicted)
@@ -170,17 +176,17 @@ class _Job:
             told = {"fan_crop": info.fan_crop, **crop._asdict(), "source_height": height, "source_width": width}
             write_json(folder / "crop.json", told)
         files: Sequence[Path] = ()
-        pixels = None
+        pixels = blocks = None
         with Worker("medvid-unlike") as worker:  # its few frames may lie far from a keyframe
             unlike = worker.submit(lambda: self.predictor.unlike(case)).result if has_safe_readers(case) else None
             if (masks := masks_of(info.outputs)) is not None:
-                blocks = self.predictor.masks(case, self.windows, self.prompts.get(case.case_id))
+                blocks = TrackedBlocks(self.predictor.masks(case, self.windows, self.prompts.get(case.case_id)))
                 names = _frame_names(case)
                 files, pixels = write_masks(blocks, folder / "masks", len(masks.classes), names, masks.classes)
-            found = self.predictor.conclude(case, self.windows, pixels, unlike)
-        is_unlike = found.cautions != self.predictor.cautions()
-        if files:
-            found = found.add_measurements(lambda frame: _read_mask(files[frame]), is_unlike)
+            read_mask = (lambda frame: _read_mask(files[frame])) if files else None
+            found = self.predictor.conclude(case, self.windows, pixels, unlike, blocks=blocks, read_mask=read_mask)
+        if found.adaptation and found.adaptation.steps:
+            write_json(folder / MADE, {"adaptation": found.adaptation.to_dict()})
         if frames := found.frame_rows:
             write_rows(folder / StoredRun.FRAMES, frames)
         write_rows(folder / TABLE, [found.row])
@@ -194,7 +200,8 @@ class _Job:
             decisions=found.decisions,
             cautions=found.cautions,
             synthetic=info.synthetic,
-            unlike=is_unlike,
+            unlike=found.cautions != self.predictor.cautions(),
+            quality=found.quality,
             prediction=found,
         )
 
@@ -207,7 +214,8 @@ class _Job:
         if self.writer and processes.is_main_process:
             self.writer.finish()
         # this waits until all is written: a process that ends with an error ends all
-        self.predictor.say("caution", unlike_lines(gather_results(self.unlike, processes.num_processes, waiting)))
+        self.predictor.say("note", group_remarks(gather_results(self.notes, processes.num_processes, waiting)))
+        self.predictor.say("caution", unlike_lines(gather_results(self.cautions, processes.num_processes, waiting)))
         report_failed(unread)
         if self.failed:
             raise self.failed[0]
@@ -272,6 +280,7 @@ def write_list(out: Path) -> Path | None:
         rows += [{**made, **row} for row in read_rows(table)]
     if not rows:
         return None
+    rows.sort(key=lambda row: float(row["estimated_dice"]) if row.get("doubtful") == "yes" else math.inf)
     write_rows(out / LIST, rows)
     return out / LIST
 

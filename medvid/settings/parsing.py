@@ -120,6 +120,7 @@ def read_config_file(path: Path) -> dict[str, Any]:
     if StoredRun(path.parent).is_run:
         settings.setdefault("clip.blend", "mean")  # a run from before this setting existed
         settings.setdefault("clip.black_out", False)
+        settings.setdefault("clip.adapt", False)
         settings.setdefault("study.pool", "none")
     else:
         for key, value in settings.items():

@@ -75,7 +75,7 @@ def _restore_best(session: Session) -> nn.Module:
         if callable(getattr(type(module), "after_training", None)):
             cast(Any, module).after_training(session)
     _save_model(session)  # whatever fails later, the model is there
-    if _summarise_pictures(session) and session.run.main:
+    if _describe_training(session) and session.run.main:
         _save_model(session)
         checkpoint.write(best, tensors, header | {"training": describe(network).to_header()["training"]})
     return network
@@ -86,17 +86,22 @@ def _save_model(session: Session) -> None:
         save_model(session.network, session.run.stored.model_file, base=session.base)
 
 
-def _summarise_pictures(session: Session) -> bool:
-    """Give the network a summary of its training pictures, unless it has brought one; return whether it got one."""
+def _describe_training(session: Session) -> bool:
+    """Record the look and the form of the training videos, unless the network has brought them; say if it got any."""
     network, cases, info = session.network, session.data.splits["train"], describe(session.network)
     unread = {*session.data.absent, *session.state.damaged}
     videos = [cases[n] for n in sorted({item.case for item in session.items}) if cases[n].case_id not in unread]
     if info.synthetic:  # drawing them is slow: a short run draws no more than its training did
         videos = videos[: max(1, session.state.step * session.batches.batch_size)]
-    if not info.pictures and (pictures := session.registry.manager.hook.medvid_pictures(model=info, videos=videos)):
-        network.medvid = replace(info, pictures=pictures)  # type: ignore[assignment]
-        return True
-    return False
+    if info.pictures:
+        return False
+    hooks, form = session.registry.manager.hook, None
+    pictures = hooks.medvid_pictures(model=info, videos=videos)
+    if session.config.clip.adapt is not False:
+        with session.stop.waiting():
+            form = session.accelerator.gather_objects(hooks.medvid_form(session=session, videos=videos))[0]
+    network.medvid = replace(info, pictures=pictures or {}, form=form or {})  # type: ignore[assignment]
+    return bool(pictures or form)
 
 
 def _fit_pooling(session: Session) -> Pooling:

@@ -26,6 +26,8 @@ def plan_model(composed: ResolvedConfig, data: Data, registry: Registry) -> Mode
     """Describe the model to train. Raises a MedvidError if the settings do not fit the data."""
     info = model_info(composed, registry, data.index.outputs, data.splits["train"])
     _check_patch(composed, info)
+    if composed.config.augment.variants and composed.config.clip.sampling == "random":
+        raise ConfigError("augment.variants needs the same clips in every epoch. Set it to 0, or clip.sampling=all.")
     pooling = choose_pooling(composed.config.study, data.index.cases, info.outputs)
     for part, cases in data.splits.items():
         if cases and not merge_into_studies(cases, pooling):

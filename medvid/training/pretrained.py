@@ -53,7 +53,9 @@ def initial_network(start: Start, info: ModelInfo) -> tuple[nn.Module, ModelInfo
     learns = config.train.max_steps != 0 or fits_anew(composed, begun)
     if not learns and start.weights and (header := checkpoint.peek(start.weights)).get("model"):
         theirs = stored_info(start.weights, header)  # the weights stay what their own training made of them
-        info = dataclasses.replace(info, synthetic=info.synthetic or theirs.synthetic, pictures=theirs.pictures)
+        info = dataclasses.replace(
+            info, synthetic=info.synthetic or theirs.synthetic, pictures=theirs.pictures, form=theirs.form
+        )
         if [(o.name, o.classes) for o in theirs.outputs] == [(o.name, o.classes) for o in info.outputs]:
             info = dataclasses.replace(info, outputs=theirs.outputs)  # numbers keep their centre and scale
         model.medvid = info  # type: ignore[assignment]

@@ -71,6 +71,9 @@ class ClipConfig:
             ``sampling=all``, training uses the same windows. 0: enough to cover every frame, even with a stride.
         patch: height and width of the random parts of the frames that training sees; empty: whole frames. It makes a
             large ``size`` affordable for segmentation. Validation and prediction always see whole frames.
+        adapt: whether a video is brought into the form of the training videos before the network sees it. null: yes,
+            if the model records that form. ``true`` also adapts videos for a model of 0.3.0 or earlier. In training,
+            ``false`` gives a model that records no form, and does not estimate the quality of its masks.
     """
 
     frames: int = 5
@@ -89,6 +92,7 @@ class ClipConfig:
     numerosity: str = "equispaced"
     windows: int = 0
     patch: tuple[int, ...] = ()
+    adapt: bool | None = None
 
     def __post_init__(self) -> None:
         check_setting(len(self.mean) == len(self.std), "clip.mean", self.mean, "as many numbers as clip.std")
@@ -184,6 +188,15 @@ class AugmentConfig:
         backend: what computes rotation, zoom, shift, brightness, contrast and gamma. ``opencv`` is several times as
             fast as ``torchvision``. It rounds differently, repeats the border of a frame instead of filling in black,
             and changes the contrast around the mean of the whole clip.
+        wide: probability that rotation, zoom and shift are drawn from about three times their range. This key and the
+            next three need ``backend=opencv``.
+        sector: for ultrasound sectors, the share of these wide movements in which only the anatomy moves, as with
+            another depth or tilt of the probe. The sector then stays in its place, and changes its width.
+        deform: probability that one structure of the masks shrinks or grows among its surroundings, as in a disease.
+        scanner: probability of each of four changes: uneven gain, smoothing or sharpening, clutter, and the tint of
+            videos in colour.
+        variants: if above 0, training sees each clip either unchanged or in one of this many fixed augmented variants.
+            A frozen encoder's features can then be cached. It needs ``clip.sampling=all``.
     """
 
     preset: str = "custom"
@@ -207,12 +220,18 @@ class AugmentConfig:
     noise: float = 0.0
     pad: int = 0
     backend: str = "torchvision"
+    wide: float = 0.0
+    sector: float = 0.0
+    deform: float = 0.0
+    scanner: float = 0.0
+    variants: int = 0
 
     def __post_init__(self) -> None:
         require_choice("augment.preset", self.preset, ("custom", *AUGMENT_PRESETS))
-        probabilities = ("horizontal_flip", "vertical_flip", "crop", "affine", "gamma", "blur")
-        for name in (*probabilities, "translate", "brightness", "contrast", "saturation"):
+        probabilities = ("horizontal_flip", "vertical_flip", "crop", "affine", "gamma", "blur", "wide", "deform")
+        for name in (*probabilities, "translate", "brightness", "contrast", "saturation", "sector", "scanner"):
             check_setting(0 <= getattr(self, name) <= 1, f"augment.{name}", getattr(self, name), "from 0 to 1")
+        check_setting(self.variants >= 0, "augment.variants", self.variants, "0 or more")
         check_setting(0 <= self.scale < 1, "augment.scale", self.scale, "from 0 to below 1")  # 1 would zoom to nothing
         check_setting(0 <= self.rotation_deg <= 180, "augment.rotation_deg", self.rotation_deg, "from 0 to 180")
         check_setting(self.sharpness >= 0, "augment.sharpness", self.sharpness, "0 or more")
@@ -447,6 +466,8 @@ class EvaluateConfig:
             data have no drawn mask.
         frames_alone: after training, at most this many test cases are also scored with each frame shown alone. The
             report then says whether the model relies on other frames. 0 switches that off.
+        changed_cases: after training, at most this many test cases are also scored under changes that imitate other
+            scanners. The report then shows where the model breaks. 0 switches that off.
     """
 
     at: str = "source"
@@ -458,9 +479,11 @@ class EvaluateConfig:
     consecutive: bool = False
     model_labelled: bool = False
     frames_alone: int = 0
+    changed_cases: int = 0
 
     def __post_init__(self) -> None:
         check_setting(self.frames_alone >= 0, "evaluate.frames_alone", self.frames_alone, "0 or more")
+        check_setting(self.changed_cases >= 0, "evaluate.changed_cases", self.changed_cases, "0 or more")
         require_choice("evaluate.at", self.at, ("source", "model"))
         require_choice("evaluate.prompt", self.prompt, ("none", "point", "box", "mask"))
         check_setting(self.batch_size >= 1, "evaluate.batch_size", self.batch_size, "at least 1")

@@ -1,5 +1,6 @@
 """What other packages may import. Each name is loaded when it is first used."""
 
+from ._adaptation import Adaptation as Adaptation
 from .batches import collate as collate
 from .batches import to_device as to_device
 from .box import Box as Box
@@ -15,6 +16,7 @@ from .cases import Stamps as Stamps
 from .cases import Target as Target
 from .cases import is_same_scale as is_same_scale
 from .geometry import crop_box as crop_box
+from .geometry import make_grid as make_grid
 from .geometry import resize_affine as resize_affine
 from .geometry import to_source as to_source
 from .hashes import hash_of as hash_of
@@ -24,6 +26,7 @@ from .loader import Decoded as Decoded
 from .loader import FrameCache as FrameCache
 from .loader import find_crop as find_crop
 from .loader import read_case_masks as read_case_masks
+from .readers import each_image as each_image
 from .readers import frame_size as frame_size
 from .readers import image_size as image_size
 from .readers import portions as portions

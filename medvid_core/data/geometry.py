@@ -58,10 +58,14 @@ def to_source(maps: Tensor, affine: Tensor, source_size: tuple[int, int]) -> Ten
         whole[:, 0] = float(maps.shape[1] > 1)
         box.cut(whole)[:] = inside
         return whole
-    y, x = torch.meshgrid(torch.arange(height), torch.arange(width), indexing="ij")
-    points = torch.stack([x, y, torch.ones_like(x)], -1).to(maps) @ affine.to(maps).T
-    extent = maps.new_tensor([maps.shape[-1], maps.shape[-2]])
-    grid = (2 * points[..., :2] + 1) / extent - 1
+    grid = make_grid(affine.to(maps), source_size, maps.shape[-2:])
     return F.grid_sample(
         maps, grid.expand(len(maps), -1, -1, -1), mode="bilinear", padding_mode="border", align_corners=False
     )
+
+
+def make_grid(affine: Tensor, size: Sequence[int], sampled_size: Sequence[int]) -> Tensor:
+    """Return the grid [H,W,2] for ``grid_sample``; ``affine`` maps the pixels of the result to the sampled ones."""
+    y, x = torch.meshgrid(torch.arange(size[0]), torch.arange(size[1]), indexing="ij")
+    points = torch.stack([x, y, torch.ones_like(x)], -1).to(affine) @ affine.T
+    return (2 * points[..., :2] + 1) / affine.new_tensor([sampled_size[1], sampled_size[0]]) - 1

@@ -32,6 +32,7 @@ from medvid_core._moved import released_names
 from medvid_core.arrays import Bools, Integers
 from medvid_core.config.settings import AugmentConfig, ClipConfig
 from medvid_core.data import geometry
+from medvid_core.data._adaptation import Adaptation
 from medvid_core.data.box import Box
 from medvid_core.data.cases import LATEST, UNLABELLED, Array, Case, Sample
 from medvid_core.data.extra_streams import read_extra_streams, scale_stream
@@ -70,6 +71,8 @@ def load_sample(
     Raises:
         DataError: a file cannot be read; the message names it.
     """
+    adaptation = clips.adaptation or Adaptation()
+    case = adaptation.apply(case)
     if clips.pixels:
         augmentation, seed = augment or (Augmentation(changes=None, pad=0), 0)
         compact = compact and not clips.has_preprocessors
@@ -83,14 +86,16 @@ def load_sample(
     else:  # the network needs only its cached features
         video = torch.empty(len(indices), clips.spec.channels, 0, 0)
         sample, points = {"video": video, "frame_real": torch.from_numpy(real)}, {}
-    if clips.features is not None:
+    if augment and clips.augmented_features is not None:
+        sample |= clips.augmented_features(sample)
+    elif clips.features is not None:
         sample |= clips.features(case, indices, real)
     sample |= _read_covariates(case, indices, clips.spec)
     sample |= _collect_targets(case, indices, real, points)
     sample |= _describe_clip(case, indices)
     for preprocessor in clips.steps:
         sample = preprocessor(sample)
-    return sample
+    return adaptation.locate(sample)
 
 
 # -- How clips are made ------------------------------------------------------------------------------------------------
@@ -113,6 +118,8 @@ class ClipPlan:
             ``str`` says where they are cached. None unless `adapt_to` has set it.
         pixels: whether frames are read at all. If not, the sample's ``video`` is empty, [T,C,0,0].
         frame_cache: keeps decoded frames; None if they are decoded whenever they are read.
+        augmented_features: with ``augment.variants``, returns the cached features of a sample's augmented ``video``.
+        adaptation: what is done to the one video for which this plan is made; None if that is not chosen yet.
     """
 
     config: ClipConfig
@@ -123,6 +130,8 @@ class ClipPlan:
     features: Callable[[Case, Array, Array], Sample] | None = None
     pixels: bool = True
     frame_cache: FrameCache | None = None
+    augmented_features: Callable[[Sample], Sample] | None = None
+    adaptation: Adaptation | None = None
 
     @property
     def has_preprocessors(self) -> bool:

@@ -69,6 +69,7 @@ class TrainingClips(Dataset[Sample]):
         self.cases, self.items = SharedList(cases), SharedList(items)  # one copy in memory serves all workers
         self.clips, self.seed, self.compact = clips, seed, compact
         self.augmentation = Augmentation.from_config(augment, clips.config.patch)
+        self.variants = augment.variants
 
     def __getitem__(self, key: ClipKey) -> Sample:
         try:
@@ -90,7 +91,7 @@ class TrainingClips(Dataset[Sample]):
         rng = sample_rng(self.seed, key)
         start = random_start(case, self.clips.config, rng) if item.start is None else item.start
         indices, real = window(start, case.frames, self.clips.config)  # `real` is false past the video's ends
-        augment = (self.augmentation, int(rng.integers(2**31))) if self.augmentation is not None else None
+        augment = self._draw_augmentation(key.item, rng)
         try:
             return load_sample(case, indices, real, self.clips, augment, compact=self.compact)
         except MedvidError:
@@ -100,6 +101,14 @@ class TrainingClips(Dataset[Sample]):
                 f"Case {case.case_id!r}, frames {indices[0]} to {indices[-1]}, could not be loaded: "
                 f"{type(error).__name__}: {error}"
             ) from error
+
+    def _draw_augmentation(self, item: int, rng: np.random.Generator) -> tuple[Augmentation, int] | None:
+        """Return the augmentation with its seed. With ``augment.variants``, an item has only that many seeds."""
+        if self.variants:
+            if not (variant := int(rng.integers(self.variants + 1))):
+                return None
+            rng = np.random.default_rng((self.seed, item, variant))
+        return None if self.augmentation is None else (self.augmentation, int(rng.integers(2**31)))
 
     def _load_substitute(self, key: ClipKey) -> Sample | None:
         """Return a readable clip of another case than the key's, or None if none is found."""

@@ -298,6 +298,8 @@ def augmentation(config: AugmentConfig) -> v2.Compose | None:
         if (step := registry().manager.hook.medvid_augmentation(config=config)) is None:
             raise ConfigError(f"No plugin offers augment.backend={config.backend}. Set it to torchvision or opencv.")
         steps, config = [*steps, step], replace(config, affine=0, brightness=0, contrast=0, gamma=0)
+    elif keys := [f"augment.{key}" for key in ("wide", "sector", "deform", "scanner") if getattr(config, key)]:
+        raise ConfigError(f"augment.backend=torchvision has no {' or '.join(keys)}. Set augment.backend=opencv.")
     if config.affine and (config.rotation_deg or config.scale or config.translate):
         affine = kernels.RandomAffine(
             degrees=config.rotation_deg,

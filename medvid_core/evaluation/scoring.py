@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from medvid_core.config.settings import EvaluateConfig
 from medvid_core.contract import mapping_of
+from medvid_core.data._adaptation import Adaptation
 from medvid_core.data.cases import Case
 from medvid_core.data.loader import ClipPlan
 from medvid_core.data.parts import find_classes, list_classes
@@ -23,6 +24,8 @@ from medvid_core.evaluation.masks import FrameScorer
 from medvid_core.evaluation.masks import block_masks as block_masks
 from medvid_core.evaluation.masks import seen as seen
 from medvid_core.evaluation.matching import Matching
+from medvid_core.inference._blocks import TrackedBlocks
+from medvid_core.inference._seam import choose_adaptation
 from medvid_core.inference.answers import _identity, case_columns, with_truth
 from medvid_core.inference.cutting import Watch, Windows
 from medvid_core.inference.prompted import Pointing, Prompts
@@ -42,7 +45,7 @@ from medvid_core.runtime.processes import create_waiting_group, gather_results
 from medvid_core.specs import MetricSpec, ModelSpec, OutputSpec, check_tasks, load_module
 from medvid_core.tasks import masks_of, task_of, without_masks
 
-_NO_METRICS = ("case_id", "group_id", "frames", "fps", "scored_frames", "problem")
+_NO_METRICS = ("case_id", "group_id", "frames", "fps", "scored_frames", "problem", "adapted", "doubtful")
 
 
 class CaseRow(dict[str, Any]):
@@ -109,9 +112,9 @@ class Scorer:
         for block in segment_case(model, own, case, self.windows, self.prompts(case)):
             yield replace(block, probabilities=self._convert({own.name: block.probabilities})[own.name])
 
-    def predict(self, model: nn.Module, case: Case) -> ScoredCase:
+    def predict(self, model: nn.Module, case: Case, adaptation: Adaptation | None = None) -> ScoredCase:
         """Return the predictions for a case other than masks, with the ground truth."""
-        predicted = predict_case(model, without_masks(self._predicted), case, self.windows)
+        predicted = predict_case(model, without_masks(self._predicted), case, self.windows.with_adaptation(adaptation))
         return with_truth(case, self.others, self._convert(predicted))
 
     def summarise(self, rows: Sequence[CaseRow]) -> dict[str, float]:
@@ -196,13 +199,19 @@ def score_blocks(case: Case, blocks: Iterable[FrameBlock], scorer: Scorer) -> Ca
 
 def score_case(model: nn.Module, case: Case, scorer: Scorer) -> CaseRow:
     """Return the row of one case: its masks, if any are predicted, and everything else."""
-    row = CaseRow({**_identity(case), "scored_frames": 0})
+    row, adaptation = CaseRow({**_identity(case), "scored_frames": 0}), None
     if scorer.masks is not None and not isinstance(model, Answers):
-        row = score_blocks(case, scorer.segment(model, case), scorer)
+        blocks = TrackedBlocks(scorer.segment(model, case))
+        row, adaptation = score_blocks(case, blocks, scorer), blocks.adaptation
+        row |= blocks.quality.columns if blocks.quality else {}
+    elif not case.clips:
+        adaptation = choose_adaptation(model, case, scorer.windows)
+    if adaptation and adaptation.steps:
+        row["adapted"] = adaptation.summary
     row.classes = find_classes(case, scorer.outputs) | _classes_in(row, scorer.masks)
     if not scorer.others:
         return row
-    row.scored = scorer.predict(model, case)
+    row.scored = scorer.predict(model, case, adaptation)
     if any(case.has_target(output) for output in scorer.others):
         row["scored_frames"] = case.frames
     row |= {"fps": row.scored.fps, **case_columns(row.scored, scorer.others)}

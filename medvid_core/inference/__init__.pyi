@@ -1,5 +1,8 @@
 """What other packages may import. Each name is loaded when it is first used."""
 
+from ._blocks import Quality as Quality
+from ._seam import Judge as Judge
+from ._seam import Preview as Preview
 from .answers import case_columns as case_columns
 from .answers import frame_columns as frame_columns
 from .calibration import Decision as Decision
@@ -12,3 +15,4 @@ from .windows import Answers as Answers
 from .windows import Blend as Blend
 from .windows import FrameBlock as FrameBlock
 from .windows import predict_case as predict_case
+from .windows import segment_case as segment_case

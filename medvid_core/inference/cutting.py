@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 import torch
 from torch import Tensor
 
 from medvid_core.config.settings import ClipConfig
+from medvid_core.data._adaptation import Adaptation
 from medvid_core.data.cases import Case, Sample
 from medvid_core.data.loader import ClipPlan, load_sample
 from medvid_core.data.sampling import centred_starts, covering_starts, spread_starts, window
@@ -33,6 +34,7 @@ class Windows:
         device: where they are computed.
         watch: told how far a video has been read: a frame, and the number of frames.
         whole_clip: whether they are for answers about the whole clip, so that ``clip.windows`` limits their number.
+        only: the first frames, rising, of the only windows to read; empty for all.
     """
 
     clips: ClipPlan
@@ -40,6 +42,14 @@ class Windows:
     device: torch.device
     watch: Watch = lambda frame, frames: None
     whole_clip: bool = False
+    only: tuple[int, ...] = field(default=(), kw_only=True)
+
+    def with_adaptation(self, adaptation: Adaptation | None) -> Windows:
+        """Return the windows of the one video for which an adaptation was chosen. None leaves the choice open."""
+        if adaptation is None:
+            return self
+        clip = replace(self.clip, **adaptation.clip, fan_crop="none" if adaptation.streams else self.clip.fan_crop)
+        return replace(self, clips=replace(self.clips, config=clip, adaptation=adaptation))
 
     @property
     def clip(self) -> ClipConfig:
@@ -53,6 +63,8 @@ class Windows:
 
     def starts(self, frames: int) -> list[int]:
         """Return the first frames, rising, of the windows of a video with this many frames."""
+        if self.only:
+            return list(self.only)
         if self.limited:
             return spread_starts(frames, self.clip, self.clip.overlap)
         if self.clip.blend == "centre":
@@ -79,6 +91,8 @@ class Windows:
         return self._ahead(case, self._stretch_reads)
 
     def _ahead(self, case: Case, reads: Reads[Chunk]) -> Iterator[Chunk]:
+        if self.clips.adaptation:  # as another case, it keeps the next video from being read ahead in the same way
+            case = self.clips.adaptation.apply(case)
         code = filter(None, [self.clips.framing, *(getattr(step, "run", step) for step in self.clips.steps)])
         # features that are not cached yet come from the network, which must stay in its own thread
         ahead = self.clips.features is None and all(map(thread_safe, code)) and has_safe_readers(case)
@@ -87,7 +101,7 @@ class Windows:
             yield chunk
 
     def _batch_reads(self, case: Case) -> Iterator[Callable[[], Chunk]]:
-        sliding = Sliding(case, self.clips) if slides(self.clips) and not self.limited else None
+        sliding = Sliding(case, self.clips) if slides(self.clips) and not (self.limited or self.only) else None
 
         def read(chunk: list[int]) -> Chunk:
             if sliding is not None:

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from medvid_core.data.cases import Case
+from medvid_core.inference._blocks import Quality
 from medvid_core.inference.calibration import Decision
 from medvid_core.metrics.base import ScoredCase
 from medvid_core.models.info import ModelInfo
@@ -33,7 +34,9 @@ class Predicted:
         decisions: at the thresholds that ``calibrate`` chose; empty for a model without thresholds.
         cautions: why the answers may be wrong, in whole sentences that name no case. Show them with every answer.
         synthetic: whether one of the cautions is that the model was trained on synthetic clips.
-        unlike: whether one of them is that the video, or one of the study's, is unlike the training pictures.
+        unlike: whether one of them concerns this very video, so that no measurement should be given: its masks are
+            doubtful, or it is unlike the training pictures.
+        quality: the estimate for its masks; None if there is none.
         prediction: the `medvid.Prediction` from which ``predict`` has written these files. It has counted the pixels of
             the masks, but does not hold them. None if the files come from elsewhere.
     """
@@ -49,6 +52,12 @@ class Predicted:
     synthetic: bool = False
     unlike: bool = False
     prediction: Any = None
+    quality: Quality | None = None
+
+    @property
+    def doubt(self) -> str:
+        """Why the masks should not be trusted, by the estimate of their quality; empty if they can be."""
+        return self.quality.doubt if self.quality else ""
 
 
 @dataclass(frozen=True, kw_only=True)

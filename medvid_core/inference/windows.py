@@ -1,7 +1,8 @@
 """Run a model over a video of any length: in overlapping windows, blended in time, or in one window for every frame.
 
 Masks are yielded as they are finished, in fixed memory (`segment_case`); everything else is small, and is returned at
-the end (`predict_case`). Evaluation and prediction both use these functions, so they cannot disagree.
+the end (`predict_case`). Evaluation and prediction both use these functions, so they cannot disagree. Both
+first adapt the video to the form of the training videos, and answer in the video's own pixels: see ``_seam.py``.
 """
 
 from __future__ import annotations
@@ -9,25 +10,25 @@ from __future__ import annotations
 import itertools
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from typing import Any, cast
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
 from medvid_core.contract import Outputs, describe_batch_on_error
 from medvid_core.data.batches import collate, to_device
-from medvid_core.data.cases import Array, Batch, Case
+from medvid_core.data.cases import Batch, Case
 from medvid_core.data.sampling import window
 from medvid_core.errors import ConfigError
+from medvid_core.inference._blocks import FrameBlock as FrameBlock
+from medvid_core.inference._seam import Preview, choose_adaptation, judge_blocks, restore_block
 from medvid_core.inference.calibration import calibrated, uncalibrated
 from medvid_core.inference.cutting import Chunk
 from medvid_core.inference.cutting import WindowBatch as WindowBatch
 from medvid_core.inference.cutting import Windows as Windows
 from medvid_core.inference.cutting import blend_weights as blend_weights
-from medvid_core.inference.enlarging import classes_at_source
 from medvid_core.inference.ensemble import Ensemble
 from medvid_core.inference.pooling import DEFAULT_POOLING, get_pooling_spec
 from medvid_core.inference.prompted import Prompts, tracked, tracks
@@ -38,35 +39,6 @@ from medvid_core.tasks import task_of
 
 UNCALIBRATED = ":uncalibrated"
 """After the name of a calibrated output: its probabilities before calibration."""
-
-
-@dataclass(frozen=True)
-class FrameBlock:
-    """Some finished frames of a case.
-
-    Attributes:
-        frames: source frame indices, rising.
-        probabilities: float [n,K,h,w] in model pixels, on the CPU.
-        affine: [3,3], source → model pixel coordinates.
-        source_size: height and width of the source in pixels.
-    """
-
-    frames: list[int]
-    probabilities: Tensor
-    affine: Tensor
-    source_size: tuple[int, int]
-
-    def classes(self, places: Sequence[int]) -> Array:
-        """Return the class of each pixel of some of these frames, uint8 [m,H,W], in source pixels."""
-        return np.stack([self._classes(place) for place in places])
-
-    def masks(self) -> Iterator[tuple[int, Array]]:
-        """Yield number and `classes` [H,W] of each frame; one is resampled at a time, so that large videos fit."""
-        for place, frame in enumerate(self.frames):
-            yield frame, self._classes(place)
-
-    def _classes(self, place: int) -> Array:
-        return classes_at_source(self.probabilities[place], self.affine, self.source_size)
 
 
 class Answers(nn.Module):
@@ -118,6 +90,17 @@ def segment_case(
     """
     if task_of(output).belongs_to != "pixel":
         raise ConfigError(f"Output {output.name!r} is a {output.task}; this is for segmentation.")
+    preview = Preview(partial(_segment_by_all, model, output, case, prompts), case, windows)
+    needs_all_windows = prompts is not None or any(tracks(one, None) for one in (model, *model.children()))
+    adaptation = choose_adaptation(model, case, windows, None if needs_all_windows else preview)
+    for block in judge_blocks(model, case, windows, preview.segment_all(adaptation)):
+        yield restore_block(block, adaptation)
+
+
+def _segment_by_all(
+    model: nn.Module, output: OutputSpec, case: Case, prompts: Prompts | None, windows: Windows
+) -> Iterator[FrameBlock]:
+    """Yield the blocks of one model, or their mean over an `Ensemble`."""
     if not isinstance(model, Ensemble):
         yield from _segment(model, output, case, windows, prompts)
         return
@@ -194,6 +177,8 @@ def predict_case(model: nn.Module, outputs: Sequence[OutputSpec], case: Case, wi
     """
     if isinstance(model, Answers):
         return model.answer(case)
+    if not case.clips:
+        windows = windows.with_adaptation(choose_adaptation(model, case, windows))
     if isinstance(model, Ensemble):
         each = [predict_case(one, outputs, case, windows) for one in model]
         shared = [name for name in each[0] if all(name in found for found in each)]  # some may lack a calibration

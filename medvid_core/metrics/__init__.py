@@ -4,5 +4,6 @@ The metrics themselves come from plugins, most from medvid-standard (its folder 
 """
 
 from medvid_core.metrics.base import CaseMetric, Metric, ScoredCase, ScoredFrames, confusion, mean, to_classes
+from medvid_core.metrics.pixels import likeliest
 
-__all__ = ["CaseMetric", "Metric", "ScoredCase", "ScoredFrames", "confusion", "mean", "to_classes"]
+__all__ = ["CaseMetric", "Metric", "ScoredCase", "ScoredFrames", "confusion", "likeliest", "mean", "to_classes"]

@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 OF_CLIPS = ("frames", "size", "stride", "padding", "fan_crop", "blend", "black_out", "windows")
 """Clip settings that a model is trained with and keeps (`ModelInfo`, `ClipConfig`)."""
 
-OF_TRAINING = ("synthetic", "pictures")
-"""Fields of `ModelInfo` that change no prediction. A file has them under ``training``, which older versions ignore."""
+OF_TRAINING = ("synthetic", "pictures", "form")
+"""Fields of `ModelInfo` about its training data. A file has them under ``training``, which older versions ignore."""
 
 SYNTHETIC = "The model was trained on synthetic clips: expect it to fail on real ones."
 
@@ -104,6 +104,7 @@ class ModelInfo:
         windows: the most windows on which a video gets its answers about the whole clip, see `ClipConfig`.
         synthetic: whether it was trained on generated clips, see `medvid_core.data.cases.Index`.
         pictures: a summary of its training pictures, as plain data from a plugin; empty if there is none.
+        form: the form of its training videos, and how the quality of its masks is estimated, likewise.
     """
 
     name: str
@@ -126,6 +127,7 @@ class ModelInfo:
     windows: int = 0
     synthetic: bool = field(default=False, kw_only=True)
     pictures: Mapping[str, Any] = field(default_factory=dict, kw_only=True, repr=False)
+    form: Mapping[str, Any] = field(default_factory=dict, kw_only=True, repr=False)
 
     @property
     def spec(self) -> ModelSpec:
@@ -181,7 +183,7 @@ class ModelInfo:
         )
 
     def to_dict(self) -> dict[str, Any]:
-        """Return all that determines the model's predictions, as plain data."""
+        """Return all that determines the network and its clips, as plain data."""
         data = {name: value for name, value in dataclasses.asdict(self).items() if name not in OF_TRAINING}
         if not self.windows:  # stored predictions name their model by a hash of this
             del data["windows"]

@@ -11,7 +11,7 @@ from __future__ import annotations
 import fnmatch
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -156,10 +156,13 @@ class Session:
 
     @property
     def training_clip_plan(self) -> ClipPlan:
-        """How training clips are made: as the network says, or else with cached features unless they are augmented."""
+        """How training clips are made: as the network says, or else with cached features if the clips repeat."""
         own: ClipPlan | None = getattr(self.network, "training_clips", lambda clips: None)(self.clips)
-        is_augmented = Augmentation.from_config(self.config.augment, self.config.clip.patch)
-        return own or (self.clips if is_augmented else self.clips.adapt_to(self.network))
+        if own or not Augmentation.from_config(self.config.augment, self.config.clip.patch):
+            return own or self.clips.adapt_to(self.network)
+        cached = self.clips.adapt_to(self.network) if self.config.augment.variants else self.clips
+        of_augmented = getattr(cached.features, "read_augmented", None)
+        return replace(cached, pixels=True, augmented_features=of_augmented) if of_augmented else self.clips
 
     @property
     def reported_split(self) -> str:

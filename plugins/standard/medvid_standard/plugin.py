@@ -32,16 +32,16 @@ if TYPE_CHECKING:
 
     from medvid_core.arrays import Array
     from medvid_core.config import AugmentConfig, ClipConfig, ResolvedConfig, RunConfig
-    from medvid_core.data import Case, FrameCache, Index
+    from medvid_core.data import Adaptation, Case, FrameCache, Index
     from medvid_core.evaluation import Matching, Scored
-    from medvid_core.inference import Predicted
+    from medvid_core.inference import Judge, Predicted, Preview
     from medvid_core.metrics import ScoredCase
     from medvid_core.models import Calibration, ModelInfo
     from medvid_core.plan import Plan, PlanRequest
     from medvid_core.runs import Run
     from medvid_core.training import Session, Strategy
 
-MEDVID_PLUGIN_API = (2, 4)
+MEDVID_PLUGIN_API = (2, 5)
 MEDVID_FORMERLY = ("medvid-core",)
 
 
@@ -256,8 +256,34 @@ def medvid_pictures(model: ModelInfo, videos: Sequence[Case]) -> Mapping[str, An
     return summarise(model, videos)
 
 
+@hookimpl(trylast=True)
+def medvid_form(session: Session, videos: Sequence[Case]) -> Mapping[str, Any]:
+    """Record the form of the training videos, and fit the estimate of quality."""
+    from medvid_standard._adapting.fitting import record_form
+
+    return record_form(session, videos)
+
+
+@hookimpl(trylast=True)
+def medvid_adapt(model: ModelInfo, video: Case, preview: Preview | None) -> Adaptation:
+    """Match sector, colour, brightness, orientation, scale and frame rate to those of the training videos."""
+    from medvid_standard._adapting.orientation import adapt_and_orient
+
+    return adapt_and_orient(model, video, preview)
+
+
+@hookimpl(trylast=True)
+def medvid_judge(model: ModelInfo, video: Case) -> Judge:
+    """Estimate the Dice of masks from their confidence, shape and steadiness."""
+    from medvid_standard._adapting.quality import MaskJudge
+
+    return MaskJudge(model, video)
+
+
 @hookimpl
-def medvid_measure(case: Case, output: OutputSpec, read_mask: Callable[[int], Array], unlike: bool) -> dict[str, Any]:
+def medvid_measure(
+    case: Case, output: OutputSpec, read_mask: Callable[[int], Array], unlike: bool | str
+) -> dict[str, Any]:
     """Measure the scale of predicted masks, and the left ventricle."""
     from medvid_standard.measuring.predicted import measure_masks
 

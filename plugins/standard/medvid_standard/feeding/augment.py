@@ -15,51 +15,125 @@ from medvid_core.arrays import Array, Floats
 from medvid_core.config import AugmentConfig
 from medvid_core.data import UNLABELLED
 from medvid_core.errors import ConfigError
+from medvid_standard.feeding import _scanner
+
+_WIDE = 3
+"""The factor by which ``augment.wide`` widens the ranges of rotation and shift."""
 
 _PLANES = 4
 """OpenCV moves this many planes fastest, as the channels of one picture."""
 
 
 def build_augmentation(config: AugmentConfig) -> nn.Module:
-    """Return the random rotation, zoom and shift of a clip, followed by its random change of tone.
+    """Return the random changes of a clip: of its anatomy, its position, the scanner and the tone, in this order.
 
     Raises:
         ConfigError: the tone is to change from frame to frame.
     """
     if config.colour_per_frame:
         raise ConfigError("augment.colour_per_frame=true needs augment.backend=torchvision. Set that too.")
-    steps: list[nn.Module] = []
+    steps: list[nn.Module] = [v2.RandomApply([_RandomDeformation()], config.deform)] if config.deform else []
     if config.affine and (config.rotation_deg or config.scale or config.translate):
-        affine = RandomAffine(
-            degrees=config.rotation_deg,
-            scale=(1 - config.scale, 1 + config.scale),
-            translate=(config.translate, config.translate),
-            interpolation=v2.InterpolationMode.BILINEAR,
-        )
-        steps.append(v2.RandomApply([affine], config.affine))
+        steps.append(v2.RandomApply([_build_movement(config)], config.affine))
+    if config.scanner:
+        steps.append(_RandomScanner(config.scanner))
     module: nn.Module = v2.Compose([*steps, RandomTone(config)])
     return module
+
+
+def _build_movement(config: AugmentConfig) -> nn.Module:
+    def build_affine(factor: int, zoom: tuple[float, float]) -> nn.Module:
+        shift = min(1.0, factor * config.translate)
+        affine = RandomAffine(
+            factor * config.rotation_deg, (shift, shift), zoom, interpolation=v2.InterpolationMode.BILINEAR
+        )
+        affine.border = cv2.BORDER_CONSTANT if config.sector else cv2.BORDER_REPLICATE
+        return affine
+
+    usual = build_affine(1, (1 - config.scale, 1 + config.scale))
+    if not config.wide:
+        return usual
+    # zooming in cuts the structures off, so the range grows more on the other side
+    wide = build_affine(_WIDE, ((1 + config.scale) ** -(_WIDE + 1), (1 + config.scale) ** (_WIDE - 1)))
+    shares = [1 - config.wide, config.wide * (1 - config.sector), config.wide * config.sector]
+    movement: nn.Module = v2.RandomChoice([usual, wide, _WithinSector(wide)], shares)
+    return movement
+
+
+def _fork_random() -> _scanner.Random:
+    return np.random.default_rng(int(torch.randint(2**31, ())))
+
+
+def _to_frames(video: Tensor) -> Array:
+    """Return a video [T,3,H,W] as an array, with a single channel if it is grey."""
+    pixels = video.as_subclass(Tensor).contiguous().numpy()
+    return pixels[:, :1] if all((frame[1:] == frame[0]).all() for frame in pixels) else pixels
+
+
+def _to_video(frames: Array, like: Tensor) -> Tensor:
+    video: Tensor = tv_tensors.Video(torch.from_numpy(frames).expand(like.shape).contiguous())
+    return video
+
+
+class _RandomDeformation(nn.Module):
+    """Changes the size and shape of the structures in the masks."""
+
+    def forward(self, video: Tensor, mask: Tensor, *others: Tensor) -> tuple[Tensor, ...]:
+        if others:
+            raise ConfigError("augment.deform cannot move points or other streams with the video. Set it to 0.")
+        frames, masks = _scanner.deform(_to_frames(video), mask.numpy(), _fork_random())
+        return _to_video(frames, video), tv_tensors.Mask(masks)
+
+
+class _WithinSector(nn.Module):
+    """Applies a movement to the anatomy, and leaves the ultrasound sector in its place."""
+
+    def __init__(self, movement: nn.Module) -> None:
+        super().__init__()
+        self.movement = movement
+
+    def forward(self, *inputs: Tensor) -> tuple[Tensor, ...]:
+        sector = _scanner.find_lit_pixels(_to_frames(inputs[0]))
+        video, mask, *others = self.movement(*inputs)
+        frames, masks = _scanner.refill_sector(_to_frames(video), mask.numpy(), sector, _fork_random())
+        return _to_video(frames, video), tv_tensors.Mask(masks), *others
+
+
+class _RandomScanner(nn.Module):
+    """Changes clutter, sharpness, gain and tint of the video, each with a probability."""
+
+    def __init__(self, probability: float) -> None:
+        super().__init__()
+        self.probability = probability
+
+    def forward(self, video: Tensor, *others: Tensor) -> tuple[Tensor, ...]:
+        frames, random = _to_frames(video), _fork_random()
+        for change in _scanner.SCANNER_CHANGES:
+            if random.random() < self.probability:
+                frames = change(frames, random)
+        return _to_video(frames, video), *others
 
 
 class RandomAffine(v2.RandomAffine):  # type: ignore[misc]
     """Rotation, zoom and shift.
 
-    Masks get `UNLABELLED` from outside. Videos repeat their border, since a black one would be their strongest edge.
-    Torchvision moves the other streams.
+    Masks get `UNLABELLED` from outside. Videos repeat their border, since a black one would be their strongest edge,
+    unless ``border`` is set to another of OpenCV's modes. Torchvision moves the other streams.
     """
+
+    border: int = cv2.BORDER_REPLICATE
 
     def transform(self, inpt: Any, params: dict[str, Any]) -> Any:
         """Return one of the inputs, changed as drawn."""
         if not isinstance(inpt, tv_tensors.Video | tv_tensors.Mask):
             return super().transform(inpt, params)
-        pixels, matrix = inpt.as_subclass(Tensor).contiguous().numpy(), _compute_matrix(inpt.shape[-2:], params)
-        if isinstance(inpt, tv_tensors.Mask):
-            if (pixels == UNLABELLED).all():
-                return inpt
-            return tv_tensors.Mask(torch.from_numpy(_move(pixels, matrix, cv2.INTER_NEAREST, cv2.BORDER_CONSTANT)))
-        is_grey = all((frame[1:] == frame[0]).all() for frame in pixels)
-        moved = _move(pixels[:, :1] if is_grey else pixels, matrix, cv2.INTER_LINEAR, cv2.BORDER_REPLICATE)
-        return tv_tensors.Video(torch.from_numpy(moved.repeat(pixels.shape[1], axis=1) if is_grey else moved))
+        matrix = _compute_matrix(inpt.shape[-2:], params)
+        if isinstance(inpt, tv_tensors.Video):
+            return _to_video(_move(_to_frames(inpt), matrix, cv2.INTER_LINEAR, self.border, 0), inpt)
+        masks = inpt.as_subclass(Tensor).contiguous().numpy()
+        if (masks == UNLABELLED).all():
+            return inpt
+        return tv_tensors.Mask(_move(masks, matrix, cv2.INTER_NEAREST, cv2.BORDER_CONSTANT, UNLABELLED))
 
 
 def _compute_matrix(size: tuple[int, int], params: dict[str, Any]) -> Floats:
@@ -70,14 +144,14 @@ def _compute_matrix(size: tuple[int, int], params: dict[str, Any]) -> Floats:
     return matrix
 
 
-def _move(pictures: Array, matrix: Floats, interpolation: int, border: int) -> Array:
+def _move(pictures: Array, matrix: Floats, interpolation: int, border: int, fill: int) -> Array:
     """Apply one map to all planes of an array [...,H,W]."""
     planes = pictures.reshape(-1, *pictures.shape[-2:])
     moved, size = np.empty(planes.shape, planes.dtype), planes.shape[:0:-1]
     last = max(0, len(planes) - _PLANES)  # the last group overlaps: a smaller one would be rounded differently
     for first in (*range(0, last, _PLANES), last):
         picture = cv2.merge(list(planes[first : first + _PLANES]))
-        picture = cv2.warpAffine(picture, matrix, size, None, interpolation, border, (UNLABELLED,) * _PLANES)
+        picture = cv2.warpAffine(picture, matrix, size, None, interpolation, border, (fill,) * _PLANES)
         cv2.split(picture, list(moved[first : first + _PLANES]))
     return moved.reshape(pictures.shape)
 

@@ -161,17 +161,18 @@ class Ventricle:
         return list(filter(None, sentences))
 
 
-def ventricle(case: Case, mask: Callable[[int], Mask], unlike: bool = False, coded: bool = False) -> Ventricle:
+def ventricle(case: Case, mask: Callable[[int], Mask], unlike: bool | str = False, coded: bool = False) -> Ventricle:
     """Measure the left ventricle of a video by the method of discs.
 
     Args:
         case: the video. If its metadata name end diastole and end systole, only these frames count.
         mask: returns the cavity [H,W] in a frame.
-        unlike: whether the video is unlike the model's training pictures.
+        unlike: whether the video is unlike the model's training pictures, or else why its masks are not trusted.
         coded: whether the values get standard codes, which state that this is an A4C or A2C view by ultrasound.
     """
     view, named = view_of(case), named_frames(case)
-    reason = view_obstacle(case) or (_code_obstacle(case) if coded else "") or (Reason.UNLIKE if unlike else "")
+    distrust = unlike if isinstance(unlike, str) else Reason.UNLIKE if unlike else ""
+    reason = view_obstacle(case) or (_code_obstacle(case) if coded else "") or distrust
     places = [_place(mask, named or range(case.frames))] if case.regions and not reason else []
     spacing, unscaled = scale_of(case, places)
     if reason or unscaled == Reason.REGIONS:

@@ -13,7 +13,9 @@ from medvid_standard.measuring.reasons import Reason
 from medvid_standard.vocabulary import term
 
 
-def measure_masks(case: Case, output: OutputSpec, read_mask: Callable[[int], Array], unlike: bool) -> dict[str, Any]:
+def measure_masks(
+    case: Case, output: OutputSpec, read_mask: Callable[[int], Array], unlike: bool | str
+) -> dict[str, Any]:
     """Return the columns of the hook ``medvid_measure``."""
     spacing, unscaled = gate.scale_of(case, (read_mask(frame) > 0 for frame in range(case.frames)))
     columns: dict[str, Any] = {"pixel_mm2": spacing[0] * spacing[1]} if spacing else {}

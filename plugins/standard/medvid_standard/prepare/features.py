@@ -98,6 +98,19 @@ class CachedFeatures:
         places = torch.from_numpy(indices.clip(shown[0], shown[-1]) // stride - first)
         return {"features": found["features"][places], "frame_real": found["frame_real"][places] & torch.tensor(real)}
 
+    def read_augmented(self, sample: Sample) -> Sample:
+        """Return ``features`` of an augmented sample. They are found again by its pixels, see ``augment.variants``."""
+        from medvid_core.data import normalise  # it imports torchvision, which takes seconds
+
+        video = sample["video"]
+        key = hash_of([self.settings, self.every, video.numpy()])
+        if (entry := self.cache.find(key)) is None:
+            video = video if video.is_floating_point() else normalise(video, self.clips.spec)
+            shown = {"video": video[:: self.every or 1], "frame_real": sample["frame_real"]}
+            with filling_a_cache():
+                entry = self.cache.get(key, lambda folder: self._compute(shown, folder))
+        return {"features": load((entry.folder / "features.safetensors").read_bytes())["features"].float()}
+
     def _joined(self, case: Case, parts: list[tuple[Array, Array]]) -> Sample:
         """Return several entries, each given by its frames and by which of them are real, one after the other."""
         source = case.streams["video"]

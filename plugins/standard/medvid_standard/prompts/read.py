@@ -30,7 +30,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from medvid_core.arrays import Array
-from medvid_core.data import Case, Point, Source, crop_box, image_size, read_masks
+from medvid_core.data import Case, Point, Source, crop_box, image_size, make_grid, read_masks
 from medvid_core.errors import DataError, did_you_mean
 from medvid_core.specs import OutputSpec
 from medvid_standard import limits
@@ -102,12 +102,16 @@ class Prompt:
             found["points"] = _moved(self.points, affine)
             found["labels"] = torch.tensor([int(inside) for inside in self.positive])
         if self.box is not None:
-            found["box"] = _moved((self.box[:2], self.box[2:]), affine).flatten()
+            corners = _moved([(x, y) for x in self.box[::2] for y in self.box[1::2]], affine)
+            found["box"] = torch.cat([corners.amin(0), corners.amax(0)])
         if self.mask is not None:
             mask = torch.from_numpy(self.mask.astype(np.float32))[None, None]
             crop = crop_box(affine, size, (self.mask.shape[0], self.mask.shape[1]))
-            mask = mask if crop is None else crop.cut(mask)
-            found["mask"] = F.interpolate(mask, size=tuple(size), mode="nearest-exact")[0, 0]
+            if crop is None:  # the video was turned or padded for the network
+                grid = make_grid(affine.inverse(), size, self.mask.shape)[None]
+                found["mask"] = F.grid_sample(mask, grid, "nearest", align_corners=False)[0, 0]
+            else:
+                found["mask"] = F.interpolate(crop.cut(mask), size=tuple(size), mode="nearest-exact")[0, 0]
         return found
 
 

@@ -78,9 +78,12 @@ class Points(Task):
     def to_recording(self, predicted: Tensor, sample: Sample) -> Tensor:
         """Return fractions of a clip [...,2] in pixels of the recording."""
         height, width = sample["video"].shape[-2:]
-        (sx, _, tx), (_, sy, ty), _ = sample["affine"].tolist()
+        (sx, xy, tx), (yx, sy, ty), _ = sample["affine"].tolist()
         extent, corner = predicted.new_tensor([width, height]), predicted.new_tensor([tx, ty])
-        return (predicted * extent - 0.5 - corner) / predicted.new_tensor([sx, sy])
+        moved = predicted * extent - 0.5 - corner
+        if xy or yx:  # the video was rotated for the network
+            return moved @ sample["affine"][:2, :2].inverse().T.to(moved)
+        return moved / predicted.new_tensor([sx, sy])
 
     def constant(self, output: OutputSpec, known: Floats) -> Floats:
         """Return the mean of each point [K,2]; the centre for a point that is never known."""

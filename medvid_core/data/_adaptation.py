@@ -1,0 +1,55 @@
+"""How one video is brought into the form of a model's training videos. Plugins choose it, with ``medvid_adapt``."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, fields
+from typing import Any
+
+import torch
+
+from medvid_core.data.cases import Case, Point, Sample, Source, replace_fields
+
+
+@dataclass(frozen=True, kw_only=True)
+class Adaptation:
+    """What the network sees in place of a video, and how to get back. Without arguments, it changes nothing.
+
+    Attributes:
+        steps: what is done, each in words that continue "The video was …".
+        streams: the sources that replace the video's own, with as many frames. ``clip.fan_crop`` leaves them alone.
+        matrix: the two rows of the affine map from a pixel (x, y, 1) of the video to the pixels of these streams. It is
+            empty if they have the video's own pixels.
+        source_size: the height and width of the video; needed with ``matrix``.
+        outline: the corners (x, y) of the polygon in the video outside which masks are background; empty for none.
+        clip: values for ``stride`` and ``size`` that replace the model's own.
+    """
+
+    steps: tuple[str, ...] = ()
+    streams: Mapping[str, Source] = field(default_factory=dict)
+    matrix: tuple[tuple[float, ...], ...] = ()
+    source_size: tuple[int, int] = (0, 0)
+    outline: tuple[Point, ...] = ()
+    clip: Mapping[str, Any] = field(default_factory=dict)
+
+    @property
+    def summary(self) -> str:
+        """The steps as a list in words; empty if there are none."""
+        return " and ".join(filter(None, (", ".join(self.steps[:-1]), *self.steps[-1:])))
+
+    def apply(self, video: Case) -> Case:
+        """Return the video as the network sees it. Its masks and points are dropped, since they may no longer fit."""
+        if not self.streams:
+            return video
+        return replace_fields(video, streams={**video.streams, **self.streams}, labelled=(), points={})
+
+    def locate(self, sample: Sample) -> Sample:
+        """Return a sample of the adapted video whose ``affine`` and ``source_size`` refer to the video itself."""
+        if not self.matrix or "affine" not in sample:
+            return sample
+        affine = sample["affine"] @ torch.tensor([*self.matrix, (0, 0, 1)], dtype=torch.float32)
+        return sample | {"affine": affine, "source_size": torch.tensor(self.source_size)}
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return plain data for a record. The streams are left out, since their paths may name a patient."""
+        return {each.name: getattr(self, each.name) for each in fields(self) if each.name != "streams"}

@@ -1,0 +1,83 @@
+"""The masks of a video, which come in blocks of a few frames, and what is known once all have come."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+
+import numpy as np
+from torch import Tensor
+
+from medvid_core.arrays import Array
+from medvid_core.data._adaptation import Adaptation
+from medvid_core.inference.enlarging import classes_at_source
+
+
+@dataclass(frozen=True)
+class Quality:
+    """How good the masks of a video probably are, judged without any annotation.
+
+    Attributes:
+        dice: the estimated Dice, from 0 to 1, as a mean over frames and classes.
+        doubt: why the masks should not be trusted, in words that continue "because …"; empty if they can be.
+    """
+
+    dice: float
+    doubt: str = ""
+
+    @property
+    def caution(self) -> str:
+        """The doubt as a sentence; empty if there is none."""
+        return self.doubt and f"The masks cannot be trusted, because {self.doubt}."
+
+    @property
+    def columns(self) -> dict[str, float | str]:
+        """The video's cells in a table."""
+        return {"estimated_dice": round(self.dice, 3), "doubtful": "yes" if self.doubt else "no"}
+
+
+@dataclass(frozen=True)
+class FrameBlock:
+    """Some finished frames of a case.
+
+    Attributes:
+        frames: source frame indices, rising.
+        probabilities: float [n,K,h,w] in model pixels, on the CPU.
+        affine: [3,3], source → model pixel coordinates.
+        source_size: height and width of the source in pixels.
+        adaptation: what was done to the video for the network. It is already undone in the probabilities.
+        quality: in the last block of a video, the estimate for all its masks; None if there is none.
+    """
+
+    frames: list[int]
+    probabilities: Tensor
+    affine: Tensor
+    source_size: tuple[int, int]
+    adaptation: Adaptation | None = field(default=None, kw_only=True)
+    quality: Quality | None = field(default=None, kw_only=True)
+
+    def classes(self, places: Sequence[int]) -> Array:
+        """Return the class of each pixel of some of these frames, uint8 [m,H,W], in source pixels."""
+        return np.stack([self._classes(place) for place in places])
+
+    def masks(self) -> Iterator[tuple[int, Array]]:
+        """Yield number and `classes` [H,W] of each frame; one is resampled at a time, so that large videos fit."""
+        for place, frame in enumerate(self.frames):
+            yield frame, self._classes(place)
+
+    def _classes(self, place: int) -> Array:
+        return classes_at_source(self.probabilities[place], self.affine, self.source_size)
+
+
+@dataclass
+class TrackedBlocks:
+    """Passes the blocks of a video on, and keeps the adaptation and the quality that the last one has."""
+
+    blocks: Iterable[FrameBlock]
+    adaptation: Adaptation | None = None
+    quality: Quality | None = None
+
+    def __iter__(self) -> Iterator[FrameBlock]:
+        for block in self.blocks:
+            self.adaptation, self.quality = block.adaptation, block.quality
+            yield block

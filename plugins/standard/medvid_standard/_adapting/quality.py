@@ -1,0 +1,111 @@
+"""Estimate the Dice of predicted masks without any annotation, from three symptoms of failure, each from 0 to 1.
+
+- *Uncertainty* is one minus the soft Dice between the probabilities of a class and its mask. The probabilities of an
+  ensemble are a mean, so this includes the disagreement between its folds.
+- *Fragments* is the share of a mask that lies outside its largest piece. A class that should be there and is missing
+  counts as all fragments, and as wholly uncertain.
+- *Flicker* is the share of the masks' pixels whose class differs from the one on which both neighbouring frames agree.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Sequence
+
+import cv2
+import numpy as np
+
+from medvid_core.arrays import Array, Floats
+from medvid_core.data import Case
+from medvid_core.inference import FrameBlock, Quality
+from medvid_core.metrics import likeliest
+from medvid_core.models import ModelInfo
+from medvid_standard._adapting.appearance import measure_video, spread_frames
+from medvid_standard._adapting.form import QualityFit, read_form
+
+_DOUBTS = (
+    "the model is unsure of the outlines",
+    "a structure is missing or falls into pieces",
+    "the outlines jump from frame to frame",
+)
+_BLANK, _FROZEN = "the video shows nothing", "the video is frozen"
+
+
+class Symptoms:
+    """Sums the symptoms over frames; ``always`` are the classes that should be in each."""
+
+    def __init__(self, always: Sequence[int]) -> None:
+        self._always = always
+        self._sums, self._counts = np.zeros(len(_DOUBTS)), np.zeros(len(_DOUBTS))
+        self._recent = deque[tuple[int, Array]](maxlen=3)
+
+    def add(self, block: FrameBlock) -> None:
+        """Take in some frames, which follow the earlier ones."""
+        for frame, maps in zip(block.frames, np.nan_to_num(block.probabilities.numpy()), strict=True):
+            classes = likeliest(maps)
+            for label, probabilities in enumerate(maps[1:] if len(maps) > 1 else maps, 1):
+                self._add_mask(probabilities, classes == label, label in self._always)
+            self._recent.append((frame, classes))
+            if len(self._recent) == 3 and self._recent[0][0] == frame - 2:
+                before, middle, after = (each for _, each in self._recent)
+                self._sums[2] += np.count_nonzero((before == after) & (middle != after))
+                self._counts[2] += np.count_nonzero(middle | after)
+
+    def _add_mask(self, probabilities: Array, mask: Array, is_expected: bool) -> None:
+        self._counts[:2] += 1
+        if not (area := np.count_nonzero(mask)):
+            self._sums[:2] += (1, 1) if is_expected else (probabilities.max(), 0)
+            return
+        count, pieces = cv2.connectedComponents(mask.view(np.uint8))
+        largest = area if count == 2 else np.bincount(pieces[mask]).max()
+        self._sums[:2] += 1 - 2 * probabilities[mask].sum() / (probabilities.sum() + area), 1 - largest / area
+
+    @property
+    def means(self) -> Floats:
+        """The three symptoms; flicker is NaN without three frames in a row."""
+        return np.asarray(self._sums / np.where(self._counts, self._counts, np.nan))
+
+
+class MaskJudge(Symptoms):
+    """The answer to the hook ``medvid_judge``."""
+
+    def __init__(self, info: ModelInfo, video: Case) -> None:
+        self._info, self._video, self._form = info, video, read_form(info)
+        super().__init__(self._form.quality.always)
+
+    def review(self, block: FrameBlock) -> FrameBlock:
+        """Take in some frames."""
+        self.add(block)
+        return block
+
+    def conclude(self) -> Quality:
+        """Return the estimate. If it is low, the doubt names the symptom that lowers it most."""
+        fit, dice = self._form.quality, estimate_dice(self.means, self._form.quality)
+        if fault := self._find_fault():
+            return Quality(0.0 if fault == _BLANK else dice, fault)
+        return Quality(dice, _DOUBTS[_weigh(self.means, fit).argmax()] if dice < fit.limit else "")
+
+    def _find_fault(self) -> str:
+        """Say if the video is blank or frozen: a network can be sure of its masks for both."""
+        video, clip = self._video, self._info.clip_config()
+        if video.frames <= 2 or measure_video(video, (0, 2), clip).moves:
+            return ""
+        look = measure_video(video, spread_frames(video, 8), clip)
+        return _BLANK if look.is_blank else _FROZEN if self._form.moves and not look.moves else ""
+
+
+def measure_symptoms(blocks: Iterable[FrameBlock], fit: QualityFit) -> Floats:
+    """Return the symptoms of some frames."""
+    symptoms = Symptoms(fit.always)
+    for block in blocks:
+        symptoms.add(block)
+    return symptoms.means
+
+
+def estimate_dice(symptoms: Floats, fit: QualityFit) -> float:
+    """Return the Dice that masks with these symptoms probably have."""
+    return float(np.clip(fit.dice - _weigh(symptoms, fit).sum(), 0, 1))
+
+
+def _weigh(symptoms: Floats, fit: QualityFit) -> Floats:
+    return np.asarray(np.nan_to_num(symptoms - fit.usual) * fit.weights)

@@ -1,0 +1,108 @@
+"""New pixels for a video: moved, cut to an outline, made grey, and changed in brightness, as its frames are read."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+import cv2
+import numpy as np
+
+from medvid_core.arrays import Array, Floats
+from medvid_core.data import Case, Point, Source, each_image, read_stream
+
+
+@dataclass(frozen=True, kw_only=True)
+class Warp:
+    """How each frame is redrawn. It is plain data, so caches can tell a redrawn video from its original.
+
+    Attributes:
+        source_size: the height and width of the video.
+        rows: the affine map [2][3] from its pixels (x, y, 1) to those of the canvas. For crops, flips and quarter turns
+            it holds whole numbers, so that only the final resizing resamples anything.
+        canvas: the height and width of the canvas, which is black where the video does not reach.
+        size: the height and width to which the canvas is resized.
+        outline: the corners of a convex polygon in the video, outside which all is black; empty for none.
+        to_grey: whether colour is removed.
+        tone: the factor and the exponent that are applied to grey values from 0 to 1; empty for none.
+    """
+
+    source_size: tuple[int, int]
+    rows: tuple[tuple[float, ...], ...]
+    canvas: tuple[int, int]
+    size: tuple[int, int]
+    outline: tuple[Point, ...] = ()
+    to_grey: bool = False
+    tone: tuple[float, ...] = ()
+
+    @property
+    def matrix(self) -> Floats:
+        """The affine map [2,3] from the pixels of the video to those of the result."""
+        scale = np.divide(self.size, self.canvas)[::-1, None]
+        return np.asarray(scale * self.rows + (scale - 1) / 2 * (0, 0, 1))
+
+    def redraw(self, frame: Array) -> Array:
+        """Return a frame, uint8 [H,W,3], as the network is to see it."""
+        from medvid_core.data import resize_frames  # it imports torchvision, which takes seconds
+
+        if self.to_grey:
+            frame = cv2.cvtColor(frame, cv2.COLOR_RGB2GRAY)
+        if self.tone:
+            levels = 255 * self.tone[0] * np.linspace(0, 1, 256) ** self.tone[1]
+            frame = cv2.LUT(frame, np.rint(levels).clip(0, 255).astype(np.uint8))
+        if self.outline:
+            inside = cv2.fillConvexPoly(np.zeros(frame.shape[:2], np.uint8), np.rint(self.outline).astype(int), (1,))
+            frame = cv2.bitwise_and(frame, frame, mask=inside)
+        frame = self.move(frame)
+        frame = cv2.cvtColor(frame, cv2.COLOR_GRAY2RGB) if self.to_grey else frame
+        return np.asarray(resize_frames(frame[None], self.size)[0].permute(1, 2, 0).numpy())
+
+    def move(self, image: Array, interpolation: int = cv2.INTER_LINEAR, fill: int = 0) -> Array:
+        """Return an image [H,W] or [H,W,C] that covers the video's frame, moved onto the canvas."""
+        if image.shape[:2] != self.source_size:
+            image = cv2.resize(image, self.source_size[::-1], interpolation=interpolation)
+        return cv2.warpAffine(image, np.array(self.rows), self.canvas[::-1], None, interpolation, borderValue=(fill,))
+
+    def move_points(self, points: Array) -> Floats:
+        """Return points (x, y) of the video, [...,2], in pixels of the result."""
+        return np.asarray(points @ self.matrix[:, :2].T + self.matrix[:, 2])
+
+    def wrap_streams(self, video: Case, names: Sequence[str]) -> dict[str, Source]:
+        """Return sources that read the frames of a video redrawn, and those of the named streams moved with them."""
+        moving = replace(self, outline=(), to_grey=False, tone=())
+        return {
+            name: replace(
+                source, reader=f"{__name__}:read_warped", options=(source, self if name == "video" else moving)
+            )
+            for name, source in video.streams.items()
+            if name in ("video", *names) and name != "mask" and source.kind != "numbers"
+        }
+
+
+def read_warped(source: Source, frames: Sequence[int]) -> Array:
+    """Read a source from `Warp.wrap_streams`."""
+    original = replace(source.options[0], as_recorded=source.as_recorded)
+    warp: Warp = source.options[1]
+    if source.kind == "image":
+        images = np.empty((len(frames), *warp.size, 3), np.uint8)
+        for places, image in each_image(original, frames):
+            images[places] = warp.redraw(image)
+        return images
+    stream = read_stream(original, frames)
+    if source.kind == "points":
+        return warp.move_points(stream).astype(np.float32)
+    moved = np.stack(
+        [
+            cv2.resize(warp.move(each.transpose(1, 2, 0)), warp.size[::-1], interpolation=cv2.INTER_AREA)
+            for each in stream
+        ]
+    )
+    if source.kind == "mask":
+        return moved
+    vectors = moved * np.divide(warp.source_size, stream.shape[-2:])[::-1] @ warp.matrix[:, :2].T
+    return np.ascontiguousarray(vectors.transpose(0, 3, 1, 2), np.float32)
+
+
+def to_rows(values: Floats) -> tuple[tuple[float, float], ...]:
+    """Return a table of numbers as plain data."""
+    return tuple(map(tuple, values.round(6).tolist()))
