@@ -1,6 +1,8 @@
 """What other packages may import. Each name is loaded when it is first used."""
 
+from .cautions import note_adapted as note_adapted
 from .cautions import unlike_in as unlike_in
+from .cautions import unlike_training as unlike_training
 from .clips import plan_clips as plan_clips
 from .colours import foreground as foreground
 from .colours import palette as palette

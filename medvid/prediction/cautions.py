@@ -70,6 +70,8 @@ def on_rates(info: ModelInfo, cases: Sequence[Case], adapt: bool | None = False)
 
     ``adapt`` is ``clip.adapt``. With it, the stride makes up for a higher rate, and for a lower one until it is 1.
     """
+    if info.fps and "flow" in info.clip.streams and (info.form or adapt):
+        return _warn_of_flow_rates(info, cases)
     if not info.fps or info.preprocess:  # a preprocessor may choose the frames
         return []
     low, high = min(info.fps), max(info.fps)
@@ -83,6 +85,18 @@ def on_rates(info: ModelInfo, cases: Sequence[Case], adapt: bool | None = False)
         f"the model was trained at {learnt} fps, far from the rate of {few(off)}: its answers may be wrong. If the "
         "training data were read by a data set that skips frames, name it here too: dataset=NAME"
     ]
+
+
+def _warn_of_flow_rates(info: ModelInfo, cases: Sequence[Case]) -> list[str]:
+    """Flow links neighbouring frames, so no stride of the clips makes up for another frame rate."""
+    low, high = min(info.fps), max(info.fps)
+    off = [f"{one.case_id} ({one.fps:.3g})" for one in cases if one.fps and not low / 1.15 <= one.fps <= 1.15 * high]
+    learnt = f"{low:.3g}" if low == high else f"{low:.3g} to {high:.3g}"
+    note = (
+        f"the model was trained at {learnt} fps, and its optical flow is not adapted to the rate of {few(off)}: "
+        "movements seem faster or slower, so its answers may be wrong. Convert the videos to the rate of training"
+    )
+    return [note] if off else []
 
 
 def on_weights(info: ModelInfo, dataset: str) -> list[str]:

@@ -1,5 +1,6 @@
 """What other packages may import. Each name is loaded when it is first used."""
 
+from ._adapt import parse_adapt as parse_adapt
 from .composition import DEFAULT_DATASET as DEFAULT_DATASET
 from .composition import choose_model as choose_model
 from .composition import compose as compose

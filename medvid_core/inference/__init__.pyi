@@ -3,6 +3,7 @@
 from ._blocks import Quality as Quality
 from ._seam import Judge as Judge
 from ._seam import Preview as Preview
+from ._seam import restore_block as restore_block
 from .answers import case_columns as case_columns
 from .answers import frame_columns as frame_columns
 from .calibration import Decision as Decision

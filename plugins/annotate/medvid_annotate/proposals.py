@@ -17,6 +17,7 @@ from medvid_annotate.store import Store
 from medvid_core.arrays import Array
 from medvid_core.data import Case
 from medvid_core.errors import ConfigError, DataError, few, raise_if_unavailable
+from medvid_core.inference import Quality
 from medvid_core.io import whole
 from medvid_core.models import weights_hash
 from medvid_core.tasks import masks_of
@@ -76,6 +77,8 @@ class Proposer:
         identity: a hash of the model.
         labels: the label in the folder of each of the model's classes; 0 leaves a class out.
         notes: what the user should know.
+        quality: the estimate for the latest proposal; None if the model makes none.
+        adapted: what was done to the video of the latest proposal, see `Adaptation.summary`.
 
     Raises:
         ConfigError: the model predicts no masks, or none of the folder's classes. CheckpointError: it cannot be loaded.
@@ -85,6 +88,8 @@ class Proposer:
         self._predictor = Predictor.load(run)
         if (output := masks_of(self._predictor.info.outputs)) is None:
             raise ConfigError(f"{run} predicts no masks. Give --model the run of a segmentation model.")
+        self.quality: Quality | None = None
+        self.adapted = ""
         self.identity = weights_hash(self._predictor.model)
         names = list(foreground(output.classes).values())
         if not folder.classes:
@@ -121,6 +126,7 @@ class Proposer:
         store.proposal_file.parent.mkdir(exist_ok=True)
         with whole(store.proposal_file) as temporary, zipfile.ZipFile(temporary, "w", zipfile.ZIP_DEFLATED) as archive:
             for block in self._predictor.masks(prepared, videos.windows):
+                self.quality, self.adapted = block.quality, block.adaptation.summary if block.adaptation else ""
                 for (frame, mask), maps in zip(block.masks(), block.probabilities.numpy(), strict=True):
                     losses = [estimate_loss(each) for each in (maps[wanted] if len(maps) > 1 else maps)]
                     np.save(content := io.BytesIO(), mask)

@@ -10,6 +10,7 @@ from medvid_annotate.export import export
 from medvid_annotate.project import Project
 from medvid_annotate.proposals import Proposer
 from medvid_annotate.review import VIDEOS_TABLE
+from medvid_core.data import Case
 from medvid_core.errors import DataError, StoppedError, counted, few, quoted
 from medvid_core.plugins import registry
 from medvid_core.runtime import Progress
@@ -30,7 +31,7 @@ def propose_all(project: Project, run: Path) -> None:
     proposer, progress, failed = Proposer(run, project.folder), Progress(), dict[str, str]()
     for note in proposer.notes:
         progress.say(f"note     {note}")
-    proposed, unlike = 0, []
+    proposed, remarks = 0, dict[str, list[str]]()
     try:
         with progress:
             for name in progress.track(list(project.videos), "videos"):
@@ -39,15 +40,26 @@ def propose_all(project: Project, run: Path) -> None:
                         project.propose(name, proposer)
                         project.spread(name)
                         proposed += 1
-                        unlike += [name] if proposer.is_unfamiliar(project.videos[name].case) else []
+                        for remark in _list_remarks(proposer, project.videos[name].case):
+                            remarks.setdefault(remark, []).append(name)
                 except DataError as error:
                     failed[name] = str(error)
     except KeyboardInterrupt:
         raise StoppedError("Stopped. To resume, repeat the command.") from None
     progress.say(f"proposed masks for {counted(proposed, 'more video')}, by {run}")
-    if unlike:
-        progress.say(f"caution  unlike the pictures that the model was trained on: {few(unlike)}")
+    for remark, names in remarks.items():
+        progress.say(f"{remark}: {few(names)}")
     _raise_failures(failed, "got no masks from the model")
+
+
+def _list_remarks(proposer: Proposer, case: Case) -> list[str]:
+    """Return what is said about the video of the latest proposal."""
+    remarks = [f"note     {proposer.adapted} for the model"] if proposer.adapted else []
+    if proposer.quality and proposer.quality.doubt:
+        remarks.append(f"caution  the masks cannot be trusted, because {proposer.quality.doubt}")
+    elif proposer.quality is None and proposer.is_unfamiliar(case):
+        remarks.append("caution  unlike the pictures that the model was trained on")
+    return remarks
 
 
 def _raise_failures(failed: dict[str, str], what: str) -> None:

@@ -1,6 +1,7 @@
 """A trained model proposes masks for the videos that nobody has drawn on."""
 
 import csv
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -13,7 +14,8 @@ from medvid_annotate.classes import delete_class
 from medvid_annotate.drawings import Drawing, Mark
 from medvid_annotate.page.editor import Editor
 from medvid_annotate.project import Project
-from medvid_core.inference import FrameBlock
+from medvid_core.data import Adaptation
+from medvid_core.inference import FrameBlock, Quality
 from medvid_core.specs import OutputSpec
 
 SIZE = (16, 24)
@@ -125,3 +127,16 @@ def test_a_model_that_does_not_fit_gets_a_sentence(videos, tmp_path, capsys, tas
     with pytest.raises(SystemExit):
         annotate(videos, "--model", save(tmp_path / "a.safetensors", ("background", "lv", "la"), task))
     assert said in capsys.readouterr().err
+
+
+def test_the_estimate_of_quality_decides_on_the_caution(videos, tmp_path, monkeypatch, capsys):
+    def judged(self, case, windows, masks=medvid.Predictor.masks):
+        quality = Quality(0.5, "the model is unsure" if case.case_id == "faint" else "")
+        yield replace(next(masks(self, case, windows)), quality=quality, adaptation=Adaptation(steps=("mirrored",)))
+
+    monkeypatch.setattr(medvid.Predictor, "masks", judged)
+    monkeypatch.setattr(medvid.Predictor, "unlike", lambda *_: "unlike")
+    annotate(videos, "--model", save(tmp_path / "a.safetensors"))
+    said = capsys.readouterr().err
+    assert "because the model is unsure: faint\n" in said
+    assert (said.count("mirrored for the model"), said.count("unlike")) == (1, 0)

@@ -27,6 +27,7 @@ from medvid_clinic.results.objects import item
 from medvid_clinic.results.writer import DicomWriter
 from medvid_core.data.readers import read_masks
 from medvid_core.errors import ConfigError, DataError, PluginError, StoppedError
+from medvid_core.inference import Quality
 from medvid_core.models.build import create_model, planned, save_model
 from medvid_core.models.info import Calibration, ModelInfo
 from medvid_core.specs import OutputSpec
@@ -644,3 +645,18 @@ def test_the_synthetic_export(hospital, unet, tmp_path, format):
 def test_real_cines(unet, tmp_path):
     files = [*sorted(REAL.glob("*dicom*/I_00000[1378].dcm")), REAL / "dicom_cine" / "examples_ybr_color.dcm"]
     assert check_all(files, unet, tmp_path, "dicom") == ([], [])
+
+
+def test_results_hold_the_estimate_the_doubt_and_the_notes(data, out, monkeypatch):
+    def write_doubted(self, made, write=DicomWriter.write):
+        noted = replace(made.prediction, notes=("The video was mirrored.",))
+        write(self, replace(made, unlike=True, quality=Quality(0.41, "the outlines jump"), prediction=noted))
+
+    monkeypatch.setattr(DicomWriter, "write", write_doubted)
+    cine(data / "a.dcm", ViewName="A4C")
+    predict(Known(MASKS, EF, ef=[60]), data, out, format="dicom", video=False)
+    (group,) = groups(out).values()
+    assert (len(numbers(group)), comments(group).count("the outlines jump")) == (0, 2)
+    for text in (comments(group), pydicom.dcmread(only(out, "seg")).ImageComments):
+        assert "estimated Dice of 0.41" in text
+        assert "mirrored" in text

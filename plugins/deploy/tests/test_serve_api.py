@@ -21,6 +21,7 @@ from PIL import Image
 from pycocotools import mask as coco
 
 import medvid_core
+from medvid import Predictor
 from medvid.testing.parity import load_module
 from medvid_core.errors import DataError
 from medvid_core.io.tables import read_rows
@@ -46,9 +47,9 @@ def form(*parts, end=b"--b--\r\n") -> bytes:
 class Served:
     """A model behind its routes."""
 
-    def __init__(self, folder, model, password="", **limits):
+    def __init__(self, folder, model, password="", adapt=None, **limits):
         folder.mkdir()
-        self.folder, self.trial = folder, Trial(model, folder, Limits(**limits))
+        self.folder, self.trial = folder, Trial(model, folder, Limits(**limits), adapt=adapt)
         api = routes.Api(self.trial, "Research on adults.", password=bool(password))
         self.app = Guard(None, folder, self.trial.limits, True, password, api)
         self.document = api._documents[openapi.OPENAPI]
@@ -412,3 +413,22 @@ def test_callers_wait_in_a_bounded_line_and_hanging_up_ends_a_prediction(served,
     assert os.listdir(api.folder) == []
     api.trial.stop()
     assert api().status == 503
+
+
+@pytest.mark.parametrize("adapt", [True, False])
+def test_an_adapted_clip_gets_the_masks_of_predict_with_a_note_and_an_estimate(served, clip, adapt):
+    answer = served(made.finder(), adapt=adapt)().json
+    found = Predictor.load(made.finder())(clip, settings={"clip.adapt": adapt})
+    assert np.array_equal(painted(answer), found.masks)
+    assert answer["adapted"] == ["cut to its ultrasound sector"] * adapt
+    assert answer["notes"] == list(found.notes)
+    assert answer["quality"] == ({"estimated_dice": found.row["estimated_dice"], "doubt": None} if adapt else None)
+
+
+def test_doubt_is_the_reason_for_a_withheld_measurement(served):
+    server, frozen = served(made.finder(), adapt=True), made.as_video(frames=made.cine()[[0] * 4])
+    answer = server(frozen).json
+    assert {answer["quality"]["doubt"], *(one["withheld"] for one in answer["measurements"])} == {"the video is frozen"}
+    page = made.words(server.trial.answer(made.Clip("clip.mkv", frozen)))
+    assert "No ejection fraction: the video is frozen." in page
+    assert "Estimated Dice 0." in page or "Estimated Dice 1.00" in page

@@ -35,7 +35,8 @@ class Findings:
         unmeasured: why a left ventricle was not measured.
         comments: all else, in words.
         cautions: why every answer may be wrong.
-        unlike: whether a video is unlike the model's training pictures.
+        unlike: whether a video is unlike the model's training pictures, or its masks are doubtful.
+        doubt: why its masks should not be trusted; empty if they can be.
         in_pixels: whether the scale at the ventricle's place is unknown.
     """
 
@@ -49,12 +50,14 @@ class Findings:
     comments: list[str] = field(default_factory=list)
     cautions: list[str] = field(default_factory=list, kw_only=True)
     unlike: bool = field(default=False, kw_only=True)
+    doubt: str = field(default="", kw_only=True)
     in_pixels: bool = field(default=False, kw_only=True)
 
 
 def findings_of(predicted: Predicted, cines: Sequence[Cine], names: list[str]) -> Findings:
     """Return what a prediction says; ``names`` are the pseudonyms of the case's cines."""
     found = Findings(names, _used(predicted, cines), cautions=list(predicted.cautions), unlike=predicted.unlike)
+    found.doubt, found.comments = predicted.doubt, list_notes(predicted)
     for output in without_masks(predicted.outputs):
         assert predicted.scored is not None
         task, values = task_of(output), predicted.scored.predicted[output.name]
@@ -75,12 +78,19 @@ def findings_of(predicted: Predicted, cines: Sequence[Cine], names: list[str]) -
         found.comments += [f"{name}: in {shown[n]} of {len(predicted.masks)} frames." for n, name in classes.items()]
         ventricle = [number for number, name in classes.items() if term(name) == term("lv")]
         if len(ventricle) == 1:
+            distrust = predicted.doubt or predicted.unlike
             measured = gate.ventricle(
-                cines[0].declared, lambda n: read_mask(predicted.masks[n]) == ventricle[0], predicted.unlike, coded=True
+                cines[0].declared, lambda n: read_mask(predicted.masks[n]) == ventricle[0], distrust, coded=True
             )
             found.beat, found.unmeasured = measured.beat.discs.tolist(), str(measured.beat.obstacle)
             found.beat_frames, found.in_pixels = [frame + 1 for frame in measured.beat.frames], not measured.in_mm
     return found
+
+
+def list_notes(predicted: Predicted) -> list[str]:
+    """Return the estimated quality of the masks and what was done to the video, in sentences that name no case."""
+    estimate = [f"The masks have an estimated Dice of {predicted.quality.dice:.2f}."] if predicted.quality else []
+    return [*estimate, *(predicted.prediction.notes if predicted.prediction else ())]
 
 
 def _decided(output: OutputSpec, values: Floats, made: Sequence[Decision]) -> list[int]:

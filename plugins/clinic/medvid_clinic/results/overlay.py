@@ -92,7 +92,7 @@ def _pictures(cine: Cine, video: Case, predicted: Predicted) -> Iterator[Image.I
         *(["From several cines together:"] if len(predicted.case.clips) > 1 else []),
     ]
     if scored:
-        words += [line for output in others for line in gate.words(output, scored, predicted.unlike)]
+        words += [line for output in others for line in gate.words(output, scored, predicted.doubt or predicted.unlike)]
         words += map(str, predicted.decisions)
     captions = captions_for(words, tracks(scored, others) if scored else [], square)
     legend = _legend(masks.classes if masks else (), captions.width)

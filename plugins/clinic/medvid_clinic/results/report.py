@@ -132,7 +132,7 @@ def _of_case(entry: Entry, outputs: Sequence[OutputSpec], algorithm: sr.Algorith
         elif output.name in found.answers:
             for number, value in enumerate(found.answers[output.name]):
                 quantity = learnt_quantity(output, number)
-                reason = gate.learnt(output, number, value, found.unlike).reason
+                reason = gate.learnt(output, number, value, found.doubt or found.unlike).reason
                 if reason := reason or (gate.judged(quantity.name, value).reason if quantity else ""):
                     group.comments.append(f"{ends(output)[number]}: left out, because {reason}.")
                 elif quantity and all(cine.is_ultrasound and not cine.oddity for cine in cines):

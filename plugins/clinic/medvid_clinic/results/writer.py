@@ -16,7 +16,7 @@ from pydicom.dataset import Dataset
 from medvid.cohort import pseudonym, video_fingerprint
 from medvid.system import remove_torn
 from medvid_clinic.results.cines import REQUIRED, Cine, is_dicom, read_cine
-from medvid_clinic.results.findings import Findings, findings_of
+from medvid_clinic.results.findings import Findings, findings_of, list_notes
 from medvid_clinic.results.objects import Maker, label, save
 from medvid_clinic.results.overlay import overlay
 from medvid_clinic.results.report import Entry, learnt_quantity, report, supersede
@@ -88,8 +88,8 @@ class DicomWriter:
         with silent():
             if masks := masks_of(predicted.outputs):
                 made["seg"] = segmentation(cine, predicted.masks, masks.classes, self.maker, self.label_map)
-                if predicted.cautions:
-                    made["seg"].ImageComments = " ".join(predicted.cautions)
+                if remarks := [*predicted.cautions, *list_notes(predicted)]:
+                    made["seg"].ImageComments = " ".join(remarks)
             if predicted.video:
                 made["overlay"] = overlay(cine, shown, predicted, self.maker)
             for kind, each in made.items():

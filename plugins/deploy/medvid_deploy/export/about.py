@@ -12,7 +12,7 @@ from torch import nn
 from medvid_core.errors import ConfigError
 from medvid_core.models import ModelInfo, answers_for, describe
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import Task, task_of
+from medvid_core.tasks import Task, masks_of, task_of
 from medvid_deploy.export.golden import golden_case, on_cpu
 from medvid_deploy.publish.header import origin_of, public
 from medvid_standard.analysis import STATISTICS
@@ -114,6 +114,17 @@ def _activation(output: OutputSpec) -> str:
 def _notes(info: ModelInfo) -> list[str]:
     """Say what ``medvid-run predict`` does for this model, and the script does not."""
     spec, notes = info.spec, []
+    if info.form:
+        notes.append(
+            "The script does not adapt a video to the training videos: it does not find the picture on a screen, hide "
+            "lettering, or match colour, brightness, orientation, scale and frame rate. It answers as medvid-run "
+            "predict does with clip.adapt=false."
+        )
+    if info.form and masks_of(info.outputs):
+        notes.append(
+            "The script does not estimate the Dice of its masks, so wrong masks may come without a caution: it checks "
+            "only whether a video looks like the training pictures."
+        )
     if info.preprocess:
         notes.append(
             f"The script does not run the preprocessor {info.preprocess['name']}. Give it prepared videos, not "

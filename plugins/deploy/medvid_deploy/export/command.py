@@ -40,7 +40,8 @@ def run(arguments: argparse.Namespace) -> None:
     files = sorted(out.glob(f"{MODEL}*"))
     print(f"input    video [{', '.join(map(str, done.shape))}]{limit}")
     print(f"graph    within {done.graph_difference:.1e} of PyTorch at {', '.join(map(str, done.lengths))} frames")
-    print(f"script   within {done.script_difference:.1e} of medvid-run predict on a synthetic video")
+    compared = "medvid-run predict clip.adapt=false" if predictor.info.form else "medvid-run predict"
+    print(f"script   within {done.script_difference:.1e} of {compared} on a synthetic video")
     for note in (*done.fixed, *done.about["notes"], *predictor.unused_calibrations()):
         print(f"note     {note}")
     for caution in done.about["cautions"]:

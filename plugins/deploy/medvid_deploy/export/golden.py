@@ -73,10 +73,11 @@ def graph_inputs(info: ModelInfo, clips: int, frames: int) -> dict[str, Tensor]:
 
 
 def answers(model: nn.Module, case: Case, overlap: int) -> dict[str, Array]:
-    """Return what ``medvid-run predict`` computes for frames that need no crop; masks as probabilities [N,K,h,w]."""
+    """Return what ``predict clip.adapt=false`` computes without any crop; masks as probabilities [N,K,h,w]."""
     predictor = on_cpu(model)
     info = predictor.info
-    windows = Windows(_Uncached(info.clip_config(fan_crop="none", overlap=overlap), info.clip), 1, predictor.device)
+    clip = info.clip_config(fan_crop="none", overlap=overlap, adapt=False)
+    windows = Windows(_Uncached(clip, info.clip), 1, predictor.device)
     found = predictor.answers(case, windows)
     if (masks := masks_of(info.outputs)) is not None:
         found[masks.name] = torch.cat([block.probabilities for block in predictor.masks(case, windows)])

@@ -62,7 +62,8 @@ def public(info: ModelInfo, stated: Settings, origin: Mapping[str, str]) -> Mode
         "version": info.version.partition("+")[0],  # a local version names a commit and a day
         "config": _without_paths("model", info.config, info.spec.config, stated),
         "preprocess": preprocess,
-        "fps": tuple(float(f"{rate:.2g}") for rate in info.fps),  # an exact rate tells one recording from all others
+        "fps": tuple(_round_rates(info.fps, is_rate=True)),
+        "form": _round_rates(info.form),
         "pooling": {k: v for k, v in info.pooling.items() if k in ("pool", "views", "top", "features", "fitted")},
         "weights": dict(origin),
         "calibration": tuple(map(_counted_only, info.calibration)),
@@ -70,7 +71,7 @@ def public(info: ModelInfo, stated: Settings, origin: Mapping[str, str]) -> Mode
     if unknown := [item.name for item in dataclasses.fields(info) if item.name not in fields]:
         raise ConfigError(f"Nobody has checked whether {unknown[0]!r} may be published. Upgrade medvid-deploy.")
     found = ModelInfo(**fields)
-    _refuse_identifiers(readable(found))
+    _refuse_identifiers(readable(found) | {"form": found.form})
     return found
 
 
@@ -106,6 +107,15 @@ def readable(info: ModelInfo) -> dict[str, Any]:
         with suppress(SafetensorError, ValueError):  # another plugin's own text is shown and searched as it is
             found["pooling"]["fitted"] = {"numbers named": sorted(load(base64.b64decode(info.pooling["fitted"])))}
     return found
+
+
+def _round_rates(value: Any, is_rate: bool = False) -> Any:
+    """Round the numbers under any key ``fps`` of plain data: an exact rate tells one recording from all others."""
+    if isinstance(value, Mapping):
+        return {key: _round_rates(item, is_rate or key == "fps") for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_round_rates(item, is_rate) for item in value]
+    return float(f"{value:.2g}") if is_rate and isinstance(value, int | float) else value
 
 
 def _counted_only(fit: Calibration) -> Calibration:
@@ -145,7 +155,7 @@ def _texts(value: Any) -> Iterator[str]:
 
 def _refuse_identifiers(described: Mapping[str, Any]) -> None:
     """Refuse names of outputs, classes and views that look like identifiers: they come from the user's tables."""
-    for field in ("outputs", "pooling", "calibration"):
+    for field in ("outputs", "pooling", "calibration", "form"):
         for text in _texts(described[field]):
             if kind := next((kind for kind, pattern in _TELLING.items() if re.search(pattern, text)), None):
                 raise ConfigError(

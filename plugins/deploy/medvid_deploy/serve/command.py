@@ -27,6 +27,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add, usual = parser.add_argument, Limits()
     add_options(parser, "run", "device")
     add(
+        "settings",
+        metavar="key=value",
+        nargs="*",
+        default=[],
+        help="clip.adapt=false shows the frames to the network as they are; clip.adapt=true adapts them even for a "
+        "model of 0.3.0 or earlier",
+    )
+    add(
         "--host", metavar="ADDRESS", default="127.0.0.1", help="where to listen (default: 127.0.0.1, this machine only)"
     )
     add("--port", metavar="N", type=int, default=7860, help="default: 7860; 0 takes a free one")
@@ -68,7 +76,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> None:
     """Carry out ``serve``."""
+    from medvid.settings import parse_adapt
+
     wait = getattr(arguments, "max_wait", Limits.wait)  # a program may fill in only the released options
+    adapt = parse_adapt(getattr(arguments, "settings", ()))
     limits = Limits(arguments.max_megabytes, arguments.max_frames, arguments.max_side, wait)
     if importlib.util.find_spec("gradio") is None:
         raise ConfigError(f"serve needs Gradio. Type: {install_line()}")
@@ -85,7 +96,7 @@ def run(arguments: argparse.Namespace) -> None:
             lines.append(f"password {f'as in {PASSWORD}' if os.environ.get(PASSWORD) else password}; any user name")
         lines.append(f"page     http://{shown}:{port}/ (Ctrl-C stops it)")
         lines.append(f"api      http://{shown}:{port}{OPENAPI}")
-        serve(arguments.run_or_file, listener, limits, password, "\n".join(lines))
+        serve(arguments.run_or_file, listener, limits, password, "\n".join(lines), adapt=adapt)
 
 
 def warning(password: bool) -> str:

@@ -34,11 +34,16 @@ def blocks(predicted: Predicted) -> Iterator[str]:
     """Yield a card for each thing to read: answers first, then what is measured in masks."""
     for output in without_masks(predicted.outputs):
         assert predicted.scored is not None
-        parts = _answer(output, predicted.scored, predicted.unlike) + _course(output, predicted.scored, predicted.case)
+        parts = _answer(output, predicted.scored, predicted.doubt or predicted.unlike)
+        parts += _course(output, predicted.scored, predicted.case)
         yield _card(output.name.replace("_", " "), parts or _quiet("Shown in the video."))
     if masks := masks_of(predicted.outputs):
         if (measured := ventricle(predicted, masks)) is not None:
             yield _card("Left ventricle", _ventricle(predicted.case, measured))
+        if quality := predicted.quality:
+            estimate = f"Estimated Dice {quality.dice:.2f}{', doubtful' if quality.doubt else ''}"
+            caveat = _quiet("A Dice of 1 is a perfect outline. This estimate comes from the masks alone: check them.")
+            yield _card("Quality of the masks", tag("p", estimate, class_="answer") + caveat)
         yield _card("Area", _areas(predicted, masks))
 
 
@@ -59,6 +64,7 @@ def get_prediction(predicted: Predicted) -> Prediction:
         scored=predicted.scored,
         decisions=predicted.decisions,
         cautions=predicted.cautions,
+        quality=predicted.quality,
     )
     return found.add_measurements(lambda frame: read_mask(predicted.masks[frame]), predicted.unlike) if masks else found
 
@@ -75,7 +81,9 @@ def ventricle(predicted: Predicted, masks: OutputSpec) -> Any:
     if len(values) != 1:
         return None
     return gate.ventricle(
-        predicted.case, lambda frame: read_mask(predicted.masks[frame]) == values[0], predicted.unlike
+        predicted.case,
+        lambda frame: read_mask(predicted.masks[frame]) == values[0],
+        predicted.doubt or predicted.unlike,
     )
 
 
@@ -84,7 +92,7 @@ def caveats(case: Case, measured: Any) -> list[str]:
     return list(measured.list_caveats(case))
 
 
-def _answer(output: OutputSpec, scored: ScoredCase, unlike: bool) -> str:
+def _answer(output: OutputSpec, scored: ScoredCase, unlike: bool | str) -> str:
     """Return the task's own words, or else its columns; and bars, if it gives probabilities of classes."""
     task, values = task_of(output), scored.predicted[output.name]
     words = gate.words(output, scored, unlike) or [

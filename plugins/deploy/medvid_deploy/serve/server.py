@@ -23,7 +23,9 @@ from medvid_deploy.serve.workspace import UPLOADS, workspace
 from medvid_standard.hosting import on_stop, run_server
 
 
-def serve(run: Path, listener: socket.socket, limits: Limits, password: str, announcement: str) -> None:
+def serve(
+    run: Path, listener: socket.socket, limits: Limits, password: str, announcement: str, *, adapt: bool | None = None
+) -> None:
     """Serve a model until Ctrl-C, SIGTERM or the end of the terminal. It changes the process's environment.
 
     Args:
@@ -32,6 +34,7 @@ def serve(run: Path, listener: socket.socket, limits: Limits, password: str, ann
         limits: the largest clip.
         password: what visitors must know; empty for none.
         announcement: printed once the page is built.
+        adapt: ``clip.adapt``, for all clips.
 
     Raises:
         CheckpointError: the model cannot be loaded.
@@ -49,7 +52,7 @@ def serve(run: Path, listener: socket.socket, limits: Limits, password: str, ann
         os.environ["GRADIO_TEMP_DIR"], os.environ["GRADIO_ANALYTICS_ENABLED"] = str(folder / UPLOADS), "False"
         os.environ[KEY_FILE] = str(folder / "key")  # the page's pseudonyms need not last
         (folder / "key").write_text(secrets.token_hex(32), "ascii")
-        trial = Trial(predictor.model, folder, limits)
+        trial = Trial(predictor.model, folder, limits, adapt=adapt)
         loopback = ipaddress.ip_address(listener.getsockname()[0]).is_loopback
         api = Api(trial, intended_use, synthetic, bool(password))
         app = Guard(_application(trial, top), folder / UPLOADS, limits, loopback, password, api)

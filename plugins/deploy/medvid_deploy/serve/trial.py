@@ -44,12 +44,14 @@ class Trial:
         model: made by medvid.
         folder: for its temporary files.
         limits: the largest clip.
+        adapt: ``clip.adapt``, for all clips.
 
     Attributes:
         prompted: the masks that visitors can point at; None if the model takes no prompts.
     """
 
-    def __init__(self, model: nn.Module, folder: Path, limits: Limits) -> None:
+    def __init__(self, model: nn.Module, folder: Path, limits: Limits, *, adapt: bool | None = None) -> None:
+        self._settings = {} if adapt is None else {"clip.adapt": adapt}
         self.model, self.folder, self.limits, self.info = model, folder, limits, describe(model)
         self.prompted = masks_of(self.info.outputs) if self.info.spec.prompts else None
         self._changed, self._stopped = threading.Condition(), False
@@ -155,6 +157,7 @@ class Trial:
                     video=False,
                     prompts=listed if prompts else None,
                     cache=file.with_name("cache"),
+                    settings=self._settings,
                 )
         finally:
             registry().manager.unregister(watcher)
@@ -162,6 +165,8 @@ class Trial:
         masks = [folder / mask.relative_to(found.folder) for mask in found.masks]
         notes = [line.removeprefix("note").strip() for line in said.getvalue().splitlines() if line.startswith("note ")]
         notes = [note.partition(" in 1 of 1 ")[0] for note in notes]  # the rest is statistics over clips
+        own = found.prediction.notes  # the command prints these with a list of their cases
+        notes = [*own, *(note for note in notes if f"{note.partition(' (1 case: ')[0]}." not in own)]
         return replace(found, folder=folder, masks=masks), [_without(file.parent, note) for note in notes]
 
 

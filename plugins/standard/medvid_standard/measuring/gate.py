@@ -213,11 +213,11 @@ def _code_obstacle(case: Case) -> str:
     return {"": Reason.NO_VIEW, "a3c": Reason.NO_CODE}.get(view_of(case), "")
 
 
-def learnt(output: OutputSpec, number: int, value: float, unlike: bool = False) -> Reading:
+def learnt(output: OutputSpec, number: int, value: float, unlike: bool | str = False) -> Reading:
     """Judge a number that a model predicts directly; one that is not among `QUANTITIES` passes as it is.
 
     A model records no units. The unit is the one in the number's name, or else one in which its mean over the training
-    cases is plausible; it is returned only if there is no other.
+    cases is plausible; it is returned only if there is no other. ``unlike`` is as in `ventricle`.
     """
     name = output.classes[number]
     known = quantity(name) or (quantity(output.name) if len(output.classes) == 1 else None)
@@ -226,7 +226,7 @@ def learnt(output: OutputSpec, number: int, value: float, unlike: bool = False) 
     if known is None:
         return Reading(value)
     if unlike:
-        return Reading(reason=Reason.UNLIKE)
+        return Reading(reason=unlike if isinstance(unlike, str) else Reason.UNLIKE)
     stated = split_unit(name.strip())[1]
     fitting = [unit for unit in known.sizes if not output.center or known.is_plausible(output.center[number], unit)]
     readings = [judged(known.name, value, unit) for unit in ([stated] if stated in known.sizes else fitting)]
@@ -235,7 +235,7 @@ def learnt(output: OutputSpec, number: int, value: float, unlike: bool = False) 
     return readings[0] if readings and all(each.reason for each in readings) else Reading(value)
 
 
-def words(output: OutputSpec, scored: ScoredCase, unlike: bool = False) -> list[str]:
+def words(output: OutputSpec, scored: ScoredCase, unlike: bool | str = False) -> list[str]:
     """Return an answer in the words of its task, with the reason in place of each number that is withheld."""
     task = task_of(output)
     said = task.words(output, scored)

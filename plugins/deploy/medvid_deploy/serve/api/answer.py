@@ -78,7 +78,7 @@ def write_answer(file: Path, info: ModelInfo, predicted: Predicted, notes: Seque
 
 def _answer(info: ModelInfo, predicted: Predicted, notes: Sequence[str]) -> schema.Answer:
     case, masks = predicted.case, masks_of(predicted.outputs)
-    found = measurements.get_prediction(predicted)
+    found, quality = measurements.get_prediction(predicted), predicted.quality
     height, width = image_size(case.streams["video"])
     return schema.Answer(
         model=info.name,
@@ -106,6 +106,8 @@ def _answer(info: ModelInfo, predicted: Predicted, notes: Sequence[str]) -> sche
         areas=_areas(predicted, masks, found.pixels) if masks else None,
         row=_nameless(found.row),
         frame_rows=[_nameless(row) for row in found.frame_rows],
+        quality=schema.Quality(estimated_dice=round(quality.dice, 3), doubt=quality.doubt or None) if quality else None,
+        adapted=list(found.adaptation.steps) if found.adaptation else [],
         masks=None,
     )
 
@@ -125,7 +127,8 @@ def _learnt(predicted: Predicted) -> Iterator[schema.Measurement]:
     for output in predicted.outputs:
         if output.task == "regression" and predicted.scored:
             for number, value in enumerate(predicted.scored.predicted[output.name]):
-                yield _measurement(output, output.classes[number], gate.learnt(output, number, value, predicted.unlike))
+                reading = gate.learnt(output, number, value, predicted.doubt or predicted.unlike)
+                yield _measurement(output, output.classes[number], reading)
 
 
 def _of_ventricle(predicted: Predicted, masks: OutputSpec) -> Iterator[schema.Measurement]:

@@ -90,6 +90,13 @@ class Decision(Struct, kw_only=True):
     positive: bool
 
 
+class Quality(Struct, kw_only=True):
+    """How good the masks probably are, judged without any annotation."""
+
+    estimated_dice: Annotated[Number, _is("From 0 to 1, as a mean over frames and classes.")]
+    doubt: Annotated[str | None, _is("Why the masks should not be trusted; null if they can be.")]
+
+
 class Answer(Struct, kw_only=True):
     """What the model says about a clip of T frames. Objects are by output; a number that is not finite is null."""
 
@@ -109,6 +116,8 @@ class Answer(Struct, kw_only=True):
     areas: Areas | None
     row: Annotated[Row, _is("The row of `prediction.csv`, without the case's name.")]
     frame_rows: Annotated[list[Row], _is("The rows of `frames.csv`, without the case's name.")]
+    quality: Annotated[Quality | None, _is("Null if the model makes no such estimate.")] = None
+    adapted: Annotated[list[str], _is("What was done to the clip for the model.")] = field(default_factory=list)
     masks: Annotated[list[Mask] | None, _is("In order of frames, without empty ones; null unless RLE was made.")]
 
 

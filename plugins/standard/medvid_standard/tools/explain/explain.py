@@ -14,9 +14,9 @@ import numpy as np
 from safetensors.torch import save_file
 from torch import Tensor, nn
 
-from medvid.prediction import Predictor
+from medvid.prediction import Predictor, note_adapted, unlike_training
 from medvid.settings import check_words
-from medvid_core.data import Case, collate, to_device
+from medvid_core.data import Adaptation, Case, collate, to_device
 from medvid_core.errors import ConfigError, did_you_mean, quoted
 from medvid_core.inference import Blend, Windows
 from medvid_core.io import write_json
@@ -56,6 +56,7 @@ class Explanation:
         gap: the largest difference between the two in any window.
         map_sizes: by stream, frames, height and width of a window's maps before they were enlarged to the size of the
             clip; empty if they were not.
+        adaptation: what was done to the video for the network; ``affine`` includes it.
     """
 
     question: Question
@@ -69,6 +70,7 @@ class Explanation:
     difference: float | None = None
     gap: float | None = None
     map_sizes: Mapping[str, tuple[int, int, int]] = field(default_factory=dict)
+    adaptation: Adaptation = field(default_factory=Adaptation, kw_only=True)
 
     @property
     def coarse(self) -> list[str]:
@@ -105,7 +107,7 @@ def explain(
         overlap: frames that neighbouring windows share; they are blended.
         cache: folder of prepared videos, for models whose videos are prepared; empty: the user's own.
         settings: ``dataset=NAME`` and ``dataset.KEY=VALUE``, if the layout alone does not determine how ``path`` is
-            read.
+            read; ``clip.adapt=false`` to show the videos to the network as they are.
 
     Returns:
         The folder of each case.
@@ -116,7 +118,7 @@ def explain(
         CheckpointError: the model cannot be loaded. DataError: nothing to explain; or ``out`` holds explanations of
             some of the cases; or, raised after all others are written, some cases cannot be read.
     """
-    check_words(settings)  # before the model is loaded
+    check_words([word for word in settings if not word.startswith("clip.adapt=")])  # before the model is loaded
     predictor = _one_model(model_or_run)
     info, progress = predictor.info, predictor.progress
     chosen = explained_output(info, output)
@@ -131,17 +133,19 @@ def explain(
         )
     asked = Asked(predictor.model)
     how = METHODS[method](asked, info)
-    videos = predictor.open(path, settings=settings, overlap=overlap, batch_size=1, cache=cache)
+    videos = predictor.open(path, settings=settings, overlap=overlap, cache=cache)
     predictor = videos.predictor  # with the crop that the settings ask for
 
     def write(case: Case, folder: Path) -> None:
-        predicted = predictor.answers(case, videos.windows, [chosen])[chosen.name]
+        adaptation = _choose_adaptation(predictor, case, videos.windows)
+        windows = replace(videos.windows, batch_size=1).with_adaptation(adaptation)
+        predicted = predictor.answers(case, windows, [chosen])[chosen.name]
         asked.question = question or predicted_question(chosen, predicted)
-        found = explain_case(asked, how, case, videos.windows, predicted, question is None, progress)
+        found = explain_case(asked, how, case, windows, predicted, question is None, progress)
         progress.say(f"{case.case_id}: {answer_line(found)}{_size_words(found)}")
-        for line in doubts(found):
+        for line in _list_notes(case, found):
             progress.say(f"note     {case.case_id}: {line}")
-        if unlike := predictor.unlike(case):
+        if unlike := unlike_training(predictor.info, case, [adaptation]):
             progress.say(f"caution  {case.case_id}: {unlike}")
         cautions = [*predictor.cautions(decides=False), *filter(None, [unlike])]
         more = {"model": info.name, "overlap": overlap, "cautions": cautions}
@@ -149,6 +153,16 @@ def explain(
 
     made = {"overlap": overlap, "data": list(settings), "output": output, "wanted": wanted, "method": method}
     return videos.write_folders(out, "explanation", write, **made)
+
+
+def _choose_adaptation(predictor: Predictor, case: Case, windows: Windows) -> Adaptation:
+    """Return the adaptation that ``predict`` chooses. If the model has masks too, they decide the orientation."""
+    first = next(predictor.masks(case, windows), None) if predictor.info.form or windows.clip.adapt else None
+    return first.adaptation if first and first.adaptation else predictor.adapt(case, windows)[0]
+
+
+def _list_notes(case: Case, found: Explanation) -> list[str]:
+    return list(filter(None, [note_adapted(case, found.adaptation.summary), *doubts(found)]))
 
 
 def _one_model(model_or_run: nn.Module | Path | str) -> Predictor:
@@ -207,6 +221,7 @@ def explain_case(
         source_size=(height, width),
         windows=len(starts),
         map_sizes=found[-1].sizes,
+        adaptation=windows.clips.adaptation or Adaptation(),
         **_completeness(found),
     )
 
@@ -320,7 +335,7 @@ def write_explanation(
     ends = [f"-{stream}" if len(found.maps) > 1 else "" for stream in found.maps]
     names = safe_names([f"{question.words}-{method}{end}".replace(" ", "-") for end in ends])
     for name, (stream, maps) in zip(names, found.maps.items(), strict=True):
-        heat = Heat(maps, how.signed, found.affine, found.source_size)
+        heat = Heat(maps, how.signed, found.affine, found.source_size, adaptation=found.adaptation)
         words, curve = _heat_lines(found, how, stream)
         write_heat(folder / name, case, heat, words, curve)
         streams[stream] = {
@@ -350,7 +365,8 @@ def write_explanation(
         "settings": how.settings(),
         "windows": found.windows,
         "streams": streams,
-        "notes": doubts(found),
+        "affine": found.affine.tolist(),
+        "notes": _list_notes(case, found),
     }
     if found.gap is not None:
         record["completeness"] = {"sum": found.attributed, "expected": found.difference, "largest_gap": found.gap}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import numpy as np
@@ -15,7 +15,8 @@ from PIL import Image
 from torch import Tensor
 from torchvision.transforms.v2 import functional as changes
 
-from medvid_core.data import Case, read_images, to_source
+from medvid_core.data import Adaptation, Case, read_images, to_source
+from medvid_core.inference import FrameBlock, restore_block
 from medvid_core.tasks import Track
 from medvid_standard.render.captionbox import Captions
 from medvid_standard.render.captions import captions_for, stacked, with_words
@@ -43,12 +44,14 @@ class Heat:
         signed: whether negative values, evidence against the answer, have a meaning.
         affine: [3,3], source → model pixel coordinates.
         source_size: height and width of the video in pixels.
+        adaptation: what was done to the video for the network. Nothing is drawn where the network saw nothing.
     """
 
     values: Tensor
     signed: bool
     affine: Tensor
     source_size: tuple[int, int]
+    adaptation: Adaptation = field(default_factory=Adaptation, kw_only=True)
 
     @functools.cached_property
     def smooth(self) -> Tensor:
@@ -77,7 +80,9 @@ class Heat:
         """Return the values to draw on some frames at a given height and width, [n,H,W], in [-1, 1]."""
         found = np.empty((len(numbers), *size), np.float32)
         for drawn, number in zip(found, numbers, strict=True):  # one at a time at the source's size
-            values = to_source(self.smooth[number, None, None], self.affine, self.source_size)
+            seen = FrameBlock([number], self.smooth[number, None, None], self.affine, self.source_size)
+            upright = restore_block(seen, self.adaptation)
+            values = to_source(upright.probabilities, upright.affine, self.source_size)
             if size != self.source_size:
                 values = F.interpolate(values, size=size, mode="bilinear", align_corners=False)
             drawn[:] = (values[0, 0] / (self.full or 1.0)).clamp_(-1, 1).numpy()

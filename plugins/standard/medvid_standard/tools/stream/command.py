@@ -16,6 +16,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of ``stream``."""
     parser.add_argument("run_or_file", metavar="RUN|FILE", type=Path, help="a run directory, or a model file")
     parser.add_argument("path", metavar="PATH", help="a video, a folder of frames, or a device")
+    parser.add_argument(
+        "settings",
+        metavar="key=value",
+        nargs="*",
+        default=[],
+        help="clip.adapt=false shows the frames to the network as they are; clip.adapt=true adapts them even for a "
+        "model of 0.3.0 or earlier",
+    )
     parser.add_argument("--out", metavar="DIR", type=Path, default=Path("predictions"), help="default: predictions")
     add_options(parser, "device")
     parser.add_argument("--device-format", metavar="KIND", help="PATH is a camera: v4l2, avfoundation, dshow, lavfi")
@@ -35,6 +43,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> None:
     """Run ``stream``."""
+    from medvid.settings import parse_adapt
     from medvid_standard.tools.stream.stream import predict_stream
 
     predict_stream(
@@ -46,4 +55,5 @@ def run(arguments: argparse.Namespace) -> None:
         waiting=arguments.queue,
         most=arguments.frames,
         idle_s=arguments.idle,
+        adapt=parse_adapt(getattr(arguments, "settings", ())),  # a program may fill in only the released options
     )

@@ -13,7 +13,7 @@ import math
 import queue
 import threading
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Any
@@ -30,6 +30,7 @@ from medvid_core.io import write_json
 from medvid_core.models import describe
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
+from medvid_standard.tools.stream._adapter import Arrival, StreamAdapter
 from medvid_standard.tools.stream.live import LiveFrame, live_frames
 from medvid_standard.tools.stream.watch import SO_FAR, Watch
 
@@ -135,13 +136,16 @@ class Streamer:
         model: made by medvid, in evaluation mode.
         device: where it runs.
         trained: whether the model may change its scan backend if that is missing here; see `Predictor.load`.
+        adapt: ``clip.adapt``. `push` chooses the adaptation from the first frame that is not blank.
 
     Raises:
         ConfigError: the model cannot stream: its architecture does not support it, it looks ahead, or it needs streams
             that are computed from several frames. Or its scan backend cannot be used here.
     """
 
-    def __init__(self, model: nn.Module, device: torch.device, *, trained: bool = False) -> None:
+    def __init__(
+        self, model: nn.Module, device: torch.device, *, trained: bool = False, adapt: bool | None = None
+    ) -> None:
         self.info = describe(model)
         spec = self.info.spec
         if self.info.preprocess:
@@ -161,16 +165,19 @@ class Streamer:
         self.predictor = Predictor.load(model, device=device, trained=trained)
         self.model: Any = model
         self.device = device
-        self.clip = self.info.clip_config()
+        self.clip = self.info.clip_config(adapt=adapt)
         self.reset()
 
     def reset(self) -> None:
         """Forget all frames: the next one starts a new video."""
         self.state = self.model.initial_state(1)
+        self._adapter = StreamAdapter(self.info, self.clip.adapt)
 
     def warm_up(self) -> None:
         """Predict on one black frame and forget it, so that the first real one need not wait for kernel compilation."""
-        self.push(np.zeros((*self.clip.size, 3), np.uint8), 0.0)
+        black = np.zeros((*self.clip.size, 3), np.uint8)
+        self._adapter.choose([black])
+        self.push(black, 0.0)
         self.reset()
 
     def push(self, image: np.ndarray[Any, Any], time_s: float | None = None) -> dict[str, Tensor]:
@@ -184,10 +191,11 @@ class Streamer:
             By output, on the CPU: for outputs with a value per frame, that of this frame; for the others, that of all
             frames so far. Probabilities, numbers and scores as in `ScoredCase.predicted`, without the frame axis.
         """
+        image, to_adapted = self._adapter.redraw(image)
         video = resize_frames(image[None], self.clip.size)
         taken = torch.tensor([[math.nan if time_s is None else time_s]], dtype=torch.float64)
         pixels = normalise(video, self.info.clip)
-        affine = resize_affine(image.shape[:2], self.clip.size)
+        affine = resize_affine(image.shape[:2], self.clip.size) @ to_adapted
         frames: Batch = {"video": pixels[None], "time_s": taken}
         outputs, self.state = self.predictor.step(frames, self.state)
         found = {}
@@ -215,20 +223,22 @@ def values(outputs: Iterable[OutputSpec], found: Mapping[str, Tensor]) -> dict[s
 class _Intake(threading.Thread):
     """Takes in frames and queues them."""
 
-    def __init__(self, frames: Iterator[LiveFrame], waiting: queue.Queue[Any], drop: bool, stride: int) -> None:
+    def __init__(
+        self, frames: Iterator[Arrival], waiting: queue.Queue[Any], drop: bool, adapter: StreamAdapter
+    ) -> None:
         super().__init__(daemon=True, name="medvid-intake")
-        self.frames, self.waiting, self.drop, self.stride = frames, waiting, drop, stride
+        self.frames, self.waiting, self.drop, self.adapter = frames, waiting, drop, adapter
         self.taken = self.dropped = self.skipped = 0
         self.error: BaseException | None = None
         self.stopped = threading.Event()
 
     def run(self) -> None:
         try:
-            for frame in self.frames:
+            for frame, arrived in self.frames:
                 self.taken += 1
-                if frame.number % self.stride:
+                if frame.number % self.adapter.stride:
                     self.skipped += 1
-                elif not self._put((frame, time.perf_counter())):
+                elif not self._put((frame, arrived)):
                     return
         except BaseException as error:  # it is raised where the frames are used
             self.error = error
@@ -265,6 +275,7 @@ def stream(
     show: Any = None,
     result: StreamResult | None = None,
     watch: Watch | None = None,
+    note: Callable[[str], object] = lambda _: None,
 ) -> StreamResult:
     """Predict frame by frame, and write a line of CSV as soon as each is done.
 
@@ -280,6 +291,7 @@ def stream(
         show: called with each line's values.
         result: receives the figures, which are then available even if the source breaks off.
         watch: gives the cautions.
+        note: called once with what is done to the frames, if they are adapted to the model.
 
     Returns:
         The figures, even if the stream was interrupted by Ctrl-C.
@@ -290,7 +302,8 @@ def stream(
     """
     result = StreamResult() if result is None else result
     line: queue.Queue[Any] = queue.Queue(waiting)
-    intake = _Intake(frames, line, drop, streamer.clip.stride)
+    adapter = getattr(streamer, "_adapter", None) or StreamAdapter(streamer.info, False)  # a stand-in has none
+    intake = _Intake(adapter.follow(((frame, time.perf_counter()) for frame in frames), note), line, drop, adapter)
     watch = watch or Watch(streamer.info)
     if path.exists():
         raise _taken(path)
@@ -311,7 +324,7 @@ def stream(
                 predicted = values(streamer.info.outputs, found)
                 for decision in Decision.all_for(streamer.info, found):
                     predicted |= decision.columns
-                cautions = watch.columns(frame.image)
+                cautions = watch.columns(frame.image if adapter.redrawn is None else adapter.redrawn)
                 now = time.perf_counter()
                 row = {
                     "frame": frame.number,
@@ -366,6 +379,7 @@ def predict_stream(
     waiting: int = QUEUE,
     most: int | None = None,
     idle_s: float = IDLE_S,
+    adapt: bool | None = None,
 ) -> StreamResult:
     """Predict on a file, a growing folder or a capture device, frame by frame.
 
@@ -378,6 +392,7 @@ def predict_stream(
         waiting: see `stream`.
         most: stop after so many predictions.
         idle_s: see `live_frames`.
+        adapt: ``clip.adapt``: whether the frames are brought into the form of the training videos.
 
     Returns:
         The figures, which are also printed.
@@ -391,7 +406,7 @@ def predict_stream(
     predictor = Predictor.load(model_or_run, progress=True)
     if predictor.loaded and (runs := predictor.loaded.runs):
         raise ConfigError(f"A stream is predicted by one model, not by the mean of several. Name one run: {runs[0]}.")
-    streamer, progress = Streamer(predictor.model, predictor.device), predictor.progress
+    streamer, progress = Streamer(predictor.model, predictor.device, adapt=adapt), predictor.progress
     predictor.announce(SO_FAR)
     streamer.warm_up()
     if streamer.clip.stride > 1:
@@ -411,6 +426,7 @@ def predict_stream(
                 show=lambda row: progress.live(_line(row)),
                 result=result,
                 watch=Watch(streamer.info, lambda text: progress.say(f"caution  {text}")),
+                note=lambda text: predictor.say("note", [text]),
             )
     finally:
         if result.predicted:

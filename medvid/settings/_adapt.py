@@ -1,0 +1,20 @@
+"""The setting ``clip.adapt``, for commands that take no other."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from medvid.settings.parsing import parse_overrides
+from medvid_core.config.sections import build_section
+from medvid_core.config.settings import ClipConfig
+from medvid_core.errors import ConfigError
+
+
+def parse_adapt(words: Sequence[str]) -> bool | None:
+    """Return the value of ``clip.adapt``, or None. ConfigError: it cannot be used, or another setting is given."""
+    settings = dict(parse_overrides(words))
+    asked = settings.pop("clip.adapt", None)
+    if settings:
+        raise ConfigError(f"{next(iter(settings))} cannot be set here. Only clip.adapt=false or clip.adapt=true can.")
+    clip: ClipConfig = build_section(f"{ClipConfig.__module__}:ClipConfig", "clip", {"adapt": asked})
+    return clip.adapt

@@ -1,0 +1,118 @@
+"""Bring a stream into the form of the training videos. The hook ``medvid_adapt`` sees its first frames as a video."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from medvid.prediction import note_adapted
+from medvid_core.arrays import Array
+from medvid_core.data import Adaptation, Case, Source, read_images, resize_affine, resize_frames
+from medvid_core.errors import DataError
+from medvid_core.models import ModelInfo
+from medvid_core.plugins import registry
+from medvid_standard.tools.stream.live import LiveFrame
+
+FIRST_FRAMES = 8
+"""The number of frames from which the adaptation is chosen."""
+
+_NOISE = 8
+"""A frame whose values differ by no more than this is blank."""
+
+Arrival = tuple[LiveFrame, float]
+"""A frame, and the time at which it arrived."""
+
+
+@dataclass(eq=False)
+class _Buffer:
+    """The frames behind a source: first those that decide, and later the one that is being redrawn."""
+
+    images: Sequence[Array]
+    size: tuple[int, int]
+
+
+def read_buffer(source: Source, frames: Sequence[int]) -> Array:
+    """Read frames at the size of the first, since the size may change during a stream."""
+    images, size = (source.options.images[frame] for frame in frames), source.options.size
+    return np.stack(
+        [one if one.shape[:2] == size else resize_frames(one[None], size)[0].permute(1, 2, 0).numpy() for one in images]
+    )
+
+
+class StreamAdapter:
+    """The adaptation of one stream, given the model and ``clip.adapt``.
+
+    Attributes:
+        stride: one in so many frames is to be predicted.
+        redrawn: the latest result of `redraw`; None if the frames stay as they are.
+    """
+
+    def __init__(self, info: ModelInfo, adapt: bool | None) -> None:
+        self._info, self._is_on = info, bool(info.form) if adapt is None else adapt
+        self._chosen: tuple[Adaptation, _Buffer] | None = None
+        self.stride: int = info.stride
+        self.redrawn: Array | None = None
+
+    def choose(self, images: Sequence[Array], fps: float | None = None) -> Adaptation:
+        """Choose the adaptation from some frames, each uint8 [H,W,3]."""
+        buffer = _Buffer(images, images[0].shape[:2])
+        hook, video = registry().manager.hook.medvid_adapt, _as_case(buffer, fps)
+        adaptation = (hook(model=self._info, video=video, preview=None) if self._is_on else None) or Adaptation()
+        buffer.images = ()
+        self._chosen, self.stride = (adaptation, buffer), adaptation.clip.get("stride", self._info.stride)
+        return adaptation
+
+    def redraw(self, image: Array) -> tuple[Array, Tensor]:
+        """Return a frame as the network is to see it, and the map [3,3] from its own pixels to those of the result."""
+        if self._is_on and self._chosen is None and not _is_blank(image):
+            self.choose([image])
+        chosen, self.redrawn = self._chosen, None  # the thread that takes in frames may choose meanwhile
+        if chosen is None or "video" not in chosen[0].streams:
+            return image, torch.eye(3)
+        adaptation, buffer = chosen
+        buffer.images = [image]
+        self.redrawn = seen = read_images(adaptation.streams["video"], [0])[0]
+        matrix = torch.tensor([*adaptation.matrix, (0, 0, 1)]).float() if adaptation.matrix else torch.eye(3)
+        return seen, matrix @ resize_affine(image.shape[:2], buffer.size)
+
+    def follow(self, arrivals: Iterator[Arrival], say: Callable[[str], object]) -> Iterator[Arrival]:
+        """Pass frames on, and choose from the first ones after any blank start."""
+        for arrival in arrivals:
+            if self._is_on and self._chosen is None and not _is_blank(arrival[0].image):
+                yield from self._begin(arrival, itertools.islice(arrivals, FIRST_FRAMES - 1), say)
+            else:
+                yield arrival
+
+    def _begin(self, first: Arrival, others: Iterator[Arrival], say: Callable[[str], object]) -> Iterator[Arrival]:
+        """Yield the first frames. If the very first is familiar, none waits, and the others only give the rate."""
+        waits, taken, failure = bool(self.choose([first[0].image]).streams), [], None
+        try:
+            for arrival in itertools.chain([first], others):
+                taken.append(arrival)
+                if not waits:
+                    yield arrival
+        except DataError as error:  # the frames before it are still predicted
+            failure = error
+        images = [frame.image for frame, _ in (taken if waits else [first])]
+        steps_s = np.diff([frame.time_s for frame, _ in taken if frame.time_s is not None])
+        step_s = float(np.median(steps_s)) if len(steps_s) else 0.0
+        if summary := self.choose(images, 1 / step_s if step_s > 0 else None).summary:
+            say(note_adapted(_as_case(_Buffer(images, images[0].shape[:2])), summary))
+        if waits:
+            yield from taken
+        if failure:
+            raise failure
+
+
+def _as_case(buffer: _Buffer, fps: float | None = None) -> Case:
+    source = Source(reader=f"{__name__}:read_buffer", options=buffer)
+    return Case(case_id="stream", group_id="stream", frames=len(buffer.images), fps=fps, streams={"video": source})
+
+
+def _is_blank(image: Array) -> bool:
+    return bool(np.ptp(image[::4, ::4], axis=(0, 1)).max() <= _NOISE)
