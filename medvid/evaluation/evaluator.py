@@ -18,6 +18,7 @@ from medvid.cohort.fingerprints import fingerprint
 from medvid.cohort.index import check_processes_have_same_data
 from medvid.cohort.preparation import PreparedCases
 from medvid.cohort.pseudonyms import key_fingerprint
+from medvid.evaluation._own_test import compare_with_own_test
 from medvid.evaluation.baselines import score_baselines
 from medvid.evaluation.cache import FOLDER as UNFINISHED
 from medvid.evaluation.cache import RowCache, forget
@@ -197,6 +198,7 @@ def _score(plan: EvaluationPlan, predictor: Predictor, folder: Path) -> Scored:
         "scan": scan,
         "preprocess": prepared.record,
         "results": results,
+        "own_test": compare_with_own_test(plan, loaded, results),
         **baselines,
         "alarm_thresholds": alarms,
         "notes": notes,

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, cast
 
 import torch
@@ -12,6 +13,7 @@ from torch import nn
 
 from medvid.evaluation.baselines import score_baselines
 from medvid.evaluation.tables import write_tables
+from medvid.prediction.clips import plan_clips
 from medvid.prediction.studies import choose_pooling, describe_pooling, set_pooling
 from medvid.system.devices import choose_backends
 from medvid.system.environment import measure_peak_mib
@@ -25,6 +27,7 @@ from medvid_core.inference.pooling import Pooling, count_studies, get_pooling_sp
 from medvid_core.io import checkpoint
 from medvid_core.models.build import build_model, describe, save_model
 from medvid_core.runs.stored import StoredRun
+from medvid_core.runtime.progress import Progress
 from medvid_core.specs import resolve
 from medvid_core.training.session import Session
 from medvid_core.training.validate import Alarms, score
@@ -186,6 +189,7 @@ def _write_results(
     """Write the tables, and let plugins write the report."""
     run = session.run
     write_tables(run.directory, rows, session.scorer.outputs)
+    can_prepare = session.prepared and session.accelerator.num_processes == 1  # all processes would have to take part
     scored = Scored(
         folder=run.directory,
         trained=True,
@@ -199,8 +203,20 @@ def _write_results(
         among=[case for part in session.data.splits for case in session.list_cases_to_score(part)],
         run=run,
         rows_alone=rows_alone,
+        prepare_again=partial(_prepare_again, session) if can_prepare else None,
     )
     session.observers.notify("medvid_scored", scored=scored)
+
+
+def _prepare_again(session: Session, case: Case, change: Callable[[Case], Case], cache: str) -> Case:
+    """Change the raw videos of a case, and preprocess them; see `Scored.prepare_again`."""
+    names, info = {video.case_id for video in case.videos}, session.info
+    raw = [video.restrict_to(info.outputs) for video in session.data.index.cases if video.case_id in names]
+    changed = [change(video.drop_model_labels() if session.data.drawn_only else video) for video in raw]
+    preparation = plan_clips(info, session.config.clip, session.registry, changed)[1]
+    assert preparation is not None
+    videos = preparation.prepare(changed, cache, session.accelerator, Progress(enabled=False)).of(case.videos)
+    return replace(case, clips=tuple(videos), streams=videos[0].streams) if case.clips else videos[0]
 
 
 def _say_result(session: Session, summary: Mapping[str, float], baselines: Mapping[str, Mapping[str, float]]) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -35,6 +35,9 @@ class Scored:
         among: after training, the cases of all parts, in the form of ``cases``.
         run: after training, the run; ``run.update`` adds to its record.
         rows_alone: after training, the rows of some of the cases when each frame is shown alone.
+        prepare_again: takes a case, a function that changes a video, and a cache folder. It changes the case's raw
+            videos and preprocesses them, or raises a `DataError`. It is None except after training with a preprocessor
+            in a single process.
     """
 
     folder: Path
@@ -50,6 +53,7 @@ class Scored:
     among: Sequence[Case] = ()
     run: Run | None = None
     rows_alone: Sequence[CaseRow] = ()
+    prepare_again: Callable[[Case, Callable[[Case], Case], str], Case] | None = None
 
     def write_summary(self) -> None:
         """Write ``record`` as the record of an evaluation."""

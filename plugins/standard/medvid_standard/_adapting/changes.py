@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 import cv2
 import numpy as np
 
+from medvid.media.fan import fan_box
 from medvid_core.arrays import Array
 from medvid_core.data import UNLABELLED, Case, Source, frame_size, read_images, read_masks
+from medvid_core.errors import DataError
 from medvid_standard._adapting.warp import Warp, to_rows
 from medvid_standard.feeding._scanner import add_clutter
 
@@ -73,12 +76,15 @@ CHANGES: Mapping[str, Change] = {
 def change_case(case: Case, name: str, seed: int) -> Case:
     """Return a video, or a study, whose frames are changed as they are read. DataError: it cannot be opened."""
     if case.clips:
-        clips = tuple(change_case(video, name, seed) for video in case.clips)
-        return replace(case, clips=clips, streams=clips[0].streams)
+        clips = list(case.clips)
+        for place, video in enumerate(case.clips):
+            with suppress(DataError):  # a study is scored without the videos that cannot be opened
+                clips[place] = change_case(video, name, seed)
+        return replace(case, clips=tuple(clips), streams=clips[0].streams)
     change = CHANGES[name]
     warp = _build_warp(change, frame_size(case), seed)
     streams = {key: source for key, source in case.streams.items() if key != "fan"}
-    streams |= warp.wrap_streams(case, list(streams))
+    streams |= warp.wrap_streams(case, list(streams)) | _move_fan(case, warp)
     streams["video"] = replace(
         streams["video"], reader=f"{__name__}:read_painted", options=(streams["video"], name, seed)
     )
@@ -91,6 +97,19 @@ def change_case(case: Case, name: str, seed: int) -> Case:
     }
     spacing = case.spacing and (case.spacing[0] / abs(change.zoom[1]), case.spacing[1] / abs(change.zoom[0]))
     return replace(case, streams=streams, points=points, spacing=spacing, regions=())
+
+
+def _move_fan(case: Case, warp: Warp) -> dict[str, Source]:
+    """Return the stream ``fan`` with the moved rectangle of the video's fan mask; nothing if it has no usable one."""
+    try:
+        box = fan_box(case, "mask")
+    except DataError:
+        return {}
+    assert box is not None
+    corners = np.array([(box.left + x, box.top + y) for x in (0, box.width) for y in (0, box.height)])
+    moved = np.rint(warp.move_points(corners - 0.5)[:, ::-1] + 0.5).astype(int).clip(0, warp.size)
+    numbers = (*moved.min(0).tolist(), *np.ptp(moved, axis=0).clip(1).tolist())
+    return {"fan": Source(reader="", kind="numbers", options=numbers)}
 
 
 def _build_warp(change: Change, size: tuple[int, int], seed: int) -> Warp:

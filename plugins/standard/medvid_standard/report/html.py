@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from medvid_core.errors import counted
 from medvid_standard.render.text import as_float, document, duration, metric_name, section, side_by_side, tag
 from medvid_standard.report import curves
+from medvid_standard.report._robustness import changes_section
 from medvid_standard.report.appendix import environment_section, notices
 from medvid_standard.report.cases import cases_section
 from medvid_standard.report.embed import overlays_section
@@ -73,6 +74,7 @@ def list_sections(run: RunData, evidence: Evidence, *more: str) -> list[str]:
         summary_section(run),
         overlays_section(run),
         predictions.predictions_section(run, evidence),
+        changes_section(run),
         *more,
         *map(fold, rest),
     ]

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from medvid_core.evaluation import Scored
 
 Row = dict[str, Any]
-TEXT_COLUMNS = ("case_id", "group_id", "problem")
+TEXT_COLUMNS = ("case_id", "group_id", "problem", "doubtful", "adapted")
 COUNT_COLUMNS = ("frames", "scored_frames")
 _KINDS = ("true", "predicted")
 

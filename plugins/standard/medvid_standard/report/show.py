@@ -13,6 +13,8 @@ from medvid_core.evaluation import Scored
 from medvid_core.inference import Predicted
 from medvid_core.runs import Run
 from medvid_core.runtime import Progress
+from medvid_standard.analysis._changed import score_changed_cases
+from medvid_standard.analysis._estimate import check_estimate
 from medvid_standard.analysis.breakdown import break_down
 from medvid_standard.analysis.calibration import assess
 from medvid_standard.analysis.frames_alone import compare_frames_alone
@@ -22,6 +24,8 @@ from medvid_standard.analysis.shortcuts.find import find_shortcuts, shortcut_war
 from medvid_standard.analysis.uncertainty import estimate_intervals
 from medvid_standard.analysis.withheld import withheld_warnings
 from medvid_standard.render.plots import write_figure
+from medvid_standard.render.text import as_float
+from medvid_standard.report._robustness import describe_changes, describe_findings
 from medvid_standard.report.breakdown import in_lines, in_rows, looked_at, write_breakdowns
 from medvid_standard.report.calibration import calibration_lines
 from medvid_standard.report.crops import SHOWN, TABLE, write_crops
@@ -30,9 +34,12 @@ from medvid_standard.report.evidence import evidence_of
 from medvid_standard.report.html import write_report
 from medvid_standard.report.measurements import measurement_lines, measurement_warnings, write_measurements
 from medvid_standard.report.overlay import write_overlays, write_predicted
+from medvid_standard.report.ranking import best_and_worst
 from medvid_standard.report.rundata import run_data
 from medvid_standard.report.studies import write_studies, write_study_tables
 from medvid_standard.report.summary import describe_frames_alone
+
+_WORST_CASES = 5
 
 
 def show_start(run: Run, cases: Sequence[Case], clip: ClipConfig) -> None:
@@ -44,7 +51,7 @@ def show_start(run: Run, cases: Sequence[Case], clip: ClipConfig) -> None:
 def show_scored(scored: Scored) -> None:
     """Write the overlays, and the report of a run; or the page of an evaluation, its breakdowns and all crops."""
     write_studies(scored)
-    overlays, cautions = write_overlays(scored), _cautions(scored)
+    overlays, cautions = write_overlays(scored), _cautions(scored) | _assess_robustness(scored)
     scored = replace(scored, record={**scored.record, **cautions})
     if scored.trained:
         if scored.run:
@@ -98,6 +105,32 @@ def _cautions(scored: Scored) -> dict[str, Any]:
         **({"frames_alone": alone} if alone else {}),
         **({"baselines": {**scored.record.get("baselines", {}), **baselines}} if baselines else {}),
     }
+
+
+def _assess_robustness(scored: Scored) -> dict[str, Any]:
+    """Say where the model fails and whether it notices, and return what the record gains."""
+    found = {"quality_estimate": check_estimate(scored.rows), **score_changed_cases(scored)}
+    if changed := found.get("changed_cases"):
+        scored.progress.say(f"changes  {describe_changes(changed)}")
+    if not scored.trained:
+        found["worst_cases"] = _list_worst_cases(scored)
+        for label, sentence in describe_findings({**scored.record, **found}).items():
+            scored.progress.say(f"{label:<8} {sentence}")
+    return found
+
+
+def _list_worst_cases(scored: Scored) -> list[dict[str, Any]]:
+    metric, rows = next(iter(scored.metrics)), {row["case_id"]: row for row in scored.rows}
+    _, worst = best_and_worst(scored.rows, metric, scored.metrics[metric], _WORST_CASES, scored.scorer.others)
+    return [
+        {
+            "case_id": name,
+            "metric": metric,
+            "value": as_float(rows[name].get(metric)),
+            "cautioned": rows[name].get("doubtful") == "yes",
+        }
+        for name in worst
+    ]
 
 
 def show_predicted(predicted: Predicted) -> None:

@@ -21,6 +21,7 @@ from medvid_standard.render.text import (
     tag,
     with_deviation,
 )
+from medvid_standard.report._robustness import describe_findings
 from medvid_standard.report.names import find_unit, spell_out
 from medvid_standard.report.overview import leave_out_classes, mean_interval_of, overview_table
 from medvid_standard.report.rundata import RunData
@@ -43,6 +44,8 @@ def summary_section(run: RunData) -> str:
             f"No scored case shows {joined(absent)}, so this result is that of the other classes. The metric {name} in "
             "the tables, and with each frame alone, counts all classes."
         )
+        if run.record.get("changed_cases") or run.record.get("own_test") or run.record.get("worst_cases"):
+            left_out += " So do the comparisons of cases and data below."
         run = leave_out_classes(run, absent)
     figure = tag("div", number(run.result(name)), class_="figure") + tag("p", esc(_what(run)))
     head = tag("div", tag("div", figure) + _bars(run), class_="result")
@@ -53,6 +56,7 @@ def summary_section(run: RunData) -> str:
         _verdict(run),
         "Baselines are fitted to these very cases, which favours them." * ("baselines_fitted_to" in run.record),
         _spread(run),
+        *map(esc, describe_findings(run.record).values()),
         _frames_alone(run),
         _trust(run),
         _small(run),
@@ -91,6 +95,8 @@ def _what(run: RunData) -> str:
 def _bars(run: RunData) -> str:
     """Return one bar for the model and one for each baseline, from zero, to the left if a value is negative."""
     values = {"this model": run.result(run.headline)}
+    if (pair := (run.record.get("own_test") or {}).get(run.headline)) and not run.absent:
+        values["on the run's own test cases"] = pair["own"]
     values |= {label: run.baseline(which, run.headline) for which, label in run.baseline_names.items()}
     defined = [value for value in values.values() if math.isfinite(value)]
     # a metric that is better the higher, and never above 1, is a share or a coefficient: 1 is perfect
