@@ -93,13 +93,14 @@ KNOWN: dict[str, Change] = {
     "low gain": paint(lambda image, _: 220 * (np.asarray(image) / 255) ** 1.8),
     "high gain": paint(lambda image, _: 300 * (np.asarray(image) / 255) ** 0.7),
     "smoothed": paint(lambda image, _: image.filter(ImageFilter.MedianFilter(5))),
+    "callipers": paint(draw_callipers),
     "quarter turn": flip(Image.Transpose.ROTATE_90),
 }
 """Kinds of change for which medvid trains or adapts."""
 
 HELD_OUT: dict[str, Change] = {
     "compressed": paint(compress),
-    "callipers": paint(draw_callipers),
+    "posterised": paint(lambda image, _: np.asarray(image) // 32 * 36),
     "sheared": move(
         lambda image, resampling, sign: image.transform(
             image.size, Image.Transform.AFFINE, (1, 0.2 * sign, -0.1 * sign * image.height, 0, 1, 0), resampling

@@ -241,7 +241,7 @@ class Candidate:
         frames: the longest clip that is worth giving it.
         cost: the cost of a training step, forward and backward, without ``encoder_cost``.
         encoder_cost: the cost of a frozen encoder whose features are cached, paid once for each frame; 0 if there is
-            none. Such a network is trained without augmentation, on the same clips in every epoch.
+            none. Such a network is trained on the same clips in every epoch, at most with ``augment.variants``.
         least_steps: other candidates go first if the time budget allows fewer optimiser steps than this.
         least_patients: it is not chosen if there are fewer training patients than this.
         output_stride: the side length of its frames divided by that of its masks, before the masks are enlarged.

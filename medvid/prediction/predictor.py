@@ -25,13 +25,12 @@ from medvid.prediction.loading import Loaded, load, unused_calibrations
 from medvid.prediction.outcome import Prediction, draw_stills, gather_masks
 from medvid.prediction.studies import describe_pooling, use_pooling, warn_of_other_views
 from medvid.prediction.videos import Opened, open_videos, prepared
+from medvid.settings._adapt import parse_adapt
 from medvid.settings.datasets import check_words
 from medvid.settings.parsing import GivenSettings, parse_overrides, to_words
 from medvid.system.devices import choose_backends, create_accelerator, create_local_accelerator
 from medvid.system.header import scan_lines
 from medvid.system.open_files import release_files
-from medvid_core.config.sections import build_section
-from medvid_core.config.settings import ClipConfig
 from medvid_core.data._adaptation import Adaptation
 from medvid_core.data.batches import collate, to_device
 from medvid_core.data.cases import Array, Batch, Case
@@ -283,8 +282,8 @@ class Predictor:
             DataError: nothing is there. ConfigError: a setting or the overlap does not fit, or a stream is missing.
         """
         words = to_words(settings)
-        crop, asked = map(parse_overrides(words).get, (CROP, ADAPT))
-        adapts = build_section(ClipConfig, "clip", {"adapt": asked}).adapt if asked is not None else None
+        crop = parse_overrides(words).get(CROP)
+        adapts = parse_adapt([word for word in words if word.startswith(f"{ADAPT}=")])
         predictor = self if crop is None else self._with_crop(str(crop))
         of_data = [word for word in words if not word.startswith((f"{CROP}=", f"{ADAPT}="))]
         check_words(of_data)
@@ -424,7 +423,8 @@ class Videos:
 
     def batches(self, case: Case) -> Iterator[Batch]:
         """Yield the windows of a prepared video in order, as batches on the model's device."""
-        for _, samples in self.windows.batches(case):
+        adaptation = self.predictor.adapt(case, self.windows)[0]
+        for _, samples in self.windows.with_adaptation(adaptation).batches(case):
             yield to_device(collate(samples), self.windows.device)
 
     def by_study(self, settings: GivenSettings = ()) -> Videos:

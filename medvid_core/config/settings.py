@@ -193,8 +193,8 @@ class AugmentConfig:
         sector: for ultrasound sectors, the share of these wide movements in which only the anatomy moves, as with
             another depth or tilt of the probe. The sector then stays in its place, and changes its width.
         deform: probability that one structure of the masks shrinks or grows among its surroundings, as in a disease.
-        scanner: probability of each of four changes: uneven gain, smoothing or sharpening, clutter, and the tint of
-            videos in colour.
+        scanner: probability of each of five changes: uneven gain, smoothing or sharpening, clutter, lettering and
+            lines, and the tint of videos in colour.
         variants: if above 0, training sees each clip either unchanged or in one of this many fixed augmented variants.
             A frozen encoder's features can then be cached. It needs ``clip.sampling=all``.
     """

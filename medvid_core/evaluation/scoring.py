@@ -45,7 +45,17 @@ from medvid_core.runtime.processes import create_waiting_group, gather_results
 from medvid_core.specs import MetricSpec, ModelSpec, OutputSpec, check_tasks, load_module
 from medvid_core.tasks import masks_of, task_of, without_masks
 
-_NO_METRICS = ("case_id", "group_id", "frames", "fps", "scored_frames", "problem", "adapted", "doubtful")
+_NO_METRICS = (
+    "case_id",
+    "group_id",
+    "frames",
+    "fps",
+    "scored_frames",
+    "problem",
+    "adapted",
+    "doubtful",
+    "estimated_dice",
+)
 
 
 class CaseRow(dict[str, Any]):

@@ -86,12 +86,16 @@ def choose_adaptation(model: nn.Module, video: Case, windows: Windows, preview: 
 
 
 def judge_blocks(model: nn.Module, video: Case, windows: Windows, blocks: Iterable[FrameBlock]) -> Iterator[FrameBlock]:
-    """Yield the blocks of a video. The last one gets the quality of all, if a plugin estimates it."""
+    """Yield the blocks of a video. The last one gets the quality of all, if a plugin estimates it.
+
+    With ``clip.adapt=false``, the masks stay as the network drew them.
+    """
     info = _find_description(model, windows)
     judge: Judge | None = registry().manager.hook.medvid_judge(model=info, video=video) if info else None
     for block in blocks:
         if judge is not None:
-            block = judge.review(block)
+            cleaned = judge.review(block)
+            block = block if windows.clip.adapt is False else cleaned
         yield replace(block, quality=judge.conclude()) if judge and block.frames[-1] == video.frames - 1 else block
 
 

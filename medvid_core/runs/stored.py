@@ -288,7 +288,7 @@ class StoredRun:
     def _with_numbers(self, table: str) -> list[dict[str, Any]]:
         """Return a table in which ids and names of classes stay text, even if they look like numbers."""
         outputs = (self.record.get("dataset") or self.record).get("outputs") or ()
-        rows, text = list(self.table(table)), {"case_id", "group_id", "problem"}
+        rows, text = list(self.table(table)), {"case_id", "group_id", "problem", "adapted", "doubtful"}
         for output in outputs:
             predicted = f"predicted/{output['name']}"
             if any(row.get(predicted) in output["classes"] for row in rows):

@@ -62,8 +62,8 @@ def public(info: ModelInfo, stated: Settings, origin: Mapping[str, str]) -> Mode
         "version": info.version.partition("+")[0],  # a local version names a commit and a day
         "config": _without_paths("model", info.config, info.spec.config, stated),
         "preprocess": preprocess,
-        "fps": tuple(_round_rates(info.fps, is_rate=True)),
-        "form": _round_rates(info.form),
+        "fps": tuple(float(f"{rate:.2g}") for rate in info.fps),  # an exact rate tells one recording from all others
+        "form": info.form,
         "pooling": {k: v for k, v in info.pooling.items() if k in ("pool", "views", "top", "features", "fitted")},
         "weights": dict(origin),
         "calibration": tuple(map(_counted_only, info.calibration)),
@@ -107,15 +107,6 @@ def readable(info: ModelInfo) -> dict[str, Any]:
         with suppress(SafetensorError, ValueError):  # another plugin's own text is shown and searched as it is
             found["pooling"]["fitted"] = {"numbers named": sorted(load(base64.b64decode(info.pooling["fitted"])))}
     return found
-
-
-def _round_rates(value: Any, is_rate: bool = False) -> Any:
-    """Round the numbers under any key ``fps`` of plain data: an exact rate tells one recording from all others."""
-    if isinstance(value, Mapping):
-        return {key: _round_rates(item, is_rate or key == "fps") for key, item in value.items()}
-    if isinstance(value, list | tuple):
-        return [_round_rates(item, is_rate) for item in value]
-    return float(f"{value:.2g}") if is_rate and isinstance(value, int | float) else value
 
 
 def _counted_only(fit: Calibration) -> Calibration:

@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
+import cv2
 import numpy as np
 from scipy.optimize import nnls
 from torch import nn
@@ -26,6 +27,7 @@ from medvid_standard._adapting.form import QualityFit, TrainingForm, summarise_f
 from medvid_standard._adapting.matching import TURNS, Match
 from medvid_standard._adapting.orientation import CLEAR_GAIN
 from medvid_standard._adapting.quality import estimate_dice, measure_symptoms
+from medvid_standard.vocabulary import term
 
 MOST_VIDEOS = 96
 """The number of training videos whose appearance is measured."""
@@ -36,8 +38,14 @@ FAMILIAR_CLIPS, CHANGED_CLIPS, TURNED_CLIPS = 32, 48, 6
 _LEAST_PATIENTS = 3
 """With fewer validation patients, the estimate keeps its default weights."""
 
-_OVERFIT = 0.02
-"""By how much Dice on training patients is taken to exceed Dice on others, given the same symptoms."""
+_OVERFIT = 0.98
+"""The share of their Dice on training patients that masks with the same symptoms are taken to have on others."""
+
+_DOUBLING = 0.21
+"""By default, twice the usual uncertainty lowers the logarithm of Dice by this much."""
+
+_SHARPEST = 0.025
+"""A usual uncertainty below this counts as this, or else the slightest blur would look like a failure."""
 
 _PRIOR = 0.1
 """Each default weight counts as much as one clip in which its symptom is raised by this much."""
@@ -64,7 +72,9 @@ def record_form(session: Session, videos: Sequence[Case]) -> dict[str, Any]:
     training = [video for video, _ in measured if video.mask_count]
     unseen = _interleave_patients([video for video in session.list_cases_to_score("val") if video.mask_count])
     most = max(2, session.state.step * session.batches.batch_size // 20)
-    trials = Trials(session.network, scorer.masks, scorer.windows, QualityFit(always=_find_constant_classes(training)))
+    always, in_one_piece = _survey_classes(training[:most], scorer.masks)
+    trials = Trials(session.network, scorer.masks, scorer.windows, QualityFit(always=always))
+    form = replace(form, in_one_piece=in_one_piece)
     return fit_form(form, trials, training[:most], unseen[:most], min(most, CHANGED_CLIPS)).to_dict()
 
 
@@ -123,7 +133,8 @@ def fit_form(
         return form
     usual = np.median(np.nan_to_num([trial.symptoms for trial in familiar]), axis=0)
     dice = float(np.median([trial.dice for trial in familiar]))
-    fit = replace(trials.default, usual=usual.round(4).tolist(), dice=round(dice - _OVERFIT, 3))
+    weights = [round(_DOUBLING / max(float(usual[0]), _SHARPEST), 3), *trials.default.weights[1:]]
+    fit = replace(trials.default, dice=round(dice * _OVERFIT, 3), usual=usual.round(4).tolist(), weights=weights)
     if patients >= _LEAST_PATIENTS:
         # Flips are left out, since a network can be sure of a mask on the wrong side.
         pairs = list(itertools.combinations([name for name in CHANGES if min(CHANGES[name].zoom) > 0], 2))
@@ -137,7 +148,7 @@ def fit_form(
 def _fit_weights(fit: QualityFit, trials: Sequence[Trial]) -> QualityFit:
     """Fit by least squares without negative weights. Gross failures count less: any weights would find them."""
     raised = np.nan_to_num([trial.symptoms - fit.usual for trial in trials])
-    lost = fit.dice - np.array([trial.dice for trial in trials])
+    lost = np.log(max(fit.dice, 0.1) / np.maximum([trial.dice for trial in trials], 0.1))
     share = 1 / np.maximum(1, raised @ fit.weights / 0.2)
     inputs = np.vstack([raised * share[:, None], _PRIOR * np.eye(len(fit.weights))])
     weights = nnls(inputs, np.concatenate([lost * share, _PRIOR * np.array(fit.weights)]))[0]
@@ -164,17 +175,22 @@ def _find_turns(form: TrainingForm, trials: Trials, videos: Sequence[Case], upri
     return replace(form, turns=turns, is_sided=is_sided)
 
 
-def _find_constant_classes(videos: Sequence[Case]) -> list[int]:
-    """Return the classes that nearly all annotated frames show, judged by the first, middle and last of each video."""
-    counts, total = Counter[int](), 0
+def _survey_classes(videos: Sequence[Case], output: OutputSpec) -> tuple[list[int], list[int]]:
+    """Return the classes that nearly all annotated frames show, and those that they show in exactly one piece.
+
+    The latter must be known anatomy: a second lesion is no stray piece, even if no training patient had two.
+    """
+    labels, pieces = range(1, len(output.mask_classes)), []
     for video in videos:
         labelled = video.labelled or range(video.frames)
         frames = sorted({labelled[0], labelled[len(labelled) // 2], labelled[-1]})
         with suppress(DataError):
             for mask in read_case_masks(video, frames, frame_size(video))[0]:
-                counts.update(np.flatnonzero(np.bincount(mask.ravel())).tolist())
-                total += 1
-    return sorted(label for label, count in counts.items() if 0 < label < UNLABELLED and count >= 0.95 * total)
+                pieces.append([cv2.connectedComponents((mask == label).view(np.uint8))[0] - 1 for label in labels])
+    counts = dict(zip(labels, np.transpose(pieces), strict=False))
+    always = [label for label, each in counts.items() if np.mean(each > 0) >= 0.95]
+    anatomy = [label for label in always if term(output.mask_classes[label], "structure")]
+    return always, [label for label in anatomy if np.mean(counts[label] > 1) <= 0.05]
 
 
 def _interleave_patients(videos: Sequence[Case]) -> list[Case]:

@@ -39,7 +39,7 @@ class Span(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class QualityFit:
-    """How Dice is estimated from the symptoms of masks: ``dice - weights @ (symptoms - usual)``; see ``quality.py``.
+    """How Dice is estimated from the symptoms in ``quality.py``: ``dice * exp(-weights @ (symptoms - usual))``.
 
     Attributes:
         dice: the Dice of masks with the usual symptoms.
@@ -52,7 +52,7 @@ class QualityFit:
 
     dice: float = 0.9
     usual: Sequence[float] = (0.05, 0.0, 0.0)
-    weights: Sequence[float] = (2.5, 0.5, 0.5)
+    weights: Sequence[float] = (3.5, 0.5, 0.5)
     unsure: float = 0.87
     always: Sequence[int] = ()
     patients: int = 0
@@ -73,6 +73,7 @@ class TrainingForm:
         moves: whether their frames differ from one another.
         is_sided: whether left and right carry meaning, so that a video must never be mirrored.
         turns: which of ``mirror``, ``invert`` and ``transpose`` the network notices, so that trying them can help.
+        in_one_piece: the classes of which a mask has only one piece, so that small further pieces are removed.
         spans: the range of each measurement that is known: the picture's `EDGES`, its `TONES`, the frame's `FIELDS`
             and ``aspect``, the sector's ``tilt``, the share of ``lettering``, and ``fps``.
         quality: the estimate of the masks' quality.
@@ -83,6 +84,7 @@ class TrainingForm:
     moves: bool = True
     is_sided: bool = False
     turns: Sequence[str] = ("mirror", "invert")
+    in_one_piece: Sequence[int] = ()
     spans: dict[str, Span] = field(default_factory=dict)
     quality: QualityFit = field(default_factory=QualityFit)
 
@@ -131,11 +133,16 @@ def summarise_form(videos: Sequence[tuple[Case, Appearance]], outputs: Sequence[
         moves=all(look.moves for video, look in videos if video.frames > 2),
         is_sided=names_sides(outputs),
         spans={
-            name: Span(*np.quantile(values, (0.01, 0.5, 0.99)).round(4).tolist())
+            name: _find_span(values)
             for name, values in columns.items()
             if 2 * len(values) > len(rows) or name == "tilt"
         },
     )
+
+
+def _find_span(values: Sequence[float]) -> Span:
+    """Keep two digits only: the form is published, and an exact value could be traced to one recording."""
+    return Span(*(float(f"{each:.2g}") for each in np.quantile(values, (0.01, 0.5, 0.99)).round(4)))
 
 
 def find_sector_direction(looks: Sequence[Appearance]) -> float | None:

@@ -59,12 +59,14 @@ class Match:
         video: the video.
         look: its appearance.
         turn: a flip or quarter turn [2,2] of (x, y), applied after the sector is set upright; None for none.
+        padding: the factor by which the frame is padded, so that the network sees the structures smaller.
     """
 
     info: ModelInfo
     video: Case
     look: Appearance
     turn: Floats | None = None
+    padding: float = 1.0
 
     @cached_property
     def form(self) -> TrainingForm:
@@ -95,7 +97,7 @@ class Match:
             return None
         corner, extent = self._box
         scaled = extent * self._zoom_out
-        corner = corner + (extent - scaled) * (0.5, 0.0 if self.form.sector_deg == 0 else 0.5)  # the apex stays
+        corner = corner + (extent - scaled) * (0.5, 0.2 if self.form.sector_deg == 0 else 0.5)  # depth grows downwards
         width, height = np.rint(scaled).clip(1).astype(int).tolist()
         return Warp(
             source_size=self.look.size,
@@ -209,18 +211,21 @@ class Match:
 
     @property
     def _zoom_out(self) -> Floats:
-        """The factors on the box that give a model of sizes, such as volumes, the field of view of its training."""
-        return 1 / self._field_ratio if any(map(_depends_on_size, self.info.outputs)) else np.ones(2)
+        """The factors on the box. A model of sizes, such as volumes, gets the field of view of its training."""
+        if any(map(_depends_on_size, self.info.outputs)):
+            return 1 / self._field_ratio
+        return np.full(2, self.padding)
 
     @cached_property
     def _size(self) -> tuple[int, int]:
         """The size of the clips. A model of masks keeps its pixel size this way, so that nothing has to be cut off."""
         info = self.info
-        is_free = not (info.clip.fixed_size or info.spec.framing or without_masks(info.outputs))
-        if not is_free or self.form.sector_deg is not None or (self._field_ratio == 1).all():
-            return info.size  # an operator sets the depth of a sector so that the organ fills it
+        # An operator sets the depth of a sector so that the organ fills it, whatever its size in millimetres.
+        factors = self._field_ratio if self.form.sector_deg is None else np.ones(2)
+        if (factors == 1).all() or info.clip.fixed_size or info.spec.framing or without_masks(info.outputs):
+            return info.size
         step = math.lcm(16, info.clip.multiple)
-        height, width = step * np.rint(self._field_ratio[::-1].clip(0.5, 2.5) * info.size / step).clip(2)
+        height, width = step * np.rint(factors[::-1].clip(0.5, 2.5) * info.size / step).clip(2)
         return int(height), int(width)
 
     @cached_property

@@ -1,4 +1,4 @@
-"""Turn a video if a model of masks is unsure of it as it is, and clearly sure of it in another orientation."""
+"""Turn or shrink a video if a model of masks is unsure of it as it is, and clearly surer of it then."""
 
 from __future__ import annotations
 
@@ -10,8 +10,11 @@ from medvid_core.models import ModelInfo
 from medvid_standard._adapting.matching import TURNS, UPRIGHT, Match, match_video
 from medvid_standard._adapting.quality import estimate_dice, measure_symptoms
 
-CLEAR_GAIN = 0.02
-"""Another orientation is taken only if it raises the estimated Dice by this much."""
+CLEAR_GAIN, _SURE = 0.02, 0.06
+"""Another orientation must raise the estimated Dice by the first, to within the second of that of familiar videos."""
+
+_PADDING, _PADDING_GAIN = 1.4, 0.1
+"""A video that stays doubtful may be zoomed in. It is padded by this factor if the estimate then gains this much."""
 
 
 def adapt_and_orient(info: ModelInfo, video: Case, preview: Preview | None) -> Adaptation:
@@ -28,16 +31,17 @@ def _orient(match: Match, preview: Preview) -> Match:
     def estimate(candidate: Match) -> float:
         return estimate_dice(measure_symptoms(preview.segment_spread(candidate.adaptation), fit), fit)
 
-    if match.look.is_blank or not match.form.turns:
+    def choose(candidates: list[Match], least: float) -> Match | None:
+        dice, best = max(((estimate(each), each) for each in candidates), key=lambda pair: pair[0], default=(0, None))
+        return best if dice > least else None
+
+    at_start = estimate_dice(measure_symptoms([preview.segment_start(match.adaptation)], fit), fit)
+    if match.look.is_blank or at_start >= fit.unsure or (as_it_is := estimate(match)) >= fit.unsure:
         return match
-    if estimate_dice(measure_symptoms([preview.segment_start(match.adaptation)], fit), fit) >= fit.unsure:
-        return match
-    as_it_is = estimate(match)
-    best, to_beat = match, max(as_it_is + CLEAR_GAIN, fit.limit)
-    for candidate in _list_orientations(match) if as_it_is < fit.unsure else ():
-        if (dice := estimate(candidate)) > to_beat:
-            best, to_beat = candidate, dice
-    return best
+    turned = choose(_list_orientations(match), max(as_it_is + CLEAR_GAIN, fit.dice - _SURE, fit.limit))
+    if turned or as_it_is >= fit.limit or not fit.always:  # a structure that may be absent could shrink away
+        return turned or match
+    return choose([replace(match, padding=_PADDING)], as_it_is + _PADDING_GAIN) or match
 
 
 def _list_orientations(match: Match) -> list[Match]:

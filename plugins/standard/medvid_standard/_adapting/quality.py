@@ -9,8 +9,10 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 
 import cv2
 import numpy as np
@@ -74,9 +76,14 @@ class MaskJudge(Symptoms):
         super().__init__(self._form.quality.always)
 
     def review(self, block: FrameBlock) -> FrameBlock:
-        """Take in some frames."""
+        """Take in some frames, and remove stray pieces. The estimate is of the masks as the network drew them."""
         self.add(block)
-        return block
+        if not (self._form.in_one_piece and self._sums[1]):
+            return block
+        probabilities = block.probabilities.clone()
+        for maps in probabilities.numpy():
+            _remove_strays(maps, self._form.in_one_piece)
+        return replace(block, probabilities=probabilities)
 
     def conclude(self) -> Quality:
         """Return the estimate. If it is low, the doubt names the symptom that lowers it most."""
@@ -94,6 +101,20 @@ class MaskJudge(Symptoms):
         return _BLANK if look.is_blank else _FROZEN if self._form.moves and not look.moves else ""
 
 
+def _remove_strays(maps: Array, labels: Sequence[int]) -> None:
+    """Take the small pieces of these classes out of probabilities [K,H,W]. A piece near the largest in size stays."""
+    for label in labels:
+        count, pieces, sizes, _ = cv2.connectedComponentsWithStats((likeliest(maps) == label).view(np.uint8))
+        if count <= 2:
+            continue
+        areas = sizes[1:, cv2.CC_STAT_AREA]
+        stray = np.append(False, areas < areas.max() / 3)[pieces]
+        maps[min(label, len(maps) - 1), stray] = 0
+        if len(maps) > 1:
+            maps[0, stray] += 1e-3  # the background wins where no other class is likely
+            maps[:, stray] /= maps[:, stray].sum(0)
+
+
 def measure_symptoms(blocks: Iterable[FrameBlock], fit: QualityFit) -> Floats:
     """Return the symptoms of some frames."""
     symptoms = Symptoms(fit.always)
@@ -104,7 +125,7 @@ def measure_symptoms(blocks: Iterable[FrameBlock], fit: QualityFit) -> Floats:
 
 def estimate_dice(symptoms: Floats, fit: QualityFit) -> float:
     """Return the Dice that masks with these symptoms probably have."""
-    return float(np.clip(fit.dice - _weigh(symptoms, fit).sum(), 0, 1))
+    return min(1.0, fit.dice * math.exp(-_weigh(symptoms, fit).sum()))
 
 
 def _weigh(symptoms: Floats, fit: QualityFit) -> Floats:

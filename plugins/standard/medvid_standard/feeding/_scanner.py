@@ -51,7 +51,24 @@ def change_tint(frames: Array, random: Random) -> Array:
     return _to_bytes((grey + random.uniform(0.7, 1.3) * (frames - grey)) * balance)
 
 
-SCANNER_CHANGES = (add_clutter, change_sharpness, change_gain, change_tint)
+def add_marks(frames: Array, random: Random) -> Array:
+    """Draw up to two thin marks over the picture, as scanners do with cursors, traces and labels."""
+    height, width = (2 * side for side in frames.shape[-2:])  # screens are finer than clips
+    ink = np.zeros((height, width), np.uint8)
+    for _ in range(random.integers(3)):
+        corners = (random.random((random.integers(2, 4), 2)) * (width, height)).astype(np.int32)
+        if random.random() < 0.6:
+            cv2.polylines(ink, [corners], False, (255,), 1, cv2.LINE_AA)
+        else:
+            text, scale = "".join(map(chr, random.integers(43, 123, 8))), width * random.uniform(0.001, 0.002)
+            cv2.putText(ink, text, (corners[0] * 3 // 4).tolist(), cv2.FONT_HERSHEY_SIMPLEX, scale, (255,))
+    cover = cv2.resize(ink, None, fx=0.5, fy=0.5, interpolation=cv2.INTER_AREA) * np.float32(
+        random.uniform(0.5, 1) / 255
+    )
+    return _to_bytes(frames + cover * (255 - frames))
+
+
+SCANNER_CHANGES = (add_clutter, change_sharpness, change_gain, change_tint, add_marks)
 
 
 def deform(frames: Array, masks: Array, random: Random) -> tuple[Array, Array]:

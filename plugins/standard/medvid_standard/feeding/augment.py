@@ -100,7 +100,7 @@ class _WithinSector(nn.Module):
 
 
 class _RandomScanner(nn.Module):
-    """Changes clutter, sharpness, gain and tint of the video, each with a probability."""
+    """Changes clutter, sharpness, gain and tint of the video, and draws marks on it, each with a probability."""
 
     def __init__(self, probability: float) -> None:
         super().__init__()

@@ -49,6 +49,15 @@ LEAST_PASSES = 10
 ALONE, FRAMES_ALONE = 0.1, 8
 """The share of the budget for scoring each frame alone, and the frames that then stand for a video with one label."""
 
+_CHANGES, _MOST_CHANGED, _SCORINGS = 0.06, 24, 11
+"""For scoring under changes: the share of the budget, the most cases, and how often each is scored."""
+
+_FITTING_CLIPS = 54
+"""About so many changed clips are segmented to fit the estimate of quality, if there are validation cases."""
+
+_VARIANTS, _MOST_VARIANTS = 0.5, 8
+"""Augmented variants are added to the cache of features until that takes this share of the budget, up to so many."""
+
 FRAMES_PER_BATCH = 512
 """A batch of whole videos has about this many frames."""
 
@@ -284,6 +293,43 @@ class Schedule:
         return self.data.videos * windows * share * (self._network_s(self.candidate.encoder_cost) + self._read_s(False))
 
     @property
+    def _variant_s(self) -> float:
+        """The seconds to encode one augmented variant of all training clips."""
+        return self.epoch_steps * self.batch_size * self._network_s(self.candidate.encoder_cost)
+
+    @property
+    def variants(self) -> int:
+        """How many augmented variants of each training clip a frozen encoder for masks or points gets to see."""
+        if not self.frozen or self.data.level != "pixel" or is_for_detail(self.candidate):
+            return 0
+        if self.fixed.get("clip.sampling") == "random" or self.fixed.get("augment.variants") == 0:
+            return 0
+        affordable = int((_VARIANTS * self.budget_s - self.encoding_s) / self._variant_s)
+        return self._given("augment.variants", max(0, min(_MOST_VARIANTS, affordable)))
+
+    @property
+    def _changed_s(self) -> float:
+        """The seconds to score one video under all changes. No cache holds their frames or features."""
+        share = math.ceil(self.frames / (self.candidate.encoder_stride or 1)) / self.frames
+        window = share * self._network_s(self.candidate.encoder_cost) + 2 * self._read_s(seek=False)
+        preparing = PREPARE_S * self.data.mean_length if self.data.prepared else 0.0
+        scoring = self._scoring_s(1 / self.data.videos) * self.machine.processes  # the main process does it alone
+        return _SCORINGS * (scoring + self.windows * window + preparing)
+
+    @property
+    def changed_cases(self) -> int:
+        """How many test cases are also scored under changes. A single one may take a tenth of the budget."""
+        affordable = int(_CHANGES * self.budget_s / self._changed_s) or int(self._changed_s <= self.budget_s / 10)
+        return min(affordable, _MOST_CHANGED, math.ceil(self.data.test * self.data.videos))
+
+    @property
+    def _robustness_s(self) -> float:
+        """The seconds for augmented variants, for fitting the estimate of quality, and for scoring under changes."""
+        clips = _FITTING_CLIPS if self.val and self.data.level == "pixel" else 0
+        fitting = clips * (self._forward_s + self._network_s(self.candidate.encoder_cost))
+        return self.variants * self._variant_s + min(fitting, self.budget_s / 20) + self.changed_cases * self._changed_s
+
+    @property
     def _alone_s(self) -> float:
         """The seconds to score one video with each frame shown alone."""
         if self.data.level != "clip":
@@ -320,7 +366,8 @@ class Schedule:
         """Seconds of all but the training steps."""
         preparing = PREPARE_S * self.data.videos * self.data.mean_length if self.data.prepared else 0.0
         alone = min(self.cases_alone, self.data.test * self.data.videos) * self._alone_s
-        return START_S + preparing / self.machine.processes + self._decoding_s + self.windows_s + alone
+        reading = preparing / self.machine.processes + self._decoding_s
+        return START_S + reading + self.windows_s + alone + self._robustness_s
 
     @property
     def affordable_steps(self) -> int:

@@ -51,12 +51,13 @@ def plan_for(request: PlanRequest, data: Survey, machine: Machine) -> Plan:
         *_clips(schedule, chosen.why_size),
         _describe_patches(schedule, coarse) if candidate.patches else None,
         rules.exploit_stillness(data, candidate),
-        rules.augmentation(data, candidate, chosen.patients),
+        rules.augmentation(data, candidate, chosen.patients, schedule.variants),
         *_adapt_pyramid(request, chosen),
         rules.class_weights(data) if _weighs_classes(request, candidate) else None,
         _steps(schedule, patient=request.draft.config.train.patience > 0),
         _describe_memory(schedule),
         _describe_frames_alone(schedule),
+        _describe_changes(schedule),
         *(_on_cuda(machine) if machine.device == "cuda" and schedule.steps else ()),
     ]
     made = [_without(choice, schedule.fixed, request.given) for choice in choices if choice is not None]
@@ -315,6 +316,17 @@ def _describe_frames_alone(schedule: Schedule) -> Choice | None:
     return Choice("time", reason, {"evaluate.frames_alone": count})
 
 
+def _describe_changes(schedule: Schedule) -> Choice | None:
+    """Score some test cases under changes that imitate other scanners, as far as their share of the budget goes."""
+    if not schedule.data.test:
+        return None
+    count = schedule.changed_cases
+    reason = f"other scanners are imitated on {counted(count, 'test case')}, to show where the model breaks"
+    if not count:
+        reason = "no case is scored as if from another scanner: that would take more than a tenth of the budget"
+    return Choice("changes", reason, {"evaluate.changed_cases": count})
+
+
 def _adapt_pyramid(request: PlanRequest, chosen: _Option) -> Iterator[Choice | None]:
     """Yield the choices for a network on a timm encoder, as far as it has their settings."""
     schedule, model = chosen.schedule, request.draft.model
@@ -382,6 +394,9 @@ def _without(choice: Choice, fixed: Settings, given: Settings) -> Choice:
     """Leave fixed settings out of a choice, and name those that the user has set."""
     if choice.topic == "augmentation" and "augment.preset" in given:  # it sets all other keys
         return Choice(choice.topic, "augment.preset as set by you")
+    if given.get("augment.backend", "opencv") != "opencv":
+        only_opencv = {f"augment.{key}" for key in ("wide", "sector", "deform", "scanner")}
+        choice = replace(choice, settings={k: v for k, v in choice.settings.items() if k not in only_opencv})
     yours = [key for key in choice.settings if key in given or f"{key}.name" in given]
     settings = {key: value for key, value in choice.settings.items() if key not in fixed and key not in yours}
     if choice.settings and not settings:

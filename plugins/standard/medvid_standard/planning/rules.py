@@ -7,7 +7,8 @@ import math
 from medvid_core.errors import counted
 from medvid_core.plan import Choice
 from medvid_core.specs import Candidate
-from medvid_core.tasks import masks_of, task_of
+from medvid_core.tasks import masks_of, task_of, without_masks
+from medvid_standard._adapting.form import names_sides
 from medvid_standard.planning.survey import Survey
 from medvid_standard.tasks.clips import has_findings
 
@@ -36,13 +37,20 @@ SPARSE = 0.25
 """With a smaller share of labelled frames, a clip holds one labelled frame and its two neighbours."""
 
 FEW_PATIENTS = 50
-"""With fewer training patients, the augmentation of masks is twice as strong, and frames are standardised."""
+"""With fewer training patients, the augmentation of masks is stronger, and frames are standardised."""
 
 STILL = 0.9
 """If the later masks of a video have at least this Dice with its first, the structures stand still."""
 
 IMBALANCE, MOST_WEIGHT = 1.5, 10.0
 """From this ratio of the largest class to the smallest, classes are weighted; none more than this above another."""
+
+_IMITATED = {
+    "wide": "depth, tilt",
+    "sector": "sector width",
+    "deform": "shape",
+    "scanner": "gain, smoothing and clutter",
+}
 
 
 def validation(data: Survey, needed: bool, calibrates: bool = False, weighs: bool = False) -> tuple[float, Choice]:
@@ -145,33 +153,54 @@ def frame_shape(data: Survey, candidate: Candidate, side: int, multiple: int) ->
     return height, width
 
 
-def augmentation(data: Survey, candidate: Candidate, patients: int) -> Choice:
-    """Choose random changes that keep every label true, for this number of training patients."""
-    if candidate.encoder_cost and not candidate.trained_side:
+def augmentation(data: Survey, candidate: Candidate, patients: int, variants: int = 0) -> Choice:
+    """Choose random changes that keep every label true, for this number of training patients.
+
+    ``variants`` is the number of augmented copies of each clip that a frozen encoder has the time for.
+    """
+    if candidate.encoder_cost and not candidate.trained_side and not variants:
         return Choice("augmentation", "none: the frozen encoder's features are computed once")
     few = patients < FEW_PATIENTS and data.level == "pixel"  # one label a clip teaches too slowly for strong changes
-    strength = 2 if few else 1
     usual = {"rotation_deg": 10.0, "scale": 0.12, "translate": 0.05, "brightness": 0.2, "contrast": 0.2, "gamma": 0.2}
-    settings: dict[str, object] = {f"augment.{key}": strength * value for key, value in usual.items()}
+    strong = {"rotation_deg": 20.0, "scale": 0.18, "translate": 0.07, "brightness": 0.4, "contrast": 0.4, "gamma": 0.4}
+    settings: dict[str, object] = {**(strong if few else usual)}
     reason = (
         f"{'strong' if few else 'mild'} changes of position, size and brightness, for {counted(patients, 'patient')}"
     )
     if is_for_detail(candidate):
-        settings = {f"augment.{key}": usual[key] for key in ("brightness", "contrast", "gamma")}
+        settings = {key: usual[key] for key in ("brightness", "contrast", "gamma")}
         reason = "mild changes of brightness; no rotation or zoom, which would blur thin structures"
-    elif any(task_of(output).numeric for output in data.outputs):
-        del settings["augment.scale"]
-        reason = reason.replace(", size", "") + "; no zoom, since a number may depend on size"
-    settings["augment.backend"] = "opencv"
+    else:
+        if any(task_of(output).numeric for output in data.outputs):
+            del settings["scale"]
+            reason = reason.replace(", size", "") + "; no zoom, since a number may depend on size"
+        if imitated := _imitate_scanners(data, 2 if variants else 1):  # variants alternate with unchanged clips
+            settings |= imitated
+            reason += f"; some clips differ in {', '.join(_IMITATED[key] for key in imitated)}, as at other hospitals"
+    if variants:
+        settings["variants"] = variants
+        reason += f"; the frozen encoder's features are cached for {counted(variants, 'variant')} of each clip"
     masks = masks_of(data.outputs)
-    if few and masks and len(data.outputs) == 1 and len(task_of(masks).classes(masks)) == 1:
-        settings["augment.horizontal_flip"] = 0.5
-        return Choice(
-            "augmentation",
-            f"{reason}; mirrored, since with a single class, left and right cannot be confused",
-            settings,
-        )
-    return Choice("augmentation", f"{reason}; not mirrored, since a label may depend on left and right", settings)
+    is_sided = names_sides(data.outputs) or bool(data.detail and data.detail.is_one_sided)
+    if few and masks and len(data.outputs) == 1 and len(task_of(masks).classes(masks)) == 1 and not is_sided:
+        settings["horizontal_flip"] = 0.5
+        if "wide" in settings and not data.shows_sectors:  # slices and endoscopes come at any angle
+            settings["rotation_deg"] = 30.0
+        reason += "; mirrored, since with a single class, left and right cannot be confused"
+    else:
+        reason += "; not mirrored, since a label may depend on left and right"
+    settings["backend"] = "opencv"
+    return Choice("augmentation", reason, {f"augment.{key}": value for key, value in settings.items()})
+
+
+def _imitate_scanners(data: Survey, factor: int) -> dict[str, float]:
+    """Return the probabilities of the changes by which other scanners, operators and patients differ."""
+    if data.level != "pixel":  # a finding may lie in a structure's shape, or in the part that a wide movement cuts off
+        return {"scanner": 0.2} if data.shows_sectors else {}
+    chances = {"wide": 0.4 * factor}
+    if not without_masks(data.outputs) and not data.has_other_streams:
+        chances |= {**({"sector": 0.8} if data.shows_sectors else {}), "deform": 0.3 * factor}
+    return chances | {"scanner": 0.3 * factor}
 
 
 def exposure(patients: int) -> Choice | None:

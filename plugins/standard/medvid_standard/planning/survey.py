@@ -14,11 +14,13 @@ import torch
 from accelerate import Accelerator
 
 from medvid.cohort import fixes_parts, groups_of, index_data, open_data, scan_contents
-from medvid_core.config import ResolvedConfig
+from medvid_core.config import ClipConfig, ResolvedConfig
 from medvid_core.data import Case, Index, frame_size
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of
+from medvid_standard._adapting.appearance import measure_video
+from medvid_standard._adapting.form import find_sector_direction
 from medvid_standard.planning.detail import Detail, measure_detail
 
 MEASURED = 32
@@ -65,6 +67,8 @@ class Survey:
         long_length: nine in ten videos have no more frames than this; 0 if unknown.
         lengths: frames of some videos, spread from the shortest to the longest; empty if all have the mean length.
         training: the cases at which a plan may look; empty if it has no need to.
+        shows_sectors: whether the videos are ultrasound sectors.
+        has_other_streams: whether flow, points or other streams must be augmented together with the video.
     """
 
     outputs: tuple[OutputSpec, ...]
@@ -90,6 +94,8 @@ class Survey:
     long_length: int = 0
     lengths: tuple[int, ...] = ()
     training: Sequence[Case] = field(default=(), repr=False, compare=False)
+    shows_sectors: bool = False
+    has_other_streams: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -189,7 +195,18 @@ def survey(draft: ResolvedConfig, folds: int = 0) -> Survey:
         long_length=lengths[math.ceil(0.9 * len(lengths)) - 1],
         lengths=tuple(lengths[len(lengths) * (2 * number + 1) // (2 * MEASURED)] for number in range(MEASURED)),
         training=training,
+        shows_sectors=not config.prepares_videos and _show_sectors(training or seen, config.clip),
+        has_other_streams=config.prepares_videos
+        or any(case.points or case.streams.keys() - {"video", "mask", "fan"} for case in seen),
     )
+
+
+def _show_sectors(cases: Sequence[Case], clip: ClipConfig) -> bool:
+    looks = []
+    for case in cases[:: math.ceil(2 * len(cases) / MEASURED)]:
+        with contextlib.suppress(DataError):  # training names the damaged ones
+            looks.append(measure_video(case, range(0, min(4, case.frames), 3), clip))
+    return find_sector_direction(looks) is not None
 
 
 def _select_training_cases(draft: ResolvedConfig, index: Index, cases: Sequence[Case], folds: int) -> Sequence[Case]:
