@@ -191,12 +191,15 @@ class AugmentConfig:
         wide: probability that rotation, zoom and shift are drawn from about three times their range. This key and the
             next three need ``backend=opencv``.
         sector: for ultrasound sectors, the share of these wide movements in which only the anatomy moves, as with
-            another depth or tilt of the probe. The sector then stays in its place, and changes its width.
+            another depth or tilt of the probe. The sector then stays in its place, and changes its width. Some
+            of these clips also get an effusion.
         deform: probability that one structure of the masks shrinks or grows among its surroundings, as in a disease.
         scanner: probability of each of five changes: uneven gain, smoothing or sharpening, clutter, lettering and
             lines, and the tint of videos in colour.
         variants: if above 0, training sees each clip either unchanged or in one of this many fixed augmented variants.
             A frozen encoder's features can then be cached. It needs ``clip.sampling=all``.
+        skip_encoder: probability that a clip is augmented afresh, and gets zeros for a frozen encoder's cached
+            features. It suits a network whose trained layers also read the frames. Other clips follow ``variants``.
     """
 
     preset: str = "custom"
@@ -225,11 +228,21 @@ class AugmentConfig:
     deform: float = 0.0
     scanner: float = 0.0
     variants: int = 0
+    skip_encoder: float = 0.0
 
     def __post_init__(self) -> None:
         require_choice("augment.preset", self.preset, ("custom", *AUGMENT_PRESETS))
         probabilities = ("horizontal_flip", "vertical_flip", "crop", "affine", "gamma", "blur", "wide", "deform")
-        for name in (*probabilities, "translate", "brightness", "contrast", "saturation", "sector", "scanner"):
+        for name in (
+            *probabilities,
+            "translate",
+            "brightness",
+            "contrast",
+            "saturation",
+            "sector",
+            "scanner",
+            "skip_encoder",
+        ):
             check_setting(0 <= getattr(self, name) <= 1, f"augment.{name}", getattr(self, name), "from 0 to 1")
         check_setting(self.variants >= 0, "augment.variants", self.variants, "0 or more")
         check_setting(0 <= self.scale < 1, "augment.scale", self.scale, "from 0 to below 1")  # 1 would zoom to nothing

@@ -69,7 +69,7 @@ class TrainingClips(Dataset[Sample]):
         self.cases, self.items = SharedList(cases), SharedList(items)  # one copy in memory serves all workers
         self.clips, self.seed, self.compact = clips, seed, compact
         self.augmentation = Augmentation.from_config(augment, clips.config.patch)
-        self.variants = augment.variants
+        self.variants, self.skip_encoder = augment.variants, augment.skip_encoder if clips.augmented_features else 0
 
     def __getitem__(self, key: ClipKey) -> Sample:
         try:
@@ -91,9 +91,12 @@ class TrainingClips(Dataset[Sample]):
         rng = sample_rng(self.seed, key)
         start = random_start(case, self.clips.config, rng) if item.start is None else item.start
         indices, real = window(start, case.frames, self.clips.config)  # `real` is false past the video's ends
-        augment = self._draw_augmentation(key.item, rng)
+        skips_encoder = self.skip_encoder > 0 and rng.random() < self.skip_encoder
+        clips = replace(self.clips, augmented_features=None) if skips_encoder else self.clips
+        augment = self._draw_augmentation(key.item, rng, skips_encoder)
         try:
-            return load_sample(case, indices, real, self.clips, augment, compact=self.compact)
+            sample = load_sample(case, indices, real, clips, augment, compact=self.compact)
+            return sample | {"features": torch.zeros_like(sample["features"])} if skips_encoder else sample
         except MedvidError:
             raise
         except Exception as error:
@@ -102,9 +105,9 @@ class TrainingClips(Dataset[Sample]):
                 f"{type(error).__name__}: {error}"
             ) from error
 
-    def _draw_augmentation(self, item: int, rng: np.random.Generator) -> tuple[Augmentation, int] | None:
+    def _draw_augmentation(self, item: int, rng: np.random.Generator, afresh: bool) -> tuple[Augmentation, int] | None:
         """Return the augmentation with its seed. With ``augment.variants``, an item has only that many seeds."""
-        if self.variants:
+        if (self.variants or self.skip_encoder) and not afresh:
             if not (variant := int(rng.integers(self.variants + 1))):
                 return None
             rng = np.random.default_rng((self.seed, item, variant))

@@ -35,7 +35,8 @@ class Ensemble(nn.ModuleList):
             named = _filled(named, each.weights)
         synthetic = any(each.synthetic for each in (first, *others))
         pictures = next((each.pictures for each in (first, *others) if each.pictures), {})  # folds share most cases
-        first = dataclasses.replace(first, weights=named, synthetic=synthetic, pictures=pictures)
+        form = next((each.form for each in (first, *others) if each.form), {})
+        first = dataclasses.replace(first, weights=named, synthetic=synthetic, pictures=pictures, form=form)
         for other in others:
             mine, theirs = _shape(first), _shape(dataclasses.replace(other, weights=_filled(other.weights, named)))
             if mine != theirs:

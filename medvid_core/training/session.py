@@ -160,7 +160,8 @@ class Session:
         own: ClipPlan | None = getattr(self.network, "training_clips", lambda clips: None)(self.clips)
         if own or not Augmentation.from_config(self.config.augment, self.config.clip.patch):
             return own or self.clips.adapt_to(self.network)
-        cached = self.clips.adapt_to(self.network) if self.config.augment.variants else self.clips
+        repeats = self.config.augment.variants or self.config.augment.skip_encoder
+        cached = self.clips.adapt_to(self.network) if repeats else self.clips
         of_augmented = getattr(cached.features, "read_augmented", None)
         return replace(cached, pixels=True, augmented_features=of_augmented) if of_augmented else self.clips
 

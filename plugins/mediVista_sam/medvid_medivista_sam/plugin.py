@@ -120,7 +120,7 @@ _CANDIDATES = (
     Candidate(
         summary="SAM ViT-B, its encoder frozen, with a convolutional branch",
         weights="sam-vit-base",
-        settings=_BRANCHES,
+        settings={**_BRANCHES, "augment.skip_encoder": 0.3},
         sides=(224,),
         frames=2,
         cost=1.8,

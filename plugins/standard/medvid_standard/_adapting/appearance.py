@@ -75,6 +75,9 @@ def measure_frames(frames: Iterable[Array], crop: Box | None = None) -> Appearan
         part = image[box.top : box.top + box.height, box.left : box.left + box.width]
         method = cv2.INTER_AREA if extent.max() > 2 * _SIDE else cv2.INTER_LINEAR
         small.append(cv2.resize(part, reduced.tolist(), interpolation=method))
+    levels = [sum(cv2.mean(each)) for each in small]
+    least = 0.6 * sorted(levels)[len(levels) // 2]  # while a video fades in, its lettering would seem to move
+    small = [each for each, level in zip(small, levels, strict=True) if level >= least]
     grey = np.stack([cv2.cvtColor(each, cv2.COLOR_RGB2GRAY) for each in small])
     picture = find_picture(grey)
     inside = picture.inside.view(np.uint8)
@@ -85,6 +88,7 @@ def measure_frames(frames: Iterable[Array], crop: Box | None = None) -> Appearan
     counts = np.sum([cv2.calcHist([plane], [0], inside, [256], [0, 256]) for plane in grey], axis=0).cumsum()
     median, bright = np.searchsorted(counts, counts[-1] * np.array([0.5, 0.99])) / 255
     outward = 0.5 * np.sign(picture.outline - picture.outline.mean(0))  # from the centres of pixels to their corners
+    calm = [cv2.blur(plane, (3, 3)) for plane in grey]  # the noise of a recording is no movement
     return Appearance(
         size=(image.shape[0], image.shape[1]),
         frame=box,
@@ -92,5 +96,5 @@ def measure_frames(frames: Iterable[Array], crop: Box | None = None) -> Appearan
         outline=(picture.outline + outward + 0.5) * extent / reduced - 0.5 + (box.left, box.top),
         is_grey=colour < _GREY,
         tone=(float(median), float(bright)),
-        moves=bool(np.mean(np.ptp(grey, axis=0)[picture.inside] > _STILL) > 0.002),
+        moves=bool(np.mean(np.ptp(calm, axis=0)[picture.inside] > _STILL) > 0.002),
     )

@@ -9,25 +9,24 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
-import cv2
 import numpy as np
-from scipy.optimize import nnls
+from scipy.optimize import lsq_linear
 from torch import nn
 
 from medvid_core.arrays import Floats
-from medvid_core.data import UNLABELLED, Adaptation, Case, frame_size, read_case_masks
+from medvid_core.data import UNLABELLED, Adaptation, Case, read_case_masks
 from medvid_core.errors import DataError
 from medvid_core.inference import Windows, segment_case
 from medvid_core.models import describe
 from medvid_core.specs import OutputSpec
 from medvid_core.training import Session
+from medvid_standard._adapting.anatomy import survey_anatomy
 from medvid_standard._adapting.appearance import measure_video, spread_frames
 from medvid_standard._adapting.changes import CHANGES, change_case
 from medvid_standard._adapting.form import QualityFit, TrainingForm, summarise_form
 from medvid_standard._adapting.matching import TURNS, Match
 from medvid_standard._adapting.orientation import CLEAR_GAIN
 from medvid_standard._adapting.quality import estimate_dice, measure_symptoms
-from medvid_standard.vocabulary import term
 
 MOST_VIDEOS = 96
 """The number of training videos whose appearance is measured."""
@@ -49,6 +48,9 @@ _SHARPEST = 0.025
 
 _PRIOR = 0.1
 """Each default weight counts as much as one clip in which its symptom is raised by this much."""
+
+_LEEWAY = (0.5, 1.5)
+"""The factors between which a fitted weight stays: a few failures without symptoms would otherwise inflate it."""
 
 
 class Trial(NamedTuple):
@@ -72,10 +74,14 @@ def record_form(session: Session, videos: Sequence[Case]) -> dict[str, Any]:
     training = [video for video, _ in measured if video.mask_count]
     unseen = _interleave_patients([video for video in session.list_cases_to_score("val") if video.mask_count])
     most = max(2, session.state.step * session.batches.batch_size // 20)
-    always, in_one_piece = _survey_classes(training[:most], scorer.masks)
-    trials = Trials(session.network, scorer.masks, scorer.windows, QualityFit(always=always))
-    form = replace(form, in_one_piece=in_one_piece)
-    return fit_form(form, trials, training[:most], unseen[:most], min(most, CHANGED_CLIPS)).to_dict()
+    anatomy = survey_anatomy(training[:FAMILIAR_CLIPS], scorer.masks)
+    trials = Trials(session.network, scorer.masks, scorer.windows, QualityFit(always=anatomy.always))
+    form = replace(form, in_one_piece=anatomy.in_one_piece, is_sided=form.is_sided or anatomy.is_sided)
+    try:
+        form = fit_form(form, trials, training[:most], unseen[:most], min(most, CHANGED_CLIPS))
+    except Exception as error:  # a plugin's code meets unusual videos here, and the run's results are still to come
+        session.note(f"the estimate of the masks' quality could not be fitted, and keeps its defaults: {error}")
+    return form.to_dict()
 
 
 @dataclass(frozen=True)
@@ -146,12 +152,13 @@ def fit_form(
 
 
 def _fit_weights(fit: QualityFit, trials: Sequence[Trial]) -> QualityFit:
-    """Fit by least squares without negative weights. Gross failures count less: any weights would find them."""
+    """Fit by least squares within `_LEEWAY`. Gross failures count less: any weights would find them."""
     raised = np.nan_to_num([trial.symptoms - fit.usual for trial in trials])
     lost = np.log(max(fit.dice, 0.1) / np.maximum([trial.dice for trial in trials], 0.1))
     share = 1 / np.maximum(1, raised @ fit.weights / 0.2)
     inputs = np.vstack([raised * share[:, None], _PRIOR * np.eye(len(fit.weights))])
-    weights = nnls(inputs, np.concatenate([lost * share, _PRIOR * np.array(fit.weights)]))[0]
+    targets = np.concatenate([lost * share, _PRIOR * np.array(fit.weights)])
+    weights = lsq_linear(inputs, targets, np.outer(_LEEWAY, fit.weights)).x
     return replace(fit, weights=weights.round(3).tolist())
 
 
@@ -173,24 +180,6 @@ def _find_turns(form: TrainingForm, trials: Trials, videos: Sequence[Case], upri
         turns += [name] if noticed > CLEAR_GAIN else []
         is_sided |= bool(name == "mirror" and lost > 0.3 and noticed < lost / 10)
     return replace(form, turns=turns, is_sided=is_sided)
-
-
-def _survey_classes(videos: Sequence[Case], output: OutputSpec) -> tuple[list[int], list[int]]:
-    """Return the classes that nearly all annotated frames show, and those that they show in exactly one piece.
-
-    The latter must be known anatomy: a second lesion is no stray piece, even if no training patient had two.
-    """
-    labels, pieces = range(1, len(output.mask_classes)), []
-    for video in videos:
-        labelled = video.labelled or range(video.frames)
-        frames = sorted({labelled[0], labelled[len(labelled) // 2], labelled[-1]})
-        with suppress(DataError):
-            for mask in read_case_masks(video, frames, frame_size(video))[0]:
-                pieces.append([cv2.connectedComponents((mask == label).view(np.uint8))[0] - 1 for label in labels])
-    counts = dict(zip(labels, np.transpose(pieces), strict=False))
-    always = [label for label, each in counts.items() if np.mean(each > 0) >= 0.95]
-    anatomy = [label for label in always if term(output.mask_classes[label], "structure")]
-    return always, [label for label in anatomy if np.mean(counts[label] > 1) <= 0.05]
 
 
 def _interleave_patients(videos: Sequence[Case]) -> list[Case]:

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import math
-import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, NamedTuple
 
@@ -14,15 +13,14 @@ from medvid_core.data import Case, plain
 from medvid_core.errors import CheckpointError
 from medvid_core.models import ModelInfo
 from medvid_core.specs import OutputSpec
+from medvid_core.tasks import without_masks
+from medvid_standard._adapting.anatomy import names_sides
 from medvid_standard._adapting.appearance import Appearance
-from medvid_standard.vocabulary import term
 
 KEY = "scanner"
 """The entry in `ModelInfo.form`. A form with another meaning needs another key."""
 
 EDGES, TONES, FIELDS = ("left", "top", "right", "bottom"), ("median", "bright"), ("width_mm", "height_mm")
-
-_SIDES = {"left", "right", "l", "r", "lt", "rt", "sin", "dex", "sinister", "dexter", "links", "rechts"}
 
 
 class Span(NamedTuple):
@@ -123,14 +121,14 @@ def assume_sectors(form: TrainingForm) -> TrainingForm:
 
 def summarise_form(videos: Sequence[tuple[Case, Appearance]], outputs: Sequence[OutputSpec]) -> TrainingForm:
     """Return the form of at least one video, as far as it does not depend on the network."""
-    looks = [look for _, look in videos]
+    looks, rare = [look for _, look in videos], len(videos) // 20
     sector_deg = find_sector_direction(looks)
     rows = [_list_measurements(video, look, sector_deg) for video, look in videos]
     columns = {name: [row[name] for row in rows if name in row] for name in sorted(set().union(*rows))}
     return TrainingForm(
         sector_deg=sector_deg,
-        is_grey=all(look.is_grey for look in looks),
-        moves=all(look.moves for video, look in videos if video.frames > 2),
+        is_grey=sum(not look.is_grey for look in looks) <= (0 if without_masks(outputs) else rare),  # it may be a label
+        moves=sum(not look.moves for video, look in videos if video.frames > 2) <= rare,
         is_sided=names_sides(outputs),
         spans={
             name: _find_span(values)
@@ -169,9 +167,3 @@ def _list_measurements(video: Case, look: Appearance, sector_deg: float | None) 
     if video.spacing:
         row |= zip(FIELDS, (frame.width * video.spacing[1], frame.height * video.spacing[0]), strict=True)
     return row | ({"fps": video.fps} if video.fps else {})
-
-
-def names_sides(outputs: Iterable[OutputSpec]) -> bool:
-    """Whether a name says left or right. The chambers of the heart do not count: they are no mirror images."""
-    names = [name for output in outputs for name in (output.name, *output.classes) if not term(name)]
-    return any(word.lower() in _SIDES for name in names for word in re.findall("[A-Z]?[a-z]+|[A-Z]+(?![a-z])", name))

@@ -37,7 +37,7 @@ _FIRST_FRAMES, _SPREAD_FRAMES = (0, 3), 12
 _EDGE, _LETTERING, _TILT_DEG, _TONE, _RATIO = 0.07, 0.002, 6.0, 1.15, 1.15
 """How far a video may exceed the training range: three margins, and the factors for tone and for scale or rate."""
 
-_HIDING_MARGIN, _MASK_MARGIN = 1.02, 1.06
+_HIDING_MARGIN, _MASK_MARGIN = 1.02, 1.04
 """The factors by which the outline of a sector is widened, since its faint rim is easily missed."""
 
 
@@ -45,7 +45,7 @@ def match_video(info: ModelInfo, video: Case) -> Match:
     """Measure a video, and compare it with the training videos. DataError: it cannot be read."""
     first = sorted({min(frame, video.frames - 1) for frame in _FIRST_FRAMES})
     match = Match(info, video, measure_video(video, first, info.clip_config()))
-    if len(first) == video.frames or not match.adaptation.streams:
+    if len(first) == video.frames or not (match.adaptation.streams or match.look.is_blank):
         return match
     return Match(info, video, measure_video(video, spread_frames(video, _SPREAD_FRAMES), info.clip_config()))
 
@@ -137,6 +137,7 @@ class Match:
             "cut to its ultrasound sector" if is_sector else "cut to its picture": self._reframes,
             "made grey": self.form.is_grey and not self.look.is_grey,
             "matched in brightness": bool(self._tone),
+            "cropped": bool((self._zoom_out < 1).any()),
             "matched in scale": self._size != self.info.size or bool((self._zoom_out != 1).any()),
         }
         return (*(step for step, is_taken in steps.items() if is_taken), *_describe_rotation(self._rotation))

@@ -1,9 +1,12 @@
-"""Find the picture on a scanner's screen, and the direction in which an ultrasound sector opens."""
+"""Find the picture on a scanner's screen, and the direction in which an ultrasound sector opens.
+
+`medvid.media.fan` finds only a rectangle, and cannot change, because stored models are cropped with it.
+"""
 
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import cv2
 import numpy as np
@@ -21,6 +24,9 @@ _THIN, _GAP = 0.045, 0.02
 
 _LEAST_AREA, _LEAST_PIECE = 0.02, 0.04
 """The smallest share of the frame that a picture covers, and of the picture that a shadow cuts off from the rest."""
+
+_LEAST_SIDE = 20
+"""A picture with fewer pixels on a side is too coarse to show flanks."""
 
 _OPENING_DEG = (25, 115)
 """The narrowest and the widest angle between the flanks of a sector."""
@@ -47,6 +53,23 @@ class Picture:
 
 def find_picture(frames: Array) -> Picture:
     """Return the picture in small grey frames, uint8 [T,H,W]. If it has no dark surroundings, it is the whole frame."""
+    picture = _find_on_screen(frames)
+    if picture.direction_deg is not None:
+        return picture
+    # A slide or a video editor may have put margins around the screen.
+    brightest = frames.max(0)
+    left, top, width, height = cv2.boundingRect((abs(brightest - float(brightest[0, 0])) > 2 * _FAINT).view(np.uint8))
+    rows, columns = slice(top + 2, top + height - 2), slice(left + 2, left + width - 2)
+    if min(width, height) < _LEAST_SIDE:
+        return picture
+    inner, inside = _find_on_screen(frames[:, rows, columns]), np.zeros_like(picture.inside)
+    if inner.direction_deg is None:
+        return picture
+    inside[rows, columns] = inner.inside
+    return replace(inner, inside=inside, outline=np.add(inner.outline, (columns.start, rows.start)))
+
+
+def _find_on_screen(frames: Array) -> Picture:
     brightest = frames.max(0)
     border = np.concatenate([frames[:, 0], frames[:, -1], frames[:, :, 0], frames[:, :, -1]], axis=1)
     counts = np.bincount(border.max(0), minlength=256)[:_DARKEST_PICTURE]
@@ -65,7 +88,7 @@ def find_picture(frames: Array) -> Picture:
 
 def _find_echoes(frames: Array, screen: int, faint: int) -> Array:
     """Return the solid parts that are brighter than the screen, without panels and bars that never change; 0 or 1."""
-    lit = (frames.max(0) > screen + faint).astype(np.uint8)
+    lit = ((frames > screen + faint).sum(0, np.uint8) > len(frames) // 4).astype(np.uint8)  # a trace only passes by
     changing = (np.ptp(frames, axis=0) > faint).astype(np.uint8) & lit
     changing = cv2.morphologyEx(changing, cv2.MORPH_CLOSE, _make_disc(_GAP, lit))
     changing = cv2.morphologyEx(changing, cv2.MORPH_OPEN, _make_disc(_THIN, lit))
@@ -75,8 +98,10 @@ def _find_echoes(frames: Array, screen: int, faint: int) -> Array:
     areas = np.bincount(parts[(changing if moves else solid) > 0], minlength=count)
     areas[0] = 0
     kept = (areas >= max(1, (_LEAST_PIECE if moves else 0.3) * areas.max()))[parts].astype(np.uint8)
-    if moves and changing[kept > 0].mean() > 0.6:  # the picture is alive throughout, so what is still only touches it
-        kept &= cv2.dilate(changing, _make_disc(_THIN, lit))
+    if moves and changing[kept > 0].mean() > 0.6:
+        direction, _ = _find_axis(cv2.convexHull(cv2.findNonZero(kept)), kept)
+        if direction is None or abs(direction) > 15:
+            kept &= cv2.dilate(changing, _make_disc(_THIN, lit))  # a still panel may touch the picture
     # Opening has rounded off the corners, such as the apex.
     for _ in range(round(_THIN * max(lit.shape) / 2)):
         kept |= cv2.dilate(kept, np.ones((3, 3), np.uint8)) & lit
@@ -95,7 +120,7 @@ def _find_axis(hull: Array, echoes: Array) -> tuple[float | None, bool]:
     edges = np.roll(starts, -1, 0) - starts
     lengths = np.hypot(*edges.T) * (np.abs(edges).min(1) > 0.04 * np.abs(edges).max(1))  # other edges are cuts
     flanks = np.argsort(-lengths)[:2]
-    if len(flanks) < 2 or lengths[flanks[1]] < 0.4 * side:
+    if side < _LEAST_SIDE or len(flanks) < 2 or lengths[flanks[1]] < 0.4 * side:
         return None, False
     one, other = edges[flanks] / lengths[flanks, None]  # one runs towards the apex, and the other away from it
     if not _OPENING_DEG[0] < math.degrees(math.acos(np.clip(-one @ other, -1, 1))) < _OPENING_DEG[1]:

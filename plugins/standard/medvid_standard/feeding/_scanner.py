@@ -123,6 +123,18 @@ def refill_sector(frames: Array, masks: Array, sector: Bools, random: Random) ->
     return filled, np.where(~sector & (masks > 0), UNLABELLED, masks)  # some data sets outline what the sector hides
 
 
+def surround_with_fluid(frames: Array, masks: Array, random: Random) -> Array:
+    """Darken parts of a band around the structures of the masks [T,H,W], as an effusion does in ultrasound."""
+    size, outside = masks.shape[-2:], ((masks == 0) | (masks == UNLABELLED)).all(0)
+    if outside.all():
+        return frames
+    distance = cv2.distanceTransform(outside.view(np.uint8), cv2.DIST_L2, 3) / max(size) - random.uniform(0, 0.03)
+    width = 0.06 * (1 + _draw_smooth_field(size, 3, random))
+    return _to_bytes(
+        frames * (1 - random.uniform(0.5, 0.9) * np.clip(60 * np.minimum(distance, width - distance), 0, 1))
+    )
+
+
 def map_planes(function: Callable[[Array], Array], pictures: Array) -> Array:
     """Apply a function to each plane [H,W] of an array [...,H,W]."""
     return np.stack([function(plane) for plane in pictures.reshape(-1, *pictures.shape[-2:])]).reshape(pictures.shape)

@@ -20,6 +20,9 @@ from medvid_standard.feeding import _scanner
 _WIDE = 3
 """The factor by which ``augment.wide`` widens the ranges of rotation and shift."""
 
+_FLUID = 0.3
+"""The share of the movements within a sector that also get an effusion."""
+
 _PLANES = 4
 """OpenCV moves this many planes fastest, as the channels of one picture."""
 
@@ -95,7 +98,10 @@ class _WithinSector(nn.Module):
     def forward(self, *inputs: Tensor) -> tuple[Tensor, ...]:
         sector = _scanner.find_lit_pixels(_to_frames(inputs[0]))
         video, mask, *others = self.movement(*inputs)
-        frames, masks = _scanner.refill_sector(_to_frames(video), mask.numpy(), sector, _fork_random())
+        random = _fork_random()
+        frames, masks = _scanner.refill_sector(_to_frames(video), mask.numpy(), sector, random)
+        if random.random() < _FLUID:
+            frames = _scanner.surround_with_fluid(frames, masks, random)
         return _to_video(frames, video), tv_tensors.Mask(masks), *others
 
 

@@ -9,7 +9,13 @@ from functools import cached_property
 
 from medvid_core.specs import Candidate, Settings
 from medvid_standard.planning.detail import SCALES
-from medvid_standard.planning.rules import clip_shape, fit_whole_videos, frame_shape, is_for_detail
+from medvid_standard.planning.rules import (
+    clip_shape,
+    fit_whole_videos,
+    frame_shape,
+    is_for_detail,
+    learns_single_frames,
+)
 from medvid_standard.planning.survey import Machine, Survey
 
 START_S = 30.0
@@ -197,7 +203,8 @@ class Schedule:
         elif self.patch:
             clips = PATCHES_PER_BATCH["cpu" if on_cpu else "gpu"]
         else:
-            clips = max(2, round((4 if self.machine.speed < 4 else 8 if on_cpu else 32) / self.frames))
+            is_slow = self.machine.speed < 4 and not learns_single_frames(self.data, self.candidate)
+            clips = max(2, round((4 if is_slow else 8 if on_cpu else 32) / self.frames))
         parts = self.machine.processes * self._given("train.accumulate", 1)
         return self._given("train.batch_size", parts * math.ceil(clips / parts))
 

@@ -37,13 +37,11 @@ class Detail:
             median over the masks, for the thickest class.
         stillness: the lowest Dice between the first mask of a video and later ones. It is the median over the videos,
             for the class that moves most; None if no video has two masks.
-        is_one_sided: whether a class lies in the same half of nearly every frame, as one of two paired organs does.
     """
 
     ceilings: Mapping[float, float]
     thickness: float
     stillness: float | None = None
-    is_one_sided: bool = False
 
     def interpolate_ceiling(self, scale: float) -> float:
         """Return the Dice that masks keep at any scale. Networks rarely score higher at that resolution."""
@@ -56,7 +54,7 @@ def measure_detail(cases: Sequence[Case], size: tuple[int, int]) -> Detail | Non
 
     ``size`` is the usual height and width of their frames.
     """
-    ceilings, thickness, stillness, on_left = (defaultdict[int, list[Array]](list) for _ in range(4))
+    ceilings, thickness, stillness = (defaultdict[int, list[Array]](list) for _ in range(3))
     for masks in _read_masks(cases, size):
         for label in set(np.unique(masks).tolist()) - {0, UNLABELLED}:
             first, *later = shapes = masks == label
@@ -65,7 +63,6 @@ def measure_detail(cases: Sequence[Case], size: tuple[int, int]) -> Detail | Non
             for shape in first_and_last:
                 ceilings[label].append(np.array([_compute_dice(shape, _shrink_and_enlarge(shape, s)) for s in SCALES]))
                 thickness[label].append(np.array(_measure_thickness(shape)))
-            on_left[label].append(shapes[..., : shapes.shape[2] // 2].sum() / shapes.sum())
             if later:
                 stillness[label].append(np.min([_compute_dice(first, shape) for shape in later]))
     if not ceilings:
@@ -75,7 +72,6 @@ def measure_detail(cases: Sequence[Case], size: tuple[int, int]) -> Detail | Non
         ceilings=dict(zip(SCALES, worst.tolist(), strict=True)),
         thickness=max(float(np.median(values)) for values in thickness.values()),
         stillness=min((float(np.median(values)) for values in stillness.values()), default=None),
-        is_one_sided=any(abs(np.mean(shares) - 0.5) > 0.47 for shares in on_left.values()),
     )
 
 

@@ -8,7 +8,7 @@ from medvid_core.errors import counted
 from medvid_core.plan import Choice
 from medvid_core.specs import Candidate
 from medvid_core.tasks import masks_of, task_of, without_masks
-from medvid_standard._adapting.form import names_sides
+from medvid_standard._adapting.anatomy import names_sides
 from medvid_standard.planning.survey import Survey
 from medvid_standard.tasks.clips import has_findings
 
@@ -38,6 +38,9 @@ SPARSE = 0.25
 
 FEW_PATIENTS = 50
 """With fewer training patients, the augmentation of masks is stronger, and frames are standardised."""
+
+_HANDFUL = 8
+"""Fewer patients than this, in all parts together, are a handful."""
 
 STILL = 0.9
 """If the later masks of a video have at least this Dice with its first, the structures stand still."""
@@ -98,6 +101,11 @@ def has_dense_masks(data: Survey) -> bool:
     return masks_of(data.outputs) is not None and data.labelled >= max(3, SPARSE * data.mean_length)
 
 
+def learns_single_frames(data: Survey, candidate: Candidate) -> bool:
+    """Whether so few videos have masks that a batch of unrelated frames teaches more than a batch of clips."""
+    return data.patients < _HANDFUL and has_dense_masks(data) and candidate.span_s > 0 and len(data.outputs) == 1
+
+
 def has_long_videos(data: Survey) -> bool:
     """Whether videos are labelled as a whole, and at least a tenth of them are long."""
     return data.level == "clip" and data.even and max(data.length, data.long_length) > LONG_S * (data.fps or USUAL_FPS)
@@ -124,6 +132,8 @@ def clip_shape(data: Survey, candidate: Candidate) -> tuple[int, int, str]:
     videos = f"videos have {counted(data.length, 'frame')}" + (f" at {data.fps:.3g} fps" if data.fps else "")
     videos += " after preprocessing" if data.prepared else ""
     stillness = (data.detail.stillness or 0.0) if data.detail else 0.0
+    if learns_single_frames(data, candidate):
+        return 1, 1, f"{videos}, but {counted(data.patients, 'patient')} cannot teach how structures move"
     if data.level == "clip" or (candidate.span_s and has_dense_masks(data)):
         span_s = candidate.span_s or SPAN_S
         wanted, aim = round(span_s * fps / frames), f"a clip should span {span_s:g} s"
@@ -158,7 +168,8 @@ def augmentation(data: Survey, candidate: Candidate, patients: int, variants: in
 
     ``variants`` is the number of augmented copies of each clip that a frozen encoder has the time for.
     """
-    if candidate.encoder_cost and not candidate.trained_side and not variants:
+    is_cached = candidate.encoder_cost and not candidate.trained_side
+    if is_cached and not variants and not candidate.settings.get("augment.skip_encoder"):
         return Choice("augmentation", "none: the frozen encoder's features are computed once")
     few = patients < FEW_PATIENTS and data.level == "pixel"  # one label a clip teaches too slowly for strong changes
     usual = {"rotation_deg": 10.0, "scale": 0.12, "translate": 0.05, "brightness": 0.2, "contrast": 0.2, "gamma": 0.2}
@@ -174,23 +185,33 @@ def augmentation(data: Survey, candidate: Candidate, patients: int, variants: in
         if any(task_of(output).numeric for output in data.outputs):
             del settings["scale"]
             reason = reason.replace(", size", "") + "; no zoom, since a number may depend on size"
-        if imitated := _imitate_scanners(data, 2 if variants else 1):  # variants alternate with unchanged clips
+        if imitated := _imitate_scanners(data, 2 if is_cached else 1):  # these alternate with unchanged clips
             settings |= imitated
             reason += f"; some clips differ in {', '.join(_IMITATED[key] for key in imitated)}, as at other hospitals"
     if variants:
         settings["variants"] = variants
         reason += f"; the frozen encoder's features are cached for {counted(variants, 'variant')} of each clip"
-    masks = masks_of(data.outputs)
-    is_sided = names_sides(data.outputs) or bool(data.detail and data.detail.is_one_sided)
-    if few and masks and len(data.outputs) == 1 and len(task_of(masks).classes(masks)) == 1 and not is_sided:
+    if few and (why := _justify_mirroring(data)):
         settings["horizontal_flip"] = 0.5
         if "wide" in settings and not data.shows_sectors:  # slices and endoscopes come at any angle
             settings["rotation_deg"] = 30.0
-        reason += "; mirrored, since with a single class, left and right cannot be confused"
+        reason += f"; mirrored, since {why}"
     else:
         reason += "; not mirrored, since a label may depend on left and right"
     settings["backend"] = "opencv"
     return Choice("augmentation", reason, {f"augment.{key}": value for key, value in settings.items()})
+
+
+def _justify_mirroring(data: Survey) -> str:
+    """Say why clips may be mirrored; empty if left and right may carry meaning."""
+    masks = masks_of(data.outputs)
+    if masks is None or len(data.outputs) > 1 or names_sides(data.outputs) or data.has_sided_masks:
+        return ""
+    if len(task_of(masks).classes(masks)) == 1:
+        return "with a single class, left and right cannot be confused"
+    if data.patients < _HANDFUL and not data.shows_sectors:
+        return "neither the names nor the masks of the classes show a left and a right one"
+    return ""
 
 
 def _imitate_scanners(data: Survey, factor: int) -> dict[str, float]:

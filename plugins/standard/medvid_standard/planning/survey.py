@@ -19,6 +19,7 @@ from medvid_core.data import Case, Index, frame_size
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of
+from medvid_standard._adapting.anatomy import survey_anatomy
 from medvid_standard._adapting.appearance import measure_video
 from medvid_standard._adapting.form import find_sector_direction
 from medvid_standard.planning.detail import Detail, measure_detail
@@ -68,6 +69,7 @@ class Survey:
         lengths: frames of some videos, spread from the shortest to the longest; empty if all have the mean length.
         training: the cases at which a plan may look; empty if it has no need to.
         shows_sectors: whether the videos are ultrasound sectors.
+        has_sided_masks: whether the masks look like those of paired organs, or of one such organ.
         has_other_streams: whether flow, points or other streams must be augmented together with the video.
     """
 
@@ -95,6 +97,7 @@ class Survey:
     lengths: tuple[int, ...] = ()
     training: Sequence[Case] = field(default=(), repr=False, compare=False)
     shows_sectors: bool = False
+    has_sided_masks: bool = False
     has_other_streams: bool = False
 
 
@@ -169,6 +172,7 @@ def survey(draft: ResolvedConfig, folds: int = 0) -> Survey:
     training = _select_training_cases(draft, index, seen, folds) if looks else ()
     step = getattr(config.preprocess.config, "stride", 1)  # a preprocessor may keep only every n-th frame
     lengths = sorted(math.ceil(case.frames / step) for case in seen)
+    masks, some = masks_of(outputs), (training or seen)[:: math.ceil(2 * len(training or seen) / MEASURED)]
     return Survey(
         outputs=outputs,
         level=level,
@@ -195,7 +199,8 @@ def survey(draft: ResolvedConfig, folds: int = 0) -> Survey:
         long_length=lengths[math.ceil(0.9 * len(lengths)) - 1],
         lengths=tuple(lengths[len(lengths) * (2 * number + 1) // (2 * MEASURED)] for number in range(MEASURED)),
         training=training,
-        shows_sectors=not config.prepares_videos and _show_sectors(training or seen, config.clip),
+        shows_sectors=not config.prepares_videos and _show_sectors(some, config.clip),
+        has_sided_masks=masks is not None and survey_anatomy(some, masks).is_sided,
         has_other_streams=config.prepares_videos
         or any(case.points or case.streams.keys() - {"video", "mask", "fan"} for case in seen),
     )
@@ -203,7 +208,7 @@ def survey(draft: ResolvedConfig, folds: int = 0) -> Survey:
 
 def _show_sectors(cases: Sequence[Case], clip: ClipConfig) -> bool:
     looks = []
-    for case in cases[:: math.ceil(2 * len(cases) / MEASURED)]:
+    for case in cases:
         with contextlib.suppress(DataError):  # training names the damaged ones
             looks.append(measure_video(case, range(0, min(4, case.frames), 3), clip))
     return find_sector_direction(looks) is not None

@@ -114,7 +114,9 @@ class CachedFeatures:
     def _joined(self, case: Case, parts: list[tuple[Array, Array]]) -> Sample:
         """Return several entries, each given by its frames and by which of them are real, one after the other."""
         source = case.streams["video"]
-        by_frame = source.reader == "frames"  # maybe thousands of files: only those of an entry count
+        is_redrawn = bool(self.clips.adaptation and self.clips.adaptation.streams)
+        # maybe thousands of files: only those of an entry count
+        by_frame = source.reader == "frames" or (is_redrawn and len(source.paths) == case.frames)
         files = [] if by_frame else files_key(self.cache, source.paths)
         video = hash_of([self.settings, source, files, find_crop(case, self.clips.config)])
         entries = []

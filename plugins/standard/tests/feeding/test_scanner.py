@@ -1,0 +1,60 @@
+"""Augmentation that imitates other scanners keeps the labels true."""
+
+import numpy as np
+import pytest
+import torch
+from torchvision import tv_tensors
+
+import medvid as api
+from medvid_core.config import AugmentConfig
+from medvid_core.data import UNLABELLED, ClipKey
+from medvid_core.data.transforms import augment, augmentation
+from medvid_core.errors import ConfigError
+from medvid_standard.prepare import CachedFeatures
+
+Y, X = np.indices((96, 128))
+SECTOR, DISC = (np.hypot(X - 64, Y) < 96) & (abs(X - 64) < 0.8 * Y), np.hypot(X - 64, Y - 55) < 16
+VIDEO = tv_tensors.Video(torch.tensor(SECTOR * 30 + DISC * 220, dtype=torch.uint8).repeat(2, 3, 1, 1))
+MASKS = tv_tensors.Mask(np.stack([DISC, np.full_like(X, UNLABELLED)]).astype(np.uint8))
+MOVES = {"rotation_deg": 10, "scale": 0.12, "translate": 0.05, "wide": 1}
+
+
+def change(seed, **settings):
+    return augment(VIDEO, MASKS, augmentation(AugmentConfig(backend="opencv", **settings)), seed)
+
+
+@pytest.mark.parametrize("settings", [{"deform": 1}, MOVES, {**MOVES, "sector": 1}])
+def test_masks_move_with_the_picture(settings):
+    areas = []
+    for seed in range(20):
+        video, masks = change(seed, **settings)
+        bright, drawn = video[0, 0] > 140, masks[0] == 1
+        assert (bright ^ drawn).sum() < 0.08 * drawn.sum()
+        assert (masks[1] == UNLABELLED).all()
+        areas.append(drawn.sum() / DISC.sum())
+    assert min(areas) < 0.6 < 1.1 < max(areas)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_scanner_changes_only_the_picture_and_keeps_it_grey(seed):
+    video, masks = change(seed, scanner=1)
+    assert torch.equal(masks, MASKS)
+    assert not torch.equal(video, VIDEO)
+    assert torch.equal(video[:, 0], video[:, 2])
+    assert torch.equal(video, change(seed, scanner=1)[0])
+
+
+def test_torchvision_refuses_what_it_cannot_do():
+    with pytest.raises(ConfigError, match=r"no augment\.wide\. Set augment\.backend=opencv"):
+        augmentation(AugmentConfig(wide=0.5))
+
+
+def test_each_variant_is_encoded_once_from_its_own_pixels(vtus, tmp_path):
+    settings = {"preset": "tiny", "augment.variants": 2, "augment.brightness": 0.5, "clip.sampling": "all"}
+    samples = api.clips(str(vtus()), model="unet", settings={**settings, "cache": str(tmp_path)})._samples
+    encoded = []
+    cache = CachedFeatures(torch.nn.Linear(1, 1), lambda video: encoded.append(1) or 2 * video, samples.clips, {})
+    for epoch in range(20):
+        sample = samples.load(ClipKey(epoch, 0, 0))
+        assert torch.equal(cache.read_augmented(sample)["features"], 2 * sample["video"])
+    assert len(encoded) == 3
