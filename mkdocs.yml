@@ -59,6 +59,7 @@ nav:
       - Explain a prediction: how-to/explain.md
   - Use:
       - Predict on new videos: how-to/predict.md
+      - Use a model on other scanners: how-to/other-scanners.md
       - Measure a DICOM cine: how-to/measure.md
       - Segment with prompts: how-to/prompts.md
       - Predict on a live stream: how-to/stream.md

@@ -41,6 +41,8 @@ PLUGIN_TYPES = {
     "medvid_core.data.readers.info": "CineInfo",
     "medvid_core.runs.record": "Run",
     "medvid_core.evaluation.scored": "Scored",
+    "medvid_core.data": "Adaptation",
+    "medvid_core.inference": "Preview Judge Quality",
     "medvid_core.inference.results": "Predicted Request Writer",
     "medvid_core.inference.prompted": "Pointing Tracking",
     "medvid_core.inference.windows": "Answers",

@@ -12,9 +12,8 @@ from medvid_core.errors import ConfigError
 
 def parse_adapt(words: Sequence[str]) -> bool | None:
     """Return the value of ``clip.adapt``, or None. ConfigError: it cannot be used, or another setting is given."""
-    settings = dict(parse_overrides(words))
-    asked = settings.pop("clip.adapt", None)
-    if settings:
-        raise ConfigError(f"{next(iter(settings))} cannot be set here. Only clip.adapt=false or clip.adapt=true can.")
+    if others := [word for word in words if not word.startswith("clip.adapt=")]:
+        raise ConfigError(f"{others[0]} cannot be set here. Only clip.adapt=false or clip.adapt=true can.")
+    asked = parse_overrides(words).get("clip.adapt")
     clip: ClipConfig = build_section(f"{ClipConfig.__module__}:ClipConfig", "clip", {"adapt": asked})
     return clip.adapt

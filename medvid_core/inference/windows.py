@@ -91,7 +91,7 @@ def segment_case(
     if task_of(output).belongs_to != "pixel":
         raise ConfigError(f"Output {output.name!r} is a {output.task}; this is for segmentation.")
     preview = Preview(partial(_segment_by_all, model, output, case, prompts), case, windows)
-    needs_all_windows = prompts is not None or any(tracks(one, None) for one in (model, *model.children()))
+    needs_all_windows = prompts is not None or tracks(model[0] if isinstance(model, Ensemble) else model, None)
     adaptation = choose_adaptation(model, case, windows, None if needs_all_windows else preview)
     for block in judge_blocks(model, case, windows, preview.segment_all(adaptation)):
         yield restore_block(block, adaptation)

@@ -119,10 +119,10 @@ def test_an_export_says_what_it_lacks_and_is_compared_without_adapting():
     assert np.array_equal(found["mask"], golden.answers(model, case, 0)["mask"])
 
 
-def test_the_form_is_published_without_exact_rates_or_identifiers():
+def test_the_form_is_published_whole_but_without_identifiers():
     info = make_model().medvid
     own, sent = read_form(info), read_form(ModelInfo.from_header(public(info, {}, {}).to_header()))
-    assert sent == replace(own, spans=own.spans | {"fps": Span(25, 25, 25)})
+    assert sent == own
     with pytest.raises(ConfigError, match="a date"):
         public(replace(info, form={"other": "2021-03-04"}), {}, {})
 

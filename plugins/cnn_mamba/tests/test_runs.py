@@ -192,7 +192,7 @@ def test_predictions_on_a_video(asked, video, tmp_path):
     folder = tmp_path / "p" / "clip"
     (row,) = table(folder / "prediction.csv")
     of_cases = [name for name in of_cases if not name.startswith("last/")]  # a video has no history
-    assert list(row) == ["case_id", "frames", *of_cases, "cautions"]
+    assert list(row) == ["case_id", "frames", *of_cases, "adapted", "cautions"]
     assert (row["case_id"], row["frames"]) == ("clip", "11")
     assert [name for name in of_cases if not row[name]] == [name for name in of_cases if name.startswith("true/")]
     probabilities = [float(row[name]) for name in of_cases if name.startswith("p/")]

@@ -86,7 +86,7 @@ def test_evaluate_repeats_the_table_of_the_run(medvid, tiny_run, tmp_path, capsy
     assert f"dice                         {summary['results']['dice']:.4f}\n" in capsys.readouterr().out
     medvid("evaluate", tiny_run, "--out", tmp_path / "m", "evaluate.at=model", "metrics=dice")
     rows = list(csv.DictReader((tmp_path / "m" / "cases.csv").open()))
-    assert list(rows[0])[4:] == ["dice", "dice/lv", "dice/myocardium"]
+    assert list(rows[0])[4:] == ["dice", "dice/lv", "dice/myocardium", "estimated_dice", "doubtful"]
 
 
 def test_a_model_file_alone_is_scored_on_named_data(medvid, refused, tiny_run, tmp_path):
@@ -233,7 +233,8 @@ def test_an_evaluation_is_never_written_over(medvid, refused, table_run, tmp_pat
 def test_evaluate_refuses_settings_that_training_fixed(refused, tiny_run, word):
     key = word.partition("=")[0]
     assert refused("evaluate", tiny_run, word) == (
-        f"{key} was fixed when the model was trained. evaluate takes clip.overlap, clip.blend, evaluate.*, metrics, "
+        f"{key} was fixed when the model was trained. evaluate takes clip.overlap, clip.blend, clip.adapt, "
+        f"evaluate.*, metrics, "
         f"dataset.*, split.*, study.*, cache, not {key}."
     )
 

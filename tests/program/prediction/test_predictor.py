@@ -66,7 +66,8 @@ def test_a_run_gives_masks_in_silence_and_leaves_no_file(tiny_run, tmp_path, mon
     assert (found.masks.shape, found.masks.dtype, found.cautions[0]) == ((5, 36, 44), np.uint8, SYNTHETIC)
     assert np.array_equal(found.masks, written.masks)
     assert np.array_equal(found.mask_probabilities.argmax(1), found.masks)
-    assert repr(found) == f"Prediction(masks=[5, 36, 44], cautions={len(found.cautions)})"
+    estimate = f"estimated_dice={found.quality.dice:.2f}"
+    assert repr(found) == f"Prediction(masks=[5, 36, 44], {estimate}, cautions={len(found.cautions)})"
 
 
 def test_probabilities_numbers_values_of_frames_and_decisions(tmp_path):

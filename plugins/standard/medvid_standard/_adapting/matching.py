@@ -174,7 +174,7 @@ class Match:
             return bool(least > 0.5 and np.prod(edges[2:] - edges[:2]) < 0.8 * least)
         if self.look.picture.inside.all():
             return False
-        return (
+        return bool(
             not all(spans[name].holds(edge, margin=_EDGE) for name, edge in zip(EDGES, edges, strict=True))
             or self.look.picture.lettering > spans["lettering"].high + _LETTERING
             or np.count_nonzero(self._straightening) > 2

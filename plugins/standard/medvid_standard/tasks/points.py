@@ -82,7 +82,7 @@ class Points(Task):
         extent, corner = predicted.new_tensor([width, height]), predicted.new_tensor([tx, ty])
         moved = predicted * extent - 0.5 - corner
         if xy or yx:  # the video was rotated for the network
-            return moved @ sample["affine"][:2, :2].inverse().T.to(moved)
+            return moved @ predicted.new_tensor(np.linalg.inv([[sx, yx], [xy, sy]]))
         return moved / predicted.new_tensor([sx, sy])
 
     def constant(self, output: OutputSpec, known: Floats) -> Floats:

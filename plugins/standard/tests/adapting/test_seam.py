@@ -235,3 +235,26 @@ def test_a_damaged_form_is_refused():
     predictor.model.medvid = replace(predictor.info, form={"scanner": {"spans": 3}})
     with pytest.raises(CheckpointError, match="Get the file again"):
         predictor(draw(0)[0])
+
+
+def test_the_form_holds_no_exact_value_of_a_recording():
+    with as_case(frames := draw(0)[0]) as case:
+        spans = summarise_form([(replace(case, fps=50.793, spacing=(0.663, 0.663)), measure_frames(frames))], []).spans
+    assert (spans["fps"], spans["height_mm"]) == ((51, 51, 51), (64, 64, 64))
+
+
+@pytest.mark.parametrize("around", ["white margins", "a grey screen in black margins", "a panel", "a black start"])
+def test_the_sector_is_found_despite(around):
+    frames, masks = put_on_screen(*draw(0), 0)
+    if around == "a black start":
+        frames[:4] = masks[:4] = 0
+    elif around == "a panel":
+        frames[:, :, np.nonzero(frames[0, 30:])[1].max() - 12 :] = 150
+    else:
+        screen, margin = (0, 255) if around == "white margins" else (20, 0)
+        frames = frames.clip(screen)
+        frames[:, -12:] = frames[:, :2] = frames[:, :, :12] = frames[:, :, -12:] = margin
+    found = build()(frames)
+    assert "cut to its ultrasound sector" in found.adaptation.steps
+    assert not found.masks[:, :20].any()
+    assert (found.masks > 0)[masks].mean() > 0.95

@@ -1,5 +1,7 @@
 """Augmentation that imitates other scanners keeps the labels true."""
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 import torch
@@ -8,6 +10,7 @@ from torchvision import tv_tensors
 import medvid as api
 from medvid_core.config import AugmentConfig
 from medvid_core.data import UNLABELLED, ClipKey
+from medvid_core.data.training_clips import TrainingClips
 from medvid_core.data.transforms import augment, augmentation
 from medvid_core.errors import ConfigError
 from medvid_standard.prepare import CachedFeatures
@@ -58,3 +61,15 @@ def test_each_variant_is_encoded_once_from_its_own_pixels(vtus, tmp_path):
         sample = samples.load(ClipKey(epoch, 0, 0))
         assert torch.equal(cache.read_augmented(sample)["features"], 2 * sample["video"])
     assert len(encoded) == 3
+
+
+def test_clips_that_skip_the_encoder_are_augmented_afresh(vtus, tmp_path):
+    settings = {"preset": "tiny", "clip.sampling": "all", "cache": str(tmp_path)}
+    plain = api.clips(str(vtus()), model="unet", settings=settings)._samples
+    cache = CachedFeatures(torch.nn.Linear(1, 1), lambda video: 2 * video, plain.clips, {})
+    plan = replace(cache.plan(pixels=True), augmented_features=cache.read_augmented)
+    clips = TrainingClips(plain.cases, plain.items, plan, AugmentConfig(noise=0.1, skip_encoder=0.5), 0)
+    samples = [clips.load(ClipKey(epoch, 0, 0)) for epoch in range(20)]
+    fresh = {float(each["video"].sum()) for each in samples if not each["features"].any()}
+    assert 5 < len(fresh) < 15
+    assert sum(torch.equal(each["features"], 2 * each["video"]) for each in samples) == 20 - len(fresh)

@@ -489,3 +489,34 @@ def test_without_a_probe_a_plan_does_not_claim_to_weigh_it():
     plan, config = planned(few, "model.linear_probe=false", model="cnn-mamba")
     assert "weighed" not in reason(plan, "validation")
     assert not config.train.refit_probe
+
+
+def test_other_scanners_are_imitated_as_far_as_the_labels_stay_true():
+    def list_changes(data, *words, **more):
+        augment = planned(data, *words, **more)[1].augment
+        return [name for name in ("wide", "sector", "deform", "scanner") if getattr(augment, name)]
+
+    assert list_changes(replace(MASKS, shows_sectors=True)) == ["wide", "sector", "deform", "scanner"]
+    assert list_changes(MASKS) == ["wide", "deform", "scanner"]
+    assert list_changes(replace(MASKS, has_other_streams=True)) == ["wide", "scanner"]
+    assert list_changes(replace(CLASSES, shows_sectors=True), model="cnn-mamba") == ["scanner"]
+    assert list_changes(MASKS, "augment.backend=torchvision") == list_changes(MASKS, "augment.preset=none") == []
+
+
+def test_a_frozen_sam_gets_more_variants_with_more_time():
+    data = replace(MASKS, length=2, mean_length=2, labelled=2)
+    usual, longer = (planned(data, model="medivista-sam", machine=replace(LAPTOP, minutes=n))[1] for n in (15, 40))
+    assert 0 < usual.augment.variants < longer.augment.variants
+    assert (usual.augment.skip_encoder, usual.clip.sampling) == (0.3, "all")
+
+
+def test_sides_are_never_trained_away():
+    few = replace(MASKS, outputs=(NODULE,), videos=5, patients=5)
+    named = replace(few, outputs=(replace(NODULE, classes=("left_kidney",)),))
+    flips = [planned(each)[1].augment.horizontal_flip for each in (few, named, replace(few, has_sided_masks=True))]
+    assert flips == [0.5, 0, 0]
+
+
+def test_a_handful_of_videos_is_learnt_frame_by_frame():
+    config = planned(replace(MASKS, videos=5, patients=5))[1]
+    assert (config.clip.frames, config.train.batch_size) == (1, 8)
