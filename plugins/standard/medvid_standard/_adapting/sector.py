@@ -98,14 +98,18 @@ def _find_echoes(frames: Array, screen: int, faint: int) -> Array:
     areas = np.bincount(parts[(changing if moves else solid) > 0], minlength=count)
     areas[0] = 0
     kept = (areas >= max(1, (_LEAST_PIECE if moves else 0.3) * areas.max()))[parts].astype(np.uint8)
-    if moves and changing[kept > 0].mean() > 0.6:
-        direction, _ = _find_axis(cv2.convexHull(cv2.findNonZero(kept)), kept)
-        if direction is None or abs(direction) > 15:
-            kept &= cv2.dilate(changing, _make_disc(_THIN, lit))  # a still panel may touch the picture
+    if moves and not _is_upright_sector(kept):  # a still panel may touch the picture
+        alive, share = kept & cv2.dilate(changing, _make_disc(_THIN, lit)), changing[kept > 0].mean()
+        kept = alive if share > 0.6 or (share > 0.3 and _is_upright_sector(alive)) else kept
     # Opening has rounded off the corners, such as the apex.
     for _ in range(round(_THIN * max(lit.shape) / 2)):
         kept |= cv2.dilate(kept, np.ones((3, 3), np.uint8)) & lit
     return np.asarray(kept)
+
+
+def _is_upright_sector(echoes: Array) -> bool:
+    direction, _ = _find_axis(cv2.convexHull(cv2.findNonZero(echoes)), echoes)
+    return direction is not None and abs(direction) < 15
 
 
 def _make_disc(share: float, frame: Array) -> Array:

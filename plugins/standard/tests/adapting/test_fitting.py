@@ -10,6 +10,7 @@ from medvid_standard._adapting.form import QualityFit, read_form
 
 SETTINGS = {"preset": "tiny", "clip.size": [32, 32], "clip.frames": 1, "augment.preset": "none", "optimizer.lr": 0.01}
 SETTINGS |= {"train.epochs": 80, "train.evaluate_every": 80, "train.max_steps": None, "train.batch_size": 4}
+SETTINGS |= {"model.channels": [8, 16, 16, 16]}  # enough levels to see on which side a disc is
 
 
 def draw_pair(seed, noise=10):
