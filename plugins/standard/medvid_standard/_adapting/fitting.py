@@ -163,21 +163,22 @@ def _fit_weights(fit: QualityFit, trials: Sequence[Trial]) -> QualityFit:
 
 
 def _find_turns(form: TrainingForm, trials: Trials, videos: Sequence[Case], upright: Sequence[Trial]) -> TrainingForm:
-    """Keep the turns that make the network less sure.
+    """Keep the turns that make the network both worse and less sure.
 
     If it is wrong about mirrored videos without noticing, it tells structures apart by their side.
     """
 
-    def summarise(some: Sequence[Trial]) -> Floats:
-        return np.asarray(np.median([(estimate_dice(each.symptoms, form.quality), each.dice) for each in some], axis=0))
+    def score(trial: Trial) -> Floats:
+        return np.array([estimate_dice(trial.symptoms, form.quality), trial.dice])
 
     turns, is_sided = [], form.is_sided
     for name in TURNS:
         if name != "mirror" and form.sector_deg is not None:  # a sector shows which way is up
             turns.append(name)
             continue
-        noticed, lost = summarise(upright) - summarise(list(trials.run(videos, turn=name)) or upright)
-        turns += [name] if noticed > CLEAR_GAIN else []
+        pairs = zip(upright, trials.run(videos, turn=name), strict=False)
+        noticed, lost = np.median([score(one) - score(other) for one, other in pairs] or [np.zeros(2)], axis=0)
+        turns += [name] if min(noticed, lost) > CLEAR_GAIN else []
         is_sided |= bool(name == "mirror" and lost > 0.3 and noticed < lost / 10)
     return replace(form, turns=turns, is_sided=is_sided)
 

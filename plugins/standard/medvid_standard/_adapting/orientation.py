@@ -14,7 +14,7 @@ CLEAR_GAIN, _SURE = 0.02, 0.06
 """Another orientation must raise the estimated Dice by the first, to within the second of that of familiar videos."""
 
 _PADDING, _PADDING_GAIN = 1.4, 0.1
-"""A video that stays doubtful may be zoomed in. It is padded by this factor if the estimate then gains this much."""
+"""A sector that stays doubtful may be zoomed in. It is padded by this factor if the estimate then gains this much."""
 
 
 def adapt_and_orient(info: ModelInfo, video: Case, preview: Preview | None) -> Adaptation:
@@ -39,7 +39,8 @@ def _orient(match: Match, preview: Preview) -> Match:
     if match.look.is_blank or at_start >= fit.unsure or (as_it_is := estimate(match)) >= fit.unsure:
         return match
     turned = choose(_list_orientations(match), max(as_it_is + CLEAR_GAIN, fit.dice - _SURE, fit.limit))
-    if turned or as_it_is >= fit.limit or not fit.always:  # a structure that may be absent could shrink away
+    may_be_zoomed = match.form.sector_deg is not None and fit.always  # what may be absent could shrink away
+    if turned or as_it_is >= fit.limit or not may_be_zoomed:
         return turned or match
     return choose([replace(match, padding=_PADDING)], as_it_is + _PADDING_GAIN) or match
 

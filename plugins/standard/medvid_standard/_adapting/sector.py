@@ -54,7 +54,8 @@ class Picture:
 def find_picture(frames: Array) -> Picture:
     """Return the picture in small grey frames, uint8 [T,H,W]. If it has no dark surroundings, it is the whole frame."""
     picture = _find_on_screen(frames)
-    if picture.direction_deg is not None:
+    is_rectangle = picture.inside.sum() > 0.97 * np.prod(np.ptp(picture.outline, axis=0) + 1)
+    if not is_rectangle:
         return picture
     # A slide or a video editor may have put margins around the screen.
     brightest = frames.max(0)
@@ -79,7 +80,7 @@ def _find_on_screen(frames: Array) -> Picture:
     echoes = _find_echoes(frames, screen, faint) if is_framed else np.zeros_like(brightest)
     if echoes.mean() < _LEAST_AREA:
         echoes = np.ones_like(brightest)
-    hull = cv2.convexHull(cv2.findNonZero(echoes))
+    hull = _find_hull(echoes)
     inside = cv2.fillConvexPoly(np.zeros_like(echoes), hull, (1,))
     outside = cv2.dilate(inside, _make_disc(_THIN, inside)) == 0
     lettering = float(np.mean(outside & (brightest > screen + _LETTERING)))
@@ -107,8 +108,12 @@ def _find_echoes(frames: Array, screen: int, faint: int) -> Array:
     return np.asarray(kept)
 
 
+def _find_hull(echoes: Array) -> Array:
+    return cv2.convexHull(np.concatenate(cv2.findContours(echoes, cv2.RETR_EXTERNAL, cv2.CHAIN_APPROX_SIMPLE)[0]))
+
+
 def _is_upright_sector(echoes: Array) -> bool:
-    direction, _ = _find_axis(cv2.convexHull(cv2.findNonZero(echoes)), echoes)
+    direction, _ = _find_axis(_find_hull(echoes), echoes)
     return direction is not None and abs(direction) < 15
 
 
