@@ -214,8 +214,10 @@ class _Job:
         if self.writer and processes.is_main_process:
             self.writer.finish()
         # this waits until all is written: a process that ends with an error ends all
-        self.predictor.say("note", group_remarks(gather_results(self.notes, processes.num_processes, waiting)))
-        self.predictor.say("caution", unlike_lines(gather_results(self.cautions, processes.num_processes, waiting)))
+        own = {name: (self.notes.get(name, ()), self.cautions.get(name, "")) for name in (*self.notes, *self.cautions)}
+        remarks = gather_results(own, processes.num_processes, waiting)
+        self.predictor.say("note", group_remarks({name: notes for name, (notes, _) in remarks.items()}))
+        self.predictor.say("caution", unlike_lines({name: caution for name, (_, caution) in remarks.items()}))
         report_failed(unread)
         if self.failed:
             raise self.failed[0]

@@ -194,7 +194,7 @@ def test_the_frozen_encoder_sees_each_frame_once(tmp_path, monkeypatch):
     words += ["preset=tiny", "augment.preset=none", "dataset.cases=5", "dataset.frames=4", "evaluate.overlays=0"]
     words += ["train.epochs=3", "model.prompt_rate=0.5", f"cache={tmp_path / 'cache'}", "--out", str(tmp_path / "run")]
     main(["--model", "medivista-sam", "--weights", str(tmp_path / "sam.pth"), "--source", "meta", *words])
-    assert sum(seen) == 5 * 4
+    assert sum(seen) == (5 + 2) * 4  # after training, two videos are also tried mirrored
     model, published = load_model(tmp_path / "run"), torch.load(tmp_path / "sam.pth", weights_only=True)
     assert torch.equal(model.image_encoder.neck[0].weight, published["image_encoder.neck.0.weight"])
     assert model.mask_decoder.class_weight.any()
