@@ -8,11 +8,13 @@ from contextlib import suppress
 from dataclasses import replace
 from itertools import zip_longest
 
+from medvid_core.config.settings import ClipConfig
 from medvid_core.data._adaptation import Adaptation
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError, counted, few
 from medvid_core.models.info import ModelInfo
 from medvid_core.plugins import registry
+from medvid_core.tasks import task_of
 
 
 def unlike_in(aspects: Sequence[str], what: str = "The video") -> str:
@@ -30,11 +32,28 @@ def unlike_training(info: ModelInfo, case: Case, adaptations: Sequence[Adaptatio
     """
     aspects: list[str] = []
     for video, adaptation in zip_longest(case.videos, adaptations) if info.pictures else ():
-        model = replace(info, fan_crop="none") if adaptation and adaptation.streams else info
+        model = replace(info, fan_crop="none") if adaptation and adaptation.matrix else info
         with suppress(DataError):  # the prediction reports a video that cannot be read
             seen = adaptation.apply(video) if adaptation else video
             aspects += registry().manager.hook.medvid_unlike(model=model, video=seen) or ()
     return unlike_in(list(dict.fromkeys(aspects)), _name_subject(case))
+
+
+def warn_of_unused(info: ModelInfo, case: Case, clip: ClipConfig, adaptations: Sequence[Adaptation] = ()) -> list[str]:
+    """Return a caution for each part of a case that the model does not see, or cannot use."""
+    adapts, cautions = bool(info.form) if clip.adapt is None else clip.adapt, []
+    is_limited = clip.windows and any(task_of(output).belongs_to == "clip" for output in info.outputs)
+    for video, adaptation in zip_longest(case.videos, adaptations):
+        seen = clip.windows * clip.frames * (adaptation or Adaptation()).clip.get("stride", clip.stride)
+        if is_limited and 2 * seen < video.frames:
+            cautions.append(
+                f"The model did not see most of the video: its answer rests on {counted(clip.windows, 'window')}, "
+                f"{counted(seen, 'frame')} in all. With clip.windows=0, it sees every frame."
+            )
+        with suppress(DataError):  # the prediction reports a video that cannot be read
+            answers = registry().manager.hook.medvid_cautions(model=info, video=video, adapts=adapts)
+            cautions += [caution for answer in answers for caution in answer]
+    return list(dict.fromkeys(cautions))
 
 
 def note_unlike(caution: str) -> str:

@@ -57,6 +57,7 @@ class Prediction:
         findings: the same in sentences, with the reason for each value that is withheld.
         quality: the estimated ``dice`` of the masks, and any ``doubt`` about them; None if there is no estimate.
         adaptation: how the video was brought into the form of the training videos; None for a study.
+        unused: those of the cautions that say what the model did not see or could not use. They withhold no value.
     """
 
     case: Case
@@ -73,6 +74,7 @@ class Prediction:
     findings: tuple[str, ...] = ()
     quality: Quality | None = None
     adaptation: Adaptation | None = None
+    unused: tuple[str, ...] = ()
 
     @property
     def areas(self) -> dict[str, Floats]:

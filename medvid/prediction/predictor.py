@@ -20,14 +20,14 @@ from medvid.own.models import adapt, bring_for
 from medvid.own.network import Network
 from medvid.prediction.arrays import Frames, GivenPrompts, as_case, read_given, with_scales
 from medvid.prediction.case_folders import CaseFolders, made_by
-from medvid.prediction.cautions import note_adapted, note_unlike, on_rates, unlike_training
+from medvid.prediction.cautions import note_adapted, note_unlike, on_rates, unlike_training, warn_of_unused
 from medvid.prediction.loading import Loaded, load, unused_calibrations
 from medvid.prediction.outcome import Prediction, draw_stills, gather_masks
 from medvid.prediction.studies import describe_pooling, use_pooling, warn_of_other_views
 from medvid.prediction.videos import Opened, open_videos, prepared
-from medvid.settings._adapt import parse_adapt
+from medvid.settings._adapt import parse_clip_settings
 from medvid.settings.datasets import check_words
-from medvid.settings.parsing import GivenSettings, parse_overrides, to_words
+from medvid.settings.parsing import GivenSettings, to_words
 from medvid.system.devices import choose_backends, create_accelerator, create_local_accelerator
 from medvid.system.header import scan_lines
 from medvid.system.open_files import release_files
@@ -56,6 +56,7 @@ WINDOWS = 4
 """Windows of a video computed together."""
 
 CROP, ADAPT = "clip.fan_crop", "clip.adapt"
+CLIP_WORDS = tuple(f"{key}=" for key in (CROP, ADAPT, "clip.windows"))
 """The settings of clips that may differ between training and prediction."""
 
 
@@ -273,7 +274,8 @@ class Predictor:
             source: a video, a folder of frames, a folder of either, or data that a data set reads; or cases.
             settings: ``dataset=NAME`` and ``dataset.KEY=VALUE``, if the layout alone does not say how it is read;
                 ``clip.fan_crop=auto`` to crop ultrasound to its sector, whatever the model was trained with;
-                ``clip.adapt=false`` to show the videos to the network as they are.
+                ``clip.adapt=false`` to show the videos to the network as they are; ``clip.windows=0`` to cover
+                every frame.
             overlap: frames that neighbouring windows share.
             batch_size: windows computed together.
             cache: folder of prepared videos and features; empty: in the user's cache folder.
@@ -282,23 +284,23 @@ class Predictor:
             DataError: nothing is there. ConfigError: a setting or the overlap does not fit, or a stream is missing.
         """
         words = to_words(settings)
-        crop = parse_overrides(words).get(CROP)
-        adapts = parse_adapt([word for word in words if word.startswith(f"{ADAPT}=")])
-        predictor = self if crop is None else self._with_crop(str(crop))
-        of_data = [word for word in words if not word.startswith((f"{CROP}=", f"{ADAPT}="))]
+        changes = parse_clip_settings([word for word in words if word.startswith(CLIP_WORDS)])
+        adapts = changes.pop("adapt", None)
+        predictor = self._with_clips(changes) if changes else self
+        of_data = [word for word in words if not word.startswith(CLIP_WORDS)]
         check_words(of_data)
         config_file = StoredRun.of_model(self.loaded.file).config_file if self.loaded else None
         opened = open_videos(predictor.info, source, overlap, batch_size, self.device, of_data, config_file)
         clips = replace(opened.windows.clips, config=replace(opened.windows.clip, adapt=adapts), cache=str(cache))
         return Videos(predictor, replace(opened, windows=replace(opened.windows, clips=clips)))
 
-    def _with_crop(self, fan_crop: str) -> Predictor:
-        """Return a predictor with the same weights that crops its videos in another way."""
-        if self.info.preprocess and fan_crop != "none":
+    def _with_clips(self, changes: Mapping[str, Any]) -> Predictor:
+        """Return a predictor with the same weights that crops its videos, or cuts them into windows, in another way."""
+        if self.info.preprocess and changes.get("fan_crop", "none") != "none":
             raise ConfigError(f"Leave {CROP} out: this model's preprocessor crops the videos itself.")
         other = self._with(copy.copy(self.model))
         for model in (other.model, *other.members):
-            model.medvid = replace(describe(model), fan_crop=fan_crop)  # type: ignore[assignment]
+            model.medvid = replace(describe(model), **changes)  # type: ignore[assignment]
         return other
 
     def answers(self, case: Case, windows: Windows, outputs: Sequence[OutputSpec] = ()) -> dict[str, Tensor]:
@@ -371,13 +373,15 @@ class Predictor:
         if quality and not others:  # the estimate speaks only for masks
             notes, differs = [*notes, note_unlike(differs)], ""
         cautions = tuple(filter(None, [differs, quality.caution if quality else ""]))
+        unused = tuple(warn_of_unused(self.info, case, windows.clip, adaptations))
         found = Prediction(
             case=case,
             outputs=self.info.outputs,
             pixels=pixels,
             scored=scored,
             decisions=Decision.all_for(self.info, scored.predicted) if scored else (),
-            cautions=(*self.cautions(), *cautions),
+            cautions=(*self.cautions(), *unused, *cautions),
+            unused=unused,
             notes=tuple(filter(None, notes)),
             quality=quality,
             adaptation=adaptation,

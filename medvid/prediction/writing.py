@@ -20,7 +20,7 @@ from medvid.own.network import Network
 from medvid.prediction.case_folders import MADE, CaseFolders
 from medvid.prediction.cautions import group_remarks, unlike_lines
 from medvid.prediction.colours import palette
-from medvid.prediction.predictor import ADAPT, CROP, Predictor, Videos
+from medvid.prediction.predictor import CLIP_WORDS, Predictor, Videos
 from medvid.prediction.videos import Opened
 from medvid.settings.datasets import check_words
 from medvid.settings.parsing import GivenSettings, to_words
@@ -112,7 +112,7 @@ def predict(
     """
     settings = to_words(settings)
     of_data = [word for word in settings if not word.startswith("study.")]
-    check_words([word for word in of_data if not word.startswith((f"{CROP}=", f"{ADAPT}="))])
+    check_words([word for word in of_data if not word.startswith(CLIP_WORDS)])
     spec = registry().get(WriterSpec, format) if format else None
     predictor = Predictor.load(model_or_run, progress, model=model)
     videos = predictor.open(path, settings=of_data, overlap=overlap, cache=cache).by_study(settings)
@@ -156,7 +156,7 @@ class _Job:
     def write(self, case: Case, folder: Path) -> None:
         """Fill the folder of a case, and let plugins add to it. DataError: the case cannot be read."""
         predicted = self._write_files(case, folder)
-        if predicted.unlike:
+        if predicted.cautions != self.predictor.cautions():
             self.cautions[case.case_id] = " ".join(predicted.cautions[len(self.predictor.cautions()) :])
         self.notes[case.case_id] = predicted.prediction.notes
         self.predictor.say("note", unread_clips(case, predicted.scored))
@@ -200,7 +200,7 @@ class _Job:
             decisions=found.decisions,
             cautions=found.cautions,
             synthetic=info.synthetic,
-            unlike=found.cautions != self.predictor.cautions(),
+            unlike=not {*found.cautions} <= {*self.predictor.cautions(), *found.unused},
             quality=found.quality,
             prediction=found,
         )
@@ -245,7 +245,7 @@ def _say_start(predictor: Predictor, cases: int, left: int) -> None:
 
 def _unlike_earlier(folders: CaseFolders, left: Opened, predictor: Predictor) -> dict[str, str]:
     """Return by case id the cautions about single videos whose predictions are kept from an earlier command."""
-    if not predictor.info.pictures or not predictor.accelerator.is_main_process:
+    if not predictor.accelerator.is_main_process:
         return {}
     new, always = {name for _, name in left.cases}, " ".join(predictor.cautions())
     tables = {case.case_id: folders.out / name / TABLE for case, name in folders.opened.cases if name not in new}

@@ -1,8 +1,9 @@
-"""The setting ``clip.adapt``, for commands that take no other."""
+"""The few settings of clips that commands take for a trained model, such as ``clip.adapt``."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 from medvid.settings.parsing import parse_overrides
 from medvid_core.config.sections import build_section
@@ -14,6 +15,11 @@ def parse_adapt(words: Sequence[str]) -> bool | None:
     """Return the value of ``clip.adapt``, or None. ConfigError: it cannot be used, or another setting is given."""
     if others := [word for word in words if not word.startswith("clip.adapt=")]:
         raise ConfigError(f"{others[0]} cannot be set here. Only clip.adapt=false or clip.adapt=true can.")
-    asked = parse_overrides(words).get("clip.adapt")
-    clip: ClipConfig = build_section(f"{ClipConfig.__module__}:ClipConfig", "clip", {"adapt": asked})
-    return clip.adapt
+    return parse_clip_settings(words).get("adapt")
+
+
+def parse_clip_settings(words: Sequence[str]) -> dict[str, Any]:
+    """Return the values of some words ``clip.KEY=VALUE``, by key. ConfigError: one cannot be used."""
+    asked = {key.removeprefix("clip."): value for key, value in parse_overrides(words).items()}
+    clip = build_section(f"{ClipConfig.__module__}:ClipConfig", "clip", asked)
+    return {key: getattr(clip, key) for key in asked}

@@ -17,9 +17,9 @@ class Adaptation:
 
     Attributes:
         steps: what is done, each in words that continue "The video was …".
-        streams: the sources that replace the video's own, with as many frames. ``clip.fan_crop`` leaves them alone.
+        streams: the sources that replace the video's own, with as many frames.
         matrix: the two rows of the affine map from a pixel (x, y, 1) of the video to the pixels of these streams. It is
-            empty if they have the video's own pixels.
+            empty if they have the video's own pixels; only then does ``clip.fan_crop`` apply.
         source_size: the height and width of the video; needed with ``matrix``.
         outline: the corners (x, y) of the polygon in the video outside which masks are background; empty for none.
         clip: values for ``stride`` and ``size`` that replace the model's own.

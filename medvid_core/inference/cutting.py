@@ -48,7 +48,7 @@ class Windows:
         """Return the windows of the one video for which an adaptation was chosen. None leaves the choice open."""
         if adaptation is None:
             return self
-        clip = replace(self.clip, **adaptation.clip, fan_crop="none" if adaptation.streams else self.clip.fan_crop)
+        clip = replace(self.clip, **adaptation.clip, fan_crop="none" if adaptation.matrix else self.clip.fan_crop)
         return replace(self, clips=replace(self.clips, config=clip, adaptation=adaptation))
 
     @property

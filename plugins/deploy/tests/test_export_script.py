@@ -14,10 +14,12 @@ import torch
 from PIL import Image
 
 from medvid.cli.main import main
+from medvid.prediction.arrays import as_video
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data import transforms
 from medvid_core.data.geometry import resize_affine
 from medvid_core.data.loader import ClipPlan
+from medvid_core.errors import DataError
 from medvid_core.inference.windows import FrameBlock, Windows
 from medvid_core.io.tables import read_rows
 from medvid_core.models.build import create_model, save_model
@@ -232,3 +234,33 @@ def test_a_causal_model_of_fixed_length_says_that_it_blends(tmp_path):
     done = export(built("snn", [PHASE]), tmp_path / "out")
     assert done.about["clip"]["overlap"] == 1
     assert any("predict --overlap 1" in note for note in done.about["notes"])
+
+
+def test_the_script_refuses_every_shape_that_a_predictor_refuses():
+    refused = 0
+    for shape in (each for axes in (3, 4) for each in itertools.product((1, 3, 4, 9, 20, 48), repeat=axes)):
+        video = np.zeros(shape, np.uint8)
+        try:
+            as_video(video)
+        except DataError:
+            refused += 1
+            with pytest.raises(ValueError, match=r"\[N,H,W,3\]"):
+                predict.require_frames(video)
+    assert refused > 100
+    predict.require_frames(np.zeros((20, 48, 64), np.uint8))
+
+
+@pytest.mark.parametrize("ending", ["mkv", "avi", "mp4"])
+def test_the_script_refuses_half_a_video(tmp_path, ending):
+    path = tmp_path / f"clip.{ending}"
+    with av.open(str(path), "w", options={"movflags": "faststart"} if ending == "mp4" else {}) as file:
+        stream = file.add_stream("mpeg4", rate=25, width=64, height=48)
+        for frame in np.random.default_rng(0).integers(0, 255, (40, 48, 64), np.uint8):
+            file.mux(stream.encode(av.VideoFrame.from_ndarray(frame, format="gray")))
+        file.mux(stream.encode())
+    assert len(predict.load(path)["video"]) == 40
+    with av.open(str(path)) as file:
+        end = [packet.pos for packet in file.demux()][20]
+    path.write_bytes(path.read_bytes()[:end])
+    with pytest.raises(ValueError, match="truncated"):
+        predict.load(path)

@@ -120,6 +120,8 @@ def _notes(info: ModelInfo) -> list[str]:
             "lettering, or match colour, brightness, orientation, scale and frame rate. It answers as medvid-run "
             "predict does with clip.adapt=false."
         )
+    if info.form.get("reading", {}).get("stretches"):
+        notes.append("The training videos were stretched from black to white, without outliers. Do the same first.")
     if info.form and masks_of(info.outputs):
         notes.append(
             "The script does not estimate the Dice of its masks, so wrong masks may come without a caution: it checks "

@@ -4,8 +4,8 @@
     python predict.py frames.npy
     python predict.py --check
 
-A video file is rotated and mirrored as it says, like in medvid-run predict. medvid's checks for missing frames are not
-made, and DICOM and NIfTI are not read.
+A video file is rotated and mirrored as it says, like in medvid-run predict. Damaged and truncated files are refused,
+though medvid's own checks find more. DICOM and NIfTI are not read.
 
 frames.npy holds all frames of a video: uint8, RGB [N,H,W,3] (OpenCV gives BGR) or grey [N,H,W]. They must be upright,
 as a player shows them: PyAV alone does not apply the rotation that phones record. If the model reads more, give an .npz
@@ -85,6 +85,20 @@ def statistics(video: Array) -> dict[str, Array]:
         "layout": level.mean(0).ravel(),
         "texture": np.log(np.array(texture) + 0.02),
     }
+
+
+def require_frames(video: Array) -> None:
+    """Raise a ValueError for frames whose type is wrong, or whose axes may be in another order."""
+    shape = list(video.shape)
+    if video.dtype != np.uint8 or video.ndim < 3 or shape[3:] not in ([], [3]) or not video.size:
+        raise ValueError(f"Give frames as uint8 [N,H,W,3] or [N,H,W], not {video.dtype} {shape}.")
+    count, height, width = shape[:3]
+    if video.ndim == 4 and height in (1, 3):
+        raise ValueError(f"In {shape}, it is unclear which axis holds the colours. Give [N,H,W,3].")
+    if video.ndim == 3 and (width <= 4 or count == 3):
+        raise ValueError(f"{shape} looks like one picture. Give [N,H,W,3], such as picture[None].")
+    if video.ndim == 3 and width < min(count, height) and (count == height or 2 * width < height):
+        raise ValueError(f"If {shape} is [H,W,N], move the last axis to the front; else give [N,H,W,3].")
 
 
 class Model:
@@ -216,6 +230,11 @@ class Model:
         if far:
             listed = " and ".join(filter(None, (", ".join(far[:-1]), far[-1])))
             found.append(f"The video is unlike the model's training pictures in {listed}: the answer may be wrong.")
+        count, seen = len(data["video"]), self.clip.get("windows", 0) * self.clip["frames"] * self.clip["stride"]
+        if black := sum(frame.max() <= 4 for frame in data["video"]):
+            found.append(f"{black} of the {count} frames are black, and the model answers for them as for any other.")
+        if 0 < 2 * seen < count and any(output["of"] == "clip" for output in self.about["outputs"]):
+            found.append(f"The model did not see most of the video: its windows span {seen} of the {count} frames.")
         rates, times = self.clip.get("fps"), data.get("time_s", np.zeros(1))
         if rates and not self.about["preprocess"] and times[-1] > times[0]:
             rate = (len(times) - 1) / (times[-1] - times[0])
@@ -227,11 +246,7 @@ class Model:
         """Raise a ValueError for what the model cannot take."""
         if missing := [name for name in self.about["streams"] if name not in data]:
             raise ValueError(f"The data lack {', '.join(missing)}. Give an .npz with {list(self.about['streams'])}.")
-        video = data["video"]
-        if video.dtype != np.uint8 or video.ndim < 3 or video.shape[3:] not in ((), (3,)) or not video.size:
-            raise ValueError(f"Give frames as uint8 [N,H,W,3] or [N,H,W], not {video.dtype} {list(video.shape)}.")
-        if video.ndim == 3 and video.shape[-1] <= 4:
-            raise ValueError(f"{list(video.shape)} looks like one picture. Give [N,H,W,3], such as picture[None].")
+        require_frames(video := data["video"])
         for name, kind in self.about["streams"].items():
             if kind != "numbers" and len(data[name]) != len(video):
                 raise ValueError(f"{name} has {len(data[name])} frames. Give one for each of the video's {len(video)}.")
@@ -295,6 +310,20 @@ def frame_times(stamps: list[float | None], rate: float) -> dict[str, Array]:
     return {"time_s": even} if np.isfinite(even).all() else {}
 
 
+def is_cut_short(container: Any, stream: Any, stamps: list[float | None]) -> bool:
+    """Whether the times of the decoded frames end clearly before the header says that the video does."""
+    times = sorted(stamp for stamp in stamps if stamp is not None)
+    if len(times) < 2:
+        return False
+    if container.format.name == "avi":
+        end = stream.frames * stream.time_base
+    elif container.format.name.startswith("matroska") and len(container.streams) == 1:
+        end = (container.duration or 0) / 1e6
+    else:  # an MP4 file lists where its frames are
+        return any(entry.pos + entry.size > container.size for entry in getattr(stream, "index_entries", ()))
+    return bool(times[-1] + 3 * np.diff(times).max() < end)
+
+
 def read_video(file: Path) -> dict[str, Array]:
     """Return the upright frames of a video file and their times; raise a ValueError if it cannot be read."""
     try:
@@ -319,6 +348,8 @@ def read_video(file: Path) -> dict[str, Array]:
                 pixels += picture.tobytes()  # stacking a list would take twice the memory
                 shapes.add(picture.shape)
                 stamps.append(frame.time)
+            if is_cut_short(container, stream, stamps):
+                raise ValueError("It ends before its header says: it is truncated. Copy or export it again.")
             rate = float(stream.average_rate or 0)
     except av.FFmpegError as error:
         raise ValueError(f"This is no .npy or .npz file, and no video that can be read ({error.strerror}).") from error
@@ -349,6 +380,8 @@ def main() -> None:
     parser.add_argument("--overlap", type=int, help="frames that neighbouring windows share")
     parser.add_argument("--fps", type=float, help="frames per second, in place of the file's own")
     arguments, here = parser.parse_args(), Path(__file__).parent
+    if arguments.fps is not None and not 0 < arguments.fps < np.inf:
+        parser.exit(2, "error: --fps must be a number above 0: frames per second.\n")
     try:
         model = Model(here / "model.onnx")
     except ValueError as error:

@@ -11,7 +11,7 @@ import numpy as np
 
 from medvid.media.fan import fan_box
 from medvid_core.arrays import Array
-from medvid_core.data import UNLABELLED, Case, Source, frame_size, read_images, read_masks
+from medvid_core.data import Case, Source, frame_size, read_images
 from medvid_core.errors import DataError
 from medvid_standard._adapting.warp import Warp, to_rows
 from medvid_standard.feeding._scanner import add_clutter
@@ -83,20 +83,11 @@ def change_case(case: Case, name: str, seed: int) -> Case:
         return replace(case, clips=tuple(clips), streams=clips[0].streams)
     change = CHANGES[name]
     warp = _build_warp(change, frame_size(case), seed)
-    streams = {key: source for key, source in case.streams.items() if key != "fan"}
-    streams |= warp.wrap_streams(case, list(streams)) | _move_fan(case, warp)
-    streams["video"] = replace(
-        streams["video"], reader=f"{__name__}:read_painted", options=(streams["video"], name, seed)
-    )
-    if masks := streams.get("mask"):
-        reader = f"{__name__}:read_moved_masks"
-        streams["mask"] = Source(reader=reader, options=(masks, warp), values=tuple(range(255)), ignore=UNLABELLED)
-    points = {
-        output: {frame: to_rows(warp.move_points(np.array(places))) for frame, places in frames.items()}
-        for output, frames in case.points.items()
-    }
+    moved = warp.move_case(replace(case, streams={key: each for key, each in case.streams.items() if key != "fan"}))
+    video = moved.streams["video"]
+    painted = replace(video, reader=f"{__name__}:read_painted", options=(video, name, seed))
     spacing = case.spacing and (case.spacing[0] / abs(change.zoom[1]), case.spacing[1] / abs(change.zoom[0]))
-    return replace(case, streams=streams, points=points, spacing=spacing, regions=())
+    return replace(moved, streams={**moved.streams, "video": painted, **_move_fan(case, warp)}, spacing=spacing)
 
 
 def _move_fan(case: Case, warp: Warp) -> dict[str, Source]:
@@ -129,10 +120,3 @@ def read_painted(source: Source, frames: Sequence[int]) -> Array:
     for image in images:
         image[:] = CHANGES[name].paint(image, seed)
     return images
-
-
-def read_moved_masks(source: Source, frames: Sequence[int]) -> Array:
-    """Read the masks of a changed video. What the change uncovers is background, unless a frame has no mask at all."""
-    original, warp = source.options
-    masks = read_masks(original, frames, warp.source_size)
-    return np.stack([warp.move(mask, cv2.INTER_NEAREST, UNLABELLED * int(mask.min() == UNLABELLED)) for mask in masks])

@@ -27,6 +27,7 @@ from medvid_standard._adapting.form import QualityFit, TrainingForm, summarise_f
 from medvid_standard._adapting.matching import TURNS, Match
 from medvid_standard._adapting.orientation import CLEAR_GAIN
 from medvid_standard._adapting.quality import estimate_dice, measure_symptoms
+from medvid_standard._adapting.reading import harmonise_all
 
 MOST_VIDEOS = 96
 """The number of training videos whose appearance is measured."""
@@ -78,7 +79,7 @@ def record_form(session: Session, videos: Sequence[Case]) -> dict[str, Any]:
     trials = Trials(session.network, scorer.masks, scorer.windows, QualityFit(always=anatomy.always))
     form = replace(form, in_one_piece=anatomy.in_one_piece, is_sided=form.is_sided or anatomy.is_sided)
     try:
-        form = fit_form(form, trials, training[:most], unseen[:most], min(most, CHANGED_CLIPS))
+        form = fit_form(form, trials, training[:most], harmonise_all(info, unseen[:most]), min(most, CHANGED_CLIPS))
     except Exception as error:  # a plugin's code meets unusual videos here, and the run's results are still to come
         session.note(f"the estimate of the masks' quality could not be fitted, and keeps its defaults: {error}")
     return form.to_dict()

@@ -91,6 +91,11 @@ class TrainingForm:
         return {KEY: plain(asdict(self))}
 
 
+def is_in_training(info: ModelInfo) -> bool:
+    """Whether a model records only how it reads files. The rest of its form is added when its training ends."""
+    return bool(info.form) and KEY not in info.form
+
+
 def read_form(info: ModelInfo) -> TrainingForm:
     """Return a model's form. For a file without one, it holds what the rest of the file tells.
 

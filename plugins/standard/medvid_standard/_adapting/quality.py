@@ -24,6 +24,7 @@ from medvid_core.metrics import likeliest
 from medvid_core.models import ModelInfo
 from medvid_standard._adapting.appearance import measure_video, spread_frames
 from medvid_standard._adapting.form import QualityFit, read_form
+from medvid_standard._adapting.levels import scale_video
 
 _DOUBTS = (
     "the model is unsure of the outlines",
@@ -94,7 +95,7 @@ class MaskJudge(Symptoms):
 
     def _find_fault(self) -> str:
         """Say if the video is blank or frozen: a network can be sure of its masks for both."""
-        video, clip = self._video, self._info.clip_config()
+        video, clip = scale_video(self._video, stretches=False), self._info.clip_config()
         if video.frames <= 2 or measure_video(video, (0, 2), clip).moves:
             return ""
         look = measure_video(video, spread_frames(video, 8), clip)

@@ -9,7 +9,7 @@ import cv2
 import numpy as np
 
 from medvid_core.arrays import Array, Floats
-from medvid_core.data import Case, Point, Source, each_image, read_stream
+from medvid_core.data import UNLABELLED, Case, Point, Source, each_image, read_masks, read_stream
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -77,6 +77,25 @@ class Warp:
             for name, source in video.streams.items()
             if name in ("video", *names) and name != "mask" and source.kind != "numbers"
         }
+
+    def move_case(self, case: Case) -> Case:
+        """Return a video that is redrawn together with its masks and points. The caller sets its new pixel size."""
+        streams = {**case.streams, **self.wrap_streams(case, list(case.streams))}
+        if masks := streams.get("mask"):
+            reader = f"{__name__}:read_moved_masks"
+            streams["mask"] = Source(reader=reader, options=(masks, self), values=tuple(range(255)), ignore=UNLABELLED)
+        points = {
+            output: {frame: to_rows(self.move_points(np.array(places))) for frame, places in frames.items()}
+            for output, frames in case.points.items()
+        }
+        return replace(case, streams=streams, points=points, regions=())
+
+
+def read_moved_masks(source: Source, frames: Sequence[int]) -> Array:
+    """Read the masks from `Warp.move_case`. What it uncovers is background, unless a frame has no mask at all."""
+    original, warp = source.options
+    masks = read_masks(original, frames, warp.source_size)
+    return np.stack([warp.move(mask, cv2.INTER_NEAREST, UNLABELLED * int(mask.min() == UNLABELLED)) for mask in masks])
 
 
 def read_warped(source: Source, frames: Sequence[int]) -> Array:

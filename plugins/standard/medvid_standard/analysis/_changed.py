@@ -23,6 +23,7 @@ from medvid_core.models import describe
 from medvid_core.tasks import task_of
 from medvid_standard._adapting.changes import CHANGES, change_case
 from medvid_standard._adapting.form import read_form
+from medvid_standard._adapting.reading import harmonise_all
 from medvid_standard.analysis._estimate import check_estimate
 from medvid_standard.analysis.withheld import has_failed
 from medvid_standard.render.text import as_float
@@ -83,7 +84,7 @@ def _compare_changes(scored: Scored) -> dict[str, Any]:
     changes, all_rows = {}, list[CaseRow]()
     names = [name for name in CHANGES if name != "mirrored" or not read_form(info).is_sided]
     for name in scored.progress.track(names, "changes"):
-        rows = _score_under(scored, cases, name)
+        rows = _score_under(scored, harmonise_all(info, cases), name)
         all_rows += rows.values()
         changes[name] = {
             "changed": summarise(list(rows.values())),

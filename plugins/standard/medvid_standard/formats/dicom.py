@@ -33,6 +33,7 @@ from medvid_standard.formats.dicom_pixels import (
     cine_window,
     converter,
     decoders_for,
+    is_shown_as_stored,
     needs_window,
     rescale_frame,
 )
@@ -343,6 +344,22 @@ def _measure_window(frames: Iterable[tuple[str, int]]) -> Window:
             values = rescale_frame(pixels, dataset, number)
             low, high = min(low, values.min()), max(high, values.max())
     return Window((float(low) + float(high)) / 2, float(high) - float(low) or 1.0, "LINEAR_EXACT")
+
+
+def is_deep(path: str) -> bool:
+    """Whether a file holds grey values that need a window. DataError: it is missing or damaged."""
+    with _reading(path):
+        dataset, _ = _parsed(*_signature(path))
+        return str(dataset.PhotometricInterpretation).startswith("MONOCHROME") and not is_shown_as_stored(dataset)
+
+
+def read_values(path: str, frame: int) -> Array:
+    """Read a grey frame before any window, float [H,W], with larger values brighter. DataError: it is damaged."""
+    with _reading(path):
+        dataset, start = _parsed(*_signature(path))
+        (pixels,) = decode(path, start, dataset, [frame], _of(path))
+        values = rescale_frame(pixels, dataset, frame).astype(float)
+        return -values if dataset.PhotometricInterpretation == "MONOCHROME1" else values
 
 
 def read_through(path: str, frames: Sequence[int], grey: Window | None) -> Array:

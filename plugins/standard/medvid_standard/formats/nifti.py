@@ -3,7 +3,8 @@
 How pixels are converted: pictures are transposed, x to columns and y to rows; the orientation in the header is not
 applied. Bytes (uint8) are used unchanged. All other types are scaled by one linear map per file, its smallest value to
 0 and its largest to 255, so that frames stay comparable; NaN becomes black. That map depends on the whole file, so a
-score of frame t depends on later frames. For strictly causal use, store bytes.
+score of frame t depends on later frames. For strictly causal use, store bytes. A model that records its form reads the
+file's own values and orientation instead; see `medvid_standard._adapting.reading`.
 
 In masks, pixels keep their integers. If the headers say that the axes of a mask and its NIfTI cine run in different
 directions, the mask is reoriented to the cine: some annotation programs write such files.
@@ -213,18 +214,38 @@ def read_slice(source: Source, frames: Sequence[int]) -> Array:
     return _read(source.paths[0], frames, source.options[0])
 
 
+def is_deep(path: str) -> bool:
+    """Whether a file holds other numbers than plain bytes. DataError: see `probe`."""
+    with _guarded(path):
+        stored = _load(path).dataobj
+        return bool((stored.dtype, stored.slope, stored.inter) != (np.uint8, 1, 0))
+
+
+def read_values(path: str, frames: Sequence[int], plane: int | None) -> Array:
+    """Read frames of a cine, or of a slice of a stack, with their own values, float [T,H,W]. Errors: as in `read`."""
+    with _guarded(path):
+        volume = _volume(*signature(path, "NIfTI file"))
+        return _pick_frames(volume, path, frames, plane).astype(float) * volume.slope + volume.intercept
+
+
+def _pick_frames(volume: _Volume, path: str, frames: Sequence[int], plane: int | None) -> Array:
+    check_range(path, sorted(frames), (probe if plane is None else probe_slice)(path).frames)
+    grey = _pick(volume.frames if plane is None else volume.stored[:, :, plane], frames)
+    for frame, picture in zip(frames, grey, strict=True):
+        if grey.dtype.kind == "f" and not np.isfinite(picture).any():
+            raise DataError(f"The NIfTI file {path} shows nothing: frame {frame} holds only NaN. {_REMEDY}")
+    return grey
+
+
 def _read(path: str, frames: Sequence[int], plane: int | None) -> Array:
     key = signature(path, "NIfTI file")
     with _guarded(path):
         volume = _volume(*key)
-        check_range(path, sorted(frames), (probe if plane is None else probe_slice)(path).frames)
-        grey = _pick(volume.frames if plane is None else volume.stored[:, :, plane], frames)
+        grey = _pick_frames(volume, path, frames, plane)
         if grey.dtype != np.uint8:
             low, high = _extremes(key)
-            for frame, picture in zip(frames, grey, strict=True):
-                if low == high or not np.isfinite(picture).any():
-                    what = "it holds one value everywhere" if low == high else f"frame {frame} holds only NaN"
-                    raise DataError(f"The NIfTI file {path} shows nothing: {what}. {_REMEDY}")
+            if low == high:
+                raise DataError(f"The NIfTI file {path} shows nothing: it holds one value everywhere. {_REMEDY}")
             low, high = (high, low) if volume.slope < 0 else (low, high)
             grey = np.nan_to_num((grey.astype(np.float64) - low) / (high - low), posinf=0, neginf=0)
             grey = np.round(255 * grey).astype(np.uint8)
@@ -388,10 +409,19 @@ def _extremes(key: Signature) -> tuple[float, float]:
 
 
 def _load(path: str) -> Any:
-    """Open a file with nibabel."""
+    """Open a file with nibabel. A cine's single slice becomes the third axis, wherever reorienting has put it."""
     import nibabel
 
-    return nibabel.load(path)
+    image: Any = nibabel.load(path)
+    if len(image.shape) != 4 or image.shape[2] == 1 or 1 not in image.shape[:2]:
+        return image
+    order, header = [1, 2, 0, 3] if image.shape[0] == 1 else [0, 2, 1, 3], image.header.copy()
+    for get_form, set_form in ((image.get_qform, header.set_qform), (image.get_sform, header.set_sform)):
+        affine, code = get_form(coded=True)
+        if code:
+            set_form(affine[:, order], code)
+    header.set_zooms(np.take(image.header.get_zooms(), order))
+    return type(image)(image.dataobj.reshape(np.take(image.shape, order).tolist()), header.get_best_affine(), header)
 
 
 def _shape(image: Any, path: str) -> tuple[int, int, int]:

@@ -137,6 +137,25 @@ def read(path: str, frames: Sequence[int]) -> Array:
     return images
 
 
+def is_deep(path: str) -> bool:
+    """Whether a cine holds other numbers than bytes. DataError: see `probe`."""
+    return bool(header(path).dtype != np.uint8) and not is_segmentation(path)
+
+
+def read_values(path: str, frames: Sequence[int]) -> Array:
+    """Read frames with their own values, float [T,H,W,1] or [T,H,W,3]. Errors: as in `read`."""
+    check_range(path, sorted(frames), probe(path).frames)
+    return np.stack(list(_pictures(header(path), frames))).astype(float)
+
+
+def find_steps(path: str) -> Array | None:
+    """Return the steps [2,3], in LPS, to the next column and row; None if the header has only the default, or none."""
+    found = header(path)
+    if found.affine is None or probe(path).spacing is None:
+        return None
+    return np.asarray(found.affine[:3, [found.spatial.index(axis) for axis in axes_of(found)[:2]]].T)
+
+
 def read_raw(path: str, frames: Sequence[int]) -> Array:
     """Read the requested frames of a label map as integers, [T,H,W] or [T,H,W,3].
 

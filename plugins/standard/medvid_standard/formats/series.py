@@ -212,8 +212,19 @@ def read_series(source: Source, frames: Sequence[int]) -> Array:
     for path, run in itertools.groupby(wanted, source.paths.__getitem__):
         numbers = list(run)
         images.update(zip(numbers, dicom.read_through(path, [stored[each] for each in numbers], window), strict=True))
-    if len({image.shape for image in images.values()}) > 1:
-        raise DataError("The DICOM files of the cine differ in size. Remove those that do not belong.")
-    video = np.stack([images[frame] for frame in frames])
+    video = _stack([images[frame] for frame in frames])
     marks = None if source.as_recorded else dicom.marks(list(dict.fromkeys(source.paths)))
     return marks.black_out(video) if marks else video
+
+
+def read_values(source: Source, frames: Sequence[int]) -> Array:
+    """Read frames of a source with one of `DICOM_READERS` as `dicom.read_values` does, [T,H,W]."""
+    stored = frames_of(source)
+    check_range("a DICOM cine", sorted(frames), len(stored))
+    return _stack([dicom.read_values(stored[frame].path, stored[frame].stored) for frame in frames])
+
+
+def _stack(images: Sequence[Array]) -> Array:
+    if len({image.shape for image in images}) > 1:
+        raise DataError("The DICOM files of the cine differ in size. Remove those that do not belong.")
+    return np.stack(images)

@@ -9,6 +9,7 @@ import os
 import re
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -22,6 +23,8 @@ from medvid_core.arrays import Array
 from medvid_core.data import read_images
 from medvid_core.data.readers.frames import SUFFIXES, read_image
 from medvid_core.errors import DataError
+from medvid_core.models import ModelInfo
+from medvid_standard._adapting.unusable import list_cautions
 from medvid_standard.datasets.folders import is_fan_mask, natural_key
 from medvid_standard.datasets.frame_order import frame_order, order_notes
 from medvid_standard.datasets.media import holds_dicom_cines, locate
@@ -80,6 +83,17 @@ def live_frames(
         yield from _file(Path(path), black_out)
     else:
         yield from _decoded(path, device_format)
+
+
+def warn_of_file(info: ModelInfo, path: Path) -> list[str]:
+    """Return the cautions for a NIfTI, NRRD or DICOM cine: a stream takes its frames as they are stored."""
+    with suppress(DataError):  # reading it will say why
+        if path.is_file() or (path.is_dir() and holds_dicom_cines(path)):
+            media = locate(path.parent, path.name)
+            if media.reader != "video":
+                case = media.measure().case(case_id="stream", streams={"video": media.source()})
+                return list(list_cautions(info, case, adapts=False))
+    return []
 
 
 def _file(path: Path, black_out: bool) -> Iterator[LiveFrame]:

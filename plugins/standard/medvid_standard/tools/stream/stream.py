@@ -31,7 +31,7 @@ from medvid_core.models import describe
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 from medvid_standard.tools.stream._adapter import Arrival, StreamAdapter
-from medvid_standard.tools.stream.live import LiveFrame, live_frames
+from medvid_standard.tools.stream.live import LiveFrame, live_frames, warn_of_file
 from medvid_standard.tools.stream.watch import SO_FAR, Watch
 
 QUEUE = 8
@@ -408,6 +408,7 @@ def predict_stream(
         raise ConfigError(f"A stream is predicted by one model, not by the mean of several. Name one run: {runs[0]}.")
     streamer, progress = Streamer(predictor.model, predictor.device, adapt=adapt), predictor.progress
     predictor.announce(SO_FAR)
+    predictor.say("caution", warn_of_file(streamer.info, Path(path)))
     streamer.warm_up()
     if streamer.clip.stride > 1:
         progress.say(f"note     the model was trained on every {streamer.clip.stride}th frame, and uses only these")

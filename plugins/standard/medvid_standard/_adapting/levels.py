@@ -1,0 +1,124 @@
+"""Which values of a video become black and white, whatever its number type and its extreme values."""
+
+from __future__ import annotations
+
+import functools
+import math
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+import numpy as np
+
+from medvid_core.arrays import Array, Floats
+from medvid_core.data import Case, Source, image_size, read_images
+from medvid_core.errors import DataError
+from medvid_standard.formats._recorded import has_deep_values, read_values
+
+_RARE, _FENCE = 0.005, 0.25
+"""The share of the values at each end that may be outliers, and how far beyond the others they lie, in their range."""
+
+_MOST_FRAMES, _MOST_PIXELS = 64, 2**22
+"""A longer or larger video is measured on evenly spread frames."""
+
+
+class Levels(NamedTuple):
+    """The values of one video.
+
+    Attributes:
+        low: the smallest that is no outlier.
+        high: the largest that is no outlier.
+        white: if they are bytes that were saved as another type, the value that stands for 255; else 0.
+    """
+
+    low: float
+    high: float
+    white: float
+
+
+@dataclass(frozen=True)
+class Scaling:
+    """How one video becomes bytes. It is the ``options`` of a source that `read_scaled` reads.
+
+    Attributes:
+        source: the video as it is stored.
+        frames: its length.
+        is_deep: whether its own values are read, and not the bytes that its reader makes of them.
+        stretches: whether its values are spread from black to white even if they are bytes.
+        known: its levels, if they are measured already. Those of files are measured when they are first read.
+    """
+
+    source: Source
+    frames: int
+    is_deep: bool
+    stretches: bool = False
+    known: Levels | None = None
+
+    def read_values(self, frames: Sequence[int]) -> Floats:
+        """Return some frames before they are scaled, [T,H,W,C]."""
+        return read_values(self.source, frames) if self.is_deep else read_images(self.source, frames).astype(float)
+
+    def measure(self) -> Levels:
+        """Return the levels. DataError: the video cannot be read."""
+        count = np.clip(_MOST_PIXELS // math.prod(image_size(self.source)), 3, _MOST_FRAMES)
+        values = self.read_values(np.unique(np.linspace(0, self.frames - 1, count).round().astype(int)).tolist())
+        is_grey = np.array_equal(values[..., 0], values[..., -1], equal_nan=True)
+        values = values[..., 0] if is_grey else values
+        values = values[np.isfinite(values)]
+        if self.is_deep and (not values.size or values.min() == values.max()):
+            raise DataError("The video shows nothing: it holds one value everywhere. Export it again.")
+        return measure_levels(values) if self.is_deep else measure_levels(values)._replace(white=255.0)
+
+    def find_limits(self) -> tuple[float, float]:
+        """Return the values that become black and white."""
+        low, high, white = self.known or _recall_levels(self)
+        if white and (not self.stretches or high - low < white / 32):  # a black video must not be turned into noise
+            return 0.0, white
+        return (low if self.stretches or not 0 < low < high / 2 else 0.0), high  # as in bytes, 0 is black
+
+
+def measure_levels(values: Floats) -> Levels:
+    """Return the levels of some finite numbers. Without outliers, these are the smallest and the largest."""
+    low, high = np.quantile(values, (_RARE, 1 - _RARE), method="nearest")
+    if low < high:
+        margin = (_FENCE + 1e-4) * (high - low)  # no whole number lies on the fence, where rounding would decide
+        values = values[(values >= low - margin) & (values <= high + margin)]
+    low, high = float(values.min()), float(values.max())
+    white = 1.0 if high <= 1.001 else 255.0 if high <= 255.1 else 65535.0
+    as_bytes = values[:: 1 + len(values) // 10_000] * (255 / white)
+    are_bytes = low > -0.001 * white and np.allclose(as_bytes, np.rint(as_bytes).clip(0, 255), atol=0.1)
+    return Levels(low, high, white if are_bytes and as_bytes.max() > 0.5 else 0.0)
+
+
+def _recall_levels(scaling: Scaling) -> Levels:
+    with suppress(OSError, TypeError):  # the reader says what is missing; a plugin's options may not be hashable
+        status = os.stat(scaling.source.paths[0])
+        return _measure_once(scaling, status.st_size, status.st_mtime_ns)
+    return scaling.measure()
+
+
+@functools.lru_cache(maxsize=32768)
+def _measure_once(scaling: Scaling, size: int, changed: int) -> Levels:
+    return scaling.measure()
+
+
+def scale_video(video: Case, stretches: bool) -> Case:
+    """Return a video with robustly scaled values; see `Scaling.stretches`. DataError: it cannot be read."""
+    source, is_deep = video.streams["video"], has_deep_values(video, ignore_windows=stretches)
+    if not is_deep and not stretches:
+        return video
+    scaling = Scaling(source, video.frames, is_deep, stretches)
+    scaling = scaling if source.paths else replace(scaling, known=scaling.measure())
+    scaled = replace(source, reader=f"{__name__}:read_scaled", options=scaling)
+    return replace(video, streams={**video.streams, "video": scaled})
+
+
+def read_scaled(source: Source, frames: Sequence[int]) -> Array:
+    """Read a source from `scale_video`. What is not a finite number becomes black."""
+    scaling: Scaling = replace(source.options, source=replace(source.options.source, as_recorded=source.as_recorded))
+    black, white = scaling.find_limits()
+    shares = np.nan_to_num((scaling.read_values(frames) - black) / (white - black), posinf=0)
+    images: Array = (255 * shares + 0.501).clip(0, 255).astype(np.uint8)  # halves round up in every number type
+    return images[..., 0] if images.shape[-1] == 1 else images

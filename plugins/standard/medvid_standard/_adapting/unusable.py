@@ -1,0 +1,85 @@
+"""Cautions about what a model cannot use of a video: black frames, and values or axes that it reads wrongly."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import numpy as np
+
+from medvid_core.data import Case, each_image, image_size, read_images
+from medvid_core.models import ModelInfo
+from medvid_standard._adapting.anatomy import names_sides
+from medvid_standard._adapting.appearance import spread_frames
+from medvid_standard._adapting.form import read_form
+from medvid_standard._adapting.levels import scale_video
+from medvid_standard._adapting.reading import Reading, can_turn
+from medvid_standard.formats._recorded import VOLUME_READERS, find_directions
+
+_CHECKED, _BLACK = 12, 4
+"""The number of frames that are looked at, and the largest grey value in a black one."""
+
+_OTHER_LEVEL = 25
+"""Two ways to scale a frame disagree if a hundredth of its pixels differ by this many grey values."""
+
+_AS_DISPLAYED = Reading(planes=[[(1, 0, 0), (0, 1, 0)], [(1, 0, 0), (0, 0, -1)], [(0, 1, 0), (0, 0, -1)]])
+"""How scanners store transverse, coronal and sagittal slices in DICOM."""
+
+
+def list_cautions(info: ModelInfo, video: Case, adapts: bool) -> Iterator[str]:
+    """Answer the hook ``medvid_cautions``. DataError: the video cannot be read."""
+    reading, adapts = Reading.from_model(info), adapts and not info.preprocess
+    scaled = scale_video(video, reading.stretches)
+    yield from _check_black_frames(scaled)
+    yield from _check_axes(info, video)
+    if not adapts and video.streams["video"].reader in VOLUME_READERS and scaled is not video:
+        yield from _check_scaling(video, scaled)
+    if not (adapts and can_turn(info) and reading.planes):
+        yield from _check_orientation(info, video, reading)
+
+
+def _check_black_frames(video: Case) -> Iterator[str]:
+    frames = each_image(video.streams["video"], spread_frames(video, _CHECKED))
+    black = [image.max() <= _BLACK for _, image in frames]
+    if all(black):
+        yield "The frames are black, so the answer means nothing. They may have been divided by 255 twice."
+    elif any(black):
+        share = "Most" if 2 * sum(black) > len(black) else "Some"
+        yield f"{share} frames are black, and the model answers for them as for any other: cut them out."
+
+
+def _check_axes(info: ModelInfo, video: Case) -> Iterator[str]:
+    """Arrays and volumes do not say which axis is time. Their shape may betray a wrong one."""
+    source = video.streams["video"]
+    if source.reader not in VOLUME_READERS and (source.paths or source.url):
+        return
+    (height, width), aspects = image_size(source), read_form(info).spans.get("aspect")
+    if aspects and (aspects.holds(width * video.shown_aspect / height, 1.2) or aspects.holds(height / width, 1.05)):
+        return
+    fits_otherwise = aspects and any(aspects.holds((height / video.frames) ** power, 1.02) for power in (1, -1))
+    if fits_otherwise or video.frames == height != width or 2 * width < min(height, video.frames):
+        order = "(x, y, time)" if source.paths else "[T,H,W]"
+        yield (
+            f"The video was read as {video.frames} frames of {width} x {height} pixels. Its axes may be in another "
+            f"order than {order}, and then the answer means nothing."
+        )
+
+
+def _check_scaling(video: Case, scaled: Case) -> Iterator[str]:
+    plain, robust = (read_images(each.streams["video"], [video.frames // 2]).astype(int) for each in (video, scaled))
+    if np.quantile(np.abs(plain - robust), 0.99) > _OTHER_LEVEL:
+        yield (
+            "The file is scaled from its minimum to its maximum, so an extreme value or its number type changes the "
+            "brightness: the answer may be wrong. In predict and evaluate, clip.adapt=true scales it robustly."
+        )
+
+
+def _check_orientation(info: ModelInfo, video: Case, reading: Reading) -> Iterator[str]:
+    if reading.find_turn(video) is not None:
+        yield "The file is read in another orientation than the training videos: left and right may be exchanged."
+    if reading.planes or video.streams["video"].reader not in VOLUME_READERS or find_directions(video) is None:
+        return
+    if _AS_DISPLAYED.find_turn(video) is not None or (not info.form and names_sides(info.outputs)):
+        yield (
+            "The model does not record the orientation of its training videos, and reads this file as it is stored: "
+            "if they were stored in another orientation, left and right may be exchanged."
+        )
