@@ -64,8 +64,10 @@ def train(
         device: ``"auto"``, ``"cpu"``, ``"cuda"``, ``"cuda:1"``, ``"mps"``, or a `torch.device`.
         verbose: whether to print what the command prints. If not, the text is kept as ``printed`` of the result,
             and goes to the logger ``medvid`` as it comes.
-        loss: a name, or a function of ``(logits, target)`` or of ``(outputs, batch)`` that returns a mean.
-        metrics: names, ``"auto"``, and functions of ``(predicted, true)``. The first chooses the best checkpoint.
+        loss: a name, or a function of ``(logits, target)`` or of ``(outputs, batch)`` that returns a mean. A
+            module's parameters are trained with the network, in a copy.
+        metrics: names, ``"auto"``, functions of ``(predicted, true)``, and metrics of scikit-learn and MONAI. The
+            first chooses the best checkpoint.
         callbacks: functions that are called after each validation, with any of ``step``, ``summary``, ``rows`` and
             ``run``; or objects with observer hooks.
 

@@ -162,6 +162,12 @@ def _networks(loaded: Any, depth: int = 2) -> dict[str, Tensor]:
     return {f"{name}.{key}": value for name, part in parts for key, value in _networks(part, depth - 1).items()}
 
 
+def unwrap_state(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return a state dict without what ``DataParallel`` and ``torch.compile`` add to its keys, unless two clash."""
+    bare = {re.sub(r"^(module\.)+", "", key.replace("_orig_mod.", "")): value for key, value in state.items()}
+    return bare if len(bare) == len(state) else dict(state)
+
+
 @dataclass(frozen=True, kw_only=True)
 class ImportReport:
     """What happened to every key of a file and to every entry of the model.

@@ -23,7 +23,7 @@ from medvid_core.models.info import ModelInfo
 from medvid_core.remedies import for_path
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import ModelSpec, Weights, resolve
-from medvid_core.weights import downloads, read_state
+from medvid_core.weights import downloads, read_state, unwrap_state
 
 LARGE_MB = 100
 """Larger downloads need the user's consent, as do those of unknown size or with restricted terms."""
@@ -123,6 +123,7 @@ def find(models: Sequence[ModelSpec], given: Path, source: str | None = None) ->
     if not listed and not any(model.recognises for model in models):
         return Found(given, source)
     state = read_state(given)
+    state |= unwrap_state(state)
     alike = [weights for weights in listed.values() if source in (None, weights.source) and _has_keys(state, weights)]
     alike = list(_first(alike, "file").values())  # several models may list one file
     digest = sha256(given) if any(weights.sha256 for weights in alike) else None

@@ -6,8 +6,9 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any, TypeAlias
 
+from medvid.own._conventions import is_from
 from medvid.own.callbacks import register_callbacks
-from medvid.own.specs import bring, choose_name
+from medvid.own.specs import bring, choose_name, name_with_options
 from medvid_core.config.yaml_text import as_word
 from medvid_core.errors import ConfigError
 
@@ -22,7 +23,7 @@ def bring_components(
     """Bring them until the block ends, and yield the settings that choose them; ``with_checksum``: in the loss's name.
 
     Raises:
-        ConfigError: one of them is of the wrong kind, or two metrics have one name.
+        ConfigError: one of them is of the wrong kind, or a metric is given twice.
     """
     if not isinstance(metrics, list | tuple) or not isinstance(callbacks, list | tuple):
         raise ConfigError("Give metrics and callbacks as lists, such as metrics=['auto', my_metric].")
@@ -36,7 +37,25 @@ def bring_components(
             return stack.enter_context(bring(kind, choose_name(given, with_checksum and kind == "loss"), given))
 
         names = [bring_one("metric", metric) for metric in metrics]
-        if len(set(names)) < len(names):
-            raise ConfigError(f"Two of the metrics {', '.join(names)} have one name. Define each with its own def.")
+        if any(metrics.count(metric) > 1 for metric in metrics):
+            raise ConfigError(f"One of the metrics {', '.join(names)} is given twice. Give each once.")
+        names = [
+            name if isinstance(metric, str) else stack.enter_context(bring("metric", name, metric))
+            for metric, name in zip(metrics, _tell_apart(metrics, names), strict=True)
+        ]
         words = [as_word("metrics", names)] if names else []
         yield words if loss is None else [*words, as_word("loss", bring_one("loss", loss))]
+
+
+def _tell_apart(metrics: Sequence[Function], names: list[str]) -> list[str]:
+    """Add the options of a ``partial`` to the names of libraries' metrics and to equal ones; number the rest."""
+    detailed = [
+        name_with_options(metric)
+        if names.count(name) > 1 or is_from("sklearn", metric) or is_from("monai", metric)
+        else name
+        for metric, name in zip(metrics, names, strict=True)
+    ]
+    return [
+        f"{name}-{detailed[: place + 1].count(name)}" if detailed.count(name) > 1 else name
+        for place, name in enumerate(detailed)
+    ]

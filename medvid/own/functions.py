@@ -2,27 +2,42 @@
 
 from __future__ import annotations
 
-import inspect
+import copy
+import functools
 import math
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
-from medvid.own.specs import get_object
-from medvid_core.contract import require
-from medvid_core.data.cases import UNLABELLED, Batch
-from medvid_core.errors import ConfigError
-from medvid_core.metrics.base import CaseMetric, Metric, ScoredCase, ScoredFrames
+from medvid.own._conventions import list_arguments, unwrap_partial
+from medvid.own._loss_forms import LossForm, LossProbe, has_state, takes_all_heads
+from medvid.own._metric_forms import MetricCall, leaves_out_misses
+from medvid.own._probing import copy_module
+from medvid.own.network import AUXILIARY, refuse_lazy_layers
+from medvid.own.specs import get_object, set_direction
+from medvid_core.data.cases import UNLABELLED, Batch, Case
+from medvid_core.errors import ConfigError, PluginError, few
+from medvid_core.metrics.base import CaseMetric, Floats, Metric, ScoredCase, ScoredFrames, mean
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of
 
 _CERTAIN = 20.0
 """A logit whose probability is 1 in float32."""
 
+_COST_OF_A_MISS = 1000.0
+"""What a structure that a metric leaves out costs when a checkpoint is chosen: more than a distance can improve."""
+
 _PLAIN_TASKS = ("segmentation", "classification", "multilabel", "regression", "frame_classification")
+
+NO_GRADIENT = (
+    "The loss gives the network no gradient, so it would learn nothing. Write `logits.sigmoid()` or "
+    "`logits.softmax(1)` instead of a threshold, round() or argmax(), and leave item(), detach(), numpy() and "
+    "no_grad() out of the loss and the network's last layers."
+)
 
 
 class FunctionLoss:
@@ -30,13 +45,27 @@ class FunctionLoss:
 
     def __init__(self, name: str, config: object, outputs: tuple[OutputSpec, ...]) -> None:
         self.name, self.function, self.output = name, get_object("loss", name), outputs[0]
-        called = self.function.forward if isinstance(self.function, nn.Module) else self.function
-        self.takes_batch = list(inspect.signature(called).parameters)[1:2] == ["batch"]
+        self.takes_batch = [argument.name for argument in list_arguments(self.function)[1:2]] == ["batch"]
+        self.form: LossForm | None = None
+        if self.module is not None:
+            self.function = _prepare_for_training(self.module)
         if not self.takes_batch and (len(outputs) > 1 or self.output.task not in _PLAIN_TASKS):
             raise ConfigError(
                 f"For {' and '.join(output.task for output in outputs)}, write your loss with the arguments (outputs, "
                 f"batch). One of (logits, target) suits a single output of {', '.join(_PLAIN_TASKS)}."
             )
+
+    @property
+    def module(self) -> nn.Module | None:
+        """The function if it has parameters or buffers, which a run must train and store."""
+        return self.function if has_state(self.function) else None
+
+    def copy(self) -> FunctionLoss:
+        """Return a loss that shares no parameter or buffer with this one."""
+        other = copy.copy(self)
+        if self.module is not None:
+            other.function = copy_module(self.module)
+        return other
 
     def counts(self, batch: Batch) -> dict[str, Tensor]:
         """Return the number of labelled clips or frames, by which the means of several processes are weighted."""
@@ -49,16 +78,49 @@ class FunctionLoss:
             return {self.name: 0 * logits.sum()}
         if isinstance(self.function, nn.Module):  # it may hold the weights of classes
             self.function.to(logits.device)
-        arguments = (outputs, batch) if self.takes_batch else self._pair(logits[labelled], batch, labelled)
+        value = self.function(outputs, batch) if self.takes_batch else self._call_plain(outputs, batch, labelled)
+        if not isinstance(value, Tensor):
+            raise PluginError(
+                f"Your loss returned a {type(value).__name__}; it must return one tensor, which carries the gradient. "
+                "Write `return loss`, without item() or float()."
+            )
+        return {self.name: value.mean() * labelled.sum()}
+
+    def check(self, outputs: Mapping[str, Tensor], batch: Batch) -> list[str]:
+        """Return notes on the function, given a network's real outputs. ConfigError: it cannot take logits."""
+        weights = () if self.module is None else self.module.named_parameters()
+        trained = [name for name, weight in weights if weight.requires_grad]
+        notes = [f"the parameters of your loss are trained with the network: {few(trained)}"] if trained else []
+        if probe := self._make_probe(outputs, batch):
+            logits = outputs[self.output.name][self._find_labelled(batch)]
+            is_log_softmax = logits.shape[1] > 1 and logits.logsumexp(1).abs().max() < 0.05
+            notes += [] if is_log_softmax else probe.check(probe.choose_form())
+        return notes
+
+    def is_flat(self, outputs: Mapping[str, Tensor], batch: Batch) -> bool:
+        """Whether the function is known to have no gradient even for a wrong answer."""
+        probe = self._make_probe(outputs, batch)
+        return probe is not None and not probe.has_gradient(probe.choose_form())
+
+    def _make_probe(self, outputs: Mapping[str, Tensor], batch: Batch) -> LossProbe | None:
+        if self.takes_batch or task_of(self.output).numeric:
+            return None
+        labelled = self._find_labelled(batch)
+        return LossProbe(self.function, *self._pair(outputs[self.output.name][labelled], batch, labelled))
+
+    def _call_plain(self, outputs: Mapping[str, Tensor], batch: Batch, labelled: Tensor) -> Any:
+        if self.form is None:
+            self.form = probe.choose_form() if (probe := self._make_probe(outputs, batch)) else LossForm()
+        heads = [outputs[self.output.name]]
+        if takes_all_heads(self.function):
+            heads += [each for each in outputs.get(AUXILIARY, ()) if each.shape == heads[0].shape]
+        pairs = [self._pair(head.float()[labelled], batch, labelled) for head in heads]
+        logits, target = pairs[0]
         try:
-            mean = require(self.function(*arguments), Tensor, "Your loss", "a tensor with one number")
+            return self.form.call(self.function, [head for head, _ in pairs], target)
         except Exception as error:
-            if isinstance(first := arguments[0], Tensor) and isinstance(second := arguments[1], Tensor):
-                error.add_note(f"Your loss got logits {list(first.shape)} and a target {list(second.shape)}.")
+            error.add_note(f"Your loss got logits {list(logits.shape)} and a target {list(target.shape)}.")
             raise
-        if mean.numel() != 1:
-            raise ConfigError(f"Your loss returned {list(mean.shape)}. It must return one number: add .mean().")
-        return {self.name: mean.reshape(()) * labelled.sum()}
 
     def _find_labelled(self, batch: Batch) -> Tensor:
         """Return which clips [B] or frames [B,T] have a label."""
@@ -90,30 +152,90 @@ class FunctionLoss:
         return logits, mask[:, None].float() if is_binary else mask
 
 
+def _prepare_for_training(loss: nn.Module) -> nn.Module:
+    """Return a copy of a loss, so that no fold inherits what another has learnt. Parts in ``eval()`` are frozen."""
+    refuse_lazy_layers(loss, "loss")
+    loss = copy_module(loss)
+    for part in loss.modules():
+        if not part.training:  # such as the network of a perceptual loss
+            part.requires_grad_(False)
+        part.register_load_state_dict_pre_hook(_resize_buffers)  # type: ignore[no-untyped-call]
+    return loss
+
+
+def _resize_buffers(module: nn.Module, stored: Mapping[str, Tensor], prefix: str, *_: object) -> None:
+    """Give buffers their stored shape: a loss may replace them as it runs, as MONAI's do with class weights."""
+    for name, buffer in list(module.named_buffers(recurse=False)):
+        setattr(module, name, stored.get(prefix + name, buffer).to(buffer.device, copy=True))
+
+
 def build_metric(name: str, outputs: tuple[OutputSpec, ...]) -> Metric | CaseMetric:
     """Return the metric for a function ``(predicted, true) -> number``: of the masks if there are any."""
     masks = masks_of(outputs)
-    return _MaskMetric((masks,)) if masks else _AnswerMetric(outputs)
+    metric = _MaskMetric((masks,)) if masks else _AnswerMetric(outputs)
+    metric.name = name
+    with suppress(PluginError):  # the tables of a stored run can be read without the function
+        set_direction(name, metric.find_direction() is not False)
+    return metric
 
 
-def _call_metric(name: str, predicted: Tensor, true: Tensor) -> float:
-    value: Any = get_object("metric", name)(predicted, true)
-    try:
-        return float(value)
-    except (TypeError, ValueError, RuntimeError):
-        raise ConfigError(f"Your metric {name!r} must return one number, not this {type(value).__name__}.") from None
+class FunctionMetric:
+    """What the metrics of masks and of other answers share: the way in which they call the user's function."""
+
+    name: str
+    outputs: tuple[OutputSpec, ...]
+
+    @functools.cached_property
+    def calls(self) -> dict[str, MetricCall]:
+        """The function, as it is called for each output."""
+        return {output.name: MetricCall(get_object("metric", self.name), output) for output in self.outputs}
+
+    def find_direction(self) -> bool | None:
+        """Return whether higher is better, as the function states or else as it scores; None if that is unknown."""
+        found = {call.higher_is_better for call in self.calls.values()}
+        function = get_object("metric", self.name)
+        for holder in (function, unwrap_partial(function)):
+            if (stated := getattr(holder, "higher_is_better", None)) is not None:
+                return bool(stated)
+        return found.pop() if len(found) == 1 else None
+
+    def find_failure(self) -> Exception | None:
+        """Return the error with which the function has refused made-up answers."""
+        return next((call.failure for call in self.calls.values() if call.failure), None)
 
 
-class _MaskMetric(Metric):
-    """Calls the function for each labelled frame, with the class numbers [H,W]; unlabelled pixels are background."""
+class _MaskMetric(FunctionMetric, Metric):
+    """Calls the function for each labelled frame; unlabelled pixels are background that is predicted rightly."""
+
+    misses = 0.0
+    """How often a frame's structure was not found at all, in the cases that were scored last."""
 
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
-        predicted, true = (each.cpu() * frames.valid.cpu() for each in (frames.predicted, frames.mask))
-        values = [_call_metric(self.name, *pair) for pair in zip(predicted, true, strict=True)]
-        return {self.name: torch.tensor(values, dtype=torch.float64)}
+        call, values = self.calls[self.outputs[0].name], []
+        for probabilities, mask, valid in zip(frames.probabilities, frames.mask.cpu(), frames.valid.cpu(), strict=True):
+            known = probabilities.cpu() * valid
+            if len(known) > 1:
+                known[0] += ~valid
+            values.append(call(known, mask * valid))
+        hits, extra, lacking, _ = frames.confusion.cpu().unbind(-1)
+        misses = ((hits + extra == 0) & (lacking > 0)).sum(1).double()
+        return {self.name: torch.tensor(values, dtype=torch.float64), f"{self.name}/misses": misses}
+
+    def per_case(self, values: Mapping[str, Floats]) -> Mapping[str, float | Floats]:
+        return {name: mean(column) if name == self.name else column for name, column in values.items()}
+
+    def across(self, rows: Sequence[dict[str, Any]], cases: Sequence[Case]) -> None:
+        self.misses = float(sum(np.sum(row.get(f"{self.name}/misses", 0)) for row in rows))
+
+    def criterion(self, summary: Mapping[str, float]) -> float:
+        value, output = super().criterion(summary), self.outputs[0]
+        if not self.misses or not leaves_out_misses(self.calls[output.name], output):
+            return value
+        cost = _COST_OF_A_MISS if self.find_direction() is False else -_COST_OF_A_MISS
+        return (value if math.isfinite(value) else 0.0) + cost * self.misses
 
 
-class _AnswerMetric(CaseMetric):
+class _AnswerMetric(FunctionMetric, CaseMetric):
     """Calls the function once for each output, with the predictions and labels of all labelled videos or frames."""
 
     def summarise(self, cases: Sequence[ScoredCase]) -> dict[str, float]:
@@ -129,4 +251,4 @@ class _AnswerMetric(CaseMetric):
             return math.nan
         predicted, true = (torch.from_numpy(np.concatenate(each)) for each in zip(*pairs, strict=True))
         known = true.reshape(len(true), -1).isfinite().all(1)
-        return _call_metric(self.name, predicted[known], true[known].long() if task.exclusive else true[known])
+        return self.calls[name](predicted[known], true[known].long() if task.exclusive else true[known])

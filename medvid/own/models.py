@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import warnings
 from collections.abc import Mapping
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -13,7 +13,8 @@ from weakref import WeakKeyDictionary
 from torch import nn
 
 from medvid.hub.runs import choose_model_file, warn_if_unfinished
-from medvid.own.network import Network, OwnNetwork
+from medvid.own._probing import describe_probabilities
+from medvid.own.network import Network, OwnNetwork, make_trial_batch, set_to_evaluation
 from medvid.own.specs import bring, choose_name, is_own
 from medvid_core.errors import ConfigError
 from medvid_core.io import checkpoint
@@ -74,7 +75,12 @@ def adapt(model: nn.Module) -> nn.Module:
     if not isinstance(model, nn.Module) or (info := descriptions.get(model)) is None:
         return model
     with bring("model", info.name, lambda: model):
-        return build.build_model(info)
+        adapted = build.build_model(info)
+    with suppress(KeyError), set_to_evaluation(adapted):  # a blank batch may lack an entry that the network reads
+        outputs = adapted(make_trial_batch(adapted, info.trained_clip, info.frames))
+        if problem := describe_probabilities(info.outputs, outputs):
+            warnings.warn(problem, stacklevel=3)  # a refusal would cost the weights that the user's loop has trained
+    return adapted
 
 
 def save_model(

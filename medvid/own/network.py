@@ -2,22 +2,22 @@
 
 from __future__ import annotations
 
-import copy
 import inspect
 import itertools
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
-from typing import Any, TypeAlias
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any, Self, TypeAlias
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from medvid.own.layers import FrameByFrame
+from medvid.own._probing import copy_module, quote_error
+from medvid.own.layers import MAIN_KEYS, FrameByFrame, unpack_result
 from medvid.own.specs import get_object
 from medvid_core.contract import Outputs, handmade, require
 from medvid_core.data.cases import Batch
-from medvid_core.errors import ConfigError, MedvidError
+from medvid_core.errors import ConfigError, MedvidError, few
 from medvid_core.specs import ClipSpec, ModelSpec, OutputSpec, resolve
 from medvid_core.tasks import task_of
 
@@ -27,10 +27,14 @@ Network: TypeAlias = nn.Module | ModelSpec | Callable[..., nn.Module]
 MULTIPLES = (1, 2, 4, 8, 16, 32, 64)
 """A network that halves its input n times needs sides, or a number of frames, that are multiples of 2ⁿ."""
 
+AUXILIARY = "auxiliary"
+"""The entry of the outputs that lists, in training, what a network has returned beside its answer."""
+
 _ADVICE = (
     "It must take a video [B,T,C,H,W]. Wrap a network for pictures in medvid.FrameByFrame, and one for [B,C,T,H,W] in "
     "medvid.AsVolume. If it needs one size or length, set clip.size or clip.frames."
 )
+_WANTED = "a tensor, a result that holds `out` or `logits`, or a dict with a tensor for each output"
 
 
 class OwnNetwork(nn.Module):
@@ -41,19 +45,38 @@ class OwnNetwork(nn.Module):
         self.network, self.multiples = network, (1, 1)
         self.tasks = {output.name: task_of(output) for output in outputs}
         self.takes_batch = list(inspect.signature(network.forward).parameters)[:1] == ["batch"]
+        self.single_structures = {output.name for output in outputs if len(output.classes) == 1}
+        self.fixed_layers = _find_fixed_layers(network)
+
+    def train(self, mode: bool = True) -> Self:
+        """Set the mode of all layers but those that the user has frozen and set to ``eval()``."""
+        super().train(mode)
+        for name, layer in self.network.named_modules():
+            if name in self.fixed_layers:
+                layer.training = False
+        return self
 
     def forward(self, batch: Batch) -> dict[str, Tensor]:
         """Return the outputs by name, without the padding."""
         video = batch["video"] if self.takes_batch else _pad(batch["video"], *self.multiples)
-        returned = self.network(batch if self.takes_batch else video)
-        if isinstance(returned, Tensor) and len(self.tasks) > 1:
+        returned = unpack_result(self.network(batch if self.takes_batch else video))
+        require(returned, Tensor | Mapping | list | tuple, "Your network", _WANTED)
+        found, name = dict(returned) if isinstance(returned, Mapping) else {}, next(iter(self.tasks))
+        if found.keys() & self.tasks.keys() or not (heads := _list_heads(returned)):
+            return found | {name: self._fit(name, found[name], video, batch) for name in self.tasks if name in found}
+        if len(self.tasks) > 1:
             raise ConfigError(
                 f"Your network returned one tensor, but the data offer {', '.join(self.tasks)}. Return a dict with "
-                f"these keys, or choose one with the setting outputs=[{next(iter(self.tasks))}]."
+                f"these keys, or choose one with the setting outputs=[{name}]."
             )
-        require(returned, Tensor | Mapping, "Your network", "a tensor, or a dict with a tensor for each output")
-        found = dict.fromkeys(self.tasks, returned) if isinstance(returned, Tensor) else dict(returned)
-        return found | {name: self._fit(name, found[name], video, batch) for name in self.tasks if name in found}
+        answer, *others = heads
+        outputs: dict[str, Any] = {name: self._fit(name, answer, video, batch)}
+        if not self.training:
+            return outputs
+        others = [
+            self._fit(name, each, video, batch) if each.shape[:3] == answer.shape[:3] else each for each in others
+        ]
+        return found | ({AUXILIARY: others} if others else {}) | outputs
 
     def _fit(self, name: str, output: Tensor, padded: Tensor, batch: Batch) -> Tensor:
         """Cut the padding off an output, and average the frames' answers if the clip has one label."""
@@ -63,11 +86,48 @@ class OwnNetwork(nn.Module):
                 return output
             real = batch["frame_real"][..., None]
             return (output[:, :frames] * real).sum(1) / real.sum(1).clamp(min=1)
+        if task.belongs_to == "pixel" and output.ndim == 5:
+            if name in self.single_structures and output.shape[2] == 2:  # the sigmoid of this is their softmax
+                output = output[:, :, 1:] - output[:, :, :1]
+            output = _enlarge(output, padded)
         if output.ndim == 5 and output.shape[3:] == padded.shape[3:]:
             output = output[..., :height, :width]
         if task.axes == "[B,T]" and output.ndim == 3:
             output = output.squeeze(2)
         return output[:, :frames] if output.shape[:2] == padded.shape[:2] else output
+
+
+def _find_fixed_layers(network: nn.Module) -> set[str]:
+    """Return the layers that were set to ``eval()`` on purpose: those of frozen parts, and single ones.
+
+    The mode alone does not tell, since libraries hand out whole pretrained networks in it.
+    """
+    fixed: set[nn.Module] = set()
+    for part in network.modules():
+        if part.training:
+            fixed.update(child for child in part.children() if not list(child.children()))
+        elif (weights := list(part.parameters())) and not any(weight.requires_grad for weight in weights):
+            fixed.update(part.modules())
+    return {name for name, layer in network.named_modules() if layer in fixed and not layer.training}
+
+
+def _list_heads(returned: Any) -> list[Tensor]:
+    """Return the tensors of a result, with the answer first; none if it does not say which one that is."""
+    if isinstance(returned, Tensor):  # deep supervision may stack its heads as [B,T,heads,K,H,W]
+        return list(returned.unbind(2)) if returned.ndim == 6 else [returned]
+    if isinstance(returned, Mapping):
+        main = next((key for key in MAIN_KEYS if key in returned), None)
+        returned = [returned[main], *(each for key, each in returned.items() if key != main)] if main else []
+    return [each for each in returned if isinstance(each, Tensor)]
+
+
+def _enlarge(logits: Tensor, video: Tensor) -> Tensor:
+    """Bring logits to the video's size if their sides are an exact fraction of it, such as SegFormer's quarter."""
+    (height, width), size = logits.shape[3:], video.shape[3:]
+    factor = size[0] // height
+    if factor < 2 or height == 1 or (factor * height, factor * width) != size:
+        return logits
+    return F.interpolate(logits.flatten(0, 1), size, mode="bilinear").reshape(*logits.shape[:3], *size)
 
 
 def _pad(video: Tensor, of_length: int, of_sides: int) -> Tensor:
@@ -83,10 +143,14 @@ def build_network(name: str, config: Any, outputs: tuple[OutputSpec, ...], clip:
     given = get_object("model", name)
     if isinstance(given, ModelSpec):
         return _call_builder(given.build if callable(given.build) else resolve(given.build), clip, config, outputs)
-    network = _copy_network(given) if isinstance(given, nn.Module) else _call_builder(given, clip, outputs)
+    network = copy_module(given) if isinstance(given, nn.Module) else _call_builder(given, clip, outputs)
     adapted = OwnNetwork(network, outputs)
     with set_to_evaluation(adapted), torch.no_grad():
         _choose_padding(adapted, Outputs(name, outputs), clip)
+        if adapted.takes_batch and _list_lazy_weights(network):
+            with suppress(KeyError):  # a blank batch may lack an entry that the network reads
+                adapted(make_trial_batch(adapted, clip, clip.frames))
+    refuse_lazy_layers(network, "network")
     return adapted
 
 
@@ -100,14 +164,20 @@ def _call_builder(build: Callable[..., Any], clip: ClipSpec, *arguments: Any) ->
         wanted = "outputs" if len(arguments) == 1 else "config, outputs"
         raise ConfigError(f"The function that builds your network must take ({wanted}): {error}.") from None
     network: nn.Module = require(build(*arguments, **named), nn.Module, "Your function", "a torch.nn.Module")
-    return _copy_network(network)  # it may hold a module of the program, which would carry one fold into the next
+    return copy_module(network)  # it may hold a module of the program, which would carry one fold into the next
 
 
-def _copy_network(network: nn.Module) -> nn.Module:
-    """Return a copy, also of a network that keeps computed weights, as ``weight_norm`` does."""
-    values = (value for module in network.modules() for value in vars(module).values())
-    computed = {id(each): each.detach().clone() for each in values if torch.is_tensor(each) and not each.is_leaf}
-    return copy.deepcopy(network, computed)
+def _list_lazy_weights(module: nn.Module) -> list[str]:
+    return [name for name, weight in module.named_parameters() if nn.parameter.is_lazy(weight)]
+
+
+def refuse_lazy_layers(module: nn.Module, kind: str) -> None:
+    """Raise a ConfigError if a network or loss has lazy layers that have not found their size."""
+    if lazy := _list_lazy_weights(module):
+        raise ConfigError(
+            f"medvid cannot find the size of the lazy {few(lazy)} in your {kind}. Call the {kind} once before you "
+            "pass it, or state the size, as in nn.Linear(64, 2)."
+        )
 
 
 @contextmanager
@@ -149,5 +219,5 @@ def _choose_padding(network: OwnNetwork, outputs: Outputs, clip: ClipSpec) -> No
             return
     if wrong := next((error for error in failures if isinstance(error, MedvidError)), None):
         raise ConfigError(str(wrong))
-    shape, cause = [1, clip.frames, clip.channels, *clip.size], str(failures[0]).strip().partition("\n")[0].rstrip(".")
+    shape, cause = [1, clip.frames, clip.channels, *clip.size], quote_error(failures[0])
     raise ConfigError(f"Your network fails on {shape}, with any padding: {cause}. {_ADVICE}") from failures[0]

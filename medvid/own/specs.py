@@ -12,6 +12,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any
 
+from medvid.own._conventions import unwrap_partial
 from medvid_core.errors import PluginError
 from medvid_core.plugins import registry
 from medvid_core.specs import Candidate, Card, ClipSpec, LossSpec, MetricSpec, ModelSpec, Spec, TaskSpec, resolve
@@ -48,8 +49,21 @@ def is_own(name: str) -> bool:
 def choose_name(thing: Any, with_checksum: bool = False) -> str:
     """Return the name of an object. With the checksum of its code, edited code does not go on with earlier runs."""
     label = thing.name if isinstance(thing, ModelSpec) else getattr(thing, "__name__", type(thing).__name__)
-    name = PREFIX + "-".join(re.findall(r"[^\W_]+", label.lower()))
+    name = _make_name(label)
     return f"{name}-{zlib.crc32(_describe(thing).encode()) % 16**6:06x}" if with_checksum else name
+
+
+def name_with_options(thing: Any) -> str:
+    """Return the name of an object; that of a `functools.partial` holds its function and its plain arguments."""
+    if not isinstance(thing, functools.partial) or hasattr(thing, "__name__"):
+        return choose_name(thing)
+    options = [*(("", value) for value in thing.args), *thing.keywords.items()]
+    words = [f"{key} {value}" for key, value in options if re.fullmatch(r"[\w.,\[\] -]{1,24}", str(value))]
+    return _make_name(" ".join([choose_name(unwrap_partial(thing)).removeprefix(PREFIX), *words]))
+
+
+def _make_name(label: str) -> str:
+    return PREFIX + "-".join(re.findall(r"[^\W_]+", label.lower()))
 
 
 def _describe(thing: Any) -> str:
@@ -105,6 +119,13 @@ def get_object(kind: str, name: str) -> Any:
     return _objects[key]
 
 
+def set_direction(name: str, higher_is_better: bool) -> None:
+    """Record in a brought metric's spec which way it points. That is known only once it is built for its outputs."""
+    spec = _specs["metric", name]
+    assert isinstance(spec, MetricSpec)
+    _specs["metric", name] = replace(spec, higher_is_better=higher_is_better)
+
+
 def find_spec(kind: str, name: str) -> Spec | None:
     """Return the spec of a brought object. A loss or metric has one even if it is absent: a run can be read without."""
     if kind not in _ADAPTERS or not is_own(name):
@@ -122,8 +143,7 @@ def _make_spec(kind: str, name: str, thing: Any) -> Spec:
     if kind == "loss":
         return LossSpec(name=name, tasks=tasks, build=build, card=card)
     if kind == "metric":
-        higher_is_better = getattr(thing, "higher_is_better", True)
-        return MetricSpec(name=name, tasks=tasks, build=build, higher_is_better=higher_is_better, card=card)
+        return MetricSpec(name=name, tasks=tasks, build=build, card=card)
     return ModelSpec(
         name=name,
         tasks=tasks,

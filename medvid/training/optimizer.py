@@ -14,16 +14,19 @@ from medvid_core.packages import install_command
 from medvid_core.specs import ModelSpec
 
 
-def build_optimizer(config: OptimizerConfig, model: nn.Module) -> torch.optim.Optimizer:
+def build_optimizer(config: OptimizerConfig, model: nn.Module, loss: nn.Module | None = None) -> torch.optim.Optimizer:
     """Build the optimiser over the trained parameters, grouped by decay and learning-rate factor.
 
-    A group's ``lr_scale`` is its factor; the training loop multiplies the rate of each step with it.
+    A group's ``lr_scale`` is its factor; the training loop multiplies the rate of each step with it. The
+    parameters of a ``loss`` form the last group, which does not decay.
 
     Raises:
         ConfigError: ``optimizer.lr_scale`` names parameters that do not exist or are not trained; or the optimiser's
             library is not installed.
     """
     trained = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
+    if not trained:
+        raise ConfigError("The network has nothing to train. Call .requires_grad_(True) on the part that should learn.")
     for pattern in config.lr_scale:
         if not any(_fits(name, pattern) for name in trained):
             roots = list(dict.fromkeys(".".join(name.split(".")[:2]) for name in trained))
@@ -41,6 +44,8 @@ def build_optimizer(config: OptimizerConfig, model: nn.Module) -> torch.optim.Op
         {"params": parameters, "lr_scale": factor, "weight_decay": decay}
         for (factor, decay), parameters in groups.items()
     ]
+    if loss is not None and (of_loss := [parameter for parameter in loss.parameters() if parameter.requires_grad]):
+        described.append({"params": of_loss, "lr_scale": 1.0, "weight_decay": 0.0})
     if config.name == "madgrad":
         try:
             from timm.optim.madgrad import MADGRAD

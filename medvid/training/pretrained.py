@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
+import os
+from collections.abc import Iterable
 from pathlib import Path
 
 import torch
@@ -30,7 +32,7 @@ from medvid_core.models.build import (
 from medvid_core.models.info import ModelInfo
 from medvid_core.runs.stored import StoredRun, weights_named
 from medvid_core.specs import RANDOM
-from medvid_core.weights import EXAMPLES, ImportReport, compare, normalised_as, read_state
+from medvid_core.weights import EXAMPLES, ImportReport, compare, load_strictly, normalised_as, read_state
 
 OWN_WEIGHTS = "those of your code"
 """What a brought network starts from: medvid cannot know whether that is random or pretrained."""
@@ -73,6 +75,8 @@ def start_from(model: nn.Module, weights: Path, source: str | None) -> ImportRep
     if source is not None:
         return import_weights(model, weights, source)
     if not checkpoint.peek(weights):
+        if is_own(describe(model).name):
+            return _load_plain_state(model, weights)
         keys, kinds = few(list(read_state(weights))), ", ".join(describe(model).spec.importers)
         raise CheckpointError(
             f"{weights} was not written by medvid, and its keys ({keys}) are not those of weights that this model "
@@ -97,6 +101,22 @@ def start_from(model: nn.Module, weights: Path, source: str | None) -> ImportRep
     if trained is model:
         return Transfer(source="", loaded=tuple(tensors), summary=f"all weights of {weights.name}", is_whole=True)
     return transfer_weights(trained, model)
+
+
+def _load_plain_state(model: nn.Module, weights: Path) -> ImportReport:
+    """Load a state dict into the user's network, whatever wrappers either of them has."""
+    state = read_state(weights)
+    ours = {bare: key for key, bare in _strip_wrappers(model.state_dict()).items()}
+    renamed = {ours.get(bare, key): state[key] for key, bare in _strip_wrappers(state).items()}
+    hint = "To take a part of them, call load_state_dict on that part in the function that builds your network."
+    return load_strictly(model, renamed, source=weights.name, dead={}, hint=hint)
+
+
+def _strip_wrappers(keys: Iterable[str]) -> dict[str, str]:
+    """Map each key to its name without PyTorch's wrappers, and without the modules that enclose all keys."""
+    paths = {key: [part for part in key.split(".") if part not in ("module", "_orig_mod")] for key in keys}
+    shared = len(os.path.commonprefix([path[:-1] for path in paths.values()]))  # noqa: RUF071 - of lists
+    return {key: ".".join(path[shared:]) for key, path in paths.items()}
 
 
 def _why_not(model: nn.Module, tensors: dict[str, torch.Tensor], error: RuntimeError) -> str:

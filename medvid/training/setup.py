@@ -20,9 +20,11 @@ from medvid.cohort.preparation import prepare_index
 from medvid.cohort.pseudonyms import key_fingerprint
 from medvid.hub.runs import warn_if_unfinished
 from medvid.media.fan import check_fans
+from medvid.own.functions import FunctionLoss
 from medvid.system import devices
 from medvid.system.environment import describe_environment, get_command_line, now
 from medvid.system.nvidia import card_lines
+from medvid.training._trial import try_own_code
 from medvid.training.advice import on_data, on_training
 from medvid.training.header import header_lines
 from medvid.training.inputs import epoch_items, plan_model, plan_reading
@@ -87,7 +89,10 @@ def open_session(start: Start) -> Session:
     recorded = None if start.past is None else StoredRun(start.directory).training_record.get("batch_size")
     size = recorded or session.strategy.choose_batch_size()
     session.batches = session.plan_batches(size, accelerator.process_index, accelerator.num_processes)
+    session.optimizer.zero_grad()  # the search for a batch size leaves gradients in a loss's parameters
     session.notes += on_training(session, start)
+    if start.past is None:
+        session.notes += try_own_code(session)
     session.notes += warn_if_unfinished(start.weights and StoredRun.of_model(start.weights).path)
     # everything that can be refused has been refused by now: a retry with the same --out finds no half-made run
     if start.past is not None:
@@ -180,6 +185,7 @@ class _Built:
     average: nn.Module | None
     optimizer: torch.optim.Optimizer
     loss: Loss
+    loss_module: nn.Module | None
     scorer: Scorer
 
 
@@ -193,6 +199,8 @@ def _build(start: Start, accelerator: Accelerator, info: ModelInfo, clips: ClipP
     freeze(model, composed.model, config.train.trainable)
     check_tasks(composed.loss, info.outputs)
     learnt = dataclasses.replace(clips, spec=dataclasses.replace(info.clip, streams=clips.spec.streams))
+    loss = build_loss(composed.loss, config.loss.config, info.outputs)
+    loss_module = _place_loss(loss, accelerator, config)
     return _Built(
         network=model,
         info=info,
@@ -201,8 +209,9 @@ def _build(start: Start, accelerator: Accelerator, info: ModelInfo, clips: ClipP
         base=base_of(start, model, begun),
         backend=devices.choose_backends(model, accelerator.device, config.train.precision),
         average=copy.deepcopy(model).eval().requires_grad_(False).to(accelerator.device) if config.train.ema else None,
-        optimizer=build_optimizer(config.optimizer, model),
-        loss=build_loss(composed.loss, config.loss.config, info.outputs),
+        optimizer=build_optimizer(config.optimizer, model, loss_module),
+        loss=loss,
+        loss_module=loss_module,
         scorer=Scorer(
             info.outputs,
             build_metrics(start.registry, config.metrics, info.outputs, cases),
@@ -212,6 +221,18 @@ def _build(start: Start, accelerator: Accelerator, info: ModelInfo, clips: ClipP
             pointing_of(composed.model, config.evaluate),
         ),
     )
+
+
+def _place_loss(loss: Loss, accelerator: Accelerator, config: RunConfig) -> nn.Module | None:
+    """Return the module of the user's loss on the device, with the main process's weights; None if it has none."""
+    if not isinstance(loss, FunctionLoss) or loss.module is None:
+        return None
+    module = loss.module.to(accelerator.device)
+    for weight in module.parameters() if accelerator.num_processes > 1 else ():
+        if config.train.shard and weight.requires_grad:
+            raise ConfigError("train.shard cannot train the parameters of your loss. Leave it out, or freeze them.")
+        torch.distributed.broadcast(weight.detach(), src=0)
+    return module
 
 
 def _load_state(session: Session) -> None:
@@ -232,7 +253,7 @@ def _load_state(session: Session) -> None:
             )
         run.forget_after(0)
         return  # killed before its first checkpoint: it restarts, with the same result
-    values = load_training(path, session.network, session.optimizer, session.average)
+    values = load_training(path, session.network, session.optimizer, session.average, session.loss_module)
     try:
         session.state = restored(State, values)
     except TypeError as error:

@@ -6,7 +6,7 @@ import dataclasses
 import hashlib
 import inspect
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -28,7 +28,7 @@ from medvid_core.models.info import ModelInfo, terms_of
 from medvid_core.models.inputs import Inputs
 from medvid_core.runs.stored import StoredRun, for_run
 from medvid_core.specs import ClipSpec, ModelSpec, OutputSpec, Settings, Weights, check_tasks, resolve
-from medvid_core.weights import ImportReport, downloads, read_state
+from medvid_core.weights import ImportReport, downloads, read_state, unwrap_state
 
 MODEL_FILE = StoredRun.MODEL
 
@@ -204,7 +204,8 @@ def weights_hash(model: nn.Module) -> str:
     digest = hashlib.sha256()
     for name, tensor in model.state_dict().items():
         digest.update(name.encode())
-        digest.update(tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy())
+        if not nn.parameter.is_lazy(tensor):
+            digest.update(tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy())
     return digest.hexdigest()
 
 
@@ -345,8 +346,11 @@ def import_weights(model: nn.Module, path: Path | str, source: str = "upstream")
         )
     partial = "base" in checkpoint.peek(Path(path))
     state: dict[str, Tensor] = load_model(path).state_dict() if partial else read_state(path)
-    report: ImportReport = resolve(spec.importers[source])(state, model)
-    return report
+    load: Callable[..., ImportReport] = resolve(spec.importers[source])
+    if (bare := unwrap_state(state)).keys() != state.keys():
+        with suppress(CheckpointError, KeyError):  # an importer may count on the prefix that a published file has
+            return load(state, model)
+    return load(bare, model)
 
 
 def config_from_upstream(name: str, mapping: Mapping[str, Any]) -> Any:

@@ -34,6 +34,7 @@ def save_training(
     optimizer: torch.optim.Optimizer,
     average: nn.Module | None,
     state: Mapping[str, Any],
+    loss: nn.Module | None = None,
 ) -> None:
     """Write everything a run needs to resume.
 
@@ -43,17 +44,22 @@ def save_training(
         optimizer: its state is flattened to tensors ``optimizer/<parameter number>/<name>``.
         average: the moving average of the network, if any.
         state: step number and other plain values, stored in the header.
+        loss: the module that holds the loss's parameters and buffers, if any.
     """
     tensors = _prefixed("model", model.state_dict())
     for number, slots in optimizer.state_dict()["state"].items():
         tensors |= {f"optimizer/{number}/{name}": torch.as_tensor(value) for name, value in slots.items()}
-    if average is not None:
-        tensors |= _prefixed("average", average.state_dict())
+    for prefix, module in (("average", average), ("loss", loss)):
+        tensors |= {} if module is None else _prefixed(prefix, module.state_dict())
     write(path, tensors, {"kind": "training", "state": dict(state)})
 
 
 def load_training(
-    path: Path, model: nn.Module, optimizer: torch.optim.Optimizer, average: nn.Module | None
+    path: Path,
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer,
+    average: nn.Module | None,
+    loss: nn.Module | None = None,
 ) -> dict[str, Any]:
     """Load a training checkpoint in place and return its plain state.
 
@@ -67,6 +73,8 @@ def load_training(
         model.load_state_dict(_unprefixed("model", tensors))
         if average is not None:
             average.load_state_dict(_unprefixed("average", tensors))
+        if loss is not None and (of_loss := _unprefixed("loss", tensors)):  # earlier releases stored none
+            loss.load_state_dict(of_loss)
         slots: dict[int, dict[str, Tensor]] = {}
         for name, tensor in _unprefixed("optimizer", tensors).items():
             number, _, slot = name.partition("/")

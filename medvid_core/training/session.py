@@ -104,6 +104,7 @@ class Session:
         prepared: for the record, how whole videos were preprocessed before training.
         notes: messages that are collected during set-up, and shown when the run starts.
         state: the progress so far.
+        loss_module: holds the loss's parameters and buffers, which are trained and stored; None if it has none.
         stop: handles Ctrl-C and SIGTERM. ``stop.asked`` tells whether one has arrived; the loop then finishes its step,
             saves and ends. Code inside ``stop.waiting()`` changes no weights, so a single process (``stop.alone``) is
             interrupted there at once, and `medvid.training.trainer` saves the last finished step. Code inside
@@ -134,6 +135,7 @@ class Session:
     prepared: Mapping[str, Any]
     notes: list[str]
     state: State = field(default_factory=State)
+    loss_module: nn.Module | None = None
     stop: StopRequest = field(default_factory=StopRequest, init=False)
     strategy: Strategy = field(init=False)
     batches: RankBatches = field(init=False)
@@ -151,8 +153,8 @@ class Session:
 
     @cached_property
     def parameters(self) -> list[nn.Parameter]:
-        """The parameters of ``model``, listed once: walking through a large network takes as long as a small step."""
-        return list(self.model.parameters())
+        """The parameters of ``model`` and the loss, listed once: walking through a large network takes time."""
+        return [*self.model.parameters(), *(() if self.loss_module is None else self.loss_module.parameters())]
 
     @property
     def training_clip_plan(self) -> ClipPlan:
@@ -280,4 +282,6 @@ class Strategy:
         """Write the checkpoint from which the run can resume."""
         network, optimizer, average = self.gather_checkpoint()
         if self.session.run.main:
-            checkpoint.save_training(path, network, optimizer, average, vars(self.session.state))
+            checkpoint.save_training(
+                path, network, optimizer, average, vars(self.session.state), self.session.loss_module
+            )

@@ -36,7 +36,7 @@ from medvid_core.runtime.kernels import cuda_kernels
 from medvid_core.runtime.transfers import send
 from medvid_core.training.checkpoint import suggest_weights_option
 from medvid_core.training.optim import average_decay, update_average
-from medvid_core.training.session import Session
+from medvid_core.training.session import Session, Strategy
 from medvid_core.training.unreadable import list_changes, record_changes
 
 
@@ -70,6 +70,8 @@ def train_step(session: Session, micro_batches: list[Batch], lr: float, stop: bo
     cleaned, counts, stop_requested = _synchronize_batches(session, micro_batches, stop)
     with cuda_kernels(config.train.tf32, config.train.cudnn_benchmark):
         losses = _accumulate_gradients(session, cleaned, counts)
+    if session.loss_module is not None and session.accelerator.num_processes > 1:
+        _synchronize_loss(session, session.loss_module)
     gradient_norm = _limit_gradient_norm(session)
     values = _collect_logged_values(session, losses, list(counts), gradient_norm)
     _check_finite(session, values, micro_batches)
@@ -210,6 +212,15 @@ def _set_seed(seed: int, device: torch.device) -> None:
 
 
 # -- 3. Before the update ----------------------------------------------------------------------------------------------
+
+
+def _synchronize_loss(session: Session, loss: nn.Module) -> None:
+    """Average the gradients of the loss's parameters, and share its buffers, as DDP does for the network."""
+    for weight in (each for each in loss.parameters() if each.requires_grad):
+        weight.grad = session.accelerator.reduce(
+            torch.zeros_like(weight) if weight.grad is None else weight.grad, "mean"
+        )
+    Strategy.gather_weights(session.strategy, loss)
 
 
 def _limit_gradient_norm(session: Session) -> Tensor:

@@ -1,0 +1,77 @@
+"""Run the user's code on trial without leaving a trace, and read the graph that it has built."""
+
+from __future__ import annotations
+
+import copy
+import random
+import warnings
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import TypeVar
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from medvid_core.specs import OutputSpec
+from medvid_core.tasks import task_of
+
+T = TypeVar("T")
+
+
+@contextmanager
+def leave_no_trace() -> Iterator[None]:
+    """Hide warnings, and restore the random generators of PyTorch, NumPy and Python when the block ends."""
+    cards = [torch.cuda.current_device()] if torch.cuda.is_initialized() else []  # type: ignore[no-untyped-call]
+    with ExitStack() as stack, torch.random.fork_rng(cards), warnings.catch_warnings(action="ignore"):
+        stack.callback(random.setstate, random.getstate())
+        stack.callback(np.random.set_state, np.random.get_state())
+        yield
+
+
+def copy_module(module: T) -> T:
+    """Return a copy of a module, also if it keeps computed weights as ``weight_norm`` does; a function as it is."""
+    if not isinstance(module, nn.Module):
+        return module
+    values = (value for layer in module.modules() for value in vars(layer).values())
+    made = {id(each): each.detach().clone() for each in values if torch.is_tensor(each) and not each.is_leaf}
+    for buffer in filter(nn.parameter.is_lazy, module.buffers()):  # PyTorch cannot copy these
+        made[id(buffer)] = nn.UninitializedBuffer(device=buffer.device, dtype=buffer.dtype)
+    return copy.deepcopy(module, made)
+
+
+def find_leaves(result: Tensor, barriers: tuple[str, ...] = ()) -> set[Tensor]:
+    """Return the tensors that a result's gradient reaches without passing an operation named in ``barriers``."""
+    leaves, seen, waiting = set(), set(), [result.grad_fn]
+    while waiting:
+        node = waiting.pop()
+        if node is not None and node not in seen and not node.name().startswith(barriers):
+            seen.add(node)
+            waiting += [earlier for earlier, _ in node.next_functions]
+            if hasattr(node, "variable"):
+                leaves.add(node.variable)
+    return leaves
+
+
+def describe_probabilities(specs: Sequence[OutputSpec], outputs: Mapping[str, Tensor]) -> str:
+    """Say what to change if a network ends in a sigmoid or softmax where logits are wanted; empty if it does not.
+
+    The range of the values alone would not tell: the logits of a new network often lie between 0 and 1.
+    """
+    for spec in specs:
+        task, value = task_of(spec), outputs[spec.name]
+        if task.numeric or task.located or value.grad_fn is None or value.abs().max() > 1:
+            continue
+        is_activated_later = task.activate(value) is not value
+        if is_activated_later and not find_leaves(value, ("Sigmoid", "Softmax")):
+            return (
+                f"Your network returns probabilities for {spec.name!r}, but medvid needs logits and applies the "
+                "sigmoid or softmax itself. Write `return x` instead of `return torch.sigmoid(x)`, or put "
+                "nn.Identity() in place of the last nn.Sigmoid() or nn.Softmax()."
+            )
+    return ""
+
+
+def quote_error(error: Exception) -> str:
+    """Return the first line of an error, for use within a sentence."""
+    return str(error).strip().partition("\n")[0].rstrip(".") or type(error).__name__
