@@ -1,5 +1,6 @@
 """What other packages may import. Each name is loaded when it is first used."""
 
+from ._new_data import NewData as NewData
 from .changes import CaseFiles as CaseFiles
 from .contents import Content as Content
 from .contents import list_optional_classes as list_optional_classes

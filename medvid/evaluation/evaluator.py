@@ -18,6 +18,7 @@ from medvid.cohort.fingerprints import fingerprint
 from medvid.cohort.index import check_processes_have_same_data
 from medvid.cohort.preparation import PreparedCases
 from medvid.cohort.pseudonyms import key_fingerprint
+from medvid.evaluation._exchanged import warn_of_exchanged_classes
 from medvid.evaluation._own_test import compare_with_own_test
 from medvid.evaluation.baselines import score_baselines
 from medvid.evaluation.cache import FOLDER as UNFINISHED
@@ -165,9 +166,8 @@ def _score(plan: EvaluationPlan, predictor: Predictor, folder: Path) -> Scored:
     determining = {"by": registry().distributions, **requested}
     cache = RowCache(folder, determining, plan.studies(plan.cases), accelerator)
     before = f"; {len(cache)} of them were scored before this command was stopped" if cache else ""
-    progress.say(
-        f"scoring  {len(cases)} of {counted(len(plan.studies(plan.index.cases)), 'case')}, split {plan.part}{before}"
-    )
+    total = len(plan.studies(plan.index.cases)) + (0 if plan.own else len(plan.index.skipped))
+    progress.say(f"scoring  {len(cases)} of {counted(total, 'case')}, split {plan.part}{before}")
     progress.say(weights_lines(loaded.initial_weights)[0])
     header = (*card_lines(accelerator.device), *scan_lines(scan), *prepare_lines(prepared.record))
     for line in (*header, *(f"note     {note}" for note in notes)):
@@ -181,7 +181,8 @@ def _score(plan: EvaluationPlan, predictor: Predictor, folder: Path) -> Scored:
     unlike = _unlike(plan, cases, dataclasses.replace(predictor, progress=progress), scorer)
     if not scorer.others and any("estimated_dice" in row for row in rows):
         unlike = {name: note_unlike(caution) for name, caution in unlike.items()}
-    for note in (*_notes_on(cases, rows, plan.outputs), *unlike_lines(unlike)):
+    exchanged = warn_of_exchanged_classes(rows, plan.outputs) if not plan.own else ()
+    for note in (*_notes_on(cases, rows, plan.outputs), *exchanged, *unlike_lines(unlike)):
         notes.append(note)
         progress.say(f"note     {note}")
     results, run = summarise(rows, scorer.metrics), StoredRun(loaded.home).training_record
@@ -261,11 +262,14 @@ def _unlike(plan: EvaluationPlan, cases: Sequence[Case], predictor: Predictor, s
 
 
 def _notes_on(cases: Sequence[Case], rows: Sequence[CaseRow], outputs: Sequence[OutputSpec]) -> Iterator[str]:
-    """Yield what is known only after scoring: adapted and unreadable videos, and classes that no case holds."""
+    """Yield what is known only after scoring: adapted and unscored videos, and classes that no case holds."""
     pairs = list(zip(cases, rows, strict=True))
     yield from group_remarks({case.case_id: [note_adapted(case, row.get("adapted", ""))] for case, row in pairs})
     for case, row in pairs:
         yield from unread_clips(case, row.scored)
+    yield from problems(rows)
+    if bare := [row["case_id"] for row in rows if not row["scored_frames"] and "problem" not in row]:
+        yield f"{counted(len(bare), 'case')} without a label or mask to score left out: {few(bare, 20)}"
     if unseen := unseen_classes(rows, outputs):
         yield f"no scored case holds {few(unseen)}: the result says nothing about it"
 

@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping, Sequence
+import functools
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 from medvid.cohort.index import index_data
-from medvid.evaluation.selection import select_cases, values_by
+from medvid.evaluation.selection import Selection, select_cases, values_by
 from medvid.hub.runs import warn_if_unfinished
 from medvid.prediction.cautions import on_rates, on_weights
 from medvid.prediction.loading import Loaded
 from medvid.prediction.studies import describe_pooling, use_pooling, warn_of_other_views
 from medvid.prediction.videos import compose_for
+from medvid.settings._inheritance import Inheritance
 from medvid.settings.parsing import parse_overrides
 from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.data.cases import Case, Index
 from medvid_core.data.readers.formats import format_notes
-from medvid_core.errors import ConfigError, DataError
+from medvid_core.errors import ConfigError, DataError, counted, few
 from medvid_core.evaluation.matching import Matching
 from medvid_core.evaluation.scoring import metric_names
 from medvid_core.inference.calibration import calibration_notes
@@ -27,6 +30,7 @@ from medvid_core.models.info import SYNTHETIC, ModelInfo
 from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import OutputSpec
+from medvid_core.tasks import masks_of
 
 SETTABLE = ("clip.overlap", "clip.blend", "clip.adapt", "evaluate.", "metrics", "dataset.", "split.", "study.", "cache")
 """Settings, or their prefixes, that an evaluation accepts; all others belong to the trained model."""
@@ -83,8 +87,8 @@ def plan_evaluation(
     loaded: Loaded, data: str | None, split: str | None, settings: Sequence[str], by: Sequence[str]
 ) -> EvaluationPlan:
     """Open the data and choose the cases; refuse early whatever can be refused."""
-    info, composed = describe(loaded.model), _compose(loaded, data, settings)
-    index = index_data(composed)
+    info = describe(loaded.model)
+    composed, index = _read(loaded, data, settings)
     chosen = select_cases(composed, loaded, index, split, settings)
     at_home = data is None and bool(chosen.parts)
     if matching := _match(info.outputs, dataclasses.replace(index, cases=tuple(chosen.cases)), composed, at_home):
@@ -115,6 +119,7 @@ def plan_evaluation(
             *([SYNTHETIC] if info.synthetic and not index.synthetic else []),
             *warn_if_unfinished(loaded.home),
             *index.notes,
+            *([] if chosen.own else _describe_unscored(index, chosen, outputs)),
             *chosen.notes,
             *format_notes(chosen.cases, info.black_out),
             *describe_pooling(chosen.cases, pooling),
@@ -124,6 +129,32 @@ def plan_evaluation(
             *on_weights(info, composed.original),
         ],
     )
+
+
+def _read(loaded: Loaded, data: str | None, settings: Sequence[str]) -> tuple[ResolvedConfig, Index]:
+    """Return the settings and the cases. The run's own data are read as in training, even if they have been moved."""
+    info, compose = describe(loaded.model), functools.partial(_compose, loaded, data)
+    inheritance = Inheritance(info, data, settings, StoredRun.of_model(loaded.file).config_file)
+    if inheritance.is_elsewhere and inheritance.layout:
+        with suppress(ConfigError, DataError):  # what cannot be read as the run's data were is no copy of them
+            composed = compose(inheritance.list_words())
+            if composed.config.dataset.name == inheritance.layout:
+                index = index_data(composed)
+                if select_cases(composed, loaded, index, "all", ()).own:
+                    return composed, dataclasses.replace(index, notes=(*index.notes, *inheritance.describe_copy()))
+    return inheritance.read(compose, index_data, info.outputs)
+
+
+def _describe_unscored(index: Index, chosen: Selection, outputs: Sequence[OutputSpec]) -> Iterator[str]:
+    """Yield notes on the videos and frames of new data that the result does not cover."""
+    yield from (f"left out {name}: {reason}" for name, reason in index.skipped.items())
+    scored = {case.case_id for case in chosen.cases}
+    if others := [case.case_id for case in index.cases if case.case_id not in scored]:
+        remedy = "" if chosen.part == "all" else f"; only the {chosen.part} cases count without --split all"
+        yield f"{counted(len(others), 'video')} left out: {few(others, 20)}{remedy}"
+    drawn = [case for case in chosen.cases if case.mask_count] if masks_of(outputs) else []
+    if (masks := sum(case.mask_count for case in drawn)) < (frames := sum(case.frames for case in drawn)):
+        yield f"{masks:,} of {frames:,} frames have masks; the others are unlabelled, and are not scored"
 
 
 def _compose(loaded: Loaded, data: str | None, settings: Sequence[str]) -> ResolvedConfig:

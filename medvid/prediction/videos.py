@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -16,6 +17,7 @@ from medvid.cohort.index import find_loose_videos, index_data
 from medvid.cohort.notes import case_notes
 from medvid.cohort.preparation import Preparation
 from medvid.prediction.clips import plan_clips
+from medvid.settings._inheritance import Inheritance
 from medvid.settings.composition import compose
 from medvid.settings.datasets import datasets_for, located
 from medvid.system.header import prepare_lines
@@ -41,6 +43,7 @@ class Opened:
         windows: how they are cut and read.
         preparation: the preprocessing that this model's videos need first; None for none.
         paths: see `Index`.
+        notes: what the user should know about how the videos were found.
     """
 
     cases: Sequence[tuple[Case, str]]
@@ -48,6 +51,7 @@ class Opened:
     windows: Windows
     preparation: Preparation | None
     paths: Mapping[str, str] = field(default_factory=dict)
+    notes: Sequence[str] = ()
 
 
 def open_videos(
@@ -87,7 +91,7 @@ def open_videos(
     clips, preparation = plan_clips(info, config, registry(), cases)
     names = safe_names([case.case_id for case in cases])
     windows = Windows(clips, batch_size, device)
-    return Opened(list(zip(cases, names, strict=True)), index.skipped, windows, preparation, index.paths)
+    return Opened(list(zip(cases, names, strict=True)), index.skipped, windows, preparation, index.paths, index.notes)
 
 
 def compose_for(info: ModelInfo, data: str | None, settings: Sequence[str], config_file: Path | None) -> ResolvedConfig:
@@ -104,7 +108,7 @@ def find_videos(info: ModelInfo, place: Path | str, settings: Sequence[str], con
         info: the model they are for.
         place: a folder, file or URL.
         settings: ``dataset=NAME`` if several data sets know the layout, and ``dataset.KEY=VALUE``.
-        config_file: ``config.yaml`` of the model's run, whose settings apply if it was trained on the same data set.
+        config_file: ``config.yaml`` of the model's run, whose settings apply where the files leave them open.
 
     Raises:
         DataError: nothing is there, or nothing readable. ConfigError: several data sets know the layout, or a setting
@@ -119,7 +123,13 @@ def find_videos(info: ModelInfo, place: Path | str, settings: Sequence[str], con
             with suppress(DataError):  # the data set looks further
                 if (loose := find_loose_videos(path)).cases:
                     return loose
-    composed = compose_for(info, path.as_posix() if generated else str(located(place)), settings, config_file)
+    data = path.as_posix() if generated else str(located(place))
+    compose_words = functools.partial(compose_for, info, data, config_file=config_file)
+    return Inheritance(info, data, settings, config_file).read(compose_words, _list_videos)[1]
+
+
+def _list_videos(composed: ResolvedConfig) -> Index:
+    """Return the videos of a data set, without its annotations and the notes on them."""
     if composed.dataset.unlabelled:
         config = composed.config
         root = located(config.data_root) if config.data_root else None
@@ -127,7 +137,7 @@ def find_videos(info: ModelInfo, place: Path | str, settings: Sequence[str], con
     else:
         index = index_data(composed)
     cases = [replace(case.restrict_to(()), targets={}, frame_targets={}, points={}) for case in index.cases]
-    return replace(index, cases=tuple(cases))
+    return replace(index, cases=tuple(cases), notes=())
 
 
 def prepared(opened: Opened, cache: str, front: Accelerator, progress: Progress) -> Opened:
@@ -138,7 +148,7 @@ def prepared(opened: Opened, cache: str, front: Accelerator, progress: Progress)
     """
     opened = replace(opened, windows=replace(opened.windows, clips=replace(opened.windows.clips, cache=cache)))
     videos = [video for case, _ in opened.cases for video in case.videos]
-    for note in (*case_notes(videos), *format_notes(videos, opened.windows.clips.config.black_out)):
+    for note in (*opened.notes, *case_notes(videos), *format_notes(videos, opened.windows.clips.config.black_out)):
         progress.say(f"note     {note}")
     if opened.preparation is None:
         return opened

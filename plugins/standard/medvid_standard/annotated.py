@@ -16,6 +16,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from medvid.cohort import NewData
 from medvid.settings import compose_data, datasets_for
 from medvid_core.data import UNLABELLED, Case, Index, Source
 from medvid_core.errors import ConfigError, DataError, quoted
@@ -25,6 +26,7 @@ from medvid_core.specs import OutputSpec, resolve
 from medvid_core.tasks import masks_of
 from medvid_standard.datasets.folders import make_index, require_folder
 from medvid_standard.datasets.manifest import NOTHING_TO_LEARN
+from medvid_standard.datasets.videos import can_read as has_mask_files
 
 if TYPE_CHECKING:
     from medvid_core.specs import DatasetSpec
@@ -48,6 +50,8 @@ class AnnotatedConfig:
     """
 
     videos: str = ""
+
+    OF_FOLDER = frozenset(("videos",))
 
 
 @dataclass
@@ -123,6 +127,7 @@ class AnnotatedFolder:
         except ValueError:  # on another drive
             return path.as_posix()
 
+    @NewData.read_as(None)
     def dataset(self) -> tuple[DatasetSpec, Any]:
         """Return the data set that reads the source, and its settings; ``annotations`` reads videos in no layout.
 
@@ -130,13 +135,16 @@ class AnnotatedFolder:
             ConfigError: several data sets can read it, or a setting does not fit.
         """
         named = any(word.partition("=")[0] in ("dataset", "dataset.name") for word in self.settings)
-        is_known = named or any(not spec.generic for spec in datasets_for(registry(), self.source))
+        layouts = {spec.name for spec in datasets_for(registry(), self.source) if not spec.generic}
+        # masks with endings such as _seg are used only on request: the drawings may have been made without them
+        is_known = named or layouts - {"videos"} or has_mask_files(self.source)
         words = self.settings if is_known else ["dataset=annotations", *self.settings]
         spec, _, config = compose_data(registry(), str(self.source), words)
         if spec.name == "annotated":
             raise ConfigError(f"{self.source} was itself written by annotate. To go on with it, leave out --out.")
         return spec, config
 
+    @NewData.read_as(None)  # the folder records how its source is read
     def list_source(self) -> Index:
         """List all videos of the source, with the masks and labels that their layout gives them.
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import numpy as np
 
-from medvid.cohort import Remark
+from medvid.cohort import NewData, Remark
 from medvid_core.arrays import Array
 from medvid_core.data import UNLABELLED, Case, Index, Source
 from medvid_core.errors import ConfigError, DataError, did_you_mean, few
@@ -72,6 +72,8 @@ class AnnotationsConfig(TagConfig):
     mask_empty: str = ""
     mask_first_frame: int = -1
 
+    OF_FOLDER = frozenset(("annotations", "classes", "labels", "mask_nonzero", "mask_empty", "mask_first_frame"))
+
 
 class Outlines(str):
     """The options of a source of drawn masks: a hash of them, so that fingerprints need not go through all shapes.
@@ -102,6 +104,15 @@ def _has_annotations(paths: Sequence[Path]) -> bool:
     return False
 
 
+def can_read_class_folders(root: Path) -> bool:
+    """Whether this has the layout ``class-folders``. To test a classifier, one class or one clip of each will do."""
+    if class_folders.can_read(root):
+        return True
+    new = NewData.get_current()
+    is_classifier = bool(new and new.outputs and not new.list_classes("segmentation"))
+    return is_classifier and any(class_folders.count_clips(root)) and not _in_folder(root)
+
+
 def index_class_folders(root: Path | None, config: class_folders.ClassFoldersConfig) -> Index:
     """Return the index of the layout ``class-folders``, and point to annotation files: its folders may be patients."""
     found = class_folders.index(root, config)
@@ -128,6 +139,8 @@ def index(root: Path | None, config: AnnotationsConfig) -> Index:
         ConfigError: if a setting does not fit the files.
     """
     root = _required(root)
+    if new := NewData.get_current():
+        config = _inherit_settings(root, config, new)
     if config.mask_empty not in ("", "absent", "unlabelled", "unlabeled"):
         raise ConfigError(f"dataset.mask_empty={config.mask_empty} must be absent or unlabelled.")
     skipped: dict[str, str] = {}
@@ -167,6 +180,19 @@ def index(root: Path | None, config: AnnotationsConfig) -> Index:
         )
     made = make_index(cases, tuple(outputs), skipped if cases else skipped | unwanted, root, LAYOUT, unwanted)
     return replace(made, notes=(*made.notes, *notes), paths=paths)
+
+
+def _inherit_settings(root: Path, config: AnnotationsConfig, new: NewData) -> AnnotationsConfig:
+    """Return the settings for new data. The run's annotation file counts only if they have their own of that name."""
+    file = (root / new.of_run.get("annotations", "")).resolve()
+    names = ["annotations"] if file.exists() and file.is_relative_to(root.resolve()) else []
+    if new.of_run.get("mask_nonzero") and len(config.classes) < 2:
+        names.append("mask_nonzero")
+    if new.of_run.get("mask_empty") == "absent":
+        names.append("mask_empty")
+    config, classes = replace(config, **new.inherit(*names)), new.list_classes("segmentation")
+    is_unnamed = config.mask_nonzero and not config.classes and not new.mapped
+    return replace(config, classes=classes) if is_unnamed and len(classes) == 1 else config
 
 
 def chosen_videos(root: Path, config: AnnotationsConfig, skipped: dict[str, str]) -> list[AnnotatedVideo]:
@@ -236,6 +262,8 @@ def _labels(
             f"The annotations of {root} are boxes or clicks, and training needs masks. Make them with: medvid-run "
             f"annotate {root if ' ' not in str(root) else repr(str(root))}"
         )
+    if not kinds and (new := NewData.get_current()) and any(video.drawing.frames for video in videos):
+        return {name: name for name in known or new.list_classes("segmentation") if name != BACKGROUND}  # all are empty
     if not known or (notes and not any(video.drawing.frames for video in videos)):
         why = f"This was found: {'; '.join(notes)}" if notes else "Name the exported file with dataset.annotations=PATH"
         raise DataError(f"No outline or label was drawn on the videos at {root}. {why}.")

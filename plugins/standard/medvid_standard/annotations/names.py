@@ -18,7 +18,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from urllib.parse import unquote
 
-from medvid.cohort import Remark
+from medvid.cohort import NewData, Remark
 from medvid_core.data import Case, stem
 from medvid_core.data.readers.frames import SUFFIXES
 from medvid_core.errors import DataError, few
@@ -35,7 +35,7 @@ _CVAT_ARCHIVE = re.compile(r"task_(.+?)(?:_annotations|_dataset)?[-_][0-9]{4}(?:
 _CVAT_FRAME = re.compile(r"frame_[0-9]{6}")
 _OF_EXPORTS = frozenset(("annotations", "labels", *CONTAINERS))
 """Folders inside an export, which is named by the folder above them."""
-_ADDED = re.compile(r"[-_. ](xml|json|zip|nrrd|seg|segmentation|annotations?|labels?|masks?|cvat|coco)$")
+_ADDED = re.compile(r"[-_. ](xml|json|zip|nrrd|seg|segmentation|annotations?|label(map)?s?|masks?|gt|cvat|coco)$")
 _BY_PLACE = "the annotation file does not name this video: it was matched by its own name or place"
 _OTHER_FOLDER = Remark("the annotation file names another folder for this video: it was matched by the file's name")
 
@@ -302,6 +302,8 @@ class Finder:
         drawn = [part for part in parts if part.in_name and not part.drawing.is_blank]
         first = self.first_frame if self.first_frame >= 0 else self.counted_from(parts)
         first, notes = usual if first is None else first, tuple[str, ...]()
+        if drawn and first is None and (new := NewData.get_current()):
+            first = new.inherit("mask_first_frame").get("mask_first_frame")
         if drawn and self.first_frame < 0:
             case, numbers = self.cases[drawn[0].video], {part.frame or 0 for part in parts if part.in_name}
             is_cvats = all(_CVAT_FRAME.fullmatch(_name(part.drawing.image)[-1]) for part in drawn)
@@ -333,7 +335,7 @@ def _name(text: str) -> Name:
     """Split a path of any system, or a URL."""
     text = unquote(text.partition("?")[0]) if "://" in text else text
     parts = [part for part in re.split(r"[\\/]", unicodedata.normalize("NFC", text).casefold()) if part.strip(".")]
-    return (*parts[:-1], stem(Path(parts[-1]))) if parts else ()
+    return (*parts[:-1], stem(Path(parts[-1])).removesuffix(".seq")) if parts else ()
 
 
 @functools.lru_cache(maxsize=1)

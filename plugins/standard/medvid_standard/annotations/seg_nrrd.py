@@ -22,7 +22,7 @@ from medvid_standard.formats.nrrd_storage import Header, header
 VIDEO_TAG = "medvid.Video"
 """A tag of predicted segments: the name of their case."""
 
-_ENDING = re.compile(r"(?:[-_. ](?:label(?:map)?s?|masks?|seg(?:mentation)?))*(?:\.seq)?(?:\.seg)?\.nrrd$", re.I)
+_ENDING = re.compile(r"(?:[-_. ](?:label(?:map)?s?|masks?|gt|seg(?:mentation)?))*(?:\.seq)?(?:\.seg)?\.nrrd$", re.I)
 
 
 def recognises(file: AnnotationFile, head: bytes) -> bool:

@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
-from medvid.cohort import Remark
+from medvid.cohort import NewData, Remark
 from medvid_core.data import Case
 from medvid_core.errors import ConfigError, DataError, did_you_mean, few
 from medvid_core.specs import OutputSpec
@@ -61,6 +61,11 @@ def add_labels(
         )
     if config.tags == "none" or not found:
         return list(videos), []
+    new = NewData.get_current()
+    if new and (chosen := set(new.of_run.get("labels", ()))):
+        tagged = ({tag.label for tag in video.drawing.tags} for video in videos)
+        if any(own & chosen and own - chosen for own in tagged):  # the others answer another question, such as quality
+            config = replace(config, **new.inherit("labels"))
     names, cases, outputs = config.labels or found, [video.case for video in videos], []
     tags = [[_count_in_video(t, v.case, config) for t in v.drawing.tags if t.label in names] for v in videos]
     if not config.timeline_fps and any(tag.by_player for video in videos for tag in video.drawing.tags):
@@ -72,7 +77,7 @@ def add_labels(
         tags = [[Tag(tag.label) for tag in own] for own in tags]
     of_videos = [{tag.label for tag in own if tag.frames is None} for own in tags]
     if classes := _list_classes(names, set[str]().union(*of_videos)):
-        is_exclusive = all(len(own) <= 1 for own in of_videos)
+        is_exclusive = all(len(own) <= 1 for own in of_videos) and not (new and new.list_classes("multilabel"))
         outputs.append(
             OutputSpec(name="label", task="classification" if is_exclusive else "multilabel", classes=classes)
         )
@@ -114,7 +119,7 @@ def _describe_whole_video(tags: Sequence[Tag], video: AnnotatedVideo) -> bool:
 
 def _list_classes(order: Iterable[str], used: set[str]) -> tuple[str, ...]:
     """Return the used names in order. DataError: there is only one, so nothing could be told apart."""
-    if len(used) == 1:
+    if len(used) == 1 and not NewData.get_current():
         raise DataError(
             f"All tags and timeline labels are {min(used)!r}, and a label needs two classes. If the other frames are a "
             "class too, name it with dataset.untagged=NAME."

@@ -140,10 +140,10 @@ def medvid_datasets() -> list[DatasetSpec]:
         DatasetSpec(
             name="videos",
             tasks=DENSE_TASKS,
-            can_read=f"{module}.videos:can_read",
+            can_read=f"{module}.videos:recognises",
             index=f"{module}.videos:index",
             unlabelled=f"{module}.unlabelled:index",
-            loose=f"{module}.unlabelled:listed",
+            loose=f"{module}.unlabelled:find_loose",
             config=f"{module}.videos:VideosConfig",
             card=Card(
                 summary="Video files, each with a mask video name_mask.* or a folder name_mask/ beside it.",
@@ -212,7 +212,7 @@ def medvid_datasets() -> list[DatasetSpec]:
         DatasetSpec(
             name="class-folders",
             tasks=("classification", "ordinal"),
-            can_read=f"{module}.class_folders:can_read",
+            can_read=f"{drawn}:can_read_class_folders",
             generic=True,
             index=f"{drawn}:index_class_folders",
             unlabelled=f"{module}.class_folders:unlabelled",

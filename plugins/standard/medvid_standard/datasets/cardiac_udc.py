@@ -61,6 +61,8 @@ class CardiacUDCConfig:
     fill_contours: bool = True
     held_out_site: str = ""
 
+    OF_FOLDER = frozenset(("held_out_site",))
+
 
 @dataclass(frozen=True)
 class _Clip:

@@ -19,18 +19,18 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from medvid.cohort import Remark
+from medvid.cohort import NewData, Remark
 from medvid_core.data import Case, Index
 from medvid_core.data.readers.frames import SUFFIXES as IMAGES
 from medvid_core.errors import DataError, counted, did_you_mean, few
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets import buv, camus, cardiac_udc, echonet, ovarian, polyps, videos, vos, vtus
 from medvid_standard.datasets.folders import (
-    class_order,
     list_files,
     list_folders,
     make_index,
     natural_key,
+    order_for_model,
     require_folder,
 )
 from medvid_standard.datasets.frame_order import sequences
@@ -58,6 +58,7 @@ _NO_CLASSES = (*_THINGS, *(f"{name}s" for name in _THINGS))
 """Names that describe the kind of files, not their class."""
 
 _MOST_GRADES = 5
+_NO_CLIPS = "the folder holds neither frames nor clips"
 _LEARN_MASKS = "To learn from the masks, write a manifest with the columns file, mask and group_id."
 
 
@@ -74,21 +75,30 @@ class ClassFoldersConfig:
     classes: tuple[str, ...] = ()
     ordinal: bool = False
 
+    OF_FOLDER = frozenset(("classes", "ordinal"))
+
 
 def can_read(root: Path) -> bool:
     """Whether at least two folders contain clips, one of them several, and no other layout fits.
 
     One clip per folder means one folder per case, and folders called images or test are not classes.
     """
+    counts = count_clips(root)
+    return sum(count > 0 for count in counts) > 1 and max(counts) > 1
+
+
+def count_clips(root: Path) -> list[int]:
+    """Return the apparent number of clips in each folder; nothing if the folders cannot be classes."""
+    new = NewData.get_current()
+    if new and new.outputs and not new.list_classes("classification", "ordinal"):
+        return []
     if not root.is_dir() or manifests_in(root) or any(other.can_read(root) for other in _OTHERS):
-        return False
+        return []
     folders = list_folders(root)
     if any(folder.name.lower() in (*_PARTS, *_NO_CLASSES) for folder in folders):
-        return False
+        return []
     counts = [_count(folder) for folder in folders]
-    if not any(counts):
-        counts = [_count(folder, volumes=True) for folder in folders]
-    return sum(count > 0 for count in counts) > 1 and max(counts) > 1
+    return counts if any(counts) else [_count(folder, volumes=True) for folder in folders]
 
 
 def _count(folder: Path, volumes: bool = False) -> int:
@@ -124,13 +134,15 @@ def index(root: Path | None, config: ClassFoldersConfig) -> Index:
         )
     skipped: dict[str, str] = {}
     masks: list[Path] = []
-    chosen = config.classes or class_order(folders)
+    chosen = config.classes or order_for_model(folders)
     found = {name: _cases(folders[name], skipped, masks) for name in chosen}
     if not any(found.values()):  # NRRD files count only if there are no other clips
         skipped, masks = {}, []
         found = {name: _cases(folders[name], skipped, masks, volumes=True) for name in chosen}
     shown = few([path.relative_to(root).as_posix() for path in masks], 3)
-    if masks and not config.classes and _are_numbered(folders):
+    new = NewData.get_current()
+    is_sure = config.classes or (new and folders.keys() & new.list_classes("classification", "ordinal"))
+    if masks and not is_sure and _are_numbered(folders):
         raise DataError(
             f"The folders in {root} are numbered and hold clips with masks ({shown}): they look like patients, not "
             f"like classes. {_LEARN_MASKS} If the folders are classes, name them with dataset.classes=[…]."
@@ -138,12 +150,12 @@ def index(root: Path | None, config: ClassFoldersConfig) -> Index:
     empty = [name for name, cases in found.items() if not cases and name not in config.classes]
     skipped |= {name: "no clip in this folder can be read: it is not treated as a class" for name in empty}
     names = tuple(name for name in found if name not in empty)
-    if len(names) == 1:
+    if len(names) == 1 and not new:
         raise DataError(
             f"{root}: every clip is in the folder {names[0]!r}. There must be at least two classes to "
             f"distinguish; expected: {LAYOUT}."
         )
-    if not config.classes and _are_patients([found[name] for name in names]):
+    if not is_sure and _are_patients([found[name] for name in names]):
         raise DataError(
             f"Each folder in {root} holds the DICOM files of one patient: this looks like a hospital export, not like "
             "classes. List its cines with medvid-run data collect (from medvid-clinic). If the folders are classes, "
@@ -155,7 +167,12 @@ def index(root: Path | None, config: ClassFoldersConfig) -> Index:
         for case in found[name]
     ]
     task = "ordinal" if config.ordinal else "classification"
+    if new:
+        skipped |= {name_in(root, media): "it lies in no folder of a class" for media in clips_of(list_clips(root))}
     made = make_index(cases, (OutputSpec(name="label", task=task, classes=names),), skipped, root, LAYOUT)
+    if unused := [name for name in folders if name not in chosen]:
+        remark = Remark(f"folders that dataset.classes does not name are left out: {few(unused, 20)}")
+        made = replace(made, notes=(*made.notes, remark))
     if not masks:
         return made
     note = f"{counted(len(masks), 'mask')} among the clips left out ({shown}); each folder is a class. {_LEARN_MASKS}"
@@ -188,8 +205,11 @@ def unlabelled(root: Path | None, config: ClassFoldersConfig) -> Index:
     """
     root = require_folder(root, LAYOUT)
     masks: list[Path] = []
-    found = (media for folder in list_folders(root) for _, _, media in _media(folder, {}, masks))
+    skipped: dict[str, str] = {}
+    found = (media for folder in list_folders(root) for _, _, media in _media(folder, skipped, masks))
     if not config.classes and (any(media.reader in DICOM_READERS for media in found) or masks):
+        return listed(root, nested=True)
+    if not config.classes and NewData.get_current() and (list_clips(root) or _NO_CLIPS in skipped.values()):
         return listed(root, nested=True)
     return index(root, config)
 
@@ -245,7 +265,7 @@ def _media(
             if images:
                 yield from _frames(f"{name}/{deeper.name}", inside.name, deeper, images, skipped)
         if not clips and not any(images for _, images in framed):
-            skipped[name] = "the folder holds neither frames nor clips"
+            skipped[name] = _NO_CLIPS
 
 
 def _frames(

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
-from medvid.cohort import Remark
+from medvid.cohort import NewData, Remark
 from medvid_core.data import Case, Index
 from medvid_core.data.readers.frames import SUFFIXES
 from medvid_core.errors import DataError, counted, few
@@ -60,6 +60,13 @@ def class_order(names: Iterable[str]) -> tuple[str, ...]:
     """Return the names of classes in order: numbers by value, as grades rise, all others in natural order."""
     found = sorted(names, key=natural_key)
     return tuple(sorted(found, key=float) if all(map(_NUMBER.fullmatch, found)) else found)
+
+
+def order_for_model(names: Iterable[str]) -> tuple[str, ...]:
+    """Return the classes of new data in the model's order if it knows them all, and any others in `class_order`."""
+    new, found = NewData.get_current(), class_order(names)
+    known = (output.classes for output in (new.outputs if new else ()) if {*found} <= {*output.classes})
+    return tuple(sorted(found, key=next(known, found).index)) if new else found
 
 
 def list_folders(folder: Path) -> list[Path]:

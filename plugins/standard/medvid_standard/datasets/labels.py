@@ -8,10 +8,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from medvid.cohort import NewData
 from medvid_core.data import CineInfo, Target
 from medvid_core.errors import ConfigError, DataError, did_you_mean, few
 from medvid_core.specs import OutputSpec
-from medvid_standard.datasets.folders import class_order
+from medvid_standard.datasets.folders import order_for_model
 from medvid_standard.datasets.frame_labels import FrameCell, of_whole_clip
 from medvid_standard.datasets.tables import number_in, whole
 from medvid_standard.tables import TableColumn
@@ -154,7 +155,12 @@ def _label(rows: Numbered, config: LabelConfig, table: Path) -> Column | None:
         return None
     used = [(number, part) for number, text in said for part in (_several(text) if config.multilabel else [text])]
     task = "multilabel" if config.multilabel else "ordinal" if config.ordinal else "classification"
-    names = _names(used, config.labels, "labels", table, least=1 if config.multilabel else 2)
+    configured = config.labels
+    if config.multilabel and not configured and (new := NewData.get_current()):
+        known = new.list_classes(task)
+        if {name for _, name in used} < {*known}:  # the labels that no row has are taken to apply to none
+            configured = new.assumed["labels"] = known
+    names = _names(used, configured, "labels", table, least=1 if config.multilabel else 2)
     return Column(OutputSpec(name="label", task=task, classes=names), "label")
 
 
@@ -168,14 +174,14 @@ def _names(
     written = {name for _, name in used}
     numbers = {whole(name) for name in written}
     alike = len(numbers) < len(written) or all(name.lstrip("+-").isdecimal() for name in numbers)
-    names = tuple(configured) or class_order(numbers if alike else written)
+    names = tuple(configured) or order_for_model(numbers if alike else written)
     for number, name in used:
         if _meant(name, names) not in names:
             raise DataError(
                 f"{table}, row {number}: the label {name!r} is not in dataset.{setting}={list(names)}."
                 f"{did_you_mean(name, names)} Correct the row, or add the name."
             )
-    if len(names) < least:
+    if len(names) < (1 if NewData.get_current() else least):
         found = f"every label is {names[0]!r}" if names else "no row names a label"
         raise DataError(
             f"{table}: {found}. There must be "
@@ -219,7 +225,9 @@ def _frame_labels(rows: Numbered, config: LabelConfig, table: Path) -> Column | 
         for number, text in said
         for name in FrameCell(text, table, f"{table}, row {number}, column frame_labels").names()
     ]
-    meant = TableColumn(table, "frame_labels", dict(enumerate(name for _, name in used))).classes(config.frame_classes)
+    new = NewData.get_current()
+    known = config.frame_classes or (new.list_classes("frame_classification") if new else ())
+    meant = TableColumn(table, "frame_labels", dict(enumerate(name for _, name in used))).classes(known)
     used = [(number, meant[name]) for number, name in dict.fromkeys(used) if meant[name]]
     names = _names(used, config.frame_classes, "frame_classes", table)
     output = OutputSpec(name=FRAME_LABEL, task="frame_classification", classes=names)

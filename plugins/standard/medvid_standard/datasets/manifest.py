@@ -31,7 +31,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TypeVar
 
-from medvid.cohort import is_pseudonym
+from medvid.cohort import NewData, is_pseudonym
 from medvid_core.data import Case, CineInfo, Index, Source, Target, stem
 from medvid_core.errors import ConfigError, DataError, did_you_mean, few, together
 from medvid_standard.datasets.folders import make_index
@@ -54,6 +54,8 @@ from medvid_standard.datasets.patients import notes_on_patients
 from medvid_standard.datasets.points import PointColumn, find_points
 from medvid_standard.datasets.visits import histories, next_output
 from medvid_standard.tables import Table, is_table, open_table
+from medvid_standard.tables.headers import Header, split_header
+from medvid_standard.vocabulary import term
 
 __all__ = ["can_read", "index", "unlabelled"]
 
@@ -99,7 +101,7 @@ def index(root: Path | None, config: ManifestConfig) -> Index:
         DataError: if the table, a column, a file, a cell or a mask is missing or does not fit; the text names the row.
         ConfigError: if class names and mask values do not fit, or settings contradict each other.
     """
-    rows, table = _read(root, config)
+    rows, table, config = _read(root, config)
     with _explained(table):
         found = _progression(table, rows, config) if config.progression else _annotated(table, rows, config)
     return replace(found, notes=(*found.notes, *table.notes))
@@ -116,8 +118,9 @@ def _annotated(read: Table, rows: Sequence[Row], config: ManifestConfig) -> Inde
     columns = find_columns(numbered, config, table)
     points = find_points(numbered, config.points, table, min_likelihood=config.min_likelihood)
     if masks is None and not columns and points is None:
+        purpose = "score" if NewData.get_current() else "learn"
         raise DataError(
-            f"{table} {NOTHING_TO_LEARN}: there is nothing to learn. Fill the column mask, label, "
+            f"{table} {NOTHING_TO_LEARN}: there is nothing to {purpose}. Fill the column mask, label, "
             "frame_labels, anomaly or points, or name a column of classes with dataset.label_column=… or columns of "
             f"numbers with dataset.targets=[…]; columns found: {read.listing()}."
         )
@@ -143,7 +146,7 @@ def unlabelled(root: Path | None, config: ManifestConfig) -> Index:
     """
     if config.progression:
         return index(root, config)
-    rows, table = _read(root, config, annotated=False)
+    rows, table, config = _read(root, config, annotated=False)
     cases: list[Case] = []
     skipped: dict[str, str] = {}
     with _explained(table), together() as checked:
@@ -177,17 +180,40 @@ def _progression(read: Table, rows: Sequence[Row], config: ManifestConfig) -> In
     return make_index(cases, (next_output(name),), {**skipped, **left_out}, table, _VISITS)
 
 
-def _read(root: Path | None, config: ManifestConfig, annotated: bool = True) -> tuple[list[Row], Table]:
-    """Read the table: the root itself, or the manifest in it."""
+def _read(root: Path | None, config: ManifestConfig, annotated: bool = True) -> tuple[list[Row], Table, ManifestConfig]:
+    """Read the table, which is the root itself or the manifest in it; also return the settings that apply to it."""
     if root is None:
         raise DataError(f"No table was given. Name one with --data PATH: {LAYOUT}.")
     path, *others = (manifests_in(root) or [root / "manifest.csv"]) if root.is_dir() else [root]
     if not path.is_file():
         raise DataError(f"The table {path} does not exist. Name with --data {LAYOUT}, or a folder with manifest.csv.")
+    if new := NewData.get_current():
+        config = _choose_columns(path, config, new)
     rows, table = read_rows(path, config, annotated)
     if newer := [other.name for other in others if other.stat().st_mtime > path.stat().st_mtime]:
         table.notes.append(f"{path.name} was read, but {newer[0]} is newer: to read that, name it with --data")
-    return rows, table
+    return rows, table, config
+
+
+def _choose_columns(path: Path, config: ManifestConfig, new: NewData) -> ManifestConfig:
+    """Return the settings for a table of new data: what the model needs, and the run's columns if it has them."""
+    columns = open_table(path, optional=dict.fromkeys(KNOWN, ()) | {"file": FILE}).header
+    header, chosen = Header(columns), {}
+    for setting in ("group_column", "label_column") if new.outputs else ("group_column",):
+        if setting in new.of_run and header.matches([new.of_run[setting]]):
+            chosen |= new.inherit(setting)
+    if any(name in new.streams for name in new.of_run.get("covariates", ())):
+        chosen |= new.inherit("covariates")
+    if new.list_classes("multilabel") and not new.list_classes("classification", "ordinal") and not config.ordinal:
+        chosen["multilabel"] = True
+    if not (config.targets or config.progression):
+        targets = []
+        for name in new.list_classes("regression"):
+            aliases = [column for column in columns if term(name) and term(split_header(column)[0]) is term(name)]
+            mapped = [column for column in columns if {name.lower(), column.lower()} <= new.mapped]
+            targets += [name] if header.matches([name]) else mapped or aliases
+        chosen["targets"] = tuple(dict.fromkeys(targets))
+    return replace(config, **chosen)
 
 
 @contextmanager

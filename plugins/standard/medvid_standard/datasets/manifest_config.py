@@ -29,3 +29,8 @@ class ManifestConfig(LabelConfig, MaskConfig):
     group_column: str = "group_id"
     covariates: tuple[str, ...] = ()
     progression: str = ""
+
+    OF_FOLDER = MaskConfig.OF_FOLDER.union(
+        ("labels", "ordinal", "multilabel", "frame_classes", "points"),
+        ("targets", "covariates", "label_column", "group_column"),
+    )

@@ -7,11 +7,11 @@ import os
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from medvid.cohort import Remark
+from medvid.cohort import NewData, Remark
 from medvid_core.data import stem
 from medvid_core.errors import DataError, did_you_mean, few
 from medvid_standard.datasets.patients import is_trial_arm
@@ -52,9 +52,9 @@ class Row:
 
 def manifests_in(folder: Path) -> list[Path]:
     """Return the tables of a folder that are called ``manifest``, the preferred format first."""
-    order = (*SUFFIXES, *OTHER_SUFFIXES)
-    paths = (folder / f"{name}{suffix}" for suffix in order for name in ("manifest", "Manifest"))
-    found = {path.suffix: path for path in reversed(list(paths)) if path.is_file() and _lists_clips(path)}
+    order = [each for suffix in (*SUFFIXES, *OTHER_SUFFIXES) for each in (suffix, suffix.upper())]
+    paths = (folder / f"{name}{suffix}" for suffix in order for name in ("manifest", "Manifest", "MANIFEST"))
+    found = {path.suffix.lower(): path for path in reversed(list(paths)) if path.is_file() and _lists_clips(path)}
     return list(reversed(found.values()))
 
 
@@ -86,6 +86,8 @@ def read_rows(path: Path, config: ManifestConfig, annotated: bool = True) -> tup
     """
     numbers = [*config.covariates, *((*config.targets, config.progression) if annotated else ())]
     numbers = list(dict.fromkeys(filter(None, numbers)))
+    if (new := NewData.get_current()) and not (config.labels or config.classes):  # a class may be called None or NA
+        config = replace(config, labels=new.list_classes("classification", "ordinal", "multilabel"))
     classes = tuple(config.labels or config.classes)
     table = _open(path, config, numbers, annotated)
     rows = dict(table.rows)

@@ -12,7 +12,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from medvid.cohort import Remark
+from medvid.cohort import NewData, Remark
 from medvid_core.data import UNLABELLED, Case, Source
 from medvid_core.errors import DataError, few
 from medvid_standard.datasets.mask_places import Image, OtherSliceError
@@ -196,6 +196,10 @@ def with_classes(cases: Sequence[Case], masks: MaskPlan, config: MaskConfig) -> 
     for _, label in segments:
         names.setdefault(_key(label), label)
     notes: list[str] = []
+    if (new := NewData.get_current()) and not (config.classes or config.mask_values or config.mask_nonzero):
+        known = {_key(name) for name in (*new.list_classes("segmentation"), *new.mapped)} - {"background"}
+        if known.isdisjoint(names):  # labels such as Segment 1 do not say which class they are
+            masks = plan(config := replace(config, **new.inherit("classes", "mask_values")))
     if not (config.classes or config.mask_values or config.mask_nonzero) and len(ours) == len(sources):
         found = tuple(label for key, label in names.items() if key != "background")
         masks = plan(replace(config, classes=found if len(found) < 2 else ("background", *found)))

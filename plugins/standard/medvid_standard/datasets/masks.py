@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator, Sequence
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import KW_ONLY, dataclass, replace
 from pathlib import Path
 
+from medvid.cohort import NewData
 from medvid.media import video
 from medvid_core.arrays import Array
 from medvid_core.data import UNLABELLED, Case, Source, read_masks
@@ -51,6 +52,10 @@ class MaskConfig:
     mask_sparse: bool = False
     mask_empty: str = ""
     mask_first_frame: int = -1
+
+    OF_FOLDER = frozenset(
+        ("classes", "mask_values", "mask_nonzero", "mask_ignore", "mask_sparse", "mask_empty", "mask_first_frame")
+    )
 
 
 @dataclass(frozen=True)
@@ -145,6 +150,9 @@ def plan(config: MaskConfig) -> MaskPlan:
         )
     if config.mask_empty not in ("", "absent", ABSENT_IN_IMAGES, "unlabelled", "unlabeled"):
         raise ConfigError(f"dataset.mask_empty={config.mask_empty} must be absent or unlabelled.")
+    new = NewData.get_current()
+    if new and new.outputs and new.of_run.get("mask_empty") == "absent" and not config.mask_sparse:
+        config = replace(config, **new.inherit("mask_empty"))
     if not values and not config.mask_nonzero:
         binary = (0, 1) if config.mask_ignore == 255 else (0, 255)
         values = binary if len(classes) == 1 else tuple(range(len(classes)))
@@ -154,7 +162,7 @@ def plan(config: MaskConfig) -> MaskPlan:
         config.mask_nonzero,
         config.mask_ignore,
         config.mask_resize,
-        sparse=config.mask_sparse,
+        sparse=config.mask_sparse or new is not None,  # new data show by their files which frames have masks
         empty=config.mask_empty.replace("unlabeled", "unlabelled"),
         first=config.mask_first_frame,
     )

@@ -12,11 +12,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from medvid.cohort import Remark
+from medvid.cohort import NewData, Remark
 from medvid_core.data import UNLABELLED, Case, Source, format_named, format_spec, image_size, read_masks, stem
 from medvid_core.data.readers import frames as frame_files
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
+from medvid_standard.datasets._new_masks import fit_to_model
 from medvid_standard.datasets.folders import labelled_frames, pair
 from medvid_standard.datasets.mask_files import is_one_per_frame, pair_dicom, place_volumes
 from medvid_standard.datasets.mask_nrrd import place_nrrd
@@ -24,6 +25,7 @@ from medvid_standard.datasets.mask_numbers import COUNTED_FROM_0, by_number, fir
 from medvid_standard.datasets.mask_places import OtherSliceError, Placed, images_of, on_stack, place
 from medvid_standard.datasets.mask_segments import segments_source, with_classes
 from medvid_standard.datasets.masks import ABSENT_IN_IMAGES, MaskConfig, MaskPlan, check_masks
+from medvid_standard.datasets.masks import plan as plan_masks
 from medvid_standard.datasets.model_masks import are_predicted, with_model_masks
 from medvid_standard.formats import class_masks, dicom, dicom_seg, nifti, nrrd_segments, nrrd_storage, series
 from medvid_standard.formats.placed_masks import (
@@ -54,6 +56,9 @@ _OTHER_RATE = Remark(
 _EMPTY_FILES = Remark(
     "every frame has a mask file, so dataset.mask_sparse=true makes the empty ones unlabelled: set "
     "dataset.mask_empty=absent if they mean that the object is absent"
+)
+_EMPTY_SCORED = (
+    "empty masks are scored as frames without the object. If nobody drew on these frames, set dataset.mask_sparse=true"
 )
 _SHARED = "clips of different patients have the very same mask files: give each clip its own"
 _PIXELS_AT_ONCE = 2**25
@@ -255,12 +260,20 @@ def settle(cases: Sequence[Case], plan: MaskPlan | None, config: MaskConfig) -> 
     """
     if plan is None:
         return list(cases), []
+    new, asked = NewData.get_current(), config
+    if new:
+        if not new.list_classes("segmentation"):  # the masks are not used
+            return list(cases), [plan.output()]
+        cases, config = fit_to_model(cases, config, new)
+        plan = replace(plan_masks(config), sparse=config.mask_sparse)
     cases, plan = with_classes(_counted_alike(cases), plan, config)
     cases, plan, predicted = with_model_masks(cases, plan, config)
     others = [case for number, case in enumerate(cases) if "mask" in case.streams and number not in predicted]
-    check_masks([case for case in others if case.streams["mask"].reader != SEGMENTS], config)
+    checked = config if new and config.mask_values == new.of_run.get("mask_values") else asked
+    check_masks([case for case in others if case.streams["mask"].reader != SEGMENTS], checked)
     # where frames that were not drawn have no file, an empty file was drawn
-    omits = any(case.labelled is not None and _has_file_per_frame(case) for case in others)
+    annotated = [case for case in others if case.mask_count] if new else others
+    omits = any(case.labelled is not None and _has_file_per_frame(case) for case in annotated)
     for number, case in enumerate(cases):
         if "mask" not in case.streams:
             continue
@@ -273,9 +286,19 @@ def settle(cases: Sequence[Case], plan: MaskPlan | None, config: MaskConfig) -> 
             by_model = case.model_labelled if drawn is None else tuple(sorted({*case.model_labelled} & {*drawn}))
             notes = (*case.notes, _EMPTY_FILES) if implied else case.notes
             cases[number] = replace(case, labelled=drawn, model_labelled=by_model, notes=notes)
+        elif new and not (declared or plan.empty) and _may_be_sparse(case, new):
+            cases[number] = replace(case, notes=(*case.notes, _EMPTY_SCORED))
         if _is_turned_alone(case):
             cases[number] = replace(cases[number], notes=(*cases[number].notes, _TURNED))
     return _with_shared_noted(cases), [plan.output()]
+
+
+def _may_be_sparse(case: Case, new: NewData) -> bool:
+    """Whether empty masks may be undrawn: those of the run were, or the object is on half of the frames at most."""
+    if (drawn := _drawn(case)) is None or drawn == case.labelled:
+        return False
+    in_run = new.of_run.get("mask_sparse") or new.of_run.get("mask_empty", "").startswith("unlabel")
+    return bool(in_run) or 0 < len(drawn) <= case.mask_count / 2
 
 
 def _with_shared_noted(cases: Sequence[Case]) -> list[Case]:
@@ -311,7 +334,10 @@ def _counted_alike(cases: Sequence[Case]) -> list[Case]:
             files = [Path(path) for path in case.streams["mask"].paths if path]
             numbers = frame_numbers(files, case.frames, stem(Path(case.streams["video"].paths[0])))
             firsts.add(first_frame(numbers, case.frames) if numbers else None)
-    if len(known := firsts - {None}) != 1:
+    known = firsts - {None}
+    if not known and (new := NewData.get_current()) and new.of_run.get("mask_first_frame") in (0, 1):
+        known = set(new.inherit("mask_first_frame").values())
+    if len(known) != 1:
         return list(cases)
     return [_counted_from(case, known == {1}) if COUNTED_FROM_0 in case.notes else case for case in cases]
 

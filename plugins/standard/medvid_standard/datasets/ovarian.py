@@ -15,6 +15,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from medvid.cohort import NewData
 from medvid_core.data import Case, Index, Source
 from medvid_core.data.readers.frames import SUFFIXES
 from medvid_core.errors import DataError, did_you_mean, together
@@ -76,9 +77,13 @@ def index(root: Path | None, config: OvarianConfig) -> Index:
         ConfigError: if class names and mask values do not fit.
     """
     root = require_folder(root, LAYOUT)
+    files = {folder.name: _files(folder) for folder in list_folders(root)}
+    kinds = {kind for found in files.values() for kind in found.kinds} - {_INDEX}
+    if kinds and (new := NewData.get_current()) and config.classes == OvarianConfig.classes:
+        known, objects = new.list_classes("segmentation"), sorted(kinds - {"background"})
+        config = replace(config, classes=known if {*objects} <= {*known} else ("background", *objects))
     masks = plan(config)
     names = masks.classes if len(masks.classes) > 1 else ("background", *masks.classes)
-    files = {folder.name: _files(folder) for folder in list_folders(root)}
     _check_kinds(files, names, root)
     notes: list[str] = []
     table = read_cases(root, list(files), notes)
@@ -132,7 +137,7 @@ def _check_kinds(files: Mapping[str, _Files], names: Sequence[str], root: Path) 
             f"{root / name} holds masks of {kind!r}, which is not a class.{did_you_mean(kind, names)} Name all "
             f"classes, background first: dataset.classes=[{','.join((*names, *unknown))}]."
         )
-    if _INDEX in found or not found:  # without any mask the data cannot be scored, but can be predicted on
+    if _INDEX in found or not found or NewData.get_current():  # only training needs every class
         return
     for name in names[1:]:
         if name not in found:

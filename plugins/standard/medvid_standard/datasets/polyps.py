@@ -20,6 +20,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from medvid.cohort import NewData
 from medvid_core.data import Case, Index
 from medvid_core.data.readers.frames import SUFFIXES
 from medvid_core.errors import DataError, together
@@ -125,10 +126,12 @@ def _trains(name: Path) -> bool:
 
 def _cases(video: _Video, frames: list[Path], split: str | None, masks: MaskPlan, alone: bool) -> list[Case]:
     """One case, or one per picture for stills."""
-    if not video.masks.is_dir():
+    if not video.masks.is_dir() and not NewData.get_current():
         raise DataError(f"The masks of {video.frames} are missing: there is no folder {video.masks}. Add it.")
     name = video.name.as_posix() if video.name.parts else video.frames.parent.name
-    paths = pair(frames, list_files(video.masks, SUFFIXES), str(video.masks), sparse=True)
+    paths = pair(
+        frames, list_files(video.masks, SUFFIXES) if video.masks.is_dir() else [], str(video.masks), sparse=True
+    )
     if "kvasir" in name.lower():
         return [
             _case(f"{name}/{frame.stem}", "", [frame], (mask,), split, masks)

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
-from medvid.cohort import Remark, video_fingerprint
+from medvid.cohort import NewData, Remark, video_fingerprint
 from medvid.settings import compose_data, datasets_for
 from medvid_core.data import Case, Index
 from medvid_core.data.readers.frames import SUFFIXES
@@ -49,6 +49,8 @@ class PredictedConfig(MaskConfig):
 
     videos: str = ""
 
+    OF_FOLDER = frozenset(("videos", "mask_sparse", "mask_empty"))
+
 
 class _Prediction(NamedTuple):
     """The folder of one video, its case id, the fingerprint of its content, and the names of the model's objects."""
@@ -69,6 +71,7 @@ def can_read(root: Path) -> bool:
     return any((folder / "masks").is_dir() for folder in folders) and not (manifests_in(root) or list_clips(root, True))
 
 
+@NewData.read_as(None)  # the predictions name their classes, and their videos are found as before
 def index(root: Path | None, config: PredictedConfig) -> Index:
     """List the predictions whose videos are found. Patients are those of the videos.
 

@@ -9,9 +9,9 @@ from pathlib import Path
 
 from medvid.cohort import pseudonym
 from medvid.settings import datasets_for
-from medvid_core.data import Case, Index
+from medvid_core.data import Case, Index, format_spec
 from medvid_core.data.readers import frames
-from medvid_core.errors import DataError
+from medvid_core.errors import DataError, counted
 from medvid_core.plugins import registry
 from medvid_core.remedies import for_path
 from medvid_standard.datasets.folders import list_files, list_folders, natural_key, require_folder
@@ -47,6 +47,21 @@ def is_loose(path: Path, settings: Sequence[str]) -> bool:
     """Whether something is there whose layout no data set knows, and no setting ``dataset…`` says how to read it."""
     named = any(word.startswith("dataset") for word in settings)
     return not named and path.exists() and not datasets_for(registry(), path)
+
+
+def find_loose(path: Path) -> Index:
+    """List the videos at a path. Those in subfolders count if there are no others; else a note says so."""
+    inside = [] if _is_disc(path) or not path.is_dir() else list_folders(path)
+    suffixes = format_spec("video").suffixes + format_spec("nifti").suffixes
+    inside = [folder for folder in inside if any(file.name.lower().endswith(suffixes) for file in folder.glob("*"))]
+    try:
+        found = listed(path)
+    except DataError:
+        if not inside:
+            raise
+        return listed(path, nested=True)
+    note = f"the videos in {counted(len(inside), 'subfolder')} are left out: add dataset=videos to include them"
+    return replace(found, notes=(note,)) if inside else found
 
 
 def listed(path: Path, nested: bool = False, volumes: bool = False, divide: Divide = lambda media: [media]) -> Index:

@@ -1,8 +1,9 @@
 """A folder of video files with masks next to them.
 
 The masks of ``name.mp4`` are ``name_mask.avi`` (a video, preferably lossless, e.g. FFV1), or a folder ``name_mask/``
-with PNG files named by frame number; a TIFF stack or a NIfTI file also works. So do ``-mask``, ``.mask`` and the
-plurals. Subfolders are searched too. For masks elsewhere, or with other names, use the ``manifest`` layout.
+with PNG files named by frame number; a TIFF stack or a NIfTI file also works. So do endings such as ``-label``,
+``_seg`` and ``_gt``, and videos in NIfTI or DICOM files. Subfolders are searched too. For masks elsewhere, or with
+other names, use the ``manifest`` layout.
 """
 
 from __future__ import annotations
@@ -11,18 +12,26 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from medvid_core.data import Case, Index, format_spec
+from medvid.cohort import NewData
+from medvid_core.data import Case, Index, format_spec, stem
 from medvid_core.data.readers.frames import SUFFIXES as IMAGES
 from medvid_core.errors import DataError
-from medvid_standard.datasets.folders import list_files, list_folders, make_index, require_folder
+from medvid_core.plugins import registry
+from medvid_core.specs import DatasetSpec, resolve
+from medvid_standard.datasets.folders import list_folders, make_index, natural_key, require_folder
 from medvid_standard.datasets.manifest_rows import manifests_in
 from medvid_standard.datasets.masks import MaskConfig, plan
 from medvid_standard.datasets.matching import require_readable, settle, with_masks
-from medvid_standard.datasets.media import Media, locate_masks
+from medvid_standard.datasets.media import clips_of, locate_masks
+from medvid_standard.formats.detect import reader_by_name
 
 LAYOUT = "video files name.mp4 (or another kind), each with a folder name_mask/ of PNGs or a video name_mask.avi"
 MARKS = ("_mask", "-mask", ".mask", "_masks", "-masks", ".masks")
 """Suffixes that masks add to the names of their videos."""
+_READERS = ("video", "nifti", "dicom")
+_WORDS = ("label", "labels", "labelmap", "seg", "segmentation", "gt", "groundtruth", "annotation", "annotations")
+_ENDINGS = (*MARKS, *(gap + word for word in _WORDS for gap in "_-. "))
+"""All suffixes of masks, the most certain first. Other layouts also use those that are not in `MARKS`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -34,11 +43,20 @@ def can_read(root: Path) -> bool:
     """Whether there is a video with masks next to it, and no manifest, which would be more precise."""
     if not root.is_dir() or manifests_in(root):
         return False
-    return any(_beside(path) is not None for path in _videos(root))
+    pairs = _find_pairs(root, ("video",))
+    return any(masks and stem(masks).removeprefix(stem(path)) in MARKS for path, masks in pairs)
+
+
+def recognises(root: Path) -> bool:
+    """Whether `can_read` says so, or clips have masks with any of the known endings and no other layout fits."""
+    if not root.is_dir() or not any(masks for _, masks in _find_pairs(root, _READERS)):
+        return False
+    others = (spec for spec in registry().specs(DatasetSpec) if spec.can_read and spec.index != f"{__name__}:index")
+    return can_read(root) or not any(resolve(spec.can_read)(root) for spec in others)
 
 
 def index(root: Path | None, config: VideosConfig) -> Index:
-    """List the cases; the header of every video is opened. The group of a case is the case.
+    """List the cases; the header of every video is opened. A case is its own group, unless it names a patient.
 
     Raises:
         DataError: if the folder is missing or empty, masks and frames do not match, or no clip is usable.
@@ -48,44 +66,50 @@ def index(root: Path | None, config: VideosConfig) -> Index:
     settled = plan(config)
     cases: list[Case] = []
     skipped: dict[str, str] = {}
-    for path in _videos(root):
-        name = path.relative_to(root).with_suffix("").as_posix()
-        beside = _beside(path)
+    # beside annotated video files, those in other formats are mostly their originals
+    pairs = list(_find_pairs(root, ("video",) if can_read(root) and not NewData.get_current() else _READERS))
+    readers = {"video", *(reader_by_name(path.name) for path, beside in pairs if beside)}
+    names = {path.with_name(stem(path)) for path, _ in pairs if reader_by_name(path.name) == "video"}
+    for path, beside in pairs:
+        reader, bare = reader_by_name(path.name), path.with_name(stem(path))
+        if reader not in readers or (reader != "video" and bare in names):
+            continue
+        name = bare.relative_to(root).as_posix()
         if beside is None:
             skipped[name] = f"no mask beside {path.name}"
             continue
-        images = Media("video", (path,))
-        try:
-            masks = locate_masks(root, str(beside.relative_to(root)))
-            case = images.case(name, name)
-            require_readable(masks)
-        except DataError as error:
-            skipped[name] = str(error)
-            continue
-        cases.append(with_masks(case, masks, settled, images))
+        for images in clips_of([path]):
+            try:
+                masks = locate_masks(root, str(beside.relative_to(root)))
+                case = images.case(name)
+                require_readable(masks)
+            except DataError as error:
+                skipped[images.named(name)] = str(error)
+                continue
+            cases.append(with_masks(case, masks, settled, images))
     cases, outputs = settle(cases, settled, config)
     return make_index(cases, tuple(outputs), skipped, root, LAYOUT)
 
 
-def _videos(folder: Path, above: tuple[Path, ...] = ()) -> Iterator[Path]:
-    """Yield the video files that are not masks, in natural order, subfolders last; circular links are not followed."""
+def _find_pairs(
+    folder: Path, readers: tuple[str, ...], above: tuple[Path, ...] = ()
+) -> Iterator[tuple[Path, Path | None]]:
+    """Yield each clip with its masks or None, in natural order, subfolders last; circular links are not followed."""
     here = folder.resolve()
     if here in above:
         return
-    for path in list_files(folder, format_spec("video").suffixes):
-        if not path.stem.lower().endswith(MARKS):
-            yield path
-    for inside in list_folders(folder):
-        yield from _videos(inside, (*above, here))
-
-
-def _beside(path: Path) -> Path | None:
-    """The file or folder with the masks of a video; None if there is none."""
-    for mark in MARKS:
-        folder = path.with_name(path.stem + mark)
-        if folder.is_dir():
-            return folder
-        for suffix in (*format_spec("video").suffixes, *IMAGES, *format_spec("nifti").suffixes):
-            if (found := folder.with_name(folder.name + suffix)).is_file():
-                return found
-    return None
+    folders, suffixes = list_folders(folder), tuple(each for name in readers for each in format_spec(name).suffixes)
+    files = [path for path in folder.iterdir() if not path.name.startswith(".")]
+    clips = [path for path in files if path.name.lower().endswith(suffixes) and path.is_file()]
+    by_name = {path.name.lower(): path for path in folders}
+    for suffix in (*format_spec("video").suffixes, *IMAGES, *format_spec("nifti").suffixes) if clips else ():
+        by_name = {stem(path).lower(): path for path in files if path.name.lower().endswith(suffix)} | by_name
+    names = {path: stem(path).lower() for path in sorted(clips, key=lambda path: natural_key(path.name))}
+    beside = {path: [by_name[name + end] for end in _ENDINGS if name + end in by_name] for path, name in names.items()}
+    masks = {path for found in beside.values() for path in found}
+    for path, found in beside.items():
+        if path not in masks and not names[path].endswith(MARKS):
+            yield path, found[0] if found else None
+    for inside in folders:
+        if inside not in masks:
+            yield from _find_pairs(inside, readers, (*above, here))

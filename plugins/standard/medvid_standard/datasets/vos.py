@@ -13,6 +13,7 @@ from pathlib import Path
 
 import numpy as np
 
+from medvid.cohort import NewData
 from medvid_core.arrays import Array
 from medvid_core.data import Case, Index
 from medvid_core.data.readers.frames import SUFFIXES, read_raw_mask
@@ -81,7 +82,7 @@ def index(root: Path | None, config: VOSConfig) -> Index:
                 _pair_case(root, name, frames[name], masks, skipped)
     if config.mask_ignore in config.mask_values:  # 255 by default, which users who name the values know better
         config = replace(config, mask_ignore=-1)
-    settled = plan(config) if config.mask_values else _scan(config, masks, skipped, root)
+    settled = plan(config) if config.mask_values or NewData.get_current() else _scan(config, masks, skipped, root)
     cases = [_case(name, frames[name], masks[name], splits.get(name), settled) for name in masks]
     cases, outputs = settle(cases, settled, config)
     return make_index(cases, tuple(outputs), skipped, root, LAYOUT)
@@ -95,7 +96,7 @@ def _pair_case(
     annotations = list_files(folder, SUFFIXES) if folder.is_dir() else []
     if not frames:
         skipped[name] = "the folder holds no images"
-    elif not annotations:
+    elif not annotations and not NewData.get_current():
         skipped[name] = f"no annotations in {folder}"
     else:
         masks[name] = pair(frames, annotations, str(folder), sparse=True)

@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
+from medvid.cohort import NewData
 from medvid_core.data import Case, Index
 from medvid_core.data.readers.frames import SUFFIXES
 from medvid_core.errors import DataError, together
@@ -56,11 +57,12 @@ def index(root: Path | None, config: VTUSConfig) -> Index:
 
 def _case(folder: Path, frames: list[Path], mask_folder: Path, split: str, masks: MaskPlan) -> Case:
     """One sweep."""
-    if not mask_folder.is_dir():
+    if not mask_folder.is_dir() and not NewData.get_current():
         raise DataError(
             f"The masks of {folder} are missing: there is no folder {mask_folder}. Add it, or remove the case."
         )
-    paths = pair(frames, list_files(mask_folder, SUFFIXES), str(mask_folder), sparse=masks.sparse, remedy=SPARSE)
+    files = list_files(mask_folder, SUFFIXES) if mask_folder.is_dir() else []
+    paths = pair(frames, files, str(mask_folder), sparse=masks.sparse, remedy=SPARSE)
     return Case(
         case_id=folder.name,
         group_id=folder.name,

@@ -142,6 +142,15 @@ def test_the_gaps_in_a_sequence_are_unlabelled(tmp_path, by_manifest):
     np.testing.assert_array_equal(read_masks(case.streams["mask"], [1, 3]), truth()[[1, 3]])
 
 
+def test_each_sequence_gets_the_label_map_of_its_name(tmp_path):
+    fields = placed(OBLIQUE, after=1) | SEQUENCE
+    for name, time in (("a", "40"), ("b", "120")):
+        nrrd.write(str(tmp_path / f"{name}.seq.nrrd"), noise().T[:, :, None], fields)
+        items = truth()[[0, 1]].T[:, :, None]
+        nrrd.write(str(tmp_path / f"{name}-label.seq.nrrd"), items, fields | {"axis 3 index values": f"0 {time}"})
+    assert [case.labelled for case in dataset.index(tmp_path, dataset.AnnotationsConfig()).cases] == [(1,), (3,)]
+
+
 def test_a_label_map_beside_its_segmentation_is_read_once(tmp_path):
     clip(tmp_path, "nifti")
     as_slicer_saves(tmp_path / "clip.seg.nrrd", OBLIQUE)

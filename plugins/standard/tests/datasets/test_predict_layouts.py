@@ -70,9 +70,9 @@ def test_frames_and_masks_in_one_folder(predicted, tmp_path):
     assert predicted(tmp_path / "new") == {"c": 3}
 
 
-def test_masks_of_other_names_need_a_word(predicted, medvid, refused, model, tmp_path):
+def test_masks_of_other_names_need_no_word(predicted, tmp_path):
     scan(tmp_path / "data" / "a", masks=("background", "cyst"))
-    assert "is not a class" in refused("predict", model, tmp_path / "data", "--out", tmp_path / "x")
+    assert predicted(tmp_path / "data") == {"a": 3}
     assert predicted(tmp_path / "data", "dataset.classes=[background,cyst]") == {"a": 3}
 
 

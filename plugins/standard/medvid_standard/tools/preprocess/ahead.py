@@ -13,7 +13,7 @@ from medvid.cohort import (
     plan_preparation,
     prepare_index,
 )
-from medvid.settings import DEFAULT_DATASET, compose
+from medvid.settings import compose
 from medvid.system import create_accelerator
 from medvid_core.data import Index
 from medvid_core.errors import ConfigError
@@ -39,7 +39,7 @@ def prepare_dataset(model: str, data: str | None, settings: Sequence[str], cache
     plugins = registry()
     loose = Path(data) if data is not None and is_loose(Path(data), settings) else None
     # what suits the model's own phantom does not suit videos from elsewhere, so another data set stands for them
-    composed = compose(plugins, model, DEFAULT_DATASET if loose else data, settings)
+    composed = compose(plugins, model, "echo-phantom" if loose else data, settings)
     streams = composed.input_spec.streams
     preparation = plan_preparation(plugins, composed.config.preprocess, streams)
     if preparation is None:

@@ -1,0 +1,62 @@
+"""What a data set may know when it is read for a model that was trained on other data."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any
+
+from medvid_core.specs import OutputSpec
+
+_CURRENT: ContextVar[NewData | None] = ContextVar("new_data", default=None)
+
+
+@dataclass(frozen=True)
+class NewData:
+    """The model that new data are read for. The rules of training, such as two classes at least, do not apply to them.
+
+    The configuration class of a data set lists in ``OF_FOLDER`` the settings that describe one folder. New data do not
+    inherit these, but the data set may ask for one with `inherit` where the files leave it open.
+
+    Attributes:
+        outputs: what is scored; nothing if the videos are only predicted on.
+        streams: the inputs of the model.
+        layout: the data set of the run; empty if it is unknown.
+        of_run: the run's ``dataset.…`` settings, without the defaults and without those that the user has set now.
+        mapped: the names that ``evaluate.map`` mentions, in lower case.
+        assumed: receives the settings that were taken from the run or the model. The user is told about each.
+    """
+
+    outputs: tuple[OutputSpec, ...]
+    streams: tuple[str, ...]
+    layout: str
+    of_run: Mapping[str, Any]
+    mapped: frozenset[str]
+    assumed: dict[str, Any] = field(default_factory=dict)
+
+    @staticmethod
+    def get_current() -> NewData | None:
+        """Return the model that data are being read for; None if they are read as for training."""
+        return _CURRENT.get()
+
+    @staticmethod
+    @contextmanager
+    def read_as(new: NewData | None) -> Iterator[None]:
+        """Read data for this model until the block ends or, with None, as for training."""
+        token = _CURRENT.set(new)
+        try:
+            yield
+        finally:
+            _CURRENT.reset(token)
+
+    def inherit(self, *names: str) -> dict[str, Any]:
+        """Return those of some settings that the run has, and record that they are used."""
+        found = {name: self.of_run[name] for name in names if name in self.of_run}
+        self.assumed.update(found)
+        return found
+
+    def list_classes(self, *tasks: str) -> tuple[str, ...]:
+        """Return the model's classes for some tasks, in its order."""
+        return tuple(dict.fromkeys(name for output in self.outputs if output.task in tasks for name in output.classes))

@@ -1,0 +1,67 @@
+"""Notice data that number or name their classes in another order than the model does."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import numpy as np
+
+from medvid_core.evaluation.scoring import CaseRow
+from medvid_core.metrics.base import Floats
+from medvid_core.specs import OutputSpec
+
+_LEAST_SCORE, _LEAST_GAIN = 0.6, 0.3
+"""An exchange is worth a note if it raises the mean F1 score of its classes to this value, and by this much."""
+_FEWEST_LABELS = 4
+
+
+def warn_of_exchanged_classes(rows: Sequence[CaseRow], outputs: Sequence[OutputSpec]) -> Iterator[str]:
+    """Yield a note for each output whose result would be far better if some classes were exchanged."""
+    from scipy.optimize import linear_sum_assignment
+
+    for output in outputs:
+        if len(output.classes) < 2 or (counts := _count_agreement(rows, output)) is None:
+            continue
+        both, true, predicted = counts
+        is_mask = output.task == "segmentation"
+        first = int(is_mask)  # the background stays
+        scores = 2 * both / np.maximum(true[:, None] + predicted, 1)
+        # of equally good orders, the present one wins
+        _, best = linear_sum_assignment((scores + 1e-6 * np.eye(len(true)))[first:, first:], maximize=True)
+        moved = {old: new for old, new in enumerate(best + first, first) if old != new}
+        held = [old for old in moved if true[old]]
+        if len(held) < (1 if is_mask else 2):  # with labels of one class, any constant answer would look exchanged
+            continue
+        before, after = scores[held, held].mean(), scores[held, [moved[old] for old in held]].mean()
+        if after >= max(_LEAST_SCORE, before + _LEAST_GAIN):
+            rules = ", ".join(f"data/{output.classes[old]}:{output.classes[new]}" for old, new in moved.items())
+            yield (
+                f"{output.name}: {' and '.join(output.classes[old] for old in moved)} look exchanged: in another order "
+                f"their {'Dice' if is_mask else 'F1 score'} would be {after:.2f}, not {before:.2f}. Look at the "
+                f'annotations; if they are exchanged, set "evaluate.map=[{rules}]"'
+            )
+
+
+def _count_agreement(rows: Sequence[CaseRow], output: OutputSpec) -> tuple[Floats, Floats, Floats] | None:
+    """Return how often each true class meets each predicted one [K,K], and how often each is true and predicted [K]."""
+    if output.task == "segmentation":
+        pixels = np.sum([row.pixels for row in rows if row.pixels is not None], axis=0, dtype=np.float64)
+        return (pixels, pixels.sum(1), pixels.sum(0)) if pixels.ndim else None
+    if output.task not in ("classification", "frame_classification", "ordinal", "multilabel"):
+        return None
+    one_hot, truths, answers = np.eye(len(output.classes)), [], []
+    for case in (row.scored for row in rows if row.scored):
+        if (true := case.true_frames.get(output.name, case.true.get(output.name))) is None:
+            continue
+        predicted, known = np.atleast_2d(case.predicted[output.name]), ~np.isnan(np.ravel(true))
+        if output.task == "multilabel":
+            truths.append(np.nan_to_num(true)[None])
+            answers.append((predicted > 0.5) & known)
+        else:
+            chosen = (predicted > 0.5).sum(1) if output.task == "ordinal" else predicted.argmax(1)
+            truths.append(one_hot[np.ravel(true)[known].astype(int)])
+            answers.append(one_hot[chosen[known]])
+    if sum(map(len, truths)) < _FEWEST_LABELS:
+        return None
+    true, predicted = np.concatenate(truths), np.concatenate(answers)
+    return true.T @ predicted, true.sum(0), predicted.sum(0)
