@@ -160,6 +160,14 @@ def medvid_match(outputs: Sequence[OutputSpec], index: Index, composed: Resolved
 
 
 @hookspec(firstresult=True)
+def medvid_match_names(names: Sequence[str], known: Sequence[str], numbers: bool) -> Mapping[str, str] | None:
+    """Map the data's names of outputs or classes to those that a model knows, so that fine-tuning keeps their weights.
+
+    Leave out names without a match. The names of ``numbers`` may end in a unit.
+    """
+
+
+@hookspec(firstresult=True)
 def medvid_plan(request: PlanRequest) -> Plan | None:
     """Choose the settings of ``preset=auto``. Every process calls it, and all must get the same plan."""
 
@@ -227,10 +235,23 @@ def medvid_unlike(model: ModelInfo, video: Case) -> Sequence[str] | None:
 
 
 @hookspec(firstresult=True)
+def medvid_reading(model: ModelInfo, videos: Sequence[Case]) -> Mapping[str, Any] | None:
+    """Before training, settle how files are read. The answer gives the first entries of `ModelInfo.form`.
+
+    ``videos`` are those of all parts, so that folds agree: look only at how they are stored, never at their labels.
+    """
+
+
+@hookspec(firstresult=True)
+def medvid_harmonise(model: ModelInfo, videos: Sequence[Case]) -> Sequence[Case] | None:
+    """Return the training videos as these entries say, with their labels. ``medvid_adapt`` does so for all others."""
+
+
+@hookspec(firstresult=True)
 def medvid_form(session: Session, videos: Sequence[Case]) -> Mapping[str, Any] | None:
     """Record what the next two hooks need to know of the training ``videos`` and the trained ``session.network``.
 
-    The answer becomes `ModelInfo.form`, and is published with the model: it must be plain data from which no patient
+    The answer joins `ModelInfo.form`, and is published with the model: it must be plain data from which no patient
     can be recognised. Never look at test cases. Every process calls it, and the answer of the first counts.
     """
 
@@ -247,6 +268,11 @@ def medvid_adapt(model: ModelInfo, video: Case, preview: Preview | None) -> Adap
 @hookspec(firstresult=True)
 def medvid_judge(model: ModelInfo, video: Case) -> Judge | None:
     """Return what estimates the quality of a video's masks. It is asked if the model has a form, or ``clip.adapt``."""
+
+
+@hookspec
+def medvid_cautions(model: ModelInfo, video: Case, adapts: bool) -> Sequence[str] | None:
+    """Say in whole sentences what a model cannot use of a video. ``adapts`` tells whether ``medvid_adapt`` is asked."""
 
 
 @hookspec

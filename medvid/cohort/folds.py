@@ -27,7 +27,8 @@ class Folds:
         left_out: ids of cases that could not be used when the folds were made.
         made_with: the settings they were made with; empty if they were written by hand.
         imbalance: see `imbalance_of`; NaN where unknown.
-        training_only: ids of cases that every fold trains on and none tests, as they have no drawn mask.
+        training_only: ids of cases that every fold trains on and none tests, as they have no drawn mask or the
+            initial weights have learnt from their patients.
     """
 
     test: tuple[tuple[str, ...], ...]

@@ -110,6 +110,10 @@ class Memory:
                 patient = hidden or f"#{numbers.setdefault(case.group_id, len(numbers))}"
                 yield case.case_id, recording, patient, study, clips.get(case.case_id, 0), case.public_name
 
+    def hash_texts(self, texts: Iterable[str]) -> list[str]:
+        """Return texts as this run remembers the fingerprints of recordings."""
+        return _salted(self.salt, texts)
+
     def _hidden(self, domain: str, names: Sequence[str]) -> list[str]:
         """Return ids as they are remembered."""
         if self.key == "":

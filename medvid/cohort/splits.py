@@ -8,12 +8,13 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
 
+from medvid.cohort._lineage import Lineage
 from medvid.cohort.contents import MOST_MASKS, Content, list_optional_classes
 from medvid.cohort.drawn import scores_drawn_only
 from medvid.cohort.folds import Folds, split_by_file
@@ -36,6 +37,7 @@ def split_cases(
     outputs: Sequence[OutputSpec] = (),
     contents: Mapping[str, Content] | None = None,
     model_labelled: bool = False,
+    learnt: Collection[str] = (),
 ) -> Splits:
     """Return the cases of each part: a pure function of the cases, whatever their order, and of the configuration.
 
@@ -51,6 +53,8 @@ def split_cases(
         outputs: all outputs of the data, so that models that predict different things share their parts.
         contents: by case id, what the cases hold; None: taken from their targets.
         model_labelled: whether such masks are scored. If not, a group that has nothing else stays in training.
+        learnt: ids of the cases whose patients the initial weights have learnt from. They stay out of a random test
+            part, unless nobody else can be tested.
 
     Raises:
         DataError: a group in two parts, an unknown part, some cases with a part and some without, no training case, or
@@ -67,10 +71,16 @@ def split_cases(
     if fixed:
         fractions = {} if PARTS.index("val") in parts else {"val": config.val}
     cohort = Cohort.of(ordered, outputs, known, config) if any(fractions.values()) else None
-    staying = Cohort.training_only(ordered, config) if scores_drawn_only(cases, model_labelled) else None
+    staying = Cohort.training_only(ordered, config) & scores_drawn_only(cases, model_labelled)
+    unfit = staying | np.array([case.case_id in learnt for case in ordered], bool) if learnt else staying
     for number, (part, fraction) in enumerate(fractions.items()):
         if cohort is not None:
-            chosen = cohort.draw_part(parts == 0, fraction, [config.seed, number], max(1, config.attempts), staying)
+            seed, draws = [config.seed, number], max(1, config.attempts)
+            chosen = cohort.draw_part(parts == 0, fraction, seed, draws, staying)
+            if part == "test" and unfit[chosen].any() and not unfit.all():  # draw as many from the others
+                share = len(set(cohort.groups[chosen])) / len(set(cohort.groups[~unfit]))
+                unseen = cohort.draw_part(parts == 0, share, seed, draws, unfit)
+                chosen = unseen if unseen.any() else chosen
             parts[chosen] = PARTS.index(part)
     if training and config.test and not fixed and len(cases) > 1 and PARTS.index("test") not in parts:
         raise _explain_missing_test(ordered, known, config)
@@ -105,8 +115,9 @@ def split_usable_cases(
     if recorded:  # a resumed run keeps its parts
         left = cases if prepared is None else [prepared[c.case_id] for c in cases if c.case_id in prepared]
         return restore_splits(left, recorded), ()
+    learnt = Lineage.of_weights(composed.weights_file).find_patients(cases, composed.config.data_root)
     if prepared is None and not config.file and not (index.skipped and any(c.case_id in index.skipped for c in cases)):
-        return split_cases(cases, config, True, index.outputs, contents, by_model), ()
+        return split_cases(cases, config, True, index.outputs, contents, by_model, learnt), ()
     preprocessed_later = prepared is None and composed.config.preprocess.name != NO_PREPROCESSOR
     available = {case.case_id: case for case in cases} if prepared is None else prepared
     usable = {name: case for name, case in available.items() if name not in index.skipped}
@@ -119,11 +130,11 @@ def split_usable_cases(
         known = named if preprocessed_later else {*named, *usable}
         planned = split_cases([case for case in cases if case.case_id in known], config)
     else:
-        planned = split_cases(cases, config, True, index.outputs, contents, by_model)
+        planned = split_cases(cases, config, True, index.outputs, contents, by_model, learnt)
     parts = planned
     if gone and not named:
         left = [case for case in cases if case.case_id in usable]
-        parts = split_cases(left, config, False, index.outputs, contents, by_model)
+        parts = split_cases(left, config, False, index.outputs, contents, by_model, learnt)
     splits = {part: [usable[c.case_id] for c in members if c.case_id in usable] for part, members in parts.items()}
     for part in PARTS:
         kinds = {case.split for case in planned[part]}  # a part that the data set fixes cannot consist of other cases

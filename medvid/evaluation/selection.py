@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
+from medvid.cohort._lineage import Lineage
 from medvid.cohort.drawn import SCORE_THEM, mask_notes, scores_drawn_only
 from medvid.cohort.index import scan_contents
 from medvid.cohort.memory import Memory
@@ -60,6 +61,8 @@ class _Known:
         own: whether these are the data the model was trained with, wherever they lie.
         at_home: whether they are still in the same place, so that a case's name identifies its patient.
         notes: why this is uncertain.
+        lineage: whom the initial weights of the runs had learnt from.
+        root: where the data lie.
     """
 
     recorded: Mapping[str, Sequence[str]]
@@ -68,6 +71,8 @@ class _Known:
     own: bool
     at_home: bool
     notes: Sequence[str]
+    lineage: Lineage = field(default_factory=Lineage)
+    root: str | None = None
 
     @property
     def parts(self) -> dict[str, str]:
@@ -94,7 +99,9 @@ class _Known:
         same = {name for memory in self.memories for name in memory.same_patients(cases, trained, self.at_home)}
         patients = {case.group_id for case in every if parts.get(case.case_id) in ("train", "val")}
         same |= {case.case_id for case in cases if case.group_id in patients}
-        seen = [case.case_id for case in cases if parts.get(case.case_id) in ("train", "val")]
+        same |= self.lineage.find_patients(every, self.root)
+        earlier = self.lineage.find_recordings(cases)
+        seen = [c.case_id for c in cases if c.case_id in earlier or parts.get(c.case_id) in ("train", "val")]
         same.difference_update(seen)
         return seen, [case.case_id for case in cases if case.case_id in same]
 
@@ -183,7 +190,9 @@ def _known(composed: ResolvedConfig, loaded: Loaded, cases: Sequence[Case]) -> _
         notes.append("there is no record of the recordings the model was trained on: these may be among them")
     notes += dict.fromkeys(note for memory in memories for note in memory.key_notes(cases))
     known = bool(names) if at_home else 2 * len(names) > len(cases)
-    return _Known(recorded, names, memories, known, at_home, notes)
+    lineage = Lineage.inherited_by(runs)
+    notes += lineage.describe_gaps(cases)
+    return _Known(recorded, names, memories, known, at_home, notes, lineage, composed.config.data_root)
 
 
 def _is_same_place(composed: ResolvedConfig, run: StoredRun) -> bool:

@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 from pathlib import Path
 
 from torch import nn
 
+from medvid.cohort._lineage import Lineage
 from medvid.cohort.folds import Folds
 from medvid.cohort.identity import patient_notes
-from medvid.cohort.memory import Memory
-from medvid.cohort.splits import straddles
+from medvid.cohort.splits import fixes_parts, straddles
 from medvid.own.specs import is_own
 from medvid.prediction.cautions import on_weights
 from medvid.prediction.studies import warn_of_pooling_choice
 from medvid.training.start import Start
-from medvid_core.data.cases import Case, have_targets
+from medvid_core.data.cases import have_targets
 from medvid_core.data.readers.formats import format_notes
 from medvid_core.data.sampling import RankBatches, steps_per_epoch
 from medvid_core.errors import few
@@ -49,20 +48,29 @@ def on_training(session: Session, start: Start) -> list[str]:
         notes += _too_short(session.batches, session.config.train.max_steps)
     notes += format_notes(data.index.cases, session.info.black_out)
     if start.weights is not None and start.past is None:
-        notes += _learnt_before(StoredRun.of_model(start.weights), data.splits["test"])
+        notes += _describe_learnt(session, Lineage.of_weights(start.weights))
     if session.reported_split != "test":  # also where the test cases have gone since
         notes.append(f"no test cases: the result is that of the {session.reported_split} cases, and too optimistic")
     return notes
 
 
-def _learnt_before(run: StoredRun, tested: Sequence[Case]) -> list[str]:
-    """Warn if the run whose weights this one starts from has learnt from its test cases."""
-    if not (stored := run.identities):
-        return []
-    memory, parts = Memory.from_dict(stored), run.splits
-    learnt = {*parts["train"], *parts["val"]}
-    seen = learnt.intersection(memory.same_recordings(tested).values())
-    return [StoredRun.LEARNT_BEFORE] if seen or memory.same_patients(tested, learnt, named=False) else []
+def _describe_learnt(session: Session, lineage: Lineage) -> list[str]:
+    """Say what follows for the test if the initial weights have learnt from some of the patients."""
+    cases, tested, split = session.data.index.cases, session.data.splits["test"], session.config.split
+    learnt, notes = lineage.find_patients(cases, session.config.data_root), lineage.describe_gaps(cases)
+    is_random = not split.file and not fixes_parts(cases)
+    if seen := [case.case_id for case in tested if case.case_id in learnt]:
+        remedy = "Nobody else can be tested: add new patients" if is_random else "Test on other patients"
+        notes += [StoredRun.LEARNT_BEFORE, f"--weights has learnt from {len(seen)} test case(s): {few(seen)}. {remedy}"]
+    elif learnt and tested and is_random:
+        session.progress.say(f"split    {len(learnt)} case(s) stay out of the test: --weights knows their patients")
+        held, patients = (len({case.group_id for case in each}) for each in (tested, cases))
+        if held < round(split.test * patients) and len(tested) + len(learnt) == len(cases):
+            notes.append(
+                f"only {held} of {patients} patients are tested, as --weights has learnt from the others or from "
+                "patients with their ids. Add patients, or hold out more in the run that makes the weights (split.test)"
+            )
+    return notes
 
 
 def _frozen_at_random(model: nn.Module) -> list[str]:

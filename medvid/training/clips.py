@@ -27,6 +27,7 @@ from medvid.own.network import Network
 from medvid.settings.composition import compose
 from medvid.system import devices
 from medvid.training.inputs import epoch_items, plan_model, plan_reading
+from medvid.training.transfer import match_classes
 from medvid_core import plugins
 from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.config.settings import NO_PREPROCESSOR, AugmentConfig, RunConfig
@@ -214,7 +215,7 @@ def _configuration(
             raise CheckpointError(f"{file} is not a model file.")
         info, run = ModelInfo.from_header(header), StoredRun.of_model(file)
         if run.config_file is not None:
-            return compose(registry, None, data, words, run.config_file), info, run
+            return replace(compose(registry, None, data, words, run.config_file), weights_file=file), info, run
     kept: dict[str, Any] = {"outputs": [output.name for output in info.outputs]}
     if not any(word.startswith(("preprocess=", "preprocess.name=")) for word in words):
         kept |= {f"preprocess.{key}": value for key, value in {"name": NO_PREPROCESSOR, **info.preprocess}.items()}
@@ -239,7 +240,7 @@ def _for_model(planned: ModelInfo, own: ModelInfo | None) -> ModelInfo:
     if own is None:
         return planned
     for ours, theirs in ((a, b) for a in own.outputs for b in planned.outputs if a.name == b.name):
-        if (ours.task, tuple(ours.classes)) != (theirs.task, tuple(theirs.classes)):
+        if ours.task != theirs.task or list(map(match_classes(theirs, ours).get, theirs.classes)) != list(ours.classes):
             raise ConfigError(
                 f"The model predicts {ours.name} as [{','.join(ours.classes)}], but the data have "
                 f"[{','.join(theirs.classes)}]. Give the model by name, and build it with clips.create_model()."

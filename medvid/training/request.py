@@ -26,6 +26,7 @@ from medvid_core.runs.stored import StoredRun, for_run
 from medvid_core.specs import RANDOM, ModelSpec, Settings, Weights
 
 if TYPE_CHECKING:
+    from medvid_core.data.cases import Case
     from medvid_core.training.session import Session
 
 _SAME_NETWORK = ("model.name", "model.scan_backend")
@@ -56,6 +57,12 @@ class Outset:
 
         return start_of(self.weights, self.source)
 
+    def find_learnt(self, cases: Sequence[Case], root: str | None) -> set[str]:
+        """Return the ids of the cases, of the data at ``root``, whose patients the weights have learnt from."""
+        from medvid.cohort._lineage import Lineage
+
+        return Lineage.of_weights(self.weights).find_patients(cases, root)
+
     def train(
         self,
         composed: ResolvedConfig,
@@ -74,6 +81,7 @@ class Outset:
         from medvid.training.setup import build_session
         from medvid.training.start import Start
 
+        composed = replace(composed, weights_file=self.weights)
         return build_session(
             Start(composed=composed, registry=registry, directory=Path(), weights=self.weights, source=self.source)
         )
@@ -188,6 +196,7 @@ class TrainingRequest:
             if before is not None or "preset" not in given:
                 return following(before)
         draft = compose(registry, self.model, self.data, self.settings, self.config, theirs.listed, Plan())
+        draft.weights_file = theirs.weights
         request = PlanRequest(draft=draft, given=given, obtain=obtain if free else None, folds=folds, searches=searches)
         if (plan := registry.manager.hook.medvid_plan(request=request)) is None:
             raise ConfigError(

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import functools
 from collections.abc import Iterator
 from pathlib import Path
 
+from medvid.cohort._lineage import Lineage
 from medvid.settings.launcher import check_launcher
 from medvid.system import devices
 from medvid.system.environment import now
 from medvid.system.folder import refuse_run, reserved, run_folder
+from medvid.training._criterion import counting_failures
 from medvid.training.finish import finish
 from medvid.training.pretrained import start_of
 from medvid.training.resume import ResumeState
@@ -52,6 +55,7 @@ def train(
     Raises:
         MedvidError: the data, the configuration or a checkpoint cannot be used.
     """
+    composed = dataclasses.replace(composed, weights_file=weights)
     check_launcher(composed.settings, composed.origins.__getitem__)
     accelerator = devices.create_accelerator(composed.config.train.precision)
     wanted = resume or out or run_folder(composed.model.name, composed.dataset.name)
@@ -89,6 +93,8 @@ def _trained(session: Session, weights: Path | None, source: str | None) -> Run:
     """Carry out an open session, and tell the record and the observers how it has begun and ended."""
     run, observers = session.run, session.observers
     if weights is not None:
+        if run.main:
+            Lineage.of_weights(weights).write(run.stored)
         run.update(begun_from=start_of(weights, source))
         session.save()  # a run killed before its first checkpoint restarts from these
     cases = [case for part in session.data.splits.values() for case in part]
@@ -117,7 +123,7 @@ def _train_and_finish(session: Session) -> None:
     stop.sharded = session.config.train.shard and not stop.alone
     stop.rescue = functools.partial(_rescue, session)
     with stop:
-        with session.progress, _saved_if_interrupted(session):
+        with session.progress, _saved_if_interrupted(session), counting_failures(session):
             train_loop(session)
         stop.rescue = lambda _: _rescue(session, waiting=False)  # the best weights replace the last ones
         with session.progress, stop.at_once(True):

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from medvid_core.errors import ConfigError, few
 from medvid_core.models.build import build_model, describe
 from medvid_core.models.info import ModelInfo
+from medvid_core.plugins import registry
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 from medvid_core.weights import ImportReport
@@ -35,16 +36,30 @@ class Transfer(ImportReport):
 
 
 def are_alike(ours: Sequence[OutputSpec], theirs: Sequence[OutputSpec]) -> bool:
-    """Whether outputs differ at most in that all their classes have other names, as ``foreground`` and ``lesion``."""
+    """Whether outputs have the same classes in the same order, or all new names, as ``foreground`` and ``lesion``."""
     return len(ours) == len(theirs) and all(
-        (new.name, new.task, len(new.classes)) == (old.name, old.task, len(old.classes))
-        and (tuple(new.classes) == tuple(old.classes) or not _list_shared_classes(new, old))
+        (new.name, new.task, len(new.classes)) == (old.name, old.task, len(old.classes)) and _keeps_places(new, old)
         for new, old in zip(ours, theirs, strict=True)
     )
 
 
-def _list_shared_classes(new: OutputSpec, old: OutputSpec) -> list[str]:
-    return [name for name in task_of(new).classes(new) or new.classes if name in old.classes]
+def _keeps_places(new: OutputSpec, old: OutputSpec) -> bool:
+    matched = match_classes(new, old)
+    are_all_new = matched.keys().isdisjoint(task_of(new).classes(new) or new.classes)
+    return are_all_new or list(map(matched.get, new.classes)) == list(old.classes)
+
+
+def match_classes(new: OutputSpec, old: OutputSpec) -> dict[str, str]:
+    """Map the classes of an output to those of another. The background of masks may have any name."""
+    task = task_of(new)
+    if task.belongs_to == "pixel" and min(len(new.classes), len(old.classes)) > 1:
+        return {new.classes[0]: old.classes[0], **_match_names(new.classes[1:], old.classes[1:])}
+    return _match_names(new.classes, old.classes, task.numeric)
+
+
+def _match_names(names: Sequence[str], known: Sequence[str], numbers: bool = False) -> dict[str, str]:
+    found = registry().manager.hook.medvid_match_names(names=names, known=known, numbers=numbers)
+    return {name: name for name in names if name in known} if found is None else dict(found)
 
 
 def build_for(info: ModelInfo, outputs: Sequence[OutputSpec]) -> nn.Module:
@@ -54,20 +69,40 @@ def build_for(info: ModelInfo, outputs: Sequence[OutputSpec]) -> nn.Module:
 
 
 def transfer_weights(trained: nn.Module, model: nn.Module) -> Transfer:
-    """Copy all that two networks have in common. Of the weights of classes, those with the same name are copied.
+    """Copy all that two networks have in common. Of the weights of classes, those whose names match are copied.
 
     Raises:
         ConfigError: the network cannot be built for other classes.
     """
+    ours, theirs, state = describe(model).outputs, describe(trained).outputs, trained.state_dict()
+    names = _match_names([each.name for each in ours], [each.name for each in theirs])
+    respelt = [replace(each, name=names.get(each.name, each.name)) for each in ours]
+    if are_alike(respelt, theirs) and state.keys() == model.state_dict().keys():
+        model.load_state_dict(state)
+        return Transfer(source="", loaded=tuple(state), summary="all weights")
+    try:
+        return _transfer_by_class(trained, model)
+    except ConfigError as error:
+        new, old = ("; ".join(f"{each.name} [{', '.join(each.classes)}]" for each in side) for side in (ours, theirs))
+        raise ConfigError(
+            f"The weights are for {old}, but the data have {new}. If these are the same classes, list them in the "
+            f"order of the weights. {error}"
+        ) from None
+
+
+def _transfer_by_class(trained: nn.Module, model: nn.Module) -> Transfer:
     old, new, of_classes, clauses = trained.state_dict(), model.state_dict(), dict[str, Tensor](), []
+    carried = dict(old)
     for output in describe(model).outputs:
         slots = _find_class_slots(model, output)
         of_classes |= {key: new[key].clone() for key in slots.keys - of_classes.keys()}
         kept = []
-        if (before := _find_counterpart(output, describe(trained).outputs)) is not None:
+        for before in _find_counterparts(output, describe(model).outputs, describe(trained).outputs):
             old_slots = _find_class_slots(trained, before)
-            for name in slots.of_class:
-                targets, sources = list(slots.select(of_classes, name)), list(old_slots.select(old, name))
+            carried |= _move_head(old, old_slots.keys, slots.keys)
+            by_label = _match_names(list(slots.of_class), list(old_slots.of_class))  # the thresholds between grades
+            for name, old_name in (by_label | match_classes(output, before)).items():
+                targets, sources = list(slots.select(of_classes, name)), list(old_slots.select(old, old_name))
                 if targets and [each.shape for each in targets] == [each.shape for each in sources]:
                     kept.append(name)
                     for target, source in zip(targets, sources, strict=True):
@@ -75,18 +110,32 @@ def transfer_weights(trained: nn.Module, model: nn.Module) -> Transfer:
         clauses += [f"the weights for {few(kept)}"] if kept else []
         if fresh := [name for name in slots.of_class if name not in kept]:
             clauses.append(f"new: {few(fresh)}")
-    shared = {key: old[key] for key in new if key in old and key not in of_classes and old[key].shape == new[key].shape}
+    fitting = (key for key in new if key in carried and carried[key].shape == new[key].shape)
+    shared = {key: carried[key] for key in fitting if key not in of_classes}
     model.load_state_dict({**new, **shared, **of_classes})
     share = sum(new[key].numel() for key in shared) / sum(each.numel() for each in new.values())
     summary = "; ".join([f"the layers that all classes share ({100 * share:.1f} % of the network)", *clauses])
     return Transfer(source="", loaded=tuple(shared), summary=summary)
 
 
-def _find_counterpart(output: OutputSpec, trained: Sequence[OutputSpec]) -> OutputSpec | None:
-    """Return the trained output with the same task and name, or else the only one with that task."""
-    same_task = [each for each in trained if each.task == output.task]
-    candidates = [each for each in same_task if each.name == output.name] or same_task
-    return candidates[0] if len(candidates) == 1 else None
+def _find_counterparts(
+    output: OutputSpec, ours: Sequence[OutputSpec], trained: Sequence[OutputSpec]
+) -> list[OutputSpec]:
+    """Return the trained output of this task that has the name, else the only one, else those with its numbers."""
+    same_task, numeric = {each.name: each for each in trained if each.task == output.task}, task_of(output).numeric
+    if name := _match_names([each.name for each in ours], list(same_task), numeric).get(output.name):
+        return [same_task[name]]
+    return [each for each in same_task.values() if len(same_task) == 1 or (numeric and match_classes(output, each))]
+
+
+def _move_head(state: State, old_keys: set[str], new_keys: set[str]) -> State:
+    """Return the weights of an output's head under its new keys: networks file heads by the output's name or place."""
+    old, new = (min(keys, default="").split(".") for keys in (old_keys, new_keys))
+    for depth in range(1, len(new)):
+        source, target = (".".join(parts[:depth]) + "." for parts in (old, new))
+        if source != target:
+            return {target + key.removeprefix(source): value for key, value in state.items() if key.startswith(source)}
+    return {}
 
 
 @dataclass(frozen=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 from medvid_core.config.outputs import input_of, usable_outputs
@@ -28,6 +29,7 @@ class ResolvedConfig:
         weights: the published weights that the run starts from, if any.
         original: the name of the data set or, if it is a copy such as shards, of its original.
         plan: what ``preset=auto`` has chosen, and why; None for any other preset.
+        weights_file: the file that a new run starts from. Patients whom it has learnt from stay out of the test.
     """
 
     config: RunConfig
@@ -38,6 +40,7 @@ class ResolvedConfig:
     weights: Weights | None = None
     original: str = ""
     plan: Plan | None = None
+    weights_file: Path | None = None
 
     @property
     def input_spec(self) -> ClipSpec:

@@ -177,6 +177,10 @@ class _OverBatches:
         """Forget all batches."""
         vars(self).pop("_updates", None)
 
+    def criterion(self, summary: Mapping[str, float]) -> float:
+        """Return the value that chooses a checkpoint. A metric that leaves out failed cases can charge for them."""
+        return summary.get(self.name, math.nan)
+
     def _scored_clips(self, outputs: Mapping[str, Tensor], batch: Batch) -> list[Any]:
         checked = check_arguments(f"The metric {self.name!r}", self.outputs, outputs, batch)
         clips = (self._score_clip(clip) for clip in clips_of(self.outputs, outputs, checked))
@@ -301,10 +305,6 @@ class Metric(_OverBatches):
         """Return the metric over all cases."""
         names = dict.fromkeys(name for row in rows for name in row if name.split("/")[0] == self.name)
         return {name: mean([row.get(name, math.nan) for row in rows]) for name in names}
-
-    def criterion(self, summary: Mapping[str, float]) -> float:
-        """Return the value that chooses a checkpoint. A metric that leaves out failed cases can charge for them."""
-        return summary.get(self.name, math.nan)
 
     def _score_clip(self, clip: PredictedClip) -> tuple[Mapping[str, Any], Case] | None:
         mask, real = clip.sample["mask"].long(), clip.sample["frame_real"]

@@ -37,6 +37,7 @@ class StoredRun:
 
     RECORD, SUMMARY, CV = "run.json", "summary.json", "cv.json"
     CONFIG, SPLITS, IDENTITIES, LOG = "config.yaml", "splits.json", "identities.json", "metrics.jsonl"
+    INHERITED = "inherited.json"
     CASES, FRAMES, PIXELS, CURVES = "cases.csv", "frames.csv", "pixels.csv", "curves.csv"
     MODEL, BEST, LAST = "model.safetensors", "checkpoints/best.safetensors", "checkpoints/last.safetensors"
     _KINDS = (("run", RECORD, "report.html"), ("evaluation", SUMMARY, "evaluation.html"), ("cv", CV, "cv.html"))

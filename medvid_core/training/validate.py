@@ -12,7 +12,6 @@ from medvid_core.errors import DataError
 from medvid_core.evaluation.alarms import set_alarms
 from medvid_core.evaluation.scoring import CaseRow, problems, score_cases, without_further_metrics
 from medvid_core.inference.answers import unread_clips
-from medvid_core.metrics.base import Metric
 from medvid_core.models.build import save_model
 from medvid_core.runs.stored import StoredRun
 from medvid_core.training.session import Session
@@ -77,7 +76,7 @@ def _compare_with_best(session: Session, network: nn.Module, summary: dict[str, 
     """Keep the weights if the first metric has improved; otherwise, count towards an early stop."""
     state, first = session.state, session.scorer.metrics[0]
     name = first.name
-    value = first.criterion(summary) if isinstance(first, Metric) else summary.get(name, math.nan)
+    value = first.criterion(summary)
     if math.isnan(value):
         kept = "the last is kept" if math.isnan(state.best) else "the best so far is kept"
         session.note(

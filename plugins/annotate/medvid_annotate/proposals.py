@@ -20,6 +20,7 @@ from medvid_core.errors import ConfigError, DataError, few, raise_if_unavailable
 from medvid_core.inference import Quality
 from medvid_core.io import whole
 from medvid_core.models import weights_hash
+from medvid_core.plugins import registry
 from medvid_core.tasks import masks_of
 from medvid_standard.annotated import AnnotatedFolder
 
@@ -95,7 +96,8 @@ class Proposer:
         if not folder.classes:
             folder.classes, folder.added = list(names), list(names)
             folder.save()
-        self.labels = [0, *map(folder.find_label, names)]
+        matched = registry().manager.hook.medvid_match_names(names=names, known=folder.classes, numbers=False)
+        self.labels = [0, *(folder.classes.index(matched[name]) + 1 if name in matched else 0 for name in names)]
         self.notes = list(self._predictor.cautions(decides=False))
         if len(names) == len(folder.classes) == 1 and not self.labels[1]:
             self.labels[1] = 1

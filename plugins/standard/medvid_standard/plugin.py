@@ -200,6 +200,14 @@ def medvid_match(outputs: Sequence[OutputSpec], index: Index, composed: Resolved
 
 
 @hookimpl(trylast=True)
+def medvid_match_names(names: Sequence[str], known: Sequence[str], numbers: bool) -> Mapping[str, str]:
+    """Match names by their spelling and by the vocabulary, as ``evaluate`` does."""
+    from medvid_standard.tables._names import match_names
+
+    return match_names(names, known, numbers)
+
+
+@hookimpl(trylast=True)
 def medvid_plan(request: PlanRequest) -> Plan:
     """Choose network, clips and schedule from the data."""
     from medvid_standard.planning.planner import make_plan
@@ -273,11 +281,36 @@ def medvid_adapt(model: ModelInfo, video: Case, preview: Preview | None) -> Adap
 
 
 @hookimpl(trylast=True)
-def medvid_judge(model: ModelInfo, video: Case) -> Judge:
+def medvid_judge(model: ModelInfo, video: Case) -> Judge | None:
     """Estimate the Dice of masks from their confidence, shape and steadiness."""
+    from medvid_standard._adapting.form import is_in_training
     from medvid_standard._adapting.quality import MaskJudge
 
-    return MaskJudge(model, video)
+    return None if is_in_training(model) else MaskJudge(model, video)
+
+
+@hookimpl(trylast=True)
+def medvid_reading(model: ModelInfo, videos: Sequence[Case]) -> Mapping[str, Any]:
+    """Record the orientation and the kind of values of NIfTI, NRRD and DICOM files."""
+    from medvid_standard._adapting.reading import survey_files
+
+    return survey_files(model, videos)
+
+
+@hookimpl(trylast=True)
+def medvid_harmonise(model: ModelInfo, videos: Sequence[Case]) -> Sequence[Case]:
+    """Scale such files robustly, and turn them into one orientation."""
+    from medvid_standard._adapting.reading import harmonise_all
+
+    return harmonise_all(model, videos)
+
+
+@hookimpl
+def medvid_cautions(model: ModelInfo, video: Case, adapts: bool) -> list[str]:
+    """Warn of black frames, unlikely axes, and files that are read with a doubtful scale or orientation."""
+    from medvid_standard._adapting.unusable import list_cautions
+
+    return list(list_cautions(model, video, adapts))
 
 
 @hookimpl

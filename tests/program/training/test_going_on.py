@@ -46,6 +46,37 @@ def test_a_class_of_the_same_name_keeps_its_logits(name, task, classes, tmp_path
     assert said.endswith("new: c") == ("c" in classes)
 
 
+@pytest.mark.parametrize(
+    ("name", "task", "before", "after", "order"),
+    [
+        ("unet", "segmentation", ("bg", "lv", "la"), ("Background", "LA", "Left ventricle"), [0, 2, 1]),
+        ("cnn", "classification", ("b_lines", "normal"), ("Normal", "B-lines"), [1, 0]),
+        ("cnn", "classification", ("1", "2"), ("2.0", "1.0"), [1, 0]),
+        ("cnn", "multilabel", ("a", "A", "endo", "lv"), ("A", "a", "LV", "Endo"), [1, 0, 3, 2]),
+        ("cnn", "regression", ("ef", "edv"), ("EDV (ml)", "LVEF"), [1, 0]),
+    ],
+)
+def test_a_class_keeps_its_weights_however_it_is_spelt(name, task, before, after, order, tmp_path):
+    trained, model, said = go_on(name, output(task, *before), output(task, *after), tmp_path)
+    video = torch.randn(1, model.medvid.frames, model.medvid.clip.channels, *model.medvid.size)
+    (old,), (new,) = trained(video).values(), model(video).values()
+    torch.testing.assert_close(new, old[:, :, order] if task == "segmentation" else old[:, order])
+    assert "new:" not in said
+
+
+@pytest.mark.parametrize("task", ["classification", "ordinal"])
+def test_outputs_in_another_order_and_spelling_keep_their_heads(task, tmp_path):
+    trained, model = (
+        create_model("cnn", outputs=[OutputSpec(name=n, task=task, classes=classes) for n in names], preset="tiny")
+        for names, classes in ((("pain", "limp"), ("no", "mild", "bad")), (("Limp", "Pain"), ("No", "Mild", "Bad")))
+    )
+    save_model(trained, tmp_path / "model.safetensors")
+    start_from(model, tmp_path / "model.safetensors", None)
+    video = torch.randn(1, model.medvid.frames, model.medvid.clip.channels, *model.medvid.size)
+    answers = {name.lower(): value for name, value in model.eval()(video).items()}
+    torch.testing.assert_close(answers, trained.eval()(video))
+
+
 def test_another_task_keeps_all_but_the_head(tmp_path):
     trained, model, said = go_on(
         "cnn-mamba", output("classification", "a", "b"), output("regression", "a", "b"), tmp_path

@@ -54,9 +54,11 @@ def of_run(run: Path, record: Mapping[str, Any], info: ModelInfo) -> list[Result
     part, settings = record["split"], read_config_file(run / StoredRun.CONFIG)
     how = {key.partition(".")[2]: value for key, value in settings.items() if key.startswith("evaluate.")}
     fits = {fit.output: [list(fit.slope), list(fit.intercept)] for fit in info.calibration}
+    notes = record.get("notes") or ()
     caveats = {
         "These cases also chose the best weights, so the result is optimistic.": part == "val",
         "The model was trained on these cases, so the result says nothing about others.": part == "train",
+        "The initial weights had learnt from some of these patients.": StoredRun.LEARNT_BEFORE in notes,
         "Measured before the probabilities were calibrated.": fits != record.get("calibration", {}),
         "Some cases of the run could not be read.": bool(record.get("damaged")),
         **_unusual(how, settings.get("clip.overlap", 0), info),

@@ -21,7 +21,8 @@ from medvid_core.tasks import task_of
 from medvid_standard.mapping.pairs import Group, Pair
 from medvid_standard.mapping.rules import DATA, MODEL, key
 from medvid_standard.mapping.units import Values, conversion, unit_in
-from medvid_standard.quantities import spelt, split_unit
+from medvid_standard.quantities import spelt
+from medvid_standard.tables._names import number_key
 from medvid_standard.tasks import clips, pixels, points
 from medvid_standard.tasks.frames import FrameClassification
 
@@ -193,7 +194,7 @@ class Numbers(Pair):
 
     def key(self, name: str) -> str:
         """Ignore a unit at the end of the name."""
-        return key(split_unit(name)[0])
+        return number_key(name)
 
     def prepare(self) -> None:
         """Find the units."""

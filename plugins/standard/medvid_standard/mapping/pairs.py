@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import re
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -17,6 +16,7 @@ from medvid_core.data import Case
 from medvid_core.errors import ConfigError, few
 from medvid_core.specs import OutputSpec
 from medvid_standard.mapping.rules import DATA, DROP, MODEL, Rule, Rules, key, members
+from medvid_standard.tables._names import build_key
 from medvid_standard.vocabulary import folded
 
 _LOOSE = {"epicardium", "pah"}
@@ -73,15 +73,13 @@ class Pair:
         return key(name)
 
     def _group(self) -> list[Group]:
-        # a side that has two names of one term means two things by them
-        twice = {name for names in self.names.values() for name, n in Counter(map(self.key, names)).items() if n > 1}
+        key_of = build_key(self.names.values(), self.key)
         found: dict[object, Group] = {}
         for side, outputs in ((MODEL, [self.own]), (DATA, self.offered)):
             rules = [self.rules.of(side, output, name) for output in outputs for name in members(output)]
             for place, (old, rule) in enumerate(zip(self.names[side], rules, strict=True)):
                 name = old if rule.target in ("", DROP) else rule.target
-                alike = name if self.key(name) in twice else self.key(name)
-                group = found.setdefault((side, place) if rule.target == DROP else alike, Group(name))
+                group = found.setdefault((side, place) if rule.target == DROP else key_of(name), Group(name))
                 (group.model if side == MODEL else group.data).append(place)
                 group.rules.append(rule)
         return list(found.values())

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from medvid_core.errors import ConfigError, did_you_mean, few
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
-from medvid_standard.vocabulary import folded, term
+from medvid_standard.tables._names import term_key
 
 MODEL, DATA = "model", "data"
 DROP = "-"
@@ -21,8 +21,7 @@ DROP = "-"
 
 def key(name: str) -> str:
     """Return what all names of one thing have in common."""
-    known = term(name)
-    return folded(known.name if known else name)
+    return term_key(name)
 
 
 def members(output: OutputSpec) -> tuple[str, ...]:

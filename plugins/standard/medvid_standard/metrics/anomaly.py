@@ -290,6 +290,14 @@ class DetectionDelay(_OfAlarms):
         missed = np.isnan(frames).astype(np.float64)
         return {"": mean(frames), "seconds": mean(seconds[known]), "missed": mean(missed)}
 
+    def score_with_failures(self, cases: Sequence[ScoredCase]) -> float:
+        """Return the mean delay that chooses a checkpoint: a missed onset counts as the length of the longest video."""
+        delays = []
+        for output in self.outputs:
+            found, longest = self.of_output(cases, output), max(len(case.predicted[output.name]) for case in cases)
+            delays.append((1 - found["missed"]) * np.nan_to_num(found[""]) + found["missed"] * longest)
+        return mean(delays)
+
 
 def _alarms(cases: Sequence[ScoredCase], output: OutputSpec, kind: str) -> Floats:
     """Return the thresholds that were fixed beforehand [N]; NaN if none was."""

@@ -22,6 +22,7 @@ from medvid_core.specs import OutputSpec
 from medvid_standard.metrics.classification import f1_of
 from medvid_standard.metrics.gather import remembered, stacked
 from medvid_standard.stats.segments import segments
+from medvid_standard.vocabulary import folded
 
 OVERLAPS = (10, 25, 50)
 """Overlap in percent at which a segment counts as found."""
@@ -160,12 +161,13 @@ class _OfSegments(CaseMetric):
 
 
 def _background(output: OutputSpec) -> int:
-    if BACKGROUND not in output.classes:
+    names = output.classes if BACKGROUND in output.classes else tuple(map(folded, output.classes))
+    if BACKGROUND not in names:
         raise ConfigError(
             f"No class is called {BACKGROUND}: {', '.join(output.classes)}. Name it so in the data, or choose "
             "segmental-f1 and edit-score, which count every class."
         )
-    return output.classes.index(BACKGROUND)
+    return names.index(BACKGROUND)
 
 
 class SegmentalF1(_OfSegments):

@@ -37,7 +37,7 @@ from medvid_standard import limits
 from medvid_standard.datasets.coordinates import is_fraction, is_inside, may_be_percent, why_outside
 from medvid_standard.datasets.tables import spelt
 from medvid_standard.prompts.file import Videos, entries_in, number, numbers
-from medvid_standard.tables.spellings import name_key
+from medvid_standard.tables._names import respell
 
 KINDS = ("point", "box", "mask")
 """The ways to point."""
@@ -225,13 +225,10 @@ class _Entry:
     def label(self, output: OutputSpec) -> int:
         names = output.classes if len(output.classes) == 1 else output.classes[1:]
         name = self.content.get("class", names[0] if len(names) == 1 else None)
-        if name in names:
-            return names.index(name) + 1
-        fitting = [label for label, each in enumerate(names, 1) if name_key(each) == name_key(str(name))]
-        if name is None or len(fitting) != 1:
+        if name is None or (known := respell(str(name), names)) not in names:
             hint = did_you_mean(str(name)[:200], names)
             raise DataError(f"{self._shown('class')} must be one of {', '.join(names)}.{hint}")
-        return fitting[0]
+        return names.index(known) + 1
 
     def points(self) -> list[tuple[Point, bool]]:
         """Return each point, and whether it lies inside."""

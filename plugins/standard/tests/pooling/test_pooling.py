@@ -199,7 +199,7 @@ def test_attention_does_not_depend_on_the_cache_of_features(words, medvid, monke
 @pytest.mark.slow
 @pytest.mark.parametrize("pool", ["views", "attention"])
 def test_folds_comparisons_and_processes(pool, words, medvid, refused, forked):
-    medvid(*words, "train.max_steps=10", "--out", "first")
+    medvid(*words, "train.max_steps=10", "split.test=0", "--out", "first")  # it learns from everybody
     words = (*words, f"study.pool={pool}", "train.max_steps=0", "--weights", "first/model.safetensors")
     assert "Leave --final out" in refused("cv", *(w for w in words if "split.test" not in w), "--final")
     folds = (*(w for w in words if "split.test" not in w), "train.max_steps=2")  # so that the folds' models differ

@@ -30,6 +30,7 @@ from medvid_standard.metrics.findings import TOO_FEW, events, findings
 from medvid_standard.metrics.gather import together
 from medvid_standard.pooling.bags import are_shares
 from medvid_standard.stats.decisions import SENSITIVITY, choose_thresholds
+from medvid_standard.tables._names import respell
 from medvid_standard.tasks.clips import has_findings
 
 if TYPE_CHECKING:
@@ -101,6 +102,7 @@ def calibrate(
     outputs = [output for output in predictor.info.outputs if has_findings(output)]
     if not outputs:
         raise ConfigError(f"{run} predicts no classes, grades or labels of whole cases: there is nothing to calibrate.")
+    aims = replace(aims, prevalence={_respell_class(name, outputs): share for name, share in aims.prevalence.items()})
     aims.check(outputs)
     if Path(name).name != name:
         raise ConfigError(f"--name {name} must be a plain name, such as screening: the file is written into the run.")
@@ -119,6 +121,16 @@ def calibrate(
 
     from_main(front, write)
     return out
+
+
+def _respell_class(name: str, outputs: Sequence[OutputSpec]) -> str:
+    """Return ``class``, or ``output/class`` if there are several outputs, as the model spells it."""
+    if len(outputs) == 1:
+        return respell(name, outputs[0].classes)
+    classes = {output.name: output.classes for output in outputs}
+    head, _, label = name.partition("/")
+    head = respell(head, classes)
+    return f"{head}/{respell(label, classes[head])}" if label and head in classes else name
 
 
 def with_calibration(info: ModelInfo, cases: Sequence[ScoredCase], source: str, aims: Aims) -> ModelInfo:

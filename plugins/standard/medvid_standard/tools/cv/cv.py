@@ -140,7 +140,7 @@ def cross_validate(
         compose(plugins, model, data, [*same, *point.words], options.config_file, options.listed, options.plan)
         for point in points
     ]
-    first = bases[0]
+    first = dataclasses.replace(bases[0], weights_file=options.weights)
     _check_options(options, first)
     check_alike(points, bases)
     _check_poolings({base.config.study.pool for base in bases}, options.final)

@@ -22,6 +22,7 @@ from medvid.cohort import (
     prepare_index,
 )
 from medvid.system import create_accelerator
+from medvid.training import Outset
 from medvid_core.config import ResolvedConfig
 from medvid_core.data import Case, Index
 from medvid_core.errors import ConfigError, DataError, MedvidError
@@ -62,7 +63,7 @@ class Divided:
         sizes = " + ".join(str(len(names)) for names in self.folds.test)
         held_out = f"; {len(self.folds.held_out)} held out" if self.folds.held_out else ""
         if self.folds.training_only:
-            held_out += f"; {len(self.folds.training_only)} without a drawn mask are only trained on"
+            held_out += f"; {len(self.folds.training_only)} are only trained on"
         untested = lacking(self.folds, self.contents, "test").items()
         return [
             f"folds    {sizes} test cases: {path}{held_out}",
@@ -136,7 +137,8 @@ def _divided(
         count = DEFAULT_FOLDS if wanted is None else wanted
         none_drawn = not any(case.drop_model_labels().mask_count for case in cases if case.case_id in contents)
         by_model = config.evaluate.model_labelled or none_drawn
-        folds = make_folds(folded, outputs, known, count, config.split, held_out, left_out, by_model)
+        learnt = Outset(composed.weights_file).find_learnt(index.cases, config.data_root)
+        folds = make_folds(folded, outputs, known, count, config.split, held_out, left_out, by_model, learnt)
         _write(path, folds)  # even if they are refused: then they can be edited
     check_classes(folds, contents, str(source), list_optional_classes(outputs))
     if source != path:

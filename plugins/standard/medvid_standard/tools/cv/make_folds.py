@@ -6,14 +6,14 @@ labels first, each to the fold that makes the labels most even over the folds.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import compress
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
-from medvid.cohort import Cohort, Content, Folds
+from medvid.cohort import Cohort, Content, Folds, groups_of
 from medvid_core.arrays import Bools, Floats, Integers
 from medvid_core.config import SplitConfig
 from medvid_core.data import Case
@@ -73,6 +73,7 @@ def make_folds(
     held_out: Sequence[str] = (),
     left_out: Sequence[str] = (),
     model_labelled: bool = False,
+    learnt: Collection[str] = (),
 ) -> Folds:
     """Divide cases into folds, and take the validation cases of each from the other folds.
 
@@ -89,6 +90,8 @@ def make_folds(
         held_out: ids of cases excluded from all folds.
         left_out: ids of cases that cannot be used.
         model_labelled: whether such masks are scored. If not, every fold trains on the groups that have nothing else.
+        learnt: ids of the cases whose patients the initial weights have learnt from. Every fold trains on them, unless
+            fewer than two other patients are left.
 
     Raises:
         ConfigError: fewer than two folds. DataError: fewer groups than folds.
@@ -96,6 +99,14 @@ def make_folds(
     if count < 2:
         raise ConfigError(f"--folds {count} cannot be used: it must be at least 2.")
     staying = Cohort.training_only(cases, config) & (not model_labelled)
+    unfit = staying | np.array([case.case_id in learnt for case in cases], bool)
+    if (unfit != staying).any() and (unseen := len(set(compress(groups_of(cases, config), ~unfit)))) > 1:
+        if unseen < count:
+            raise DataError(
+                f"Only {unseen} patients can be tested, as --weights has learnt from the others or from patients with "
+                f"their ids. Set --folds {unseen}, add patients, or start from other weights."
+            )
+        staying = unfit
     training_only = tuple(case.case_id for case in compress(cases, staying))
     cases, contents = list(compress(cases, ~staying)), list(compress(contents, ~staying))
     if not cases and training_only:

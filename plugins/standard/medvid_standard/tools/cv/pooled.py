@@ -381,7 +381,8 @@ def _notes(
         notes.append(f"{len(folds.held_out)} case(s) are held out: they are in no fold.")
     if folds.training_only:
         notes.append(
-            f"{len(folds.training_only)} case(s) have no drawn mask: all folds train on them, none tests them."
+            f"{len(folds.training_only)} case(s) have no drawn mask, or the initial weights have learnt from their "
+            "patients: all folds train on them, none tests them."
         )
     notes += _skipped(runs, divided.lost)
     for leak in (StoredRun.STRADDLING, StoredRun.LEARNT_BEFORE, StoredRun.MODEL_LABELLED):

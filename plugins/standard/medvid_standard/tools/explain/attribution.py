@@ -21,6 +21,7 @@ from medvid_core.errors import ConfigError, did_you_mean
 from medvid_core.models import ModelInfo
 from medvid_core.packages import install_command
 from medvid_core.specs import OutputSpec
+from medvid_standard.tables._names import respell
 
 EXPLAINED_TASKS = ("classification", "multilabel", "ordinal", "regression")
 """Tasks with one answer for a clip."""
@@ -84,6 +85,7 @@ def explained_output(info: ModelInfo, name: str = "") -> OutputSpec:
     """
     fitting = [output for output in info.outputs if output.task in EXPLAINED_TASKS]
     names, all_names = [output.name for output in fitting], [output.name for output in info.outputs]
+    name = respell(name, all_names)
     if name and name not in all_names:
         raise ConfigError(
             f"--output {name}: the model has no such output.{did_you_mean(name, all_names)} "
@@ -117,10 +119,9 @@ def ask(output: OutputSpec, wanted: str) -> Question:
     known = {label: number for number, label in enumerate(labels)}
     if output.task == "ordinal":
         known = {f"above {label}": number for label, number in known.items()} | known
-    if wanted in known:
-        return Question(output, known[wanted])
-    if wanted.startswith(NOT) and wanted.removeprefix(NOT) in known:
-        return Question(output, known[wanted.removeprefix(NOT)], negated=True)
+    for text, negated in ((wanted, False), (wanted.removeprefix(NOT), True)):
+        if (name := respell(text, known, numbers=output.task == "regression")) in known:
+            return Question(output, known[name], negated=negated)
     kind = {"ordinal": "grade to lie above", "regression": "number"}.get(output.task, "class")
     raise ConfigError(
         f"--class {wanted}: output {output.name!r} has no such {kind}.{did_you_mean(wanted, known)} "

@@ -1,0 +1,112 @@
+"""A model remembers the patients of all runs that it descends from."""
+
+import json
+import shutil
+
+import numpy as np
+import pytest
+from PIL import Image
+
+import medvid
+from medvid.cli.main import main
+from medvid.cohort._lineage import Lineage
+from medvid.cohort.splits import split_cases
+from medvid_core import Case, StoredRun
+from medvid_core.config import SplitConfig
+from medvid_core.errors import DataError
+
+QUICK = ["preset=tiny", "train.max_steps=1", "train.workers=0", "evaluate.overlays=0"]
+
+
+def write_hospital(root, numbers, patient=lambda number: number):
+    """Write a clip for each number. Its pictures depend on the number, and its name on the folder too."""
+    lines = ["case_id,file,label,group_id"]
+    for number in numbers:
+        (clip := root / f"{root.name}-{number}").mkdir(parents=True)
+        for frame, picture in enumerate(np.random.default_rng(number).integers(0, 255, (2, 32, 32), np.uint8)):
+            Image.fromarray(picture).save(clip / f"{frame}.png")
+        lines.append(f"{clip.name},{clip.name},{'ab'[number % 2]},person{patient(number)}")
+    (root / "manifest.csv").write_text("\n".join(lines))
+    return root
+
+
+def list_numbers(*ids):
+    return {int(name.rpartition("-")[2]) for names in ids for name in names}
+
+
+@pytest.fixture(scope="module")
+def family(tmp_path_factory):
+    """Two runs on different patients, of which the second starts from the first, and the numbers they learnt from."""
+    home = tmp_path_factory.mktemp("family")
+    first = medvid.train("cnn", write_hospital(home / "north", range(8)), QUICK, out=home / "first")
+    data = write_hospital(home / "south", range(8, 16))
+    second = medvid.train("cnn", data, QUICK, weights=first / first.BEST, out=home / "second")
+    return first, second, list_numbers(*(run.splits[part] for run in (first, second) for part in ("train", "val")))
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_the_test_part_keeps_its_size_without_learnt_patients(seed):
+    cases = [Case(case_id=str(n), group_id=f"p{n // 2}", frames=1, streams={}) for n in range(40)]
+    config = SplitConfig(seed=seed)
+    usual = split_cases(cases, config)
+    tested = split_cases(cases, config, learnt=set(map(str, range(30))))["test"]
+    assert len(tested) == len(usual["test"])
+    assert min(int(case.case_id) for case in tested) >= 30
+    for learnt in (usual["train"] + usual["val"], cases):
+        assert split_cases(cases, config, learnt={case.case_id for case in learnt}) == usual
+
+
+@pytest.mark.slow
+def test_a_third_generation_knows_everyone_after_the_folders_are_gone(family, tmp_path):
+    first, second, learnt = family
+    parent, pooled = shutil.copytree(second, tmp_path / "parent"), write_hospital(tmp_path / "pooled", range(6, 20))
+    third = medvid.train("cnn", pooled, [*QUICK, "split.test=0.3"], weights=parent, out=tmp_path / "third")
+    shutil.rmtree(parent)
+    assert len(list_numbers(third.splits["test"]) - learnt) == len(third.splits["test"]) == 4
+
+    later = write_hospital(tmp_path / "later", [0, 1, 2, 103, 104, 105, 150], lambda number: number % 100)
+    named = medvid.evaluate(third, later, ["evaluate.overlays=0"]).record["dataset"]["learnt_by_the_run"]
+    assert {number % 100 for number in list_numbers(named)} == learnt & set(range(6))
+
+    inherited = (third / third.INHERITED).read_text("utf-8")
+    assert not any(word in inherited for word in ("north", "south", "person"))
+    main(["push", str(third), str(tmp_path / "shared"), "--license", "mit"])
+    hashes = [case[key] for case in first.identities["cases"].values() for key in ("patient", "recording")]
+    for file in (third.model_file, *(tmp_path / "shared").iterdir()):
+        content = file.read_bytes()
+        assert not any(text.encode() in content for text in (first.identities["salt"], *hashes, "north-", "pooled-"))
+
+
+@pytest.mark.slow
+def test_folds_test_only_strangers_and_their_mean_remembers(family, tmp_path):
+    _, second, learnt = family
+    data, strangers = write_hospital(tmp_path / "pooled", range(8, 20)), set(range(8, 20)) - learnt
+    with pytest.raises(DataError, match=f"Only {len(strangers)} patients can be tested"):
+        medvid.cross_validate("cnn", data, QUICK, weights=second, folds=10, out=tmp_path / "cv")
+    folds = medvid.cross_validate("cnn", data, QUICK, weights=second, folds=2, out=tmp_path / "cv")
+    assert list_numbers(*(run.splits["test"] for run in folds.runs)) == strangers
+    scored = medvid.evaluate(folds, write_hospital(tmp_path / "copy", range(8)), ["evaluate.overlays=0"])
+    assert list_numbers(scored.record["dataset"]["learnt_by_the_run"]) == learnt & set(range(8))
+
+
+@pytest.mark.slow
+def test_a_run_without_a_copy_is_traced_to_its_parent_or_says_that_it_cannot_be(family, tmp_path):
+    _, second, _ = family
+    old = StoredRun(shutil.copytree(second, tmp_path / "old"))
+    (old / old.INHERITED).unlink()
+    assert Lineage.of_weights(old.model_file) == Lineage.of_weights(second.model_file)
+    old.record["begun_from"]["sha256"] = "of a file that has been replaced"
+    (old / old.RECORD).write_text(json.dumps(old.record))
+    for file in (old.model_file, shutil.copy(old.model_file, tmp_path / "alone.safetensors")):
+        assert "cannot be recognised" in Lineage.of_weights(file).describe_gaps([])[0]
+
+
+@pytest.mark.slow
+def test_patients_of_pretraining_stay_out_of_the_test(tmp_path):
+    unlabelled, first = write_hospital(tmp_path / "unlabelled", range(8)), StoredRun(tmp_path / "first")
+    (unlabelled / "manifest.csv").unlink()
+    main(["pretrain", "--data", str(unlabelled), "--out", str(first), *QUICK])
+    data, words = write_hospital(tmp_path / "labelled", range(10)), [*QUICK, "split.test=0.5"]
+    run = medvid.train("probe", data, words, weights=first / "encoder.safetensors", out=tmp_path / "second")
+    assert list_numbers(run.splits["test"]) == list_numbers(first.splits["test"]) | {8, 9}
+    assert any(note.startswith("only 3 of 10 patients are tested") for note in run.notes)
