@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from pathlib import Path
 
 from torch import nn
@@ -10,6 +11,7 @@ from torch import nn
 from medvid.cohort._lineage import Lineage
 from medvid.cohort.folds import Folds
 from medvid.cohort.identity import patient_notes
+from medvid.cohort.notes import case_notes
 from medvid.cohort.splits import fixes_parts, straddles
 from medvid.own.specs import is_own
 from medvid.prediction.cautions import on_weights
@@ -46,6 +48,8 @@ def on_training(session: Session, start: Start) -> list[str]:
         notes += session.loss.check_training(session.network, data.splits["train"])
     if anew:
         notes += _too_short(session.batches, session.config.train.max_steps)
+    pairs = zip(session.training_cases, data.splits["train"], strict=True)
+    notes += case_notes(replace(read, notes=read.notes[len(case.notes) :]) for read, case in pairs if read is not case)
     notes += format_notes(data.index.cases, session.info.black_out)
     if start.weights is not None and start.past is None:
         notes += _describe_learnt(session, Lineage.of_weights(start.weights))

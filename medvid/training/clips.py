@@ -179,6 +179,7 @@ def _samples(
         composed = replace(composed, config=replace(config, clip=replace(config.clip, sampling="all")))
         plan = replace(plan, config=replace(plan.config, patch=()))
     items = epoch_items(composed, cases, info, {})
+    cases = plugins.registry().manager.hook.medvid_harmonise(model=info, videos=cases) or cases
     samples = TrainingClips(cases, items, plan, config.augment if augment else AugmentConfig(), config.seed)
     _keep_frames(samples, composed.config)
     return samples
@@ -246,4 +247,4 @@ def _for_model(planned: ModelInfo, own: ModelInfo | None) -> ModelInfo:
                 f"[{','.join(theirs.classes)}]. Give the model by name, and build it with clips.create_model()."
             )
     clip = replace(planned.clip, streams=own.clip.streams)
-    return replace(planned, config=own.config, outputs=own.outputs, clip=clip, weights={})
+    return replace(planned, config=own.config, outputs=own.outputs, clip=clip, weights={}, form=own.form)

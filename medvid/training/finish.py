@@ -91,7 +91,7 @@ def _save_model(session: Session) -> None:
 
 def _describe_training(session: Session) -> bool:
     """Record the look and the form of the training videos, unless the network has brought them; say if it got any."""
-    network, cases, info = session.network, session.data.splits["train"], describe(session.network)
+    network, cases, info = session.network, session.training_cases, describe(session.network)
     unread = {*session.data.absent, *session.state.damaged}
     videos = [cases[n] for n in sorted({item.case for item in session.items}) if cases[n].case_id not in unread]
     if info.synthetic:  # drawing them is slow: a short run draws no more than its training did
@@ -103,7 +103,8 @@ def _describe_training(session: Session) -> bool:
     if session.config.clip.adapt is not False:
         with session.stop.waiting():
             form = session.accelerator.gather_objects(hooks.medvid_form(session=session, videos=videos))[0]
-    network.medvid = replace(info, pictures=pictures or {}, form=form or {})  # type: ignore[assignment]
+    form = {**info.form, **(form or {})}
+    network.medvid = replace(info, pictures=pictures or {}, form=form)  # type: ignore[assignment]
     return bool(pictures or form)
 
 

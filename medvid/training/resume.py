@@ -88,7 +88,8 @@ class ResumeState:
                     f"{now.name} ({', '.join(now.classes)}). Restore the data, or start a new run. {_READER_CHANGED}"
                 )
         weights = record.get("weights") or {}
-        return dataclasses.replace(info, outputs=outputs, weights={} if weights.get("name") == RANDOM else weights)
+        weights = {} if weights.get("name") == RANDOM else weights
+        return dataclasses.replace(info, outputs=outputs, weights=weights, form=record.get("form", {}))
 
     @property
     def _has_other_key(self) -> bool:

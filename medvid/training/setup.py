@@ -167,8 +167,11 @@ def _items(start: Start, data: Data, info: ModelInfo) -> Sequence[ClipItem]:
 
 
 def _info(start: Start, data: Data) -> ModelInfo:
-    """Describe the model; a resumed run keeps the outputs it began with."""
+    """Describe the model; a resumed run keeps the outputs and the way of reading that it began with."""
     info = plan_model(start.composed, data, start.registry)
+    if start.composed.config.clip.adapt is not False:
+        reading = start.registry.manager.hook.medvid_reading(model=info, videos=data.index.cases)
+        info = dataclasses.replace(info, form=reading or {})
     return info if start.past is None else start.past.restore_model_info(info)
 
 
@@ -274,6 +277,7 @@ def _write_start(session: Session, new: bool) -> None:
         status="running",
         directory=str(run.directory),
         preset=config.preset,
+        **({"form": session.info.form} if session.info.form else {}),
         seed=config.seed,
         precision=config.train.precision,
         batch_size=session.batches.batch_size,

@@ -172,9 +172,15 @@ class Session:
         """The split that is scored at the end: ``test``, or ``val`` or ``train`` if there is nothing better."""
         return next(split for split in ("test", "val", "train") if self.data.splits[split])
 
+    @cached_property
+    def training_cases(self) -> Sequence[Case]:
+        """The training cases as the network reads them; see the hook ``medvid_harmonise``."""
+        cases = self.data.splits["train"]
+        return self.registry.manager.hook.medvid_harmonise(model=self.info, videos=cases) or cases
+
     def build_dataset(self) -> TrainingClips:
         """Return the PyTorch data set of the training clips."""
-        cases = self.data.splits["train"]
+        cases = self.training_cases
         return TrainingClips(cases, self.items, self.training_clip_plan, self.config.augment, self.config.seed)
 
     def plan_batches(self, batch_size: int, rank: int, processes: int) -> RankBatches:
