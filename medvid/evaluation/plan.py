@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
+from medvid.cohort._inheritance import Inheritance
 from medvid.cohort.index import index_data
 from medvid.evaluation.selection import Selection, select_cases, values_by
 from medvid.hub.runs import warn_if_unfinished
@@ -15,7 +16,6 @@ from medvid.prediction.cautions import on_rates, on_weights
 from medvid.prediction.loading import Loaded
 from medvid.prediction.studies import describe_pooling, use_pooling, warn_of_other_views
 from medvid.prediction.videos import compose_for
-from medvid.settings._inheritance import Inheritance
 from medvid.settings.parsing import parse_overrides
 from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.data.cases import Case, Index

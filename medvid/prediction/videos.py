@@ -13,11 +13,11 @@ from typing import cast
 import torch
 from accelerate import Accelerator
 
+from medvid.cohort._inheritance import Inheritance
 from medvid.cohort.index import find_loose_videos, index_data
 from medvid.cohort.notes import case_notes
 from medvid.cohort.preparation import Preparation
 from medvid.prediction.clips import plan_clips
-from medvid.settings._inheritance import Inheritance
 from medvid.settings.composition import compose
 from medvid.settings.datasets import datasets_for, located
 from medvid.system.header import prepare_lines

@@ -490,7 +490,7 @@ def test_annotation_files_do_not_change_what_predict_finds(root):
     def names(*settings):
         return [case.case_id for case in find_videos(info, root, settings, None).cases]
 
-    info = SimpleNamespace(name="vivim", spec=SimpleNamespace(implies=None))
+    info = SimpleNamespace(clip=SimpleNamespace(streams=()), name="vivim", spec=SimpleNamespace(implies=None))
     video(root / "old" / "b.mp4")
     export(root / "a.xml", single(2))
     assert (names(), names("dataset=annotations")) == (["a"], ["a", "old/b"])
