@@ -25,7 +25,14 @@ from medvid.evaluation.cache import FOLDER as UNFINISHED
 from medvid.evaluation.cache import RowCache, forget
 from medvid.evaluation.plan import EvaluationPlan, check_settings, plan_evaluation
 from medvid.evaluation.tables import write_tables
-from medvid.prediction.cautions import group_remarks, note_adapted, note_unlike, unlike_lines, unlike_training
+from medvid.prediction.cautions import (
+    group_remarks,
+    note_adapted,
+    note_unlike,
+    unlike_lines,
+    unlike_training,
+    warn_of_unused,
+)
 from medvid.prediction.clips import plan_clips
 from medvid.prediction.loading import Loaded, described
 from medvid.prediction.predictor import Predictor
@@ -178,11 +185,13 @@ def _score(plan: EvaluationPlan, predictor: Predictor, folder: Path) -> Scored:
         track = functools.partial(progress.track, what="evaluating")
         rows = score_cases(loaded.model, cases, scorer, accelerator, track, cache)
     set_alarms(rows, alarms)
-    unlike = _unlike(plan, cases, dataclasses.replace(predictor, progress=progress), scorer)
+    cautions = _find_cautions(plan, cases, dataclasses.replace(predictor, progress=progress), scorer)
+    unlike = {name: caution for name, (caution, _) in cautions.items() if caution}
+    unused = group_remarks({name: others for name, (_, others) in cautions.items()})
     if not scorer.others and any("estimated_dice" in row for row in rows):
         unlike = {name: note_unlike(caution) for name, caution in unlike.items()}
     exchanged = warn_of_exchanged_classes(rows, plan.outputs) if not plan.own else ()
-    for note in (*_notes_on(cases, rows, plan.outputs), *exchanged, *unlike_lines(unlike)):
+    for note in (*_notes_on(cases, rows, plan.outputs), *exchanged, *unused, *unlike_lines(unlike)):
         notes.append(note)
         progress.say(f"note     {note}")
     results, run = summarise(rows, scorer.metrics), StoredRun(loaded.home).training_record
@@ -243,9 +252,11 @@ def _score_baselines(
         return score_baselines(registry(), accelerator, data, score, lambda line: progress.say(f"note     {line}"))
 
 
-def _unlike(plan: EvaluationPlan, cases: Sequence[Case], predictor: Predictor, scorer: Scorer) -> dict[str, str]:
-    """Return the caution for each case that is unlike the model's training pictures; each process takes a share."""
-    if not plan.info.pictures or (plan.info.synthetic and plan.index.synthetic):  # nothing real is at stake
+def _find_cautions(
+    plan: EvaluationPlan, cases: Sequence[Case], predictor: Predictor, scorer: Scorer
+) -> dict[str, tuple[str, list[str]]]:
+    """Return for each case how it is unlike the training pictures, and what went unused; each process takes a share."""
+    if plan.index.synthetic and (plan.info.synthetic or not plan.info.pictures):  # nothing real is at stake
         return {}
     accelerator, progress, found = predictor.accelerator, predictor.progress, {}
     group, share = (
@@ -255,10 +266,10 @@ def _unlike(plan: EvaluationPlan, cases: Sequence[Case], predictor: Predictor, s
     with progress:
         for case in progress.track(share, "comparing"):
             with suppress(DataError):  # scoring has reported it
-                found[case.case_id] = unlike_training(plan.info, case, predictor.adapt(case, scorer.windows))
-    return gather_results(
-        {name: caution for name, caution in found.items() if caution}, accelerator.num_processes, group
-    )
+                adaptations = predictor.adapt(case, scorer.windows)
+                unused = warn_of_unused(plan.info, case, scorer.windows.clip, adaptations)
+                found[case.case_id] = unlike_training(plan.info, case, adaptations), unused
+    return gather_results(found, accelerator.num_processes, group)
 
 
 def _notes_on(cases: Sequence[Case], rows: Sequence[CaseRow], outputs: Sequence[OutputSpec]) -> Iterator[str]:

@@ -27,7 +27,7 @@ FPS = "frames per second"
 """The key under which a volume states its frame rate."""
 
 _COLOURS = ("rgb-color", "rgba-color", "3-color", "4-color", "vector", "3-vector", "4-vector")
-_NAMED_AS_MASK = re.compile(r"[-_.](?:label(?:map)?s?|masks?|seg(?:mentation)?)(?:\.seq)?\.nrrd$", re.IGNORECASE)
+_NAMED_AS_MASK = re.compile(r"[-_.](?:label(?:map)?s?|masks?|gt|seg(?:mentation)?)(?:\.seq)?\.nrrd$", re.IGNORECASE)
 _SECONDS = {"s": 1.0, "sec": 1.0, "ms": 1e-3}
 
 
