@@ -48,7 +48,7 @@ class MetricCall:
         try:
             return self._score(self.form, predicted, true)
         except ValueError:
-            if self.failure or true.is_floating_point() or len(true.unique()) >= self.classes:
+            if self.failure or true.is_floating_point() or len(torch.unique(true)) >= self.classes:
                 raise
             return math.nan
 

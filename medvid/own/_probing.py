@@ -36,7 +36,7 @@ def copy_module(module: T) -> T:
     values = (value for layer in module.modules() for value in vars(layer).values())
     made = {id(each): each.detach().clone() for each in values if torch.is_tensor(each) and not each.is_leaf}
     for buffer in filter(nn.parameter.is_lazy, module.buffers()):  # PyTorch cannot copy these
-        made[id(buffer)] = nn.UninitializedBuffer(device=buffer.device, dtype=buffer.dtype)
+        made[id(buffer)] = nn.UninitializedBuffer(device=buffer.device, dtype=buffer.dtype)  # type: ignore[call-arg]
     return copy.deepcopy(module, made)
 
 

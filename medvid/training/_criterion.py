@@ -133,7 +133,7 @@ def _add_distant_pixels(mask: Array, other: Array, valid: Array) -> Array:
     for number in range(1, int(other.max()) + 1):
         if (other == number).any() and not (mask == number).any():
             row, column = np.argwhere(other == number).mean(0)
-            rows, columns = np.indices(mask.shape, sparse=True)
+            rows, columns = np.ogrid[: mask.shape[0], : mask.shape[1]]
             farthest = np.argmax(((rows - row) ** 2 + (columns - column) ** 2) * free)
             mask = mask.copy()
             mask.flat[farthest], free.flat[farthest] = number, False
@@ -141,7 +141,7 @@ def _add_distant_pixels(mask: Array, other: Array, valid: Array) -> Array:
 
 
 def _misses_a_class(row: CaseRow) -> bool:
-    return row.pixels is not None and bool((row.pixels.any(1) & ~row.pixels.any(0))[1:].any())
+    return row.pixels is not None and bool(np.any(row.pixels[1:].any(1) & ~row.pixels[:, 1:].any(0)))
 
 
 class _CaseCriterion(CaseMetric):

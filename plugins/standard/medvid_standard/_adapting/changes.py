@@ -84,8 +84,8 @@ def change_case(case: Case, name: str, seed: int) -> Case:
     change = CHANGES[name]
     warp = _build_warp(change, frame_size(case), seed)
     moved = warp.move_case(replace(case, streams={key: each for key, each in case.streams.items() if key != "fan"}))
-    video = moved.streams["video"]
-    painted = replace(video, reader=f"{__name__}:read_painted", options=(video, name, seed))
+    source = moved.streams["video"]
+    painted = replace(source, reader=f"{__name__}:read_painted", options=(source, name, seed))
     spacing = case.spacing and (case.spacing[0] / abs(change.zoom[1]), case.spacing[1] / abs(change.zoom[0]))
     return replace(moved, streams={**moved.streams, "video": painted, **_move_fan(case, warp)}, spacing=spacing)
 

@@ -61,7 +61,7 @@ class Reading:
         if not self.planes or (directions := find_directions(video)) is None:
             return None
         cosines = _compare_planes(np.array(self.planes), directions)
-        number = (_TURNS @ directions * self.planes[cosines.argmax()]).sum((1, 2)).argmax()
+        number = (_TURNS @ directions * self.planes[int(cosines.argmax())]).sum((1, 2)).argmax()
         return _TURNS[number] if number and cosines.max() > _NEAR_PLANE else None
 
 
