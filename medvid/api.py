@@ -174,7 +174,7 @@ def clips(
     Args:
         data: a data set by name, or a folder or file; None for the data of the run, or else the built-in phantom.
         model: a name or a network of your own; medvid's module or a model file, whose clip settings apply; or a run,
-            whose settings and split apply.
+            whose settings and split apply. Other data than its own are read as in `evaluate`.
         settings: as for `train`, such as ``clip.frames``, ``augment.rotation_deg`` or ``split.seed``.
         split: ``train`` has the clips of an epoch, in its order; ``val`` and ``test`` cover their annotated frames.
         augment: whether the settings under ``augment`` apply; None: only to ``train``.

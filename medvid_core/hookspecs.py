@@ -239,6 +239,7 @@ def medvid_reading(model: ModelInfo, videos: Sequence[Case]) -> Mapping[str, Any
     """Before training, settle how files are read. The answer gives the first entries of `ModelInfo.form`.
 
     ``videos`` are those of all parts, so that folds agree: look only at how they are stored, never at their labels.
+    In fine-tuning, ``model.form`` is that of the initial weights.
     """
 
 

@@ -5,19 +5,24 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import MISSING, fields, replace
 from pathlib import Path
 from typing import Any
 
 from medvid.cohort._new_data import NewData
+from medvid.cohort.index import index_data
+from medvid.cohort.memory import Memory
 from medvid.settings.datasets import datasets_for, located
 from medvid.settings.layers import user_settings
 from medvid.settings.parsing import parse_overrides
 from medvid_core.config.resolved import ResolvedConfig, format_value
 from medvid_core.config.sections import default_settings
 from medvid_core.data.cases import Index
+from medvid_core.errors import ConfigError, DataError
 from medvid_core.models.info import ModelInfo
 from medvid_core.plugins import registry
+from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import OutputSpec
 
 Compose = Callable[[Sequence[str]], ResolvedConfig]
@@ -55,9 +60,17 @@ class Inheritance:
         fits = self._is_home or self.layout in (registry().name_of("dataset", spec) for spec in able)
         return (f"dataset={self.layout}", *self._words) if fits else self._words
 
-    def describe_copy(self) -> list[str]:
-        """Return a note on the settings with which a copy of the run's own data is read."""
-        return [f"these are the run's videos, so they are read with its {_spell(self._of_run)}"] if self._of_run else []
+    def read_copy(self, compose: Compose, runs: Sequence[StoredRun]) -> tuple[ResolvedConfig, Index] | None:
+        """Read data in another place as in training, if the runs know most of their recordings; else return None."""
+        memories = [Memory.from_dict(run.identities) for run in runs if self.is_elsewhere and run.identities]
+        with suppress(ConfigError, DataError):  # what cannot be read as the run's data were is no copy of them
+            if memories and (composed := compose(self.list_words())).config.dataset.name == self.layout:
+                index = index_data(composed)
+                known = {name for memory in memories for name in memory.same_recordings(index.cases)}
+                if 2 * len(known) > len(index.cases):
+                    note = f"these are the run's videos, so they are read with its {_spell(self._of_run)}"
+                    return composed, replace(index, notes=(*index.notes, note)) if self._of_run else index
+        return None
 
     def read(self, compose: Compose, read: Read, scored: tuple[OutputSpec, ...] = ()) -> tuple[ResolvedConfig, Index]:
         """Read the run's own data as in training, and other data by their own evidence.

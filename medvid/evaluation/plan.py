@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import functools
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 
 from medvid.cohort._inheritance import Inheritance
@@ -135,14 +134,8 @@ def _read(loaded: Loaded, data: str | None, settings: Sequence[str]) -> tuple[Re
     """Return the settings and the cases. The run's own data are read as in training, even if they have been moved."""
     info, compose = describe(loaded.model), functools.partial(_compose, loaded, data)
     inheritance = Inheritance(info, data, settings, StoredRun.of_model(loaded.file).config_file)
-    if inheritance.is_elsewhere and inheritance.layout:
-        with suppress(ConfigError, DataError):  # what cannot be read as the run's data were is no copy of them
-            composed = compose(inheritance.list_words())
-            if composed.config.dataset.name == inheritance.layout:
-                index = index_data(composed)
-                if select_cases(composed, loaded, index, "all", ()).own:
-                    return composed, dataclasses.replace(index, notes=(*index.notes, *inheritance.describe_copy()))
-    return inheritance.read(compose, index_data, info.outputs)
+    runs = [StoredRun(each) for each in loaded.runs] or [StoredRun.of_model(loaded.file)]
+    return inheritance.read_copy(compose, runs) or inheritance.read(compose, index_data, info.outputs)
 
 
 def _describe_unscored(index: Index, chosen: Selection, outputs: Sequence[OutputSpec]) -> Iterator[str]:

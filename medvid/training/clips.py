@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 import os
 import pickle
@@ -18,8 +19,10 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset
 
+from medvid.cohort._inheritance import Inheritance
 from medvid.cohort.fingerprints import fingerprint
 from medvid.cohort.index import index_data, open_data
+from medvid.cohort.notes import case_notes
 from medvid.cohort.preparation import prepare_index
 from medvid.hub.runs import choose_model_file
 from medvid.own.models import bring_model, descriptions
@@ -155,8 +158,8 @@ def open_clips(data: str | None, model: _Model | Network, split: str, words: lis
 
 
 def _open_clips(data: str | None, model: _Model, split: str, words: list[str], augment: bool) -> Clips:
-    composed, own, run = _configuration(data, model, words)
-    index, registry = index_data(composed), plugins.registry()
+    registry = plugins.registry()
+    composed, index, own, run = _read(data, model, words)
     parts = None if run is None else _parts_of(run, index, words, own_data=data is None)
     opened = open_data(composed, index, recorded=parts)
     info = _for_model(plan_model(composed, opened, registry), own)
@@ -201,13 +204,14 @@ def _keep_frames(samples: TrainingClips, config: RunConfig) -> None:
     weakref.finalize(samples, lambda: held.close() if os.getpid() == owner else None)  # not in a forked worker
 
 
-def _configuration(
+def _read(
     data: str | None, model: _Model, words: list[str]
-) -> tuple[ResolvedConfig, ModelInfo | None, StoredRun | None]:
-    """Return the settings for a model's name, a module, a model file or a run; and the model and run if they exist."""
+) -> tuple[ResolvedConfig, Index, ModelInfo | None, StoredRun | None]:
+    """Return the settings and cases for a name, a module, a model file or a run; and the model and run, if any."""
     registry = plugins.registry()
     if isinstance(model, str) and (plugins.normalise(model) in registry.names("model") or not Path(model).exists()):
-        return compose(registry, model, data, words, command="train"), None, None
+        composed = compose(registry, model, data, words, command="train")
+        return composed, index_data(composed), None, None
     if not isinstance(model, str | PathLike):
         info = describe(model)
     else:
@@ -216,12 +220,31 @@ def _configuration(
             raise CheckpointError(f"{file} is not a model file.")
         info, run = ModelInfo.from_header(header), StoredRun.of_model(file)
         if run.config_file is not None:
-            return replace(compose(registry, None, data, words, run.config_file), weights_file=file), info, run
+            composed, index = _read_for_run(data, info, run, words)
+            return replace(composed, weights_file=file), index, info, run
     kept: dict[str, Any] = {"outputs": [output.name for output in info.outputs]}
     if not any(word.startswith(("preprocess=", "preprocess.name=")) for word in words):
         kept |= {f"preprocess.{key}": value for key, value in {"name": NO_PREPROCESSOR, **info.preprocess}.items()}
     words = [*(as_word(key, value) for key, value in kept.items()), *words]
-    return compose(registry, info.name, data, words, weights=info.as_weights(info.spec)), info, None
+    composed = compose(registry, info.name, data, words, weights=info.as_weights(info.spec))
+    return composed, index_data(composed), info, None
+
+
+def _read_for_run(data: str | None, info: ModelInfo, run: StoredRun, words: list[str]) -> tuple[ResolvedConfig, Index]:
+    """Read data as ``evaluate`` does. Those that are not the run's own get the class numbers of its model."""
+    registry, inheritance = plugins.registry(), Inheritance(info, data, words, run.config_file)
+    compose_words = functools.partial(compose, registry, None, data, config_file=run.config_file)
+    copy = inheritance.read_copy(compose_words, [run])
+    composed, index = copy or inheritance.read(compose_words, index_data, info.outputs)
+    if copy or not inheritance.is_elsewhere:
+        return composed, index
+    notes = [*index.notes, *case_notes(index.cases)]
+    if matching := registry.manager.hook.medvid_match(outputs=info.outputs, index=index, composed=composed):
+        index = replace(index, cases=tuple(matching.cases), outputs=matching.outputs)
+        notes += matching.record()["said"]
+    if notes:
+        warnings.warn(f"These are not the run's own data: {'; '.join(notes)}", stacklevel=6)
+    return composed, index
 
 
 def _parts_of(run: StoredRun, index: Index, words: Sequence[str], own_data: bool) -> dict[str, list[str]] | None:

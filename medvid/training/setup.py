@@ -40,6 +40,7 @@ from medvid_core.data.sampling import ClipItem
 from medvid_core.data.sharing import collector_paused
 from medvid_core.errors import CheckpointError, ConfigError, did_you_mean
 from medvid_core.evaluation.scoring import Scorer, build_metrics, pointing_of
+from medvid_core.io import checkpoint
 from medvid_core.io.json import restored
 from medvid_core.losses.base import Loss, build_loss
 from medvid_core.models.build import Base, build_model
@@ -170,6 +171,8 @@ def _info(start: Start, data: Data) -> ModelInfo:
     """Describe the model; a resumed run keeps the outputs and the way of reading that it began with."""
     info = plan_model(start.composed, data, start.registry)
     if start.composed.config.clip.adapt is not False:
+        if start.weights and start.source is None and (header := checkpoint.peek(start.weights)).get("model"):
+            info = dataclasses.replace(info, form=ModelInfo.from_header(header).form)
         reading = start.registry.manager.hook.medvid_reading(model=info, videos=data.index.cases)
         info = dataclasses.replace(info, form=reading or {})
     return info if start.past is None else start.past.restore_model_info(info)

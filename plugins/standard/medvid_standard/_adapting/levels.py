@@ -14,7 +14,6 @@ import numpy as np
 
 from medvid_core.arrays import Array, Floats
 from medvid_core.data import Case, Source, image_size, read_images
-from medvid_core.errors import DataError
 from medvid_standard.formats._recorded import has_deep_values, read_values
 
 _RARE, _FENCE = 0.005, 0.25
@@ -68,7 +67,8 @@ class Scaling:
         values = values[..., 0] if is_grey else values
         values = values[np.isfinite(values)]
         if self.is_deep and (not values.size or values.min() == values.max()):
-            raise DataError("The video shows nothing: it holds one value everywhere. Export it again.")
+            read_images(self.source, [0])  # the reader refuses a blank file, but not a blank slice of a stack
+            return Levels(0.0, 0.0, 255.0)
         return measure_levels(values) if self.is_deep else measure_levels(values)._replace(white=255.0)
 
     def find_limits(self) -> tuple[float, float]:

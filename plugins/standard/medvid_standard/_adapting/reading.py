@@ -18,7 +18,7 @@ from medvid_core.errors import CheckpointError, DataError
 from medvid_core.models import ModelInfo
 from medvid_standard._adapting.levels import Scaling, scale_video
 from medvid_standard._adapting.warp import Warp, to_rows
-from medvid_standard.formats._recorded import find_directions, has_deep_values
+from medvid_standard.formats._recorded import Pose, find_pose, has_deep_values
 
 READING = "reading"
 """The entry in `ModelInfo.form`."""
@@ -32,6 +32,9 @@ _MOST_HEADERS, _MOST_MEASURED = 256, 9
 _SAME_PLANE, _NEAR_PLANE = 0.7, 0.5
 """The cosines between the normals of planes that share one orientation, and of those that can still be compared."""
 
+AS_DISPLAYED = (((1, 0, 0), (0, 1, 0)), ((1, 0, 0), (0, 0, -1)), ((0, 1, 0), (0, 0, -1)))
+"""How scanners store transverse, coronal and sagittal slices in DICOM. It holds for planes that training lacked."""
+
 _TURNED = "turned into the orientation of the training videos"
 
 
@@ -42,10 +45,12 @@ class Reading:
     Attributes:
         stretches: whether most hold deep values. Every video is then spread from black to white, even one of bytes.
         planes: for each plane that they show, their usual directions to the right and down, [2][3] in LPS.
+        is_made_up: whether these come from placeholders, so that they say nothing about a patient.
     """
 
     stretches: bool = False
     planes: Sequence[Sequence[Sequence[float]]] = ()
+    is_made_up: bool = False
 
     @classmethod
     def from_model(cls, info: ModelInfo) -> Reading:
@@ -56,28 +61,41 @@ class Reading:
         except (TypeError, ValueError) as error:
             raise CheckpointError("The model file's record of how it reads is damaged. Get the file again.") from error
 
-    def find_turn(self, video: Case) -> Floats | None:
-        """Return the map [2,2] that gives a video the usual directions; None if it has them, or they are unknown."""
-        if not self.planes or (directions := find_directions(video)) is None:
+    def propose_turn(self, pose: Pose) -> Floats | None:
+        """Return the map [2,2] that gives a pose the usual directions; None if it has them, or they are unknown."""
+        for planes in map(np.array, (self.planes, AS_DISPLAYED) if self.planes else ()):
+            if (cosines := _compare_planes(planes, pose.directions)).max() > _NEAR_PLANE:
+                number = (_TURNS @ pose.directions * planes[cosines.argmax()]).sum((1, 2)).argmax()
+                return _TURNS[number] if number else None
+        return None
+
+    def find_turn(self, pose: Pose | None) -> Floats | None:
+        """Return the proposed turn, unless a placeholder on either side leaves it in doubt."""
+        if pose is None or pose.is_placeholder or (self.is_made_up and not pose.is_made_up):
             return None
-        cosines = _compare_planes(np.array(self.planes), directions)
-        number = (_TURNS @ directions * self.planes[int(cosines.argmax())]).sum((1, 2)).argmax()
-        return _TURNS[number] if number and cosines.max() > _NEAR_PLANE else None
+        return self.propose_turn(pose)
 
 
 def survey_files(info: ModelInfo, videos: Sequence[Case]) -> dict[str, Any]:
     """Answer the hook ``medvid_reading``. It is empty for plain videos, and if a preprocessor reads the files."""
-    some, deep, directions = () if info.preprocess else videos[:: 1 + len(videos) // _MOST_HEADERS], [], []
+    some, deep, poses = () if info.preprocess else videos[:: 1 + len(videos) // _MOST_HEADERS], [], []
     for video in some:
         with suppress(DataError):  # training will report it
             deep += [video] if has_deep_values(video) else []
-            directions += [] if (found := find_directions(video)) is None else [found]
+            poses += [pose] if (pose := find_pose(video)) else []
     votes = []
     for video in deep[:: 1 + len(deep) // _MOST_MEASURED]:
         with suppress(DataError):
             votes.append(not Scaling(video.streams["video"], video.frames, is_deep=True).measure().white)
     stretches = bool(votes) and 2 * len(deep) * sum(votes) >= len(some) * len(votes)
-    return {READING: asdict(Reading(stretches, _find_planes(np.array(directions))))} if deep or directions else {}
+    is_made_up = any(pose.is_placeholder for pose in poses) and all(pose.is_made_up for pose in poses)
+    of_weights, directions = Reading.from_model(info), []  # fine-tuning keeps the orientation that was learnt
+    for pose in poses:
+        if pose.is_placeholder == is_made_up:  # placeholders count only if there is nothing better
+            turn = of_weights.find_turn(pose) if can_turn(info) else None
+            directions.append(pose.directions if turn is None else turn @ pose.directions)
+    reading = Reading(stretches, _find_planes(np.array(directions)), is_made_up)
+    return {READING: asdict(reading)} if deep or poses else {}
 
 
 def _find_planes(directions: Floats) -> list[list[list[float]]]:
@@ -110,7 +128,7 @@ def harmonise_video(info: ModelInfo, video: Case) -> tuple[Case, Warp | None]:
         return video, None
     reading = Reading.from_model(info)
     scaled = scale_video(video, reading.stretches)
-    if not can_turn(info) or (turn := reading.find_turn(video)) is None:
+    if not can_turn(info) or (turn := reading.find_turn(find_pose(video))) is None:
         return scaled, None
     size, order = image_size(video.streams["video"]), 1 if turn[0, 0] else -1
     shift = np.maximum(0, -turn @ np.subtract(size[::-1], 1))
@@ -118,7 +136,7 @@ def harmonise_video(info: ModelInfo, video: Case) -> tuple[Case, Warp | None]:
     rows = to_rows(np.column_stack([turn, shift]))
     warp = Warp(source_size=size, rows=rows, canvas=(height, width), size=(height, width))
     spacing = video.spacing and (video.spacing if order == 1 else (video.spacing[1], video.spacing[0]))
-    notes = (*video.notes, f"the header states another orientation than most, so the video is {_TURNED}")
+    notes = (*video.notes, f"the header states another orientation, so the video is {_TURNED}")
     return replace(warp.move_case(scaled), spacing=spacing, pixel_aspect=video.pixel_aspect**order, notes=notes), warp
 
 

@@ -12,17 +12,14 @@ from medvid_standard._adapting.anatomy import names_sides
 from medvid_standard._adapting.appearance import spread_frames
 from medvid_standard._adapting.form import read_form
 from medvid_standard._adapting.levels import scale_video
-from medvid_standard._adapting.reading import Reading, can_turn
-from medvid_standard.formats._recorded import VOLUME_READERS, find_directions
+from medvid_standard._adapting.reading import AS_DISPLAYED, Reading, can_turn
+from medvid_standard.formats._recorded import VOLUME_READERS, find_pose
 
 _CHECKED, _BLACK = 12, 4
 """The number of frames that are looked at, and the largest grey value in a black one."""
 
 _OTHER_LEVEL = 25
 """Two ways to scale a frame disagree if a hundredth of its pixels differ by this many grey values."""
-
-_AS_DISPLAYED = Reading(planes=[[(1, 0, 0), (0, 1, 0)], [(1, 0, 0), (0, 0, -1)], [(0, 1, 0), (0, 0, -1)]])
-"""How scanners store transverse, coronal and sagittal slices in DICOM."""
 
 
 def list_cautions(info: ModelInfo, video: Case, adapts: bool) -> Iterator[str]:
@@ -33,8 +30,7 @@ def list_cautions(info: ModelInfo, video: Case, adapts: bool) -> Iterator[str]:
     yield from _check_axes(info, video)
     if not adapts and video.streams["video"].reader in VOLUME_READERS and scaled is not video:
         yield from _check_scaling(video, scaled)
-    if not (adapts and can_turn(info) and reading.planes):
-        yield from _check_orientation(info, video, reading)
+    yield from _check_orientation(info, video, reading, turns=adapts and can_turn(info))
 
 
 def _check_black_frames(video: Case) -> Iterator[str]:
@@ -65,6 +61,8 @@ def _check_axes(info: ModelInfo, video: Case) -> Iterator[str]:
 
 
 def _check_scaling(video: Case, scaled: Case) -> Iterator[str]:
+    if not scaled.streams["video"].options.measure().white:  # of deep values, only outliers matter
+        scaled = scale_video(video, stretches=True)
     plain, robust = (read_images(each.streams["video"], [video.frames // 2]).astype(int) for each in (video, scaled))
     if np.quantile(np.abs(plain - robust), 0.99) > _OTHER_LEVEL:
         yield (
@@ -73,13 +71,20 @@ def _check_scaling(video: Case, scaled: Case) -> Iterator[str]:
         )
 
 
-def _check_orientation(info: ModelInfo, video: Case, reading: Reading) -> Iterator[str]:
-    if reading.find_turn(video) is not None:
-        yield "The file is read in another orientation than the training videos: left and right may be exchanged."
-    if reading.planes or video.streams["video"].reader not in VOLUME_READERS or find_directions(video) is None:
+def _check_orientation(info: ModelInfo, video: Case, reading: Reading, turns: bool) -> Iterator[str]:
+    if (pose := find_pose(video)) is None:
         return
-    if _AS_DISPLAYED.find_turn(video) is not None or (not info.form and names_sides(info.outputs)):
+    if reading.find_turn(pose) is not None:
+        if not turns:
+            yield "The file is read in another orientation than the training videos: left and right may be exchanged."
+        return
+    if reading.planes:
+        is_in_doubt = reading.propose_turn(pose) is not None
+    elif is_in_doubt := video.streams["video"].reader in VOLUME_READERS and not pose.is_placeholder:
+        is_unusual = Reading(planes=AS_DISPLAYED).propose_turn(pose) is not None
+        is_in_doubt = is_unusual or (not info.form and names_sides(info.outputs))
+    if is_in_doubt and read_form(info).sector_deg is None:  # a sector shows its own orientation
         yield (
-            "The model does not record the orientation of its training videos, and reads this file as it is stored: "
-            "if they were stored in another orientation, left and right may be exchanged."
+            f"The {'header' if pose.is_placeholder else 'model'} records no position in the patient, so the file is "
+            "read as it is stored: if the training videos had another orientation, left and right may be exchanged."
         )

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import numpy as np
 
 from medvid_core.arrays import Floats
 from medvid_core.data import Case, Source
-from medvid_standard.formats import dicom, nifti, nrrd, series
+from medvid_standard.formats import dicom, nifti, nrrd, nrrd_storage, series
 
 _NIFTI = ("nifti", nifti.SLICE_READER)
 VOLUME_READERS = (*_NIFTI, "nrrd")
@@ -24,8 +25,7 @@ def has_deep_values(video: Case, ignore_windows: bool = False) -> bool:
     """
     source = video.streams["video"]
     if source.reader in series.DICOM_READERS:
-        is_open = video.modality == "MR" or (ignore_windows and video.modality != "US")
-        return is_open and dicom.is_deep(source.paths[0])
+        return (video.modality == "MR" or ignore_windows) and dicom.is_deep(source.paths[0])
     if source.reader in _NIFTI:
         return nifti.is_deep(source.paths[0])
     return source.reader == "nrrd" and nrrd.is_deep(source.paths[0])
@@ -41,23 +41,34 @@ def read_values(source: Source, frames: Sequence[int]) -> Floats:
     return series.read_values(source, frames)[..., None]
 
 
-def find_directions(video: Case) -> Floats | None:
-    """Return the unit vectors [2,3], in LPS, of a step to the right and a step down in the picture.
+class Pose(NamedTuple):
+    """How a header places a picture in the patient.
 
-    None if the file states none, or only those that programs write by default: steps of 1 mm from the origin.
-
-    Raises:
-        DataError: its header cannot be read.
+    Attributes:
+        directions: the unit vectors [2,3], in LPS, of a step to the right and a step down.
+        is_placeholder: whether it states only a pixel size, as programs write that know no position.
+        is_made_up: whether it is a placeholder, or what reorienting makes of one.
     """
-    source, steps = video.streams["video"], None
-    if source.reader in _NIFTI:
-        layout = nifti.layout(source.paths[0])
-        steps = None if layout.is_default else layout.affines[0][:3, :2].T
-    elif source.reader == "nrrd":
-        steps = nrrd.find_steps(source.paths[0])
+
+    directions: Floats
+    is_placeholder: bool
+    is_made_up: bool
+
+
+def find_pose(video: Case) -> Pose | None:
+    """Return the pose that a file states, if any. DataError: its header cannot be read."""
+    source, steps, origin = video.streams["video"], None, None
+    if source.reader in _NIFTI and (affines := nifti.layout(source.paths[0]).affines):
+        steps, origin = affines[0][:3, :2].T, affines[0][:3, 3]
+    elif source.reader == "nrrd" and (header := nrrd_storage.header(source.paths[0])).affine is not None:
+        axes = [header.spatial.index(axis) for axis in nrrd.axes_of(header)[:2]]
+        steps, origin = header.affine[:3, axes].T, header.affine[:3, 3]
     elif source.reader in series.DICOM_READERS and video.modality != "US":
         stated = series.frames_of(source)[0].orientation
         steps = np.reshape(stated, (2, 3)) if len(stated) == 6 else None
     if steps is None or not np.linalg.norm(np.cross(*steps)) > 0:
         return None
-    return np.asarray(steps / np.linalg.norm(steps, axis=1, keepdims=True))
+    directions = steps / np.linalg.norm(steps, axis=1, keepdims=True)
+    if origin is None or origin[2] or not np.allclose(np.abs(directions).sum(0), (1, 1, 0)):
+        return Pose(directions, is_placeholder=False, is_made_up=False)
+    return Pose(directions, is_placeholder=not (origin.any() or directions[0, 1].round()), is_made_up=True)

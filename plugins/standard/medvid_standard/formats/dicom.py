@@ -347,10 +347,12 @@ def _measure_window(frames: Iterable[tuple[str, int]]) -> Window:
 
 
 def is_deep(path: str) -> bool:
-    """Whether a file holds grey values that need a window. DataError: it is missing or damaged."""
+    """Whether a file holds grey values that need a window, and no text to hide. DataError: it cannot be read."""
     with _reading(path):
         dataset, _ = _parsed(*_signature(path))
-        return str(dataset.PhotometricInterpretation).startswith("MONOCHROME") and not is_shown_as_stored(dataset)
+        is_grey = str(dataset.PhotometricInterpretation).startswith("MONOCHROME")
+        is_screenshot = _frames(dataset) == 1 and header.is_screenshot(dataset)
+        return is_grey and not (is_shown_as_stored(dataset) or header.is_ultrasound(dataset) or is_screenshot)
 
 
 def read_values(path: str, frame: int) -> Array:

@@ -148,14 +148,6 @@ def read_values(path: str, frames: Sequence[int]) -> Array:
     return np.stack(list(_pictures(header(path), frames))).astype(float)
 
 
-def find_steps(path: str) -> Array | None:
-    """Return the steps [2,3], in LPS, to the next column and row; None if the header has only the default, or none."""
-    found = header(path)
-    if found.affine is None or probe(path).spacing is None:
-        return None
-    return np.asarray(found.affine[:3, [found.spatial.index(axis) for axis in axes_of(found)[:2]]].T)
-
-
 def read_raw(path: str, frames: Sequence[int]) -> Array:
     """Read the requested frames of a label map as integers, [T,H,W] or [T,H,W,3].
 

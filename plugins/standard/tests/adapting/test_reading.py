@@ -1,8 +1,10 @@
 """One cine in every format, orientation and number type, shown to a network that depends on place and brightness."""
 
+import csv
 import itertools
 from dataclasses import replace
 
+import cv2
 import nibabel as nib
 import nrrd
 import numpy as np
@@ -15,6 +17,7 @@ from medvid_core.data import read_images, read_masks
 from medvid_core.specs import OutputSpec
 from medvid_standard._adapting.levels import measure_levels
 from medvid_standard._adapting.reading import harmonise_all, survey_files
+from medvid_standard.tools.stream.stream import predict_stream
 
 SIDES = OutputSpec(name="mask", task="segmentation", classes=("background", "right", "left"))
 KIND = OutputSpec(name="kind", task="classification", classes=("a", "b"))
@@ -31,9 +34,9 @@ def draw(seed, frames=4):
     return np.where(masks, 170, 40) + random.integers(0, 50, (frames, 32, 48)), np.stack([masks] * frames)
 
 
-def to_image(frames, kind=BYTES[0], orientation=ORIENTATIONS[0]):
+def to_image(frames, kind=BYTES[0], orientation=ORIENTATIONS[0], affine=LPS):
     dtype, factor, offset = kind
-    return nib.Nifti1Image((frames * factor + offset).astype(dtype).T[:, :, None], LPS).as_reoriented(
+    return nib.Nifti1Image((frames * factor + offset).astype(dtype).T[:, :, None], affine).as_reoriented(
         np.array(orientation)
     )
 
@@ -56,11 +59,11 @@ def save(image, path):
     return path
 
 
-def write_data(folder, kind, orientations=ORIENTATIONS[:1] * 3):
+def write_data(folder, kind, orientations=ORIENTATIONS[:1] * 3, affine=LPS):
     for seed, orientation in enumerate(orientations):
         frames, masks = draw(seed)
-        save(to_image(frames, kind, orientation), folder / f"c{seed}.nii")
-        save(to_image(masks, orientation=orientation), folder / f"m{seed}.nii")
+        save(to_image(frames, kind, orientation, affine), folder / f"c{seed}.nii")
+        save(to_image(masks, orientation=orientation, affine=affine), folder / f"m{seed}.nii")
     rows = (f"c{seed}.nii,m{seed}.nii" for seed in range(len(orientations)))
     (folder / "manifest.csv").write_text("\n".join(["file,mask", *rows]))
     return api.open_dataset(folder, classes=list(SIDES.classes)).cases
@@ -157,6 +160,67 @@ def test_a_run_learns_the_same_from_files_that_are_stored_in_different_ways(tmp_
     files = [save(to_image(frames, DEEP[0], ORIENTATIONS[n]), tmp_path / f"{n}.nii") for n in (0, 3)]
     upright, turned = map(api.Predictor.load(runs[1]), files)
     assert np.mean(upright.masks == turned.masks[:, ::-1, ::-1]) > 0.999
+    write_data(tmp_path, DEEP[1], [ORIENTATIONS[3]] * 8)
+    tuned = api.train("unet", tmp_path, settings, weights=runs[0], out=tmp_path / "tuned")
+    assert api.Predictor.load(tuned).info.form["reading"]["planes"] == [[[1, 0, 0], [0, 1, 0]]]
+
+
+@pytest.mark.parametrize("ending", ["nii", "nrrd"])
+@pytest.mark.parametrize("placeholder", [np.eye(4), np.diag([0.3, 0.3, 1, 1])])
+def test_a_placeholder_is_compared_only_with_its_reoriented_copies(tmp_path, placeholder, ending):
+    frames, masks = draw(9)
+    for name, learnt, given in (("header", LPS, placeholder), ("model", placeholder, LPS)):
+        (folder := tmp_path / name).mkdir()
+        predictor = build(write_data(folder, BYTES[0], affine=learnt))
+        found = predictor(save(to_image(frames, affine=given), folder / f"new.{ending}"))
+        assert np.array_equal(found.masks, masks)
+        assert found.cautions[0].startswith(f"The {name} records no position")
+    for number, orientation in enumerate(ORIENTATIONS):
+        found = predictor(save(to_image(frames, BYTES[0], orientation, placeholder), tmp_path / f"{number}.{ending}"))
+        assert np.array_equal(found.masks.T, to_image(masks, orientation=orientation).dataobj[:, :, 0])
+        assert not found.cautions
+
+
+def test_a_plane_that_training_lacked_is_shown_as_scanners_store_it(tmp_path):
+    predictor, (frames, masks) = build(write_data(tmp_path, BYTES[0])), draw(9)
+    for number, orientation in enumerate(ORIENTATIONS):
+        found = predictor(save(to_image(frames, BYTES[0], orientation, LPS[[0, 2, 1, 3]]), tmp_path / f"{number}.nii"))
+        assert np.array_equal(found.masks.T, to_image(masks, orientation=orientation).dataobj[:, :, 0])
+
+
+def test_a_blank_slice_of_a_stack_is_predicted(tmp_path):
+    frames = draw(9)[0].astype(np.int16).T
+    nib.save(nib.Nifti1Image(np.stack([4 * frames, 0 * frames], 2), LPS), tmp_path / "stack.nii")
+    model = build(write_data(tmp_path, DEEP[1])).model
+    assert len(api.predict(model, tmp_path / "stack.nii", tmp_path / "out", video=False, progress=False)) == 2
+
+
+def test_deep_values_without_outliers_give_an_earlier_model_no_caution(tmp_path):
+    assert not build(output=KIND)(save(to_image(draw(9)[0], DEEP[1]), tmp_path / "new.nii")).cautions
+
+
+def test_deep_ultrasound_is_never_read_past_the_check_for_names(tmp_path):
+    frames, still = np.zeros((4, 128, 192), int), np.zeros((128, 192), np.uint8)
+    frames[:, 48:112, 48:144] = np.tile(draw(9)[0], (1, 2, 2))
+    frames += cv2.putText(still, "DOE JANE", (4, 14), cv2.FONT_HERSHEY_PLAIN, 1, 200)
+    file = pydicom.dcmread(path := save(to_image(frames, BYTES[1]), tmp_path / "new.dcm"))
+    file.Modality = "IVUS"
+    file.save_as(path)
+    predictor = build(write_data(tmp_path, DEEP[1]))
+    predictor(path)
+    assert predictor.model.seen.any()
+    assert not predictor.model.seen[:, :5].any()
+
+
+def test_a_streamed_file_gets_the_answer_of_predict(tmp_path):
+    model, frames = api.create_model("cnn-mamba", outputs=[KIND], preset="tiny"), draw(9, frames=12)[0]
+    model.medvid = replace(model.medvid, frames=12, form=survey_files(model.medvid, write_data(tmp_path, DEEP[1])))
+    api.save_model(model, file := tmp_path / "model.safetensors")
+    frames[9:] *= 3  # a contrast agent arrives
+    path = save(to_image(frames, DEEP[1], ORIENTATIONS[5]), tmp_path / "new.dcm")
+    predict_stream(file, str(path), tmp_path / "out")
+    *_, last = csv.DictReader((tmp_path / "out/stream.csv").read_text().splitlines())
+    assert float(last["kind/b"]) == pytest.approx(api.Predictor.load(file)(path).probabilities["kind"]["b"], abs=1e-6)
 
 
 def test_black_frames_are_named():

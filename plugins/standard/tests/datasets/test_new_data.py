@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from medvid import clips
 from medvid.evaluation._exchanged import warn_of_exchanged_classes
 from medvid.evaluation.plan import plan_evaluation
 from medvid.prediction.predictor import Predictor
@@ -81,7 +82,9 @@ def load(tmp_path):
         (run := tmp_path / "run").mkdir(exist_ok=True)
         model = "unet" if output.task == "segmentation" else "cnn-mamba"
         save_model(create_model(model, outputs=(output,), preset="tiny"), run / "model.safetensors")
-        (run / "config.yaml").write_text(json.dumps({"dataset": {"name": name, "root": str(run), **settings}}))
+        (run / "config.yaml").write_text(
+            json.dumps({"model": {"name": model}, "dataset": {"name": name, "root": str(run), **settings}})
+        )
         return Predictor.load(run / "model.safetensors")
 
     return load_run
@@ -260,3 +263,21 @@ def test_a_copy_is_read_as_in_training_and_healthy_controls_are_scored(medvid, n
     write(new / "Test" / "bare" / "#.png")
     medvid("evaluate", tmp_path / "run", "--data", new)
     assert "1 case without a label or mask to score left out: bare" in capsys.readouterr().err
+
+
+def test_clips_of_other_data_keep_their_empty_masks(load, new):
+    for name in "abcdef":
+        write_masked(new, [1, 2], name=name)
+    file = load(TWO, "videos", classes=TWO.classes, mask_sparse=True).stored.file
+    with pytest.warns(UserWarning, match="dataset.mask_sparse=true"):
+        found = clips(new, file)
+    assert (found.outputs, {case.mask_count for case in found.cases}) == ((TWO,), {3})
+
+
+def test_clips_of_other_data_have_the_models_class_numbers(load, new):
+    for folder in ("Ill", "Normal"):
+        for name in "abcd":
+            write(new / folder / f"{name}.mkv")
+    with pytest.warns(UserWarning, match="not the run's own data"):
+        cases = clips(new, load(LABEL, "class-folders", classes=LABEL.classes).stored.file).cases
+    assert {(case.case_id[0], case.targets["label"]) for case in cases} == {("N", 0), ("I", 1)}

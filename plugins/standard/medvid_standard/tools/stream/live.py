@@ -9,7 +9,6 @@ import os
 import re
 import time
 from collections.abc import Iterator
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -20,11 +19,9 @@ from av.video.reformatter import VideoReformatter
 
 from medvid.media import decoder_limits, live_stream, video
 from medvid_core.arrays import Array
-from medvid_core.data import read_images
+from medvid_core.data import Case, read_images
 from medvid_core.data.readers.frames import SUFFIXES, read_image
 from medvid_core.errors import DataError
-from medvid_core.models import ModelInfo
-from medvid_standard._adapting.unusable import list_cautions
 from medvid_standard.datasets.folders import is_fan_mask, natural_key
 from medvid_standard.datasets.frame_order import frame_order, order_notes
 from medvid_standard.datasets.media import holds_dicom_cines, locate
@@ -77,36 +74,29 @@ def live_frames(
     Raises:
         DataError: the source cannot be opened, or a frame cannot be read.
     """
-    if device_format is None and Path(path).is_dir() and not holds_dicom_cines(Path(path)):
-        yield from _folder(Path(path), idle_s)
-    elif device_format is None and (Path(path).is_file() or Path(path).is_dir()):
-        yield from _file(Path(path), black_out)
-    else:
+    if device_format is not None or not (Path(path).is_file() or Path(path).is_dir()):
         yield from _decoded(path, device_format)
+    elif cine := open_cine(Path(path), black_out):
+        yield from play_cine(cine)
+    elif Path(path).is_dir():
+        yield from _folder(Path(path), idle_s)
+    else:
+        yield from (LiveFrame(number, *frame) for number, frame in enumerate(video.iterate(path)))
 
 
-def warn_of_file(info: ModelInfo, path: Path) -> list[str]:
-    """Return the cautions for a NIfTI, NRRD or DICOM cine: a stream takes its frames as they are stored."""
-    with suppress(DataError):  # reading it will say why
-        if path.is_file() or (path.is_dir() and holds_dicom_cines(path)):
-            media = locate(path.parent, path.name)
-            if media.reader != "video":
-                case = media.measure().case(case_id="stream", streams={"video": media.source()})
-                return list(list_cautions(info, case, adapts=False))
-    return []
+def open_cine(path: Path, black_out: bool) -> Case | None:
+    """Return a file that is no video file, or a folder of DICOM frames; else None. DataError: it cannot be read."""
+    is_complete = path.is_file() or (path.is_dir() and holds_dicom_cines(path))
+    if not is_complete or (media := locate(path.parent, path.name)).reader == "video":
+        return None
+    return media.measure().case(case_id="stream", streams={"video": replace(media.source(), as_recorded=not black_out)})
 
 
-def _file(path: Path, black_out: bool) -> Iterator[LiveFrame]:
-    """All frames of a file, or of a folder of DICOM frames."""
-    media = locate(path.parent, path.name)
-    if media.reader == "video":
-        for number, (image, time_s) in enumerate(video.iterate(str(path))):
-            yield LiveFrame(number, image, time_s)
-        return
-    info, source = media.measure(), replace(media.source(), as_recorded=not black_out)
-    for number in range(info.frames):
-        time_s = info.times_s[number] if info.times_s else number / info.fps if info.fps else None
-        yield LiveFrame(number, read_images(source, [number])[0], time_s)
+def play_cine(cine: Case) -> Iterator[LiveFrame]:
+    """Yield the frames of a cine. DataError: one cannot be read."""
+    for number in range(cine.frames):
+        time_s = cine.times_s[number] if cine.times_s else number / cine.fps if cine.fps else None
+        yield LiveFrame(number, read_images(cine.streams["video"], [number])[0], time_s)
 
 
 def _decoded(path: str, device_format: str | None) -> Iterator[LiveFrame]:

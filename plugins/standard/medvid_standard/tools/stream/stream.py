@@ -14,7 +14,8 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import IO, Any
 
@@ -23,15 +24,18 @@ import torch
 from torch import Tensor, nn
 
 from medvid.prediction import Predictor
-from medvid_core.data import Batch, normalise, resize_affine, resize_frames
+from medvid_core.data import Batch, Case, normalise, resize_affine, resize_frames
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.inference import Decision
 from medvid_core.io import write_json
 from medvid_core.models import describe
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
+from medvid_standard._adapting.levels import scale_video
+from medvid_standard._adapting.reading import READING, Reading, harmonise_video
+from medvid_standard._adapting.unusable import list_cautions
 from medvid_standard.tools.stream._adapter import Arrival, StreamAdapter
-from medvid_standard.tools.stream.live import LiveFrame, live_frames, warn_of_file
+from medvid_standard.tools.stream.live import LiveFrame, live_frames, open_cine, play_cine
 from medvid_standard.tools.stream.watch import SO_FAR, Watch
 
 QUEUE = 8
@@ -369,6 +373,21 @@ def _taken(path: Path) -> DataError:
     return DataError(f"Choose another --out: {path} is there already.")
 
 
+def _read_as_in_training(streamer: Streamer, cine: Case, predictor: Predictor) -> Case:
+    """Return a cine with the model's scale and orientation, and keep the streamer from scaling it again."""
+    info = streamer.info
+    adapts = bool(info.form) if streamer.clip.adapt is None else streamer.clip.adapt
+    has_points = any(output.task == "points" for output in info.outputs)  # they must stay in the file's own pixels
+    with suppress(DataError):  # the frames before a damaged one are still predicted
+        predictor.say("caution", list(list_cautions(info, cine, adapts and not has_points)))
+    if not adapts:
+        return cine
+    if READING in info.form:
+        streamer.info = replace(info, form={**info.form, READING: {}})
+        streamer.reset()
+    return scale_video(cine, Reading.from_model(info).stretches) if has_points else harmonise_video(info, cine)[0]
+
+
 def predict_stream(
     model_or_run: nn.Module | Path | str,
     path: str,
@@ -408,12 +427,14 @@ def predict_stream(
         raise ConfigError(f"A stream is predicted by one model, not by the mean of several. Name one run: {runs[0]}.")
     streamer, progress = Streamer(predictor.model, predictor.device, adapt=adapt), predictor.progress
     predictor.announce(SO_FAR)
-    predictor.say("caution", warn_of_file(streamer.info, Path(path)))
+    if device_format is None and (cine := open_cine(Path(path), streamer.info.black_out)):
+        frames = play_cine(_read_as_in_training(streamer, cine, predictor))
+    else:
+        frames = live_frames(path, device_format, idle_s)
     streamer.warm_up()
     if streamer.clip.stride > 1:
         progress.say(f"note     the model was trained on every {streamer.clip.stride}th frame, and uses only these")
     folder = Path(out)
-    frames = live_frames(path, device_format, idle_s, streamer.info.black_out)
     result = StreamResult()
     try:
         with progress:
