@@ -7,8 +7,8 @@ import inspect
 import re
 from typing import Any
 
-_TRUTH = re.compile(r"y|(.+_)?(true|truth|gt|targets?|labels?|references?|actual)(_.+)?")
-_PREDICTION = re.compile(r"pred|score|prob|logit|output|_hat$|^p$")
+_TRUTH = re.compile(r"y|(.+_)?(true|truth|gt|targets?|labels?|ref|references?|actual)(_.+)?")
+_PREDICTION = re.compile(r"pred|score|prob|logit|^out|output|result|estimat|hat$|^(p|pr|seg|segmentation)$")
 
 
 def unwrap_partial(function: Any) -> Any:

@@ -12,7 +12,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from medvid.own._conventions import is_from, list_arguments, takes_truth_first
-from medvid.own._probing import copy_module, leave_no_trace
+from medvid.own._probing import copy_for_trial, leave_no_trace
 from medvid_core.errors import ConfigError
 
 _FOR_LOGITS = (
@@ -27,7 +27,8 @@ class LossForm:
     """One way to call a loss.
 
     Attributes:
-        target: ``plain``, ``one-hot`` [N,K,…], or class numbers with a ``channel`` axis [N,1,…].
+        target: ``plain``, ``one-hot`` [N,K,…], class numbers with a ``channel`` axis [N,1,…], or a single
+            structure's mask ``squeezed`` to [N,H,W].
         adds_background: whether a single structure's logit gets a 0 beside it. Their softmax equals its sigmoid.
     """
 
@@ -42,6 +43,8 @@ class LossForm:
             target = encode_one_hot(target, heads[0].shape[1])
         elif self.target == "channel":
             target = target[:, None].float()
+        elif self.target == "squeezed":
+            target = target[:, 0]
         logits = heads if takes_all_heads(function) else heads[0]
         return function(target, logits) if takes_truth_first(function) else function(logits, target)
 
@@ -57,13 +60,15 @@ def encode_one_hot(classes: Tensor, count: int) -> Tensor:
 
 
 class LossProbe:
-    """Made-up answers in the shape of real ones. They hold every class, and are the same in every process.
+    """Made-up answers in the shape of real ones. They are the same in every process.
 
     They stay on the CPU, because an assertion that fails on a GPU leaves it unusable.
     """
 
     def __init__(self, function: Any, logits: Tensor, target: Tensor) -> None:
-        self.function = copy_module(function).cpu() if has_state(function) else function
+        self.function = copy_for_trial(function)
+        if isinstance(self.function, nn.Module):
+            self.function.cpu()
         self.classes, self.is_mask = logits.shape[1], logits.ndim > 2
         count = 3 if self.classes == 2 else 2  # a wrong form must not fit by broadcasting
         shape, levels = (count, *target.shape[1:]), 2 if target.is_floating_point() else self.classes
@@ -84,6 +89,8 @@ class LossProbe:
         if not math.isnan(gain) and not needs_background:
             return plain
         forms = [LossForm(target, is_single) for target in ("plain", "one-hot", "channel")]
+        if is_single:
+            forms = [*filter(self._applies_softmax, forms), LossForm("squeezed"), *forms]
         gains = {form: self._measure_gain(form) for form in forms}
         working = [form for form in forms if not math.isnan(gains[form])]
         if not working:  # a loss for probabilities may fail on any logits, which `check` then explains
@@ -98,10 +105,10 @@ class LossProbe:
         """
         exact, large, huge = (self._score(form, scale * self.right) for scale in (1, 100, 1000))
         suits_probabilities = abs(exact) < 1e-3 * self._score(form, self.wrong)
-        lacks_activation = is_from("monai", self.function) and any(
-            not any(getattr(part, name, True) for name in ("sigmoid", "softmax", "other_act"))
-            for part in self._list_monai_parts()
-        )
+        parts = self._list_monai_parts() if is_from("monai", getattr(self.function, "forward", None)) else []
+        outermost = next((part for part in parts if hasattr(part, "other_act")), None)
+        has_activation = any(getattr(outermost, name, True) for name in ("sigmoid", "softmax", "other_act"))
+        lacks_activation = not has_activation and large != huge  # a sigmoid or softmax would have made them equal
         falls_without_end = huge < 5 * large < -50
         if lacks_activation or falls_without_end or (suits_probabilities and (math.isnan(large) or large < -0.1)):
             raise ConfigError(f"Your loss expects probabilities or their logarithms, but it gets logits. {_FOR_LOGITS}")
@@ -114,23 +121,26 @@ class LossProbe:
     def has_gradient(self, form: LossForm) -> bool:
         """Whether the loss would correct a wrong answer."""
         logits = (2 * self.wrong - 1).requires_grad_()
-        form.call(self.function, [logits.clone()], self.target).mean().backward()
+        if (loss := form.call(self.function, [logits.clone()], self.target).mean()).requires_grad:
+            loss.backward()
         return logits.grad is not None and bool(logits.grad.any())
 
     def _list_monai_parts(self) -> list[nn.Module]:
         parts = self.function.modules() if isinstance(self.function, nn.Module) else ()
         return [part for part in parts if is_from("monai", part)]
 
+    def _applies_softmax(self, form: LossForm) -> bool:
+        """Whether only the difference between a structure's logit and the background's counts."""
+        logits, target = torch.cat([self.wrong, self.right], 1), self.target[:, 0].long()
+        usual, shifted = (self._score(LossForm(form.target), logits + shift, target) for shift in (0, 1))
+        return abs(usual - shifted) <= 1e-3 * abs(usual)
+
     def _measure_gain(self, form: LossForm) -> float:
         return self._score(form, 5 * self.wrong - 2) - self._score(form, 5 * self.right - 2)
 
-    def _score(self, form: LossForm, logits: Tensor) -> float:
+    def _score(self, form: LossForm, logits: Tensor, target: Tensor | None = None) -> float:
         """Return the loss of an answer; NaN if it fails."""
+        target = self.target if target is None else target
         with leave_no_trace(), torch.no_grad(), suppress(Exception):  # libraries refuse a shape with any kind of error
-            return float(form.call(self.function, [logits.clone()], self.target.clone()).mean())
+            return float(form.call(self.function, [logits.clone()], target.clone()).mean())
         return math.nan
-
-
-def has_state(function: Any) -> bool:
-    """Whether a loss is a module with parameters or buffers."""
-    return isinstance(function, nn.Module) and bool([*function.parameters(), *function.buffers()])

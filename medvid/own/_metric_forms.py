@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import inspect
+import itertools
 import math
 import re
 from collections.abc import Callable
@@ -30,31 +31,40 @@ class MetricCall:
 
     Attributes:
         higher_is_better: None if the made-up answers do not tell.
+        rewards_misses: whether it scores an empty mask like a perfect one.
         failure: the function's error, if it could score them in no form.
     """
 
     def __init__(self, function: Any, output: OutputSpec) -> None:
         self.function, self.truth_first = function, takes_truth_first(function)
+        self.takes_arrays = is_from("sklearn", function)
         self.classes = max(2, len(output.classes))
         self.higher_is_better: bool | None = None
         self.failure: Exception | None = None
-        is_mask = task_of(output).belongs_to == "pixel"
-        forms = _list_mask_forms(function) if is_mask else _list_answer_forms(function, output)
+        self.is_mask, self.rewards_misses = task_of(output).belongs_to == "pixel", False
+        forms = _list_mask_forms(function) if self.is_mask else _list_answer_forms(function, output)
+        true, perfect, poor = _make_up_masks(output) if self.is_mask else _make_up_answers(output)
         with leave_no_trace():
-            self.form = self._choose_form(forms, *(_make_up_masks(output) if is_mask else _make_up_answers(output)))
+            self.form = self._choose_form(forms, true, perfect, poor)
+            if self.is_mask and self.higher_is_better is not None:
+                with suppress(Exception):
+                    background = perfect[:, :1, :1].expand_as(perfect)
+                    self.rewards_misses = self(background, true) == self(perfect, true)
 
     def __call__(self, predicted: Tensor, true: Tensor) -> float:
-        """Return the metric's value; see `Form`. It is NaN if the function needs a class that the truth lacks."""
+        """Return the metric's value; see `Form`. It is NaN if the function fails for lack of a class."""
         try:
             return self._score(self.form, predicted, true)
-        except ValueError:
-            if self.failure or true.is_floating_point() or len(torch.unique(true)) >= self.classes:
+        except (ValueError, RuntimeError, IndexError, ZeroDivisionError):
+            labels = [true, to_classes(predicted[None])] if self.is_mask else [true]
+            if self.failure or true.is_floating_point() or all(len(each.unique()) >= self.classes for each in labels):
                 raise
             return math.nan
 
     def _choose_form(self, forms: list[Form], true: Tensor, perfect: Tensor, poor: list[Tensor]) -> Form:
-        errors = []
-        for form in forms:
+        errors, kinds = [], [True] if self.takes_arrays else [False, True]
+        for form, takes_arrays in itertools.product(forms, kinds):
+            self.takes_arrays = takes_arrays
             try:
                 values = [self._score(form, poor[0], true)]
             except Exception as error:  # libraries refuse a shape with any kind of error
@@ -65,16 +75,17 @@ class MetricCall:
                 best = self._score(form, perfect, true)
                 values += [self._score(form, each, true) for each in poor[1:]]
             verdicts = {best > value for value in values if abs(best - value) > 0}
-            if verdicts or (form is forms[0] and not is_from("monai", self.function)):
+            if verdicts or (form is forms[0] and not math.isnan(values[0]) and not is_from("monai", self.function)):
                 self.higher_is_better = verdicts.pop() if len(verdicts) == 1 else None
                 return form
         # The errors of the last forms say more: scikit-learn names a missing option once the shapes are right.
         self.failure = errors[-1 if is_from("sklearn", self.function) else 0] if errors else None
+        self.takes_arrays = kinds[0]
         return forms[0]
 
     def _score(self, form: Form, predicted: Tensor, true: Tensor) -> float:
         arguments: list[Any] = list(form(predicted.clone(), true.clone()))
-        if is_from("sklearn", self.function):
+        if self.takes_arrays:
             arguments = [each.numpy() for each in arguments]
         if self.truth_first:
             arguments.reverse()
@@ -83,14 +94,6 @@ class MetricCall:
             return float(value)
         except (TypeError, ValueError, RuntimeError):
             raise ConfigError(f"A metric must return one number, not this {type(value).__name__}.") from None
-
-
-def leaves_out_misses(call: MetricCall, output: OutputSpec) -> bool:
-    """Whether a metric of masks has no value for a structure that was not found, as is usual for distances."""
-    true, perfect, _ = _make_up_masks(output)
-    with leave_no_trace(), suppress(Exception):
-        return not math.isfinite(call(perfect[:, :1, :1].expand_as(perfect), true))  # background everywhere
-    return False
 
 
 def _call_monai(metric: Any, arguments: list[Tensor]) -> Any:
@@ -137,6 +140,14 @@ def _list_mask_forms(function: Any) -> list[Form]:
         channels = masks[:, None].float() if count == 1 else encode_one_hot(masks, count)
         return channels[:1], channels[1:]
 
+    def give_batch(probabilities: Tensor, true: Tensor) -> tuple[Tensor, Tensor]:
+        if function.input_format == "index":
+            return to_classes(probabilities[None]), true[None]
+        predicted, true = give_channels(probabilities, true)
+        return predicted.long(), true.long()
+
+    if is_from("torchmetrics", function) and hasattr(function, "input_format"):  # it would take each row for a mask
+        return [give_batch]
     if is_from("monai", function):
         return [give_channels]
     if is_from("sklearn", function):  # it would read a mask as a table with a label in each column

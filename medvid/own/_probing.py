@@ -6,7 +6,7 @@ import copy
 import random
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from typing import TypeVar
 
 import numpy as np
@@ -37,7 +37,17 @@ def copy_module(module: T) -> T:
     made = {id(each): each.detach().clone() for each in values if torch.is_tensor(each) and not each.is_leaf}
     for buffer in filter(nn.parameter.is_lazy, module.buffers()):  # PyTorch cannot copy these
         made[id(buffer)] = nn.UninitializedBuffer(device=buffer.device, dtype=buffer.dtype)  # type: ignore[call-arg]
-    return copy.deepcopy(module, made)
+    copied = copy.deepcopy(module, made)
+    for weight in (each for each in copied.parameters() if not each.is_leaf):  # TorchScript ties them to the originals
+        weight.detach_().requires_grad_()
+    return copied
+
+
+def copy_for_trial(function: T) -> T:
+    """Return a copy of a loss, which may count or log its calls. It is shallow if the loss holds, say, an open file."""
+    with suppress(Exception):
+        return copy_module(function) if isinstance(function, nn.Module) else copy.deepcopy(function)
+    return copy.copy(function)
 
 
 def find_leaves(result: Tensor, barriers: tuple[str, ...] = ()) -> set[Tensor]:

@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any, TypeAlias
 
-from medvid.own._conventions import is_from
 from medvid.own.callbacks import register_callbacks
 from medvid.own.specs import bring, choose_name, name_with_options
 from medvid_core.config.yaml_text import as_word
@@ -37,7 +36,7 @@ def bring_components(
             return stack.enter_context(bring(kind, choose_name(given, with_checksum and kind == "loss"), given))
 
         names = [bring_one("metric", metric) for metric in metrics]
-        if any(metrics.count(metric) > 1 for metric in metrics):
+        if len({metric if isinstance(metric, str) else id(metric) for metric in metrics}) < len(metrics):
             raise ConfigError(f"One of the metrics {', '.join(names)} is given twice. Give each once.")
         names = [
             name if isinstance(metric, str) else stack.enter_context(bring("metric", name, metric))
@@ -48,11 +47,9 @@ def bring_components(
 
 
 def _tell_apart(metrics: Sequence[Function], names: list[str]) -> list[str]:
-    """Add the options of a ``partial`` to the names of libraries' metrics and to equal ones; number the rest."""
+    """Add the options of a ``partial`` to equal names, and number those that are still equal."""
     detailed = [
-        name_with_options(metric)
-        if names.count(name) > 1 or is_from("sklearn", metric) or is_from("monai", metric)
-        else name
+        name_with_options(metric) if names.count(name) > 1 else name
         for metric, name in zip(metrics, names, strict=True)
     ]
     return [

@@ -14,22 +14,19 @@ import torch
 from torch import Tensor, nn
 
 from medvid.own._conventions import list_arguments, unwrap_partial
-from medvid.own._loss_forms import LossForm, LossProbe, has_state, takes_all_heads
-from medvid.own._metric_forms import MetricCall, leaves_out_misses
-from medvid.own._probing import copy_module
+from medvid.own._loss_forms import LossForm, LossProbe, takes_all_heads
+from medvid.own._metric_forms import MetricCall
+from medvid.own._probing import copy_for_trial, copy_module
 from medvid.own.network import AUXILIARY, refuse_lazy_layers
 from medvid.own.specs import get_object, set_direction
-from medvid_core.data.cases import UNLABELLED, Batch, Case
+from medvid_core.data.cases import UNLABELLED, Batch
 from medvid_core.errors import ConfigError, PluginError, few
-from medvid_core.metrics.base import CaseMetric, Floats, Metric, ScoredCase, ScoredFrames, mean
+from medvid_core.metrics.base import CaseMetric, Metric, ScoredCase, ScoredFrames
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of
 
 _CERTAIN = 20.0
 """A logit whose probability is 1 in float32."""
-
-_COST_OF_A_MISS = 1000.0
-"""What a structure that a metric leaves out costs when a checkpoint is chosen: more than a distance can improve."""
 
 _PLAIN_TASKS = ("segmentation", "classification", "multilabel", "regression", "frame_classification")
 
@@ -58,13 +55,13 @@ class FunctionLoss:
     @property
     def module(self) -> nn.Module | None:
         """The function if it has parameters or buffers, which a run must train and store."""
-        return self.function if has_state(self.function) else None
+        function = self.function
+        return function if isinstance(function, nn.Module) and function.state_dict() else None
 
     def copy(self) -> FunctionLoss:
-        """Return a loss that shares no parameter or buffer with this one."""
+        """Return a loss that shares no state with this one."""
         other = copy.copy(self)
-        if self.module is not None:
-            other.function = copy_module(self.module)
+        other.function = copy_for_trial(self.function)
         return other
 
     def counts(self, batch: Batch) -> dict[str, Tensor]:
@@ -76,6 +73,8 @@ class FunctionLoss:
         logits, labelled = outputs[self.output.name].float(), self._find_labelled(batch)
         if not labelled.any():
             return {self.name: 0 * logits.sum()}
+        if self.form is None:
+            self.form = probe.choose_form() if (probe := self._make_probe(outputs, batch)) else LossForm()
         if isinstance(self.function, nn.Module):  # it may hold the weights of classes
             self.function.to(logits.device)
         value = self.function(outputs, batch) if self.takes_batch else self._call_plain(outputs, batch, labelled)
@@ -97,10 +96,10 @@ class FunctionLoss:
             notes += [] if is_log_softmax else probe.check(probe.choose_form())
         return notes
 
-    def is_flat(self, outputs: Mapping[str, Tensor], batch: Batch) -> bool:
-        """Whether the function is known to have no gradient even for a wrong answer."""
+    def has_gradient(self, outputs: Mapping[str, Tensor], batch: Batch) -> bool | None:
+        """Whether the function would correct a wrong answer of this network; None if that cannot be tried."""
         probe = self._make_probe(outputs, batch)
-        return probe is not None and not probe.has_gradient(probe.choose_form())
+        return probe and outputs[self.output.name].requires_grad and probe.has_gradient(probe.choose_form())
 
     def _make_probe(self, outputs: Mapping[str, Tensor], batch: Batch) -> LossProbe | None:
         if self.takes_batch or task_of(self.output).numeric:
@@ -109,8 +108,7 @@ class FunctionLoss:
         return LossProbe(self.function, *self._pair(outputs[self.output.name][labelled], batch, labelled))
 
     def _call_plain(self, outputs: Mapping[str, Tensor], batch: Batch, labelled: Tensor) -> Any:
-        if self.form is None:
-            self.form = probe.choose_form() if (probe := self._make_probe(outputs, batch)) else LossForm()
+        assert self.form is not None
         heads = [outputs[self.output.name]]
         if takes_all_heads(self.function):
             heads += [each for each in outputs.get(AUXILIARY, ()) if each.shape == heads[0].shape]
@@ -153,9 +151,10 @@ class FunctionLoss:
 
 
 def _prepare_for_training(loss: nn.Module) -> nn.Module:
-    """Return a copy of a loss, so that no fold inherits what another has learnt. Parts in ``eval()`` are frozen."""
+    """Return a loss with its parts in ``eval()`` frozen; a copy if it can learn, so that every fold begins alike."""
     refuse_lazy_layers(loss, "loss")
-    loss = copy_module(loss)
+    if any(weight.requires_grad for weight in loss.parameters()):
+        loss = copy_module(loss)
     for part in loss.modules():
         if not part.training:  # such as the network of a perceptual loss
             part.requires_grad_(False)
@@ -207,9 +206,6 @@ class FunctionMetric:
 class _MaskMetric(FunctionMetric, Metric):
     """Calls the function for each labelled frame; unlabelled pixels are background that is predicted rightly."""
 
-    misses = 0.0
-    """How often a frame's structure was not found at all, in the cases that were scored last."""
-
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
         call, values = self.calls[self.outputs[0].name], []
         for probabilities, mask, valid in zip(frames.probabilities, frames.mask.cpu(), frames.valid.cpu(), strict=True):
@@ -217,22 +213,7 @@ class _MaskMetric(FunctionMetric, Metric):
             if len(known) > 1:
                 known[0] += ~valid
             values.append(call(known, mask * valid))
-        hits, extra, lacking, _ = frames.confusion.cpu().unbind(-1)
-        misses = ((hits + extra == 0) & (lacking > 0)).sum(1).double()
-        return {self.name: torch.tensor(values, dtype=torch.float64), f"{self.name}/misses": misses}
-
-    def per_case(self, values: Mapping[str, Floats]) -> Mapping[str, float | Floats]:
-        return {name: mean(column) if name == self.name else column for name, column in values.items()}
-
-    def across(self, rows: Sequence[dict[str, Any]], cases: Sequence[Case]) -> None:
-        self.misses = float(sum(np.sum(row.get(f"{self.name}/misses", 0)) for row in rows))
-
-    def criterion(self, summary: Mapping[str, float]) -> float:
-        value, output = super().criterion(summary), self.outputs[0]
-        if not self.misses or not leaves_out_misses(self.calls[output.name], output):
-            return value
-        cost = _COST_OF_A_MISS if self.find_direction() is False else -_COST_OF_A_MISS
-        return (value if math.isfinite(value) else 0.0) + cost * self.misses
+        return {self.name: torch.tensor(values, dtype=torch.float64)}
 
 
 class _AnswerMetric(FunctionMetric, CaseMetric):

@@ -100,12 +100,15 @@ class OwnNetwork(nn.Module):
 def _find_fixed_layers(network: nn.Module) -> set[str]:
     """Return the layers that were set to ``eval()`` on purpose: those of frozen parts, and single ones.
 
-    The mode alone does not tell, since libraries hand out whole pretrained networks in it.
+    The mode alone does not tell, since libraries hand out whole pretrained networks in it. A trained convolution in
+    that mode shows that the layers beside it were taken from such a network.
     """
     fixed: set[nn.Module] = set()
     for part in network.modules():
         if part.training:
-            fixed.update(child for child in part.children() if not list(child.children()))
+            single = [child for child in part.children() if not child.training and not list(child.children())]
+            if not any(weight.requires_grad and weight.ndim > 1 for layer in single for weight in layer.parameters()):
+                fixed.update(single)
         elif (weights := list(part.parameters())) and not any(weight.requires_grad for weight in weights):
             fixed.update(part.modules())
     return {name for name, layer in network.named_modules() if layer in fixed and not layer.training}

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any, cast
 
@@ -15,14 +15,18 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from medvid.own.specs import is_own
+from medvid.own._probing import copy_module
 from medvid_core.arrays import Array, Floats
 from medvid_core.data.cases import UNLABELLED, Case
+from medvid_core.errors import DataError
 from medvid_core.evaluation.scoring import CaseRow, summarise
 from medvid_core.inference.thread_safety import thread_safe
+from medvid_core.io import checkpoint
 from medvid_core.metrics.base import CaseMetric, Metric, Row, ScoredCase, ScoredFrames, mean, values_of_frames
+from medvid_core.runs.stored import StoredRun
 from medvid_core.tasks import task_of
 from medvid_core.training.session import Session
+from medvid_core.training.validate import score
 
 PENALTY = 1e6
 """The error of a failure that the metric cannot measure: so large that the checkpoint with fewer failures wins."""
@@ -35,9 +39,23 @@ def counting_failures(session: Session) -> Iterator[None]:
     first, *others = scorer.metrics
     session.scorer = replace(scorer, metrics=(count_failures(first, session.higher_is_better(first.name)), *others))
     try:
+        if not session.run.record.get("counts_failures") and not math.isnan(session.state.best):
+            _score_best_again(session)
+        session.run.update(counts_failures=True)
         yield
     finally:
         session.scorer = scorer
+
+
+def _score_best_again(session: Session) -> None:
+    """Make the best value that an earlier release has stored comparable with those to come."""
+    network = copy_module(session.strategy.gather_weights(session.scored_network))
+    network.load_state_dict(checkpoint.read(session.run.directory / StoredRun.BEST)[0], strict=session.base is None)
+    with suppress(DataError):  # the next validation says why it is not possible
+        _, summary = score(session, network, session.list_cases_to_score("val"), "validation")
+        if not math.isnan(value := session.scorer.metrics[0].criterion(summary)):
+            session.state.best = value
+            session.save()
 
 
 def count_failures(metric: Metric | CaseMetric, higher_is_better: bool) -> Metric | CaseMetric:
@@ -45,7 +63,7 @@ def count_failures(metric: Metric | CaseMetric, higher_is_better: bool) -> Metri
     worst = -PENALTY if higher_is_better else PENALTY
     if isinstance(metric, CaseMetric):
         return _CaseCriterion(metric, worst)
-    charges_itself = type(metric).criterion is not Metric.criterion and not is_own(metric.name)
+    charges_itself = type(metric).criterion is not Metric.criterion
     return metric if charges_itself else _MaskCriterion(metric, worst)
 
 
@@ -61,8 +79,13 @@ class _MaskCriterion(Metric):
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
         values = values_of_frames(self._metric, frames)
         charged = {name: column.double().clone() for name, column in values.items() if column.ndim == 1}
+        hits, extra, lacking, _ = frames.confusion.unbind(-1)
+        has_miss = ((hits + extra == 0) & (lacking > 0)).any(1).tolist()
         for place in frames.labelled.nonzero()[:, 0].tolist():
-            if undefined := {name for name, column in charged.items() if self._is_undefined(float(column[place]))}:
+            undefined = {name for name, column in charged.items() if self._is_undefined(float(column[place]))}
+            if not undefined and has_miss[place] and self._leaves_out_misses(frames, place, frames.mask_array[place]):
+                undefined = {self.name} & charged.keys()  # its mean over the classes hides the gap
+            if undefined:
                 for name, value in self._score_failure(frames, place, undefined).items():
                     if name in charged:
                         charged[name][place] = value
@@ -70,6 +93,9 @@ class _MaskCriterion(Metric):
 
     def _is_undefined(self, value: float) -> bool:
         return math.isnan(value) or value * self._worst == math.inf
+
+    def _leaves_out_misses(self, frames: ScoredFrames, place: int, true: Array) -> bool:
+        return self.name not in self._score(frames, place, np.zeros_like(true), true)
 
     def _score_failure(self, frames: ScoredFrames, place: int, undefined: set[str]) -> dict[str, float]:
         """Return other values for a frame if the prediction is to blame for ``undefined`` ones; else nothing."""
@@ -80,7 +106,7 @@ class _MaskCriterion(Metric):
             return {}
         distant, extended = _add_distant_pixels(predicted, perfect, valid), _add_distant_pixels(true, predicted, valid)
         # A distance lacks a value for misses and false alarms alike. Recall ignores false alarms on purpose.
-        if extended is not true and self.name in self._score(frames, place, np.zeros_like(true), predicted):
+        if extended is not true and not self._leaves_out_misses(frames, place, predicted):
             extended = true
         if distant is not predicted or extended is not true:
             values = self._score(frames, place, distant, extended)
@@ -163,7 +189,7 @@ class _CaseCriterion(CaseMetric):
     def criterion(self, summary: Mapping[str, float]) -> float:
         if hasattr(self._metric, "score_with_failures"):
             value = float(self._metric.score_with_failures(self._cases))
-        elif math.isnan(value := super().criterion(summary)):
+        elif math.isnan(value := self._metric.criterion(summary)):
             return value
         else:
             value += self._worst * self._count_lost_columns(summary)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import itertools
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 
 import torch
@@ -42,12 +42,15 @@ def try_own_code(session: Session) -> list[str]:
 
 def _try_step(session: Session) -> list[str]:
     # Loading a clip may run the network's frozen encoder, so that must be where training will have it.
-    network = copy_module(session.network.to(session.accelerator.device)).train()
-    batch = _load_labelled_batch(session)
+    network = copy_module(session.network.to(session.accelerator.device))
+    batch, problem = _load_labelled_batch(session), ""
+    if is_own(session.info.name):  # some networks add their sigmoid only in evaluation
+        with suppress(Exception), session.accelerator.autocast():  # that mode may not allow for gradients
+            problem = describe_probabilities(session.info.outputs, network.eval()(batch))
     failure = f"The network fails on a training batch {list(batch['video'].shape)}"
     with _explain_failure(failure), session.accelerator.autocast():
-        outputs = convert_to_fp32(network(batch))
-    if is_own(session.info.name) and (problem := describe_probabilities(session.info.outputs, outputs)):
+        outputs = convert_to_fp32(network.train()(batch))
+    if is_own(session.info.name) and (problem := problem or describe_probabilities(session.info.outputs, outputs)):
         raise ConfigError(problem)
     if not session.batches.last_step or not _has_labels(session, batch):
         return []
@@ -85,10 +88,9 @@ def _try_loss(session: Session, network: nn.Module, outputs: Mapping[str, Tensor
     if leaves:
         total.backward()  # type: ignore[no-untyped-call]
     gradients = [weight.grad for weight in network.parameters() if weight.grad is not None]
-    if not gradients:
-        raise ConfigError(NO_GRADIENT)
     if not any(gradient.any() for gradient in gradients):
-        if own and own.is_flat(outputs, batch):
+        can_learn = own.has_gradient(outputs, batch) if own else None  # a loss may skip batches without a structure
+        if not (gradients if can_learn is None else can_learn):
             raise ConfigError(NO_GRADIENT)
         notes.append("the gradient of the loss is 0 on a trial batch. If that is so on all, the network learns nothing")
     known = {*network.parameters(), *(own.module.parameters() if own and own.module else ())}
@@ -111,7 +113,7 @@ def _describe_layers(network: nn.Module) -> Iterator[str]:
 
 
 def _try_metrics(session: Session) -> list[str]:
-    """Refuse a metric that cannot score, and say if the one that chooses the checkpoint has no known direction."""
+    """Refuse a metric that cannot score, and say if the one that chooses the checkpoint may choose badly."""
     scorer = session.scorer
     for metric in scorer.metrics:
         if not isinstance(metric, FunctionMetric) or not (failure := metric.find_failure()):
@@ -125,7 +127,14 @@ def _try_metrics(session: Session) -> list[str]:
                 alone.summarise(score_cases(network, cases[:1] if isinstance(metric, Metric) else cases, alone))
             except Exception as error:
                 raise failure from error
-    if isinstance(first := scorer.metrics[0], FunctionMetric) and first.find_direction() is None:
+    if not isinstance(first := scorer.metrics[0], FunctionMetric):
+        return []
+    if any(call.rewards_misses for call in first.calls.values()):
+        return [
+            f"{first.name} scores an empty mask as perfect, so it prefers checkpoints that miss structures. Return "
+            "float('nan') for a miss, or put another metric first"
+        ]
+    if first.find_direction() is None:
         return [
             f"a perfect and a poor answer do not tell which way {first.name} points, so its highest value chooses the "
             "checkpoint. If lower is better, set my_metric.higher_is_better = False"

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from medvid_core.errors import ConfigError, did_you_mean
+from medvid_core.plugins import registry
 from medvid_core.specs import ClipSpec, ModelSpec, OutputSpec, check_tasks, resolve
-
-if TYPE_CHECKING:
-    pass
 
 
 def usable_outputs(
@@ -27,6 +25,9 @@ def usable_outputs(
         ConfigError: there is none, or a wanted one is not among them.
     """
     names = [output.name for output in outputs]
+    if not set(wanted) <= set(names):
+        matched = registry().manager.hook.medvid_match_names(names=wanted, known=names, numbers=False) or {}
+        wanted = [matched.get(name, name) for name in wanted]
     for name in wanted:
         if name not in names:
             raise ConfigError(

@@ -20,7 +20,6 @@ from medvid_core.errors import ConfigError, DataError, few, raise_if_unavailable
 from medvid_core.inference import Quality
 from medvid_core.io import whole
 from medvid_core.models import weights_hash
-from medvid_core.plugins import registry
 from medvid_core.tasks import masks_of
 from medvid_standard.annotated import AnnotatedFolder
 
@@ -96,8 +95,7 @@ class Proposer:
         if not folder.classes:
             folder.classes, folder.added = list(names), list(names)
             folder.save()
-        matched = registry().manager.hook.medvid_match_names(names=names, known=folder.classes, numbers=False)
-        self.labels = [0, *(folder.classes.index(matched[name]) + 1 if name in matched else 0 for name in names)]
+        self.labels = [0, *folder.match_labels(names).values()]
         self.notes = list(self._predictor.cautions(decides=False))
         if len(names) == len(folder.classes) == 1 and not self.labels[1]:
             self.labels[1] = 1

@@ -52,7 +52,7 @@ def read_sources(folder: AnnotatedFolder, index: Index, skipped: dict[str, str])
 
 def _labels(folder: AnnotatedFolder, names: Sequence[str]) -> dict[str, int]:
     """Return the value of each class in the folder's masks. New classes come last."""
-    spellings = {name: folder.classes[label - 1] for name in names if (label := folder.find_label(name))}
+    spellings = {name: folder.classes[label - 1] for name, label in folder.match_labels(names).items() if label}
     own = {name: spellings[name] for name in spellings if name not in folder.classes and spellings[name] not in names}
     folder.classes += [name for name in names if name not in (*own, *folder.classes)]
     folder.named |= {own.get(name, name) for name in names}

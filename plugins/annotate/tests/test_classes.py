@@ -10,6 +10,7 @@ from medvid_annotate.drawings import Drawing, Mark
 from medvid_annotate.project import Project
 from medvid_annotate.store import Store
 from medvid_core.errors import DataError
+from medvid_standard.annotated import AnnotatedFolder
 
 SIZE = (16, 24)
 
@@ -160,3 +161,8 @@ def test_saved_pictures_are_no_video_of_their_own(tmp_path):
     file.write_text(file.read_text("utf-8").replace("a/0.png", "a_0.png"))
     project = Project(folder.parent)
     assert {name: project.keyframes(name) for name in project.videos} == {"a": [4]}
+
+
+def test_other_names_of_a_structure_find_its_class(tmp_path):
+    folder = AnnotatedFolder(tmp_path, "videos", classes=["la", "lv"])
+    assert folder.match_labels(["Left ventricle", "LA", "needle"]) == {"Left ventricle": 2, "LA": 1, "needle": 0}

@@ -186,9 +186,9 @@ class AnnotatedFolder:
         from medvid_standard.prompts.read import read_prompts
         from medvid_standard.tables.spellings import name_key
 
-        for entry in entries_in(self.prompts):
-            name = entry.get("class") if isinstance(entry, dict) else None
-            if isinstance(name, str) and name_key(name) not in ("", "background", *map(name_key, self.classes)):
+        given = (entry.get("class") for entry in entries_in(self.prompts) if isinstance(entry, dict))
+        for name, label in self.match_labels([name for name in given if isinstance(name, str)]).items():
+            if not label and not self.find_label(name) and name_key(name) not in ("", "background"):
                 self.classes.append(name)
         self.classes = self.classes or ["foreground"]
         return read_prompts(self.prompts, cases, self.output())
@@ -198,6 +198,13 @@ class AnnotatedFolder:
         from medvid_standard.tables.spellings import name_key
 
         return next((label for label, own in enumerate(self.classes, 1) if name_key(own) == name_key(name)), 0)
+
+    def match_labels(self, names: Sequence[str]) -> dict[str, int]:
+        """Return `find_label` for the classes of a model or a file, which may call a structure by another name."""
+        from medvid_standard.tables._names import match_names
+
+        labels = {name: self.classes.index(own) + 1 for name, own in match_names(set(names), self.classes).items()}
+        return {name: labels.get(name) or self.find_label(name) for name in names}
 
     def output(self) -> OutputSpec:
         """Return the masks as an output of a model."""

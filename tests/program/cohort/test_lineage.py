@@ -13,7 +13,6 @@ from medvid.cohort._lineage import Lineage
 from medvid.cohort.splits import split_cases
 from medvid_core import Case, StoredRun
 from medvid_core.config import SplitConfig
-from medvid_core.errors import DataError
 
 QUICK = ["preset=tiny", "train.max_steps=1", "train.workers=0", "evaluate.overlays=0"]
 
@@ -81,8 +80,20 @@ def test_a_third_generation_knows_everyone_after_the_folders_are_gone(family, tm
 def test_folds_test_only_strangers_and_their_mean_remembers(family, tmp_path):
     _, second, learnt = family
     data, strangers = write_hospital(tmp_path / "pooled", range(8, 20)), set(range(8, 20)) - learnt
-    with pytest.raises(DataError, match=f"Only {len(strangers)} patients can be tested"):
-        medvid.cross_validate("cnn", data, QUICK, weights=second, folds=10, out=tmp_path / "cv")
+    many = StoredRun(tmp_path / "many")
+    main(
+        [
+            "cv",
+            "--model=cnn",
+            f"--data={data}",
+            f"--weights={second}",
+            f"--out={many}",
+            "--folds=10",
+            "--max-folds=1",
+            *QUICK,
+        ]
+    )
+    assert not json.loads(many.folds_file.read_text("utf-8")).get("training_only")  # too few strangers for ten folds
     folds = medvid.cross_validate("cnn", data, QUICK, weights=second, folds=2, out=tmp_path / "cv")
     assert list_numbers(*(run.splits["test"] for run in folds.runs)) == strangers
     scored = medvid.evaluate(folds, write_hospital(tmp_path / "copy", range(8)), ["evaluate.overlays=0"])

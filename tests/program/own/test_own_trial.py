@@ -14,6 +14,7 @@ from torch import nn
 import medvid
 from medvid import ClipSpec, FrameByFrame, OutputSpec
 from medvid.own import specs
+from medvid.own._loss_forms import LossForm, LossProbe
 from medvid.own.components import bring_components
 from medvid.own.network import build_network
 from medvid.training import setup
@@ -109,7 +110,12 @@ def test_losses_get_the_target_that_they_are_written_for():
         torch.testing.assert_close(compute_loss(loss, THREE, logits, mask), wanted)
     logits, mask = make_masks(ONE)
     wanted = F.binary_cross_entropy_with_logits(logits[:, 0], mask.float())
-    torch.testing.assert_close(compute_loss(nn.CrossEntropyLoss(), ONE, logits, mask), wanted)
+    for loss in (
+        nn.CrossEntropyLoss(),
+        lambda x, y: F.binary_cross_entropy_with_logits(x.squeeze(1), y),
+        lambda x, y: F.binary_cross_entropy_with_logits(x, y.unsqueeze(1)),
+    ):
+        torch.testing.assert_close(compute_loss(loss, ONE, logits, mask), wanted)
 
 
 @pytest.mark.slow
@@ -117,6 +123,13 @@ def test_losses_and_metrics_of_monai():
     losses, metrics = pytest.importorskip("monai.losses"), pytest.importorskip("monai.metrics")
     usual, (logits, mask) = losses.DiceCELoss(to_onehot_y=True, softmax=True), make_masks(ONE)
     assert compute_loss(usual, ONE, logits, mask).allclose(usual(torch.cat([0 * logits, logits], 1), mask[:, None]))
+
+    class Activated(losses.DiceLoss):
+        def forward(self, logits, target):
+            return super().forward(logits.sigmoid(), target)
+
+    for loss in (Activated(), losses.MaskedDiceLoss(sigmoid=True)):
+        assert not LossProbe(loss, logits, mask[:, None].float()).check(LossForm())
     assert compute_metric(metrics.DiceMetric(), ONE, logits, 0 * mask) == (math.nan, True)
     logits, mask = make_masks(THREE)
     assert compute_loss(usual, THREE, logits, mask).allclose(usual(logits, mask[:, None]))
@@ -159,23 +172,45 @@ def test_the_direction_is_found_unless_it_is_stated_and_partial_functions_are_to
         assert specs.get_object("metric", "own-missed-number-2").keywords == {"number": 2}
 
 
-def test_a_distance_does_not_prefer_the_checkpoint_that_misses_a_structure():
-    def distance(predicted, true):
-        return (predicted.nonzero().float().mean(0) - true.nonzero().float().mean(0)).norm()
+def test_metrics_keep_their_names_and_may_overload_equality():
+    class Composable(nn.Module):
+        __hash__ = nn.Module.__hash__
 
-    mask = torch.zeros(1, 2, 8, 8, dtype=torch.long)
-    mask[..., 2:4] = 1
-    answers = mask.roll(2, -1), mask * torch.tensor([1, 0]).view(2, 1, 1)
-    with specs.bring("metric", "own-trial", distance):
-        metric = medvid.create_metric("own-trial", [ONE])
-        near, missing = (metric.criterion(metric({"mask": x[:, :, None] - 0.5}, {"mask": mask})) for x in answers)
-    assert near == 2 < missing
+        def __eq__(self, other):
+            return self
+
+    macro = partial(pytest.importorskip("sklearn.metrics").f1_score, average="macro")
+    with bring_components(None, ["auto", Composable(), macro]):
+        assert specs.get_object("metric", "own-partial") is macro
+
+
+def test_a_metric_may_be_written_for_numpy():
+    logits, mask = make_masks(THREE)
+    wanted = (logits.argmax(1) != mask).float().mean().item()
+    assert compute_metric(lambda a, b: (a != b).astype(float).mean(), THREE, logits, mask) == (wanted, False)
+
+
+def test_a_loss_that_learns_nothing_stays_the_users_object_and_sees_no_trial():
+    loss, (logits, mask) = Weighted().requires_grad_(False), make_masks(ONE)
+    compute_loss(loss, ONE, logits, mask)
+    assert loss.calls == 1
+
+
+def test_layers_taken_from_a_network_in_evaluation_are_trained():
+    pretrained = nn.Sequential(nn.Conv2d(3, 1, 1), nn.BatchNorm2d(1)).eval()
+    assert all(each.training for each in adapt(FrameByFrame(nn.Sequential(*pretrained)), ONE).train().modules())
+
+
+class SigmoidInEvaluation(nn.Module):
+    def forward(self, x):
+        return x if self.training else x.sigmoid()
 
 
 @pytest.mark.parametrize(
     ("given", "said"),
     [
         ({"model": build(nn.Sigmoid())}, "returns probabilities"),
+        ({"model": build(SigmoidInEvaluation())}, "returns probabilities"),
         ({"model": build(Apply(torch.detach))}, "no gradient"),
         ({"loss": nn.BCELoss()}, "BCEWithLogitsLoss"),
         ({"loss": nn.NLLLoss()}, "CrossEntropyLoss"),

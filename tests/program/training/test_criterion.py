@@ -1,5 +1,6 @@
 """No metric prefers a checkpoint because it leaves out the cases on which that checkpoint fails."""
 
+import json
 import math
 from dataclasses import replace
 
@@ -7,11 +8,15 @@ import numpy as np
 import pytest
 import torch
 
+import medvid
+from medvid.own import specs
 from medvid.testing.predictions import chance, described, perfect
 from medvid.training._criterion import count_failures
 from medvid_core import Case, CaseMetric, Metric, MetricSpec, OutputSpec, plugins
 from medvid_core.evaluation.scoring import CaseRow, _complete, summarise
+from medvid_core.io import checkpoint
 from medvid_core.metrics.base import ScoredFrames, build_metric, confusion
+from medvid_core.training import loop
 
 MASKS = OutputSpec(name="mask", task="segmentation", classes=("background", "lv", "la"))
 SPECS = {spec.name: spec for spec in plugins.registry().specs(MetricSpec)}
@@ -120,3 +125,36 @@ def test_giving_up_on_a_number_or_a_case_does_not_pay():
     correlation = build_metric(next(s for s in SPECS.values() if s.build.endswith("SquaredCorrelation")), (output,))
     assert judge(correlation, rough, True) < judge(correlation, constant, True)
     assert judge(LogError((output,)), rough) < judge(LogError((output,)), [exact[0], *constant[1:]])
+
+
+def mean_offset(predicted, true):
+    """Average over the classes that were found, as the distances of MONAI do."""
+    offsets = [(predicted == n).nonzero().float().mean(0) - (true == n).nonzero().float().mean(0) for n in (1, 2)]
+    return torch.stack(offsets).norm(dim=1).nanmean()
+
+
+def lowest_offset(predicted, true):
+    """Raise an error if the atrium was not found."""
+    return abs((predicted == 2).nonzero().max() - (true == 2).nonzero().max())
+
+
+@pytest.mark.parametrize("function", [mean_offset, lowest_offset])
+def test_a_function_is_charged_for_a_missed_class(function):
+    with specs.bring("metric", "own-offset", function):
+        metric = medvid.create_metric("own-offset", [MASKS])
+        rough, missed = (judge(metric, [(draw(), draw()), (hard, draw())]) for hard in (draw(1), draw(0, [1])))
+    assert rough < missed < 100
+
+
+@pytest.mark.slow
+def test_the_best_value_of_an_earlier_release_is_computed_again(vtus, tmp_path, monkeypatch):
+    settings = ["preset=tiny", "train.epochs=3", "train.batch_size=8", "evaluate.overlays=0", "outputs=[Mask]"]
+    run, step = medvid.StoredRun(tmp_path / "run"), loop.train_step
+    with monkeypatch.context() as patch:
+        patch.setattr(loop, "train_step", lambda session, *rest: (step(session, *rest)[0], session.state.best >= 0))
+        with pytest.raises(KeyboardInterrupt):
+            medvid.train("unet", vtus(), settings, out=run.path)
+    tensors, header = checkpoint.read(run / run.LAST)
+    checkpoint.write(run / run.LAST, tensors, header | {"state": header["state"] | {"best": 2.0}})
+    (run / run.RECORD).write_text(json.dumps({k: v for k, v in run.record.items() if k != "counts_failures"}))
+    assert header["state"]["best"] <= medvid.train(resume=run.path).record["best"]["value"] <= 1

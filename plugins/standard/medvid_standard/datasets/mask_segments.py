@@ -21,7 +21,7 @@ from medvid_standard.formats import dicom_seg
 from medvid_standard.formats.dicom_seg import Layer, Segmentation
 from medvid_standard.formats.placed_masks import SEGMENTS, Part, Segments, class_areas
 from medvid_standard.formats.planes import Plane, Turn, turn_between
-from medvid_standard.vocabulary import folded, term
+from medvid_standard.tables._names import term_key
 
 _LEFT_OUT = (
     "frames that the DICOM Segmentation does not refer to are unlabelled: set dataset.mask_sparse=true if they were "
@@ -194,10 +194,10 @@ def with_classes(cases: Sequence[Case], masks: MaskPlan, config: MaskConfig) -> 
     segments = sorted({segment for labels in files for segment in labels.items()})
     names: dict[str, str] = {}
     for _, label in segments:
-        names.setdefault(_key(label), label)
+        names.setdefault(term_key(label), label)
     notes: list[str] = []
     if (new := NewData.get_current()) and not (config.classes or config.mask_values or config.mask_nonzero):
-        known = {_key(name) for name in (*new.list_classes("segmentation"), *new.mapped)} - {"background"}
+        known = {term_key(name) for name in (*new.list_classes("segmentation"), *new.mapped)} - {"background"}
         if known.isdisjoint(names):  # labels such as Segment 1 do not say which class they are
             masks = plan(config := replace(config, **new.inherit("classes", "mask_values")))
     if not (config.classes or config.mask_values or config.mask_nonzero) and len(ours) == len(sources):
@@ -212,12 +212,6 @@ def with_classes(cases: Sequence[Case], masks: MaskPlan, config: MaskConfig) -> 
     return [_with_table(case, table, masks, config, notes) for case in cases], masks
 
 
-def _key(name: str) -> str:
-    """The same for all spellings of a structure."""
-    known = term(name, "structure")
-    return known.name if known else folded(name)
-
-
 def _classes(
     segments: Sequence[tuple[int, str]], names: Mapping[str, str], masks: MaskPlan, numbered: bool, notes: list[str]
 ) -> dict[tuple[int, str], int]:
@@ -225,19 +219,19 @@ def _classes(
     if masks.nonzero:
         return dict.fromkeys(segments, 1)
     count = max(2, len(masks.classes))
-    wanted = {_key(name): number for number, name in enumerate(masks.classes[1 - count :], 1)}
+    wanted = {term_key(name): number for number, name in enumerate(masks.classes[1 - count :], 1)}
     listed = few([f"{number} {label!r}" for number, label in segments], 8)
     if names.keys() <= wanted.keys() or wanted.keys() <= names.keys():
         if unused := [label for key, label in names.items() if key not in wanted and key != "background"]:
             notes.append(Remark(f"segments that dataset.classes does not name count as background: {few(unused)}"))
-        return {segment: wanted.get(_key(segment[1]), 0) for segment in segments}
+        return {segment: wanted.get(term_key(segment[1]), 0) for segment in segments}
     if len(names) == 1 and count == 2:
         return dict.fromkeys(segments, 1)
     values = {value: number for number, value in enumerate(masks.values if numbered else range(count))}
     values |= {masks.ignore: UNLABELLED} if masks.ignore > 0 else {}
     table = {segment: values.get(segment[0], -1) for segment in segments}
-    one_number_each = len({(number, _key(label)) for number, label in segments}) == len(names)
-    if not one_number_each or any(n < 0 or wanted.get(_key(label), n) != n for (_, label), n in table.items()):
+    one_number_each = len({(number, term_key(label)) for number, label in segments}) == len(names)
+    if not one_number_each or any(n < 0 or wanted.get(term_key(label), n) != n for (_, label), n in table.items()):
         raise DataError(
             f"The segments of the DICOM Segmentations ({listed}) fit dataset.classes={list(masks.classes)} neither by "
             "label nor by number. Name the classes as the segments are labelled; or set neither dataset.classes nor "

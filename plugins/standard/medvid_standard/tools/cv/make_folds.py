@@ -91,7 +91,7 @@ def make_folds(
         left_out: ids of cases that cannot be used.
         model_labelled: whether such masks are scored. If not, every fold trains on the groups that have nothing else.
         learnt: ids of the cases whose patients the initial weights have learnt from. Every fold trains on them, unless
-            fewer than two other patients are left.
+            fewer other patients than folds are left.
 
     Raises:
         ConfigError: fewer than two folds. DataError: fewer groups than folds.
@@ -100,12 +100,7 @@ def make_folds(
         raise ConfigError(f"--folds {count} cannot be used: it must be at least 2.")
     staying = Cohort.training_only(cases, config) & (not model_labelled)
     unfit = staying | np.array([case.case_id in learnt for case in cases], bool)
-    if (unfit != staying).any() and (unseen := len(set(compress(groups_of(cases, config), ~unfit)))) > 1:
-        if unseen < count:
-            raise DataError(
-                f"Only {unseen} patients can be tested, as --weights has learnt from the others or from patients with "
-                f"their ids. Set --folds {unseen}, add patients, or start from other weights."
-            )
+    if learnt and len(set(compress(groups_of(cases, config), ~unfit))) >= count:
         staying = unfit
     training_only = tuple(case.case_id for case in compress(cases, staying))
     cases, contents = list(compress(cases, ~staying)), list(compress(contents, ~staying))
