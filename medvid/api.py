@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import warnings
 from argparse import Namespace
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -192,7 +193,10 @@ def clips(
     name, words = as_text("data", data), to_words(settings)
     with _in_python(verbose):
         named = os.path.expanduser(model) if isinstance(model, str) else model
-        return open_clips(name, named, split, words, split == "train" if augment is None else augment)
+        found = open_clips(name, named, split, words, split == "train" if augment is None else augment)
+    if found._notes:
+        warnings.warn(f"These are not the run's own data: {'; '.join(found._notes)}", stacklevel=2)
+    return found
 
 
 def run_as_command(

@@ -64,6 +64,7 @@ class Clips(Dataset[Sample]):
     """
 
     _network: Network | None = None
+    _notes: Sequence[str] = ()
 
     def __init__(self, info: ModelInfo, split: str, samples: TrainingClips) -> None:
         self.info, self.split, self.cases, self._samples = info, split, samples.cases, samples
@@ -158,8 +159,8 @@ def open_clips(data: str | None, model: _Model | Network, split: str, words: lis
 
 
 def _open_clips(data: str | None, model: _Model, split: str, words: list[str], augment: bool) -> Clips:
-    registry = plugins.registry()
-    composed, index, own, run = _read(data, model, words)
+    registry, notes = plugins.registry(), list[str]()
+    composed, index, own, run = _read(data, model, words, notes)
     parts = None if run is None else _parts_of(run, index, words, own_data=data is None)
     opened = open_data(composed, index, recorded=parts)
     info = _for_model(plan_model(composed, opened, registry), own)
@@ -170,7 +171,9 @@ def _open_clips(data: str | None, model: _Model, split: str, words: list[str], a
         info = _for_model(plan_model(composed, opened, registry), own)
     if not opened.splits[split]:
         raise ConfigError(f"The data have no {split} cases. Set split.{split}, or ask for another split.")
-    return Clips(info, split, _samples(composed, info, plan, opened.splits[split], split, augment))
+    clips = Clips(info, split, _samples(composed, info, plan, opened.splits[split], split, augment))
+    clips._notes = notes
+    return clips
 
 
 def _samples(
@@ -205,7 +208,7 @@ def _keep_frames(samples: TrainingClips, config: RunConfig) -> None:
 
 
 def _read(
-    data: str | None, model: _Model, words: list[str]
+    data: str | None, model: _Model, words: list[str], notes: list[str]
 ) -> tuple[ResolvedConfig, Index, ModelInfo | None, StoredRun | None]:
     """Return the settings and cases for a name, a module, a model file or a run; and the model and run, if any."""
     registry = plugins.registry()
@@ -220,7 +223,7 @@ def _read(
             raise CheckpointError(f"{file} is not a model file.")
         info, run = ModelInfo.from_header(header), StoredRun.of_model(file)
         if run.config_file is not None:
-            composed, index = _read_for_run(data, info, run, words)
+            composed, index = _read_for_run(data, info, run, words, notes)
             return replace(composed, weights_file=file), index, info, run
     kept: dict[str, Any] = {"outputs": [output.name for output in info.outputs]}
     if not any(word.startswith(("preprocess=", "preprocess.name=")) for word in words):
@@ -230,20 +233,20 @@ def _read(
     return composed, index_data(composed), info, None
 
 
-def _read_for_run(data: str | None, info: ModelInfo, run: StoredRun, words: list[str]) -> tuple[ResolvedConfig, Index]:
-    """Read data as ``evaluate`` does. Those that are not the run's own get the class numbers of its model."""
+def _read_for_run(
+    data: str | None, info: ModelInfo, run: StoredRun, words: list[str], notes: list[str]
+) -> tuple[ResolvedConfig, Index]:
+    """Read data as ``evaluate`` does. Others than the run's own get its class numbers, and add to ``notes``."""
     registry, inheritance = plugins.registry(), Inheritance(info, data, words, run.config_file)
     compose_words = functools.partial(compose, registry, None, data, config_file=run.config_file)
     copy = inheritance.read_copy(compose_words, [run])
     composed, index = copy or inheritance.read(compose_words, index_data, info.outputs)
     if copy or not inheritance.is_elsewhere:
         return composed, index
-    notes = [*index.notes, *case_notes(index.cases)]
+    notes += [*index.notes, *case_notes(index.cases)]
     if matching := registry.manager.hook.medvid_match(outputs=info.outputs, index=index, composed=composed):
         index = replace(index, cases=tuple(matching.cases), outputs=matching.outputs)
         notes += matching.record()["said"]
-    if notes:
-        warnings.warn(f"These are not the run's own data: {'; '.join(notes)}", stacklevel=6)
     return composed, index
 
 

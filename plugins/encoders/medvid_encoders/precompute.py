@@ -64,6 +64,7 @@ def fill_cache(session: Session) -> None:
     rank, processes = front.process_index, front.num_processes
     whole = {config.clip.windows > 0 and task_of(output).belongs_to == "clip" for output in session.info.outputs}
     passes = [replace(windows, whole_clip=each) for each in whole]
+    adapt = session.registry.manager.hook.medvid_adapt
     failed: dict[str, str] = {}
     group = create_waiting_group(processes)
     with progress:
@@ -71,8 +72,9 @@ def fill_cache(session: Session) -> None:
             failed |= {sample["case_id"]: sample["problem"] for key in keys if (sample := clips[key])["problem"]}
         for case in progress.track(scored[rank::processes], "scored cases"):
             try:
+                adaptation = adapt(model=session.info, video=case, preview=None) if session.info.form else None
                 for each in passes:
-                    for _ in each.batches(case):
+                    for _ in each.with_adaptation(adaptation).batches(case):
                         pass
             except DataError as error:
                 failed[case.case_id] = str(error)

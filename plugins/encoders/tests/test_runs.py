@@ -264,3 +264,17 @@ def test_features_computes_exactly_what_the_training_reads(refused, sampling):
         for cache in ("ahead", "on-demand")
     )
     assert ahead == on_demand != {}
+
+
+@pytest.mark.slow
+def test_features_of_deep_values_are_those_that_the_training_reads():
+    nibabel = pytest.importorskip("nibabel")
+    for number in range(10):
+        (folder := Path("data", "ab"[number % 2])).mkdir(parents=True, exist_ok=True)
+        values = np.random.default_rng(number).integers(0, 900, (32, 32, 8), np.int16)
+        nibabel.save(nibabel.Nifti1Image(values, np.eye(4)), folder / f"{number}.nii")
+    words = ("--model", "probe", "--data", "data", *TINY, "model.tuning=frozen", "cache=ahead")
+    run("features", *words)
+    ahead = set(Path("ahead").rglob("features.safetensors"))
+    run(*words, "--out", "run")
+    assert set(Path("ahead").rglob("features.safetensors")) == ahead != set()
