@@ -45,7 +45,7 @@ def warn_of_exchanged_classes(rows: Sequence[CaseRow], outputs: Sequence[OutputS
 def _count_agreement(rows: Sequence[CaseRow], output: OutputSpec) -> tuple[Floats, Floats, Floats] | None:
     """Return how often each true class meets each predicted one [K,K], and how often each is true and predicted [K]."""
     if output.task == "segmentation":
-        pixels = np.sum([row.pixels for row in rows if row.pixels is not None], axis=0, dtype=np.float64)
+        pixels = np.array([row.pixels for row in rows if row.pixels is not None], np.float64).sum(0)
         return (pixels, pixels.sum(1), pixels.sum(0)) if pixels.ndim else None
     if output.task not in ("classification", "frame_classification", "ordinal", "multilabel"):
         return None

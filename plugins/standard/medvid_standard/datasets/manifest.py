@@ -29,7 +29,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from medvid.cohort import NewData, is_pseudonym
 from medvid_core.data import Case, CineInfo, Index, Source, Target, stem
@@ -198,7 +198,7 @@ def _read(root: Path | None, config: ManifestConfig, annotated: bool = True) -> 
 def _choose_columns(path: Path, config: ManifestConfig, new: NewData) -> ManifestConfig:
     """Return the settings for a table of new data: what the model needs, and the run's columns if it has them."""
     columns = open_table(path, optional=dict.fromkeys(KNOWN, ()) | {"file": FILE}).header
-    header, chosen = Header(columns), {}
+    header, chosen = Header(columns), dict[str, Any]()
     for setting in ("group_column", "label_column") if new.outputs else ("group_column",):
         if setting in new.of_run and header.matches([new.of_run[setting]]):
             chosen |= new.inherit(setting)
