@@ -57,7 +57,8 @@ class MetricCall:
             return self._score(self.form, predicted, true)
         except (ValueError, RuntimeError, IndexError, ZeroDivisionError):
             labels = [true, to_classes(predicted[None])] if self.is_mask else [true]
-            if self.failure or true.is_floating_point() or all(len(each.unique()) >= self.classes for each in labels):
+            has_all_classes = all(len(set(each.flatten().tolist())) >= self.classes for each in labels)
+            if self.failure or true.is_floating_point() or has_all_classes:
                 raise
             return math.nan
 

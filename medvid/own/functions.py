@@ -98,8 +98,9 @@ class FunctionLoss:
 
     def has_gradient(self, outputs: Mapping[str, Tensor], batch: Batch) -> bool | None:
         """Whether the function would correct a wrong answer of this network; None if that cannot be tried."""
-        probe = self._make_probe(outputs, batch)
-        return probe and outputs[self.output.name].requires_grad and probe.has_gradient(probe.choose_form())
+        if (probe := self._make_probe(outputs, batch)) is None:
+            return None
+        return outputs[self.output.name].requires_grad and probe.has_gradient(probe.choose_form())
 
     def _make_probe(self, outputs: Mapping[str, Tensor], batch: Batch) -> LossProbe | None:
         if self.takes_batch or task_of(self.output).numeric:

@@ -19,6 +19,9 @@ from medvid_standard.formats._recorded import has_deep_values, read_values
 _RARE, _FENCE = 0.005, 0.25
 """The share of the values at each end that may be outliers, and how far beyond the others they lie, in their range."""
 
+_SPECK = 9
+"""Up to this many outliers in a frame, on average, have no effect on the scale."""
+
 _MOST_FRAMES, _MOST_PIXELS = 64, 2**22
 """A longer or larger video is measured on evenly spread frames."""
 
@@ -27,8 +30,8 @@ class Levels(NamedTuple):
     """The values of one video.
 
     Attributes:
-        low: the smallest that is no outlier.
-        high: the largest that is no outlier.
+        low: the lower end of their range, without outliers.
+        high: its upper end.
         white: if they are bytes that were saved as another type, the value that stands for 255; else 0.
     """
 
@@ -69,7 +72,8 @@ class Scaling:
         if self.is_deep and (not values.size or values.min() == values.max()):
             read_images(self.source, [0])  # the reader refuses a blank file, but not a blank slice of a stack
             return Levels(0.0, 0.0, 255.0)
-        return measure_levels(values) if self.is_deep else measure_levels(values)._replace(white=255.0)
+        levels = measure_levels(values, min(count, self.frames))
+        return levels if self.is_deep else levels._replace(white=255.0)
 
     def find_limits(self) -> tuple[float, float]:
         """Return the values that become black and white."""
@@ -79,16 +83,20 @@ class Scaling:
         return (low if self.stretches or not 0 < low < high / 2 else 0.0), high  # as in bytes, 0 is black
 
 
-def measure_levels(values: Floats) -> Levels:
-    """Return the levels of some finite numbers. Without outliers, these are the smallest and the largest."""
+def measure_levels(values: Floats, frames: int = 1) -> Levels:
+    """Return the levels of the finite values of some frames. Without outliers, these are the smallest and largest."""
     low, high = np.quantile(values, (_RARE, 1 - _RARE), method="nearest")
-    if low < high:
-        margin = (_FENCE + 1e-4) * (high - low)  # no whole number lies on the fence, where rounding would decide
-        values = values[(values >= low - margin) & (values <= high + margin)]
+    margin = (_FENCE + 1e-4) * (high - low) or math.inf  # no whole number lies on a fence, where rounding would decide
+    fences = float(low - margin), float(high + margin)
+    below, above = values < fences[0], values > fences[1]
+    values = values[~below & ~above]
     low, high = float(values.min()), float(values.max())
     white = 1.0 if high <= 1.001 else 255.0 if high <= 255.1 else 65535.0
     as_bytes = values[:: 1 + len(values) // 10_000] * (255 / white)
     are_bytes = low > -0.001 * white and np.allclose(as_bytes, np.rint(as_bytes).clip(0, 255), atol=0.1)
+    # Many outliers may be a small lesion. The scale then reaches to the fence, so that they stand out from the rest.
+    low = fences[0] if below.sum() > _SPECK * frames else low
+    high = fences[1] if above.sum() > _SPECK * frames else high
     return Levels(low, high, white if are_bytes and as_bytes.max() > 0.5 else 0.0)
 
 

@@ -126,6 +126,12 @@ def test_an_extreme_voxel_changes_nothing_else_and_an_earlier_model_is_cautioned
     assert np.allclose(earlier.model.seen, (frames - frames.min()) / np.ptp(frames), atol=1 / 255)
 
 
+def test_a_small_bright_lesion_stays_brighter_than_all_tissue():
+    tissue = np.repeat(np.arange(300.0, 401), 200)
+    assert measure_levels(np.append(tissue, [4000] * 3)).high == 400
+    assert measure_levels(np.append(tissue, [4000] * 30)).high == pytest.approx(425, abs=0.1)
+
+
 def test_a_rare_structure_on_an_empty_background_is_no_outlier():
     assert measure_levels(np.append(np.zeros(10_000), [300, 900])) == (0, 900, 0)
 
