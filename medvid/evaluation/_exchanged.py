@@ -9,6 +9,7 @@ import numpy as np
 from medvid_core.evaluation.scoring import CaseRow
 from medvid_core.metrics.base import Floats
 from medvid_core.specs import OutputSpec
+from medvid_core.tasks import masks_of, task_of
 
 _LEAST_SCORE, _LEAST_GAIN = 0.6, 0.3
 """An exchange is worth a note if it raises the mean F1 score of its classes to this value, and by this much."""
@@ -23,7 +24,7 @@ def warn_of_exchanged_classes(rows: Sequence[CaseRow], outputs: Sequence[OutputS
         if len(output.classes) < 2 or (counts := _count_agreement(rows, output)) is None:
             continue
         both, true, predicted = counts
-        is_mask = output.task == "segmentation"
+        is_mask = output is masks_of([output])
         first = int(is_mask)  # the background stays
         scores = 2 * both / np.maximum(true[:, None] + predicted, 1)
         # of equally good orders, the present one wins
@@ -44,23 +45,23 @@ def warn_of_exchanged_classes(rows: Sequence[CaseRow], outputs: Sequence[OutputS
 
 def _count_agreement(rows: Sequence[CaseRow], output: OutputSpec) -> tuple[Floats, Floats, Floats] | None:
     """Return how often each true class meets each predicted one [K,K], and how often each is true and predicted [K]."""
-    if output.task == "segmentation":
+    task = task_of(output)
+    if output is masks_of([output]):
         pixels = np.array([row.pixels for row in rows if row.pixels is not None], np.float64).sum(0)
         return (pixels, pixels.sum(1), pixels.sum(0)) if pixels.ndim else None
-    if output.task not in ("classification", "frame_classification", "ordinal", "multilabel"):
+    if task.numeric or not (task.exclusive or (task.several and task.belongs_to == "clip")):
         return None
     one_hot, truths, answers = np.eye(len(output.classes)), [], []
     for case in (row.scored for row in rows if row.scored):
         if (true := case.true_frames.get(output.name, case.true.get(output.name))) is None:
             continue
         predicted, known = np.atleast_2d(case.predicted[output.name]), ~np.isnan(np.ravel(true))
-        if output.task == "multilabel":
+        if not task.exclusive:
             truths.append(np.nan_to_num(true)[None])
             answers.append((predicted > 0.5) & known)
         else:
-            chosen = (predicted > 0.5).sum(1) if output.task == "ordinal" else predicted.argmax(1)
             truths.append(one_hot[np.ravel(true)[known].astype(int)])
-            answers.append(one_hot[chosen[known]])
+            answers.append(one_hot[task.decide(predicted)[known]])
     if sum(map(len, truths)) < _FEWEST_LABELS:
         return None
     true, predicted = np.concatenate(truths), np.concatenate(answers)

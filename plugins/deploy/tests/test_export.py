@@ -291,7 +291,7 @@ def test_of_frames_cropped_for_an_encoder_only_the_colour_is_compared():
 
 
 def test_the_place_of_the_answers_is_checked_first_and_named(script, folder, monkeypatch):
-    np.savez("frames.npz", video=np.zeros((5, 20, 20), np.uint8))
+    np.savez("frames.npz", video=np.full((5, 20, 20), 90, np.uint8))
     code, text = script("frames.npz", "--out", "a.npy")
     assert (code, "wrote a.npy.npz\n" in text, list(np.load("a.npy.npz"))) == (0, True, ["view"])
     monkeypatch.delattr(predict.Model, "predict")

@@ -51,8 +51,8 @@ def recognises(root: Path) -> bool:
     """Whether `can_read` says so, or clips have masks with any of the known endings and no other layout fits."""
     if not root.is_dir() or not any(masks for _, masks in _find_pairs(root, _READERS)):
         return False
-    others = (spec for spec in registry().specs(DatasetSpec) if spec.can_read and spec.index != f"{__name__}:index")
-    return can_read(root) or not any(resolve(spec.can_read)(root) for spec in others)
+    checks = (resolve(spec.can_read) for spec in registry().specs(DatasetSpec) if spec.can_read)
+    return can_read(root) or not any(check(root) for check in checks if check is not recognises)
 
 
 def index(root: Path | None, config: VideosConfig) -> Index:

@@ -215,7 +215,7 @@ def data(fixed: str = "", lost: str = "", classes: str = "", recorded=None, **sp
         evaluate=EvaluateConfig(),
     )
     model = SimpleNamespace(name="stub", tasks=("classification",))
-    composed = SimpleNamespace(model=model, config=config, outputs=tuple)
+    composed = SimpleNamespace(model=model, config=config, outputs=tuple, weights_file=None)
     index = Index(cases=tuple(cases), outputs=(DIAGNOSIS,), skipped={name: f"{name} is dark." for name in lost})
     ready = {case.case_id: replace(case, frames=1) for case in cases if case.case_id not in lost}
     return open_data(composed, index, ready, recorded)
