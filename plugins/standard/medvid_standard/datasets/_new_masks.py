@@ -14,6 +14,8 @@ from medvid_core.arrays import Array
 from medvid_core.data import UNLABELLED, Case, Source, image_size, read_masks
 from medvid_core.data.readers.masks import LEAST_WHITE
 from medvid_core.errors import DataError
+from medvid_core.plugins import registry
+from medvid_core.specs import DatasetSpec, resolve
 from medvid_standard.datasets.masks import MaskConfig, MaskPlan, default_classes, plan
 from medvid_standard.datasets.model_masks import are_predicted
 from medvid_standard.formats import class_masks
@@ -31,6 +33,8 @@ def fit_to_model(cases: Sequence[Case], config: MaskConfig, new: NewData) -> tup
         return list(cases), replace(config, **new.inherit("classes", "mask_nonzero")) if merges else config
     usual = type(config)()
     is_named = config.classes != usual.classes or bool(new.mapped & {*usual.classes} - {"background"})
+    if {*usual.classes} - {"background", "foreground"}:  # the layout says what its masks show, such as a nodule
+        is_named |= not _is_layout_of_run(config, new)
     classes = config.classes if is_named else new.list_classes("segmentation")
     chosen: dict[str, Any] = {}
     if config.mask_values or (config.mask_nonzero and (len(classes) == 1 or not usual.mask_nonzero)):
@@ -44,6 +48,12 @@ def fit_to_model(cases: Sequence[Case], config: MaskConfig, new: NewData) -> tup
     if masks.values not in ((0, 1), (0, _WHITE)) or masks.ignore >= 0:  # plain binary masks leave no doubt
         new.assumed.update({name: value for name, value in chosen.items() if value != getattr(config, name)})
     return [_read_by(case, masks) if case.case_id in numbered else case for case in cases], fitted
+
+
+def _is_layout_of_run(config: MaskConfig, new: NewData) -> bool:
+    return any(
+        spec.name == new.layout and resolve(spec.config) is type(config) for spec in registry().specs(DatasetSpec)
+    )
 
 
 def _is_numbered(source: Source) -> bool:

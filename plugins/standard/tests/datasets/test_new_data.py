@@ -104,7 +104,8 @@ def plan(load, new):
 def test_masks_in_any_layout_get_the_models_classes(plan, new, layout, output, values, names):
     write_masked(new, values, layout)
     write(new / LAYOUTS[layout][0].replace("@", "bare"))
-    found = plan(output, "videos", classes=output.classes, mask_sparse=True)
+    names_its_classes = layout in ("vtus", "buv", "polyps", "ovarian")  # unless the run has renamed them
+    found = plan(output, layout if names_its_classes else "videos", classes=output.classes, mask_sparse=True)
     assert (found.outputs, name_stripes(found, 1), found.cases[0].mask_count) == ((output,), names, 3)
     assert "empty masks are scored" in str(found.notes)
     assert "bare: no mask" in str(found.notes) or found.cases[1].mask_count == 0
@@ -261,7 +262,7 @@ def test_a_copy_is_read_as_in_training_and_healthy_controls_are_scored(medvid, n
     assert (found.own, found.cases[0].labelled) == (True, (0,))
     write_masked(new, [], "vtus")
     write(new / "Test" / "bare" / "#.png")
-    medvid("evaluate", tmp_path / "run", "--data", new)
+    medvid("evaluate", tmp_path / "run", "--data", new, "evaluate.map=[foreground:nodule]")
     assert "1 case without a label or mask to score left out: bare" in capsys.readouterr().err
 
 
