@@ -51,14 +51,14 @@ def _count_agreement(rows: Sequence[CaseRow], output: OutputSpec) -> tuple[Float
         return (pixels, pixels.sum(1), pixels.sum(0)) if pixels.ndim else None
     if task.numeric or not (task.exclusive or (task.several and task.belongs_to == "clip")):
         return None
-    one_hot, truths, answers = np.eye(len(output.classes)), [], []
+    one_hot, truths, answers = np.eye(len(output.classes)), [], list[Floats]()
     for case in (row.scored for row in rows if row.scored):
         if (true := case.true_frames.get(output.name, case.true.get(output.name))) is None:
             continue
         predicted, known = np.atleast_2d(case.predicted[output.name]), ~np.isnan(np.ravel(true))
         if not task.exclusive:
             truths.append(np.nan_to_num(true)[None])
-            answers.append((predicted > 0.5) & known)
+            answers.append(((predicted > 0.5) & known).astype(float))
         else:
             truths.append(one_hot[np.ravel(true)[known].astype(int)])
             answers.append(one_hot[task.decide(predicted)[known]])
