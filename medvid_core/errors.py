@@ -195,6 +195,12 @@ def printable(text: object) -> str:
     return _CONTROLS.sub(lambda found: ascii(found[0])[1:-1], str(text))
 
 
+def is_out_of_memory(error: BaseException) -> bool:
+    """Whether a GPU's memory is full. Apple's GPU, cuBLAS and cuDNN report that with a plain RuntimeError."""
+    text = f"{type(error).__name__}: {error}"
+    return any(words in text for words in ("OutOfMemoryError", "out of memory", "_ALLOC_FAILED", "ALLOCATION_FAILED"))
+
+
 def counted(count: int, noun: str) -> str:
     """Return ``1 case``, ``2 cases``."""
     return f"{count} {noun}" if count == 1 else f"{count} {noun}{'es' if noun.endswith('s') else 's'}"

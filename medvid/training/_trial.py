@@ -17,7 +17,7 @@ from medvid.own.functions import NO_GRADIENT, FunctionLoss, FunctionMetric
 from medvid.own.specs import is_own
 from medvid_core.data.batches import collate, to_device
 from medvid_core.data.cases import Batch
-from medvid_core.errors import ConfigError, MedvidError, few
+from medvid_core.errors import ConfigError, MedvidError, few, is_out_of_memory
 from medvid_core.evaluation.scoring import score_cases
 from medvid_core.metrics.base import Metric
 from medvid_core.training.session import Session
@@ -36,14 +36,24 @@ def try_own_code(session: Session) -> list[str]:
         notes = _try_metrics(session)
         has_own_step = is_own(session.info.name) or isinstance(session.loss, FunctionLoss)
         if has_own_step and not session.config.train.shard:  # a sharded network may not fit on one device
-            notes += _try_step(session)
+            notes += _try_step_within_memory(session)
     return notes
 
 
-def _try_step(session: Session) -> list[str]:
+def _try_step_within_memory(session: Session) -> list[str]:
+    for most_clips in (session.batches.batch_size, 2):
+        try:
+            return _try_step(session, most_clips)
+        except RuntimeError as error:
+            if not is_out_of_memory(error):
+                raise
+    return ["your code was not tried before training, because the trial does not fit into the GPU's memory"]
+
+
+def _try_step(session: Session, most_clips: int) -> list[str]:
     # Loading a clip may run the network's frozen encoder, so that must be where training will have it.
     network = copy_module(session.network.to(session.accelerator.device))
-    batch, problem = _load_labelled_batch(session), ""
+    batch, problem = _load_labelled_batch(session, most_clips), ""
     if is_own(session.info.name):  # some networks add their sigmoid only in evaluation
         with suppress(Exception), session.accelerator.autocast():  # that mode may not allow for gradients
             problem = describe_probabilities(session.info.outputs, network.eval()(batch))
@@ -59,11 +69,11 @@ def _try_step(session: Session) -> list[str]:
     return [*notes, *_describe_layers(network)] if is_own(session.info.name) else notes
 
 
-def _load_labelled_batch(session: Session) -> Batch:
+def _load_labelled_batch(session: Session, most_clips: int) -> Batch:
     """Return an early micro-batch of the main process, so that all processes come to the same verdict."""
     dataset = session.build_dataset()
     for keys in itertools.islice(replace(session.batches, rank=0, last_step=_BATCHES_TO_TRY), _BATCHES_TO_TRY):
-        batch = to_device(collate([dataset[key] for key in keys]), session.accelerator.device)
+        batch = to_device(collate([dataset[key] for key in keys[:most_clips]]), session.accelerator.device)
         if _has_labels(session, batch):
             break
     return batch
@@ -147,8 +157,8 @@ def _explain_failure(subject: str, advice: str = "") -> Iterator[None]:
     """Turn an error of the user's code into one that says where it arose; the original stays as its cause."""
     try:
         yield
-    except (MedvidError, torch.OutOfMemoryError):
-        raise
     except Exception as error:
+        if isinstance(error, MedvidError) or is_out_of_memory(error):
+            raise
         details = "".join(f" {note}" for note in getattr(error, "__notes__", ()))
         raise ConfigError(f"{subject}: {quote_error(error)}.{details}{advice}") from error

@@ -24,6 +24,7 @@ from medvid.own.functions import FunctionLoss
 from medvid.system import devices
 from medvid.system.environment import describe_environment, get_command_line, now
 from medvid.system.nvidia import card_lines
+from medvid.training._dividing import BatchDivider
 from medvid.training._trial import try_own_code
 from medvid.training.advice import on_data, on_training
 from medvid.training.header import header_lines
@@ -107,11 +108,23 @@ def open_session(start: Start) -> Session:
         session.run.update(base=dataclasses.asdict(session.base))
     for line in session.notes:
         session.note(line)
+    session.fit_into_memory = BatchDivider(session, is_new=start.past is None)
     accelerator.wait_for_everyone()
     session.model = session.strategy.prepare()
+    if accelerator.num_processes > 1:
+        for weight in session.network.parameters():
+            if type(weight) is nn.Parameter and weight.requires_grad and 1 in weight.shape:  # shards have another type
+                weight.register_post_accumulate_grad_hook(_match_strides)  # type: ignore[no-untyped-call]
     if session.state.scaler and accelerator.scaler is not None:
         accelerator.scaler.load_state_dict(session.state.scaler)
     return session
+
+
+def _match_strides(weight: nn.Parameter) -> None:
+    """Give a gradient its weight's strides on axes of length 1. They mean nothing, but DDP warns if they differ."""
+    if weight.grad is not None and not weight.grad.is_sparse:
+        strides = [(weight if size == 1 else weight.grad).stride(axis) for axis, size in enumerate(weight.shape)]
+        weight.grad = weight.grad.as_strided(weight.shape, strides)
 
 
 def build_session(start: Start) -> Session:

@@ -131,10 +131,11 @@ def drop_clips(batch: Batch, cases: Container[str]) -> Batch | None:
     ]
     if len(kept) == len(batch["case_id"]):
         return batch
-    return _chosen(batch, kept) if kept else None
+    return select_clips(batch, kept) if kept else None
 
 
-def _chosen(value: Any, places: list[int]) -> Any:
+def select_clips(value: Any, places: list[int] | slice) -> Any:
+    """Return some clips of a batch, or of one of its entries."""
     if isinstance(value, dict):
-        return {key: _chosen(item, places) for key, item in value.items()}
-    return value[places] if isinstance(value, Tensor) else [value[place] for place in places]
+        return {key: select_clips(item, places) for key, item in value.items()}
+    return value[places] if isinstance(value, Tensor) or isinstance(places, slice) else [value[at] for at in places]

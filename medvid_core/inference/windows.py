@@ -18,10 +18,10 @@ import torch
 from torch import Tensor, nn
 
 from medvid_core.contract import Outputs, describe_batch_on_error
-from medvid_core.data.batches import collate, to_device
+from medvid_core.data.batches import collate, select_clips, to_device
 from medvid_core.data.cases import Batch, Case
 from medvid_core.data.sampling import window
-from medvid_core.errors import ConfigError
+from medvid_core.errors import ConfigError, is_out_of_memory
 from medvid_core.inference._blocks import FrameBlock as FrameBlock
 from medvid_core.inference._seam import Preview, choose_adaptation, judge_blocks, restore_block
 from medvid_core.inference.calibration import calibrated, uncalibrated
@@ -39,6 +39,8 @@ from medvid_core.tasks import task_of
 
 UNCALIBRATED = ":uncalibrated"
 """After the name of a calibrated output: its probabilities before calibration."""
+
+_Keep = Callable[[Mapping[str, Tensor]], Mapping[str, Tensor]]
 
 
 class Answers(nn.Module):
@@ -271,7 +273,7 @@ def _batches(
     model: nn.Module,
     case: Case,
     windows: Windows,
-    keep: Callable[[Mapping[str, Tensor]], Mapping[str, Tensor]],
+    keep: _Keep,
     chunks: Iterable[Chunk] | None = None,
 ) -> Iterator[WindowBatch]:
     """Run the model over the windows of a case; yield on the CPU what ``keep`` makes of its outputs.
@@ -283,16 +285,31 @@ def _batches(
     for chunk, samples in chunks or replace(windows, clips=windows.clips.adapt_to(model)).batches(case):
         stacked = collate(samples)
         finished = [_on_host(each) for each in running]
-        batch = to_device(stacked, windows.device)
-        with torch.inference_mode(), describe_batch_on_error(batch):
-            raw = model(batch)
+        kept = _run_within_memory(model, stacked, windows.device, keep)
         done += len(chunk)
-        running = [WindowBatch(chunk, samples, keep(raw), starts[done] if done < len(starts) else case.frames)]
-        del stacked, batch, raw
+        running = [WindowBatch(chunk, samples, kept, starts[done] if done < len(starts) else case.frames)]
+        del stacked, kept
         if windows.device.type == "cpu":
             finished, running = running, []
         yield from finished
     yield from map(_on_host, running)
+
+
+def _run_within_memory(model: nn.Module, batch: Batch, device: torch.device, keep: _Keep) -> Mapping[str, Tensor]:
+    """Return what ``keep`` makes of the model's outputs. If the GPU's memory runs out, compute each half in turn."""
+    try:
+        return keep(_run_model(model, to_device(batch, device)))
+    except RuntimeError as error:
+        if not is_out_of_memory(error) or (half := len(batch["case_id"]) // 2) == 0:
+            raise
+    halves = select_clips(batch, slice(half)), select_clips(batch, slice(half, None))
+    first, second = (_run_within_memory(model, each, device, keep) for each in halves)
+    return {name: torch.cat([first[name].cpu(), second[name].cpu()]) for name in first}
+
+
+def _run_model(model: nn.Module, batch: Batch) -> Any:
+    with torch.inference_mode(), describe_batch_on_error(batch):
+        return model(batch)
 
 
 def _on_host(batch: WindowBatch) -> WindowBatch:

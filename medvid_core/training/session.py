@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import fnmatch
 import math
-from collections.abc import Mapping, Sequence
+import operator
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
@@ -112,6 +113,7 @@ class Session:
         strategy: how the processes train the network together.
         batches: which clips this process loads in each step, up to ``batches.last_step``.
         model: ``network`` as the strategy wrapped it for training, for example in DistributedDataParallel.
+        fit_into_memory: calls a function on a step's micro-batches, which it divides further if memory runs out.
     """
 
     composed: ResolvedConfig
@@ -140,6 +142,7 @@ class Session:
     strategy: Strategy = field(init=False)
     batches: RankBatches = field(init=False)
     model: nn.Module = field(init=False)
+    fit_into_memory: Callable[..., Any] = field(default=operator.call, init=False)
 
     @property
     def config(self) -> RunConfig:

@@ -3,7 +3,8 @@
 `train_step` does the following:
 
 1. It drops clips that could not be read, and counts the labels in what remains, over all processes.
-2. It passes each micro-batch forward and backward, so that the gradients add up.
+2. It passes each micro-batch forward and backward, so that the gradients add up. If the GPU's memory runs out,
+   `Session.fit_into_memory` begins again with smaller micro-batches.
 3. It limits the norm of the gradients if asked to, and ends the run if training has diverged.
 4. It updates the weights and their moving average.
 
@@ -20,7 +21,7 @@ from __future__ import annotations
 import contextlib
 import math
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, cast
 
 import numpy as np
@@ -67,9 +68,13 @@ def train_step(session: Session, micro_batches: list[Batch], lr: float, stop: bo
     config, step = session.config, session.state.step
     for group in session.optimizer.param_groups:
         group["lr"] = lr * group["lr_scale"]
-    cleaned, counts, stop_requested = _synchronize_batches(session, micro_batches, stop)
-    with cuda_kernels(config.train.tf32, config.train.cudnn_benchmark):
-        losses = _accumulate_gradients(session, cleaned, counts)
+
+    def compute_gradients(batches: list[Batch]) -> tuple[dict[str, Tensor], dict[str, Tensor], bool]:
+        cleaned, counts, stop_requested = _synchronize_batches(session, batches, stop)
+        with cuda_kernels(config.train.tf32, config.train.cudnn_benchmark):
+            return _accumulate_gradients(session, cleaned, counts), counts, stop_requested
+
+    losses, counts, stop_requested = session.fit_into_memory(compute_gradients, micro_batches)
     if session.loss_module is not None and session.accelerator.num_processes > 1:
         _synchronize_loss(session, session.loss_module)
     gradient_norm = _limit_gradient_norm(session)
@@ -165,13 +170,12 @@ def _accumulate_gradients(
     for number, (batch, is_usable) in enumerate(micro_batches):
         _set_seed(compute_step_seed(session.config.seed, step, number, accelerator.process_index), accelerator.device)
         is_last = number == len(micro_batches) - 1  # processes exchange gradients only after the last one
-        with contextlib.nullcontext() if is_last else accelerator.no_sync(session.model):
-            sums = _compute_loss(session, batch, counts) if is_usable else _compute_zero_loss(session, batch, counts)
-            losses = {part: value / counts[part] for part, value in sums.items()}
+        statistics = contextlib.nullcontext() if is_usable else freeze_batch_norms(session.model)
+        with contextlib.nullcontext() if is_last else accelerator.no_sync(session.model), statistics:
+            sums = _compute_loss(session, batch, counts)
+            losses = {part: value / counts[part] if is_usable else 0 * value for part, value in sums.items()}
             # The gradients of the processes will be averaged. Multiply by their number to get the sum.
             session.strategy.backward(torch.stack(list(losses.values())).sum() * accelerator.num_processes)
-        if not is_usable:  # undo `_compute_zero_loss` only now: gradient checkpointing repeats the forward pass
-            session.model.train()
         for part, value in losses.items():
             total[part] = total[part] + value.detach() if part in total else value.detach()
     return total
@@ -186,15 +190,18 @@ def _compute_loss(session: Session, batch: Batch, counts: Mapping[str, Tensor]) 
     return check_loss_parts(session.config.loss.name, session.loss(outputs, batch), counts)
 
 
-def _compute_zero_loss(session: Session, batch: Batch, counts: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Return sums of zero that are still attached to the graph.
+@contextlib.contextmanager
+def freeze_batch_norms(network: nn.Module) -> Iterator[list[nn.Module]]:
+    """Make batch normalisation use its stored statistics and leave them unchanged. Yield the layers that this affects.
 
-    Batch normalisation is put into eval mode, so that its statistics stay unchanged. The caller restores train mode.
+    The block must include the backward pass, in which gradient checkpointing repeats the forward pass.
     """
-    for module in session.model.modules():
-        if isinstance(module, nn.modules.batchnorm._BatchNorm):
-            module.eval()
-    return {part: 0 * value for part, value in _compute_loss(session, batch, counts).items()}
+    norms = [each for each in network.modules() if isinstance(each, nn.modules.batchnorm._BatchNorm) and each.training]
+    try:
+        yield [norm.eval() for norm in norms]
+    finally:
+        for norm in norms:
+            norm.train()
 
 
 def compute_step_seed(seed: int, step: int, micro: int, rank: int) -> int:

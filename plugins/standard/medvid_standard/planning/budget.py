@@ -206,21 +206,35 @@ class Schedule:
             is_slow = self.machine.speed < 4 and not learns_single_frames(self.data, self.candidate)
             clips = max(2, round((4 if is_slow else 8 if on_cpu else 32) / self.frames))
         parts = self.machine.processes * self._given("train.accumulate", 1)
-        return self._given("train.batch_size", parts * math.ceil(clips / parts))
+        at_once = max(self._fewest_clips, math.ceil(clips / parts))
+        if self._estimate_gb_for_clips(at_once) > USABLE_MEMORY * self.machine.memory_gb:
+            at_once += at_once % self._fewest_clips  # so that it can be divided into pairs
+        return self._given("train.batch_size", parts * at_once)
+
+    @property
+    def _fewest_clips(self) -> int:
+        """The smallest micro-batch. On a single clip, batch normalisation would remove what sets that clip apart.
+
+        Only a CPU takes whole clips at full resolution one by one.
+        """
+        return 1 if self.machine.device == "cpu" and not self.candidate.sides else 2
 
     def estimate_memory_gb(self, accumulate: int) -> float:
         """Return the memory of a process that divides its share of the batch into so many micro-batches."""
+        return self._estimate_gb_for_clips(self.batch_size / (self.machine.processes * accumulate))
+
+    def _estimate_gb_for_clips(self, clips: float) -> float:
         if self.frozen and self.data.level != "pixel":  # a batch holds nothing but a few features of each frame
             return FIXED_GB
-        clips = self.batch_size / (self.machine.processes * accumulate)
         return FIXED_GB + clips * self.training_pixels / 1e6 * self.candidate.memory
 
     @property
     def accumulate(self) -> int:
-        """The fewest micro-batches that fit into the device's memory; one for each clip if even that does not."""
+        """The fewest micro-batches that fit into the device's memory; the most that are allowed if none do."""
         share, room = max(1, self.batch_size // self.machine.processes), USABLE_MEMORY * self.machine.memory_gb
-        fitting = (n for n in range(1, share) if share % n == 0 and self.estimate_memory_gb(n) <= room)
-        return self._given("train.accumulate", next(fitting, share))
+        allowed = [n for n in range(1, share // self._fewest_clips + 1) if share % n == 0] or [1]
+        fitting = (n for n in allowed if self.estimate_memory_gb(n) <= room)
+        return self._given("train.accumulate", next(fitting, allowed[-1]))
 
     @property
     def fits_memory(self) -> bool:
@@ -457,6 +471,8 @@ def fitted(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
         return finer, f"{source}, and at {best.size[0]} x {best.size[1]} {loss}"
     if math.prod(best.size) > 1.2 * math.prod(data.size):
         return best, f"{source}, and this network works on nothing smaller"
+    if best is not options[-1] and not options[options.index(best) + 1].fits_memory:
+        return best, f"{source}, but a larger size would not fit into the memory"
     if best is not options[-1]:
         return best, f"{source}, but a larger size would leave too few steps in the time budget"
     return best, source + ("" if len(sides) < len(candidate.sides) else ", and this network is not made for more")

@@ -86,7 +86,9 @@ def step_bytes(session: Session, sample: Sample, size: int) -> float:
     try:
         with unchanged(list(network.buffers())):
             return peak_bytes(step, accelerator.device)
-    except torch.OutOfMemoryError:
+    except RuntimeError as error:
+        if not isinstance(error, torch.OutOfMemoryError) and "out of memory" not in str(error):  # Apple's GPU
+            raise
         return math.inf
     finally:
         network.zero_grad()

@@ -31,11 +31,11 @@ def launched(arguments: Namespace) -> Iterator[None]:
         with together(arguments) if several else nullcontext():
             yield
     except RuntimeError as error:
-        if type(error).__name__ != "OutOfMemoryError":  # PyTorch's; importing it would take seconds
+        if type(error).__name__ != "OutOfMemoryError" and "out of memory" not in str(error):  # CUDA's, or Apple's
             raise
         raise MedvidError(
-            "The GPU's memory is full. In training, use a smaller train.batch_size, with more train.accumulate for the "
-            "same result, train.checkpointing=true or a smaller clip.size; in evaluation, evaluate.batch_size=1."
+            "The GPU's memory is full. Close other programs that use it, or add --device cpu. In training, you can "
+            "also raise train.accumulate, or use train.checkpointing=true or a smaller clip.size."
         ) from error
 
 

@@ -344,10 +344,22 @@ def test_fixed_clips_are_counted_for_each_video():
 def test_a_batch_that_would_not_fit_is_accumulated():
     roomy = replace(SERVER, processes=1, memory_gb=80)
     plan, config = planned(MASKS, machine=replace(roomy, memory_gb=4))
-    assert (config.train.batch_size, config.train.accumulate) == (planned(MASKS, machine=roomy)[1].train.batch_size, 6)
+    assert (config.train.batch_size, config.train.accumulate) == (planned(MASKS, machine=roomy)[1].train.batch_size, 2)
     assert "of the 4.0 GB" in reason(plan, "memory")
     assert planned(MASKS, machine=roomy)[1].train.accumulate == 1
     assert planned(MASKS, "train.accumulate=2", machine=replace(roomy, memory_gb=4))[1].train.accumulate == 2
+
+
+@pytest.mark.parametrize(("processes", "gigabytes"), [(1, 2), (1, 8), (16, 24)])
+def test_a_micro_batch_keeps_two_clips(processes, gigabytes):
+    machine = replace(SERVER, processes=processes, memory_gb=gigabytes)
+    train = planned(CLASSES, model="two-stream", machine=machine)[1].train
+    assert train.batch_size == 2 * processes * train.accumulate
+
+
+def test_an_odd_batch_grows_so_that_it_can_be_divided():
+    plan, config = planned(replace(MASKS, labelled=2), machine=replace(SERVER, processes=1, memory_gb=8))
+    assert (plan.weights, config.train.batch_size, config.train.accumulate) == ("resnet50", 12, 2)
 
 
 def test_frames_are_scored_alone_within_a_tenth_of_the_budget():
