@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from argparse import Namespace
 from typing import TYPE_CHECKING
 
 from medvid_core.hookspecs import hookimpl
@@ -44,3 +45,11 @@ def medvid_crop(case: Case, clip: ClipConfig) -> Box | None:
     from medvid.media.fan import fan_box
 
     return fan_box(case, clip.fan_crop)
+
+
+@hookimpl
+def medvid_around_command(arguments: Namespace) -> None:
+    """Keep to the cores that this process is granted."""
+    from medvid.system._threads import limit_threads
+
+    limit_threads(getattr(arguments, "from_python", False))

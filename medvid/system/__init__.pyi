@@ -1,5 +1,6 @@
 """What other packages may import. Each name is loaded when it is first used."""
 
+from ._threads import Share as Share
 from .devices import choose_backends as choose_backends
 from .devices import create_accelerator as create_accelerator
 from .environment import measure_process_peak_mib as measure_process_peak_mib

@@ -11,6 +11,8 @@ import torch
 from accelerate.state import AcceleratorState, PartialState
 from torch import nn
 
+from medvid.system._spinning import spin_only_when_alone
+from medvid.system._threads import limit_threads
 from medvid.system.device_choice import wanted_device
 from medvid.system.nvidia import cuda_works, need_no_compiler, unusable_card
 from medvid_core.errors import ConfigError, counted
@@ -41,6 +43,8 @@ def create_accelerator(precision: str = "no") -> Accelerator:
     earlier = PartialState._shared_state.get("device")
     if alone and earlier is not None and (earlier.type != "cpu") != gpu:
         AcceleratorState._reset_state(reset_partial_state=True)
+    limit_threads()
+    spin_only_when_alone()
     accelerator = Accelerator(cpu=not gpu, mixed_precision=precision)
     atexit.unregister(leave_groups)
     atexit.register(leave_groups)
@@ -57,6 +61,8 @@ def create_local_accelerator(device: torch.device | str) -> Accelerator:
         torch.empty(0, device=device)
     except (RuntimeError, AssertionError, TypeError) as error:
         raise ConfigError(f"device={device!r} cannot be used here. Give 'cpu', or a GPU that PyTorch finds.") from error
+    limit_threads()
+    spin_only_when_alone()
     alone = SimpleNamespace(device=torch.device(device), num_processes=1, process_index=0, is_main_process=True)
     return cast(Accelerator, alone)
 

@@ -37,9 +37,6 @@ from medvid_core.runtime.stopping import end_with_parent
 _SUBSTITUTES_TO_TRY = 20
 """Number of other clips to try before concluding that the fault does not lie with a single case."""
 
-_BYTES_PER_PIXEL = 13
-"""The bytes that a worker is assumed to hold for each pixel of a batch: three float32 channels and a uint8 mask."""
-
 
 class TrainingClips(Dataset[Sample]):
     """The data set of training: it maps a `ClipKey` to a sample.
@@ -131,7 +128,7 @@ def choose_worker_count(device: torch.device, batch_pixels: int = 0, batches: fl
         batch_pixels: the number of pixels in a micro-batch, which tells how much memory a worker needs.
         batches: the number of micro-batches that are still to be loaded.
     """
-    return 0 if device.type == "cpu" else Share.here().workers(_BYTES_PER_PIXEL * batch_pixels, batches)
+    return 0 if device.type == "cpu" else Share.here().workers(Share.BYTES_PER_PIXEL * batch_pixels, batches)
 
 
 def build_loader(dataset: TrainingClips, batches: RankBatches, workers: int, pin: bool) -> DataLoader[Sample]:

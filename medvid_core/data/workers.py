@@ -1,4 +1,4 @@
-"""How many processes load clips, from what the machine, its container or its cluster's job may use."""
+"""What the machine, its container or its cluster's job grants a process, and so how many processes load clips."""
 
 from __future__ import annotations
 
@@ -30,17 +30,24 @@ class Share:
         cores: logical cores.
         memory: bytes that are still free.
         shared_memory: bytes free in ``/dev/shm``; infinite on Windows and macOS, where it is ordinary memory.
+        used_memory: bytes that are taken. With ``memory`` they make up the limit, which does not depend on the load.
     """
+
+    BYTES_PER_PIXEL = 13
+    """What a worker is assumed to hold for each pixel of a batch: three float32 channels and a uint8 mask."""
 
     cores: float
     memory: float
     shared_memory: float = math.inf
+    used_memory: float = 0.0
 
     @staticmethod
     def here(root: Path = Path("/")) -> Share:
         """Return the share of this process; ``root`` holds ``proc``, ``sys`` and ``dev``."""
         cores = [float(len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1)]
-        memory, shared = [float(psutil.virtual_memory().available)], math.inf
+        host, shared = psutil.virtual_memory(), math.inf
+        total = min(host.total, _read_slurm_memory() or math.inf)
+        free = min(host.available, total)
         if (allotted := os.environ.get("SLURM_CPUS_PER_TASK") or os.environ.get("SLURM_CPUS_ON_NODE", "")).isdigit():
             cores.append(int(allotted))
         for group in _control_groups(root):
@@ -48,11 +55,11 @@ class Share:
                 if len(numbers := _numbers(group, *quota)) == 2:
                     cores.append(numbers[0] / numbers[1])
             for limit in _numbers(group, "memory.max", "memory.limit_in_bytes"):
-                memory.append(limit - _held(group))
+                total, free = min(total, limit), min(free, limit - _held(group))
         with suppress(OSError):
             shared = shutil.disk_usage(root / "dev" / "shm").free if os.name == "posix" else math.inf
         ranks = int(os.environ.get("LOCAL_WORLD_SIZE") or os.environ.get("OMPI_COMM_WORLD_LOCAL_SIZE") or 1)
-        return Share(min(cores) / ranks, min(memory) / ranks, shared / ranks)
+        return Share(min(cores) / ranks, free / ranks, shared / ranks, (total - free) / ranks)
 
     def workers(self, batch_bytes: int = 0, batches: float = math.inf) -> int:
         """Return how many processes should feed a GPU with so many batches of a size.
@@ -69,6 +76,13 @@ class Share:
         return max(1, int(min(self.cores - 1, fitting, handed_over, worthwhile, MOST)))
 
 
+def _read_slurm_memory() -> int:
+    """Return the bytes that Slurm grants on this host, which not every cluster enforces with a cgroup; 0 for all."""
+    values = (os.environ.get(f"SLURM_{name}", "") for name in ("MEM_PER_NODE", "MEM_PER_CPU", "CPUS_ON_NODE"))
+    per_node, per_core, cores = (int(value) if value.isdigit() else 0 for value in values)
+    return (per_node or per_core * cores) * 2**20
+
+
 def _control_groups(root: Path) -> Iterator[Path]:
     """Yield the folders of this process's cgroups, of version 1 or 2, and all above them: any may set a limit."""
     with suppress(OSError):
@@ -80,10 +94,9 @@ def _control_groups(root: Path) -> Iterator[Path]:
 
 
 def _words(path: Path) -> list[str]:
-    try:
+    with suppress(OSError):
         return path.read_text("ascii", "replace").split()
-    except OSError:
-        return []
+    return []
 
 
 def _numbers(group: Path, *files: str) -> list[int]:

@@ -265,8 +265,12 @@ def watch_command() -> Iterator[None]:
 
 
 def end_with_parent(*_: object) -> None:
-    """In a worker process: end when the process that started it does, even in the middle of a read."""
+    """In a worker process: end when the process that started it does, even in the middle of a read.
+
+    The worker has one core, so this also keeps OpenCV to one thread. OpenCV reads its variable when it first computes.
+    """
     if (parent := multiprocessing.parent_process()) is not None:
+        os.environ["OPENCV_FOR_THREADS_NUM"] = "1"
 
         def follow() -> None:
             parent.join()

@@ -127,15 +127,20 @@ V1 |= {"memory/job/memory.limit_in_bytes": str(9 * GIB), "memory/job/memory.stat
 
 @pytest.mark.parametrize(("groups", "files"), [("0::/job/step", V2), ("3:cpu,cpuacct:/job\n2:memory:/job", V1)])
 def test_a_job_gets_its_share_of_the_host(tmp_path, monkeypatch, groups, files):
-    for name in ("SLURM_CPUS_PER_TASK", "SLURM_CPUS_ON_NODE"):
+    for name in ("SLURM_CPUS_PER_TASK", "SLURM_CPUS_ON_NODE", "SLURM_MEM_PER_NODE", "SLURM_MEM_PER_CPU"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("LOCAL_WORLD_SIZE", "2")
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(32), raising=False)
-    monkeypatch.setattr(workers.psutil, "virtual_memory", lambda: SimpleNamespace(available=100 * GIB))
-    assert Share.here(tmp_path) == Share(16, 50 * GIB)
+    monkeypatch.setattr(workers.psutil, "virtual_memory", lambda: SimpleNamespace(available=100 * GIB, total=128 * GIB))
+    assert Share.here(tmp_path) == Share(16, 50 * GIB, used_memory=14 * GIB)
     for name, text in {"proc/self/cgroup": groups, **{f"sys/fs/cgroup/{k}": v for k, v in files.items()}}.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text + "\n")
-    assert Share.here(tmp_path) == Share(4, 4 * GIB)
+    assert Share.here(tmp_path) == Share(4, 4 * GIB, used_memory=GIB / 2)
     monkeypatch.setenv("SLURM_CPUS_PER_TASK", "6")
     assert Share.here(tmp_path).cores == 3
+    monkeypatch.setenv("SLURM_CPUS_ON_NODE", "6")
+    monkeypatch.setenv("SLURM_MEM_PER_CPU", "1024")
+    assert Share.here(tmp_path) == Share(3, 3 * GIB)
+    monkeypatch.setenv("SLURM_MEM_PER_NODE", "2048")
+    assert Share.here(tmp_path) == Share(3, GIB)

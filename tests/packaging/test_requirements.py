@@ -64,6 +64,12 @@ def test_every_library_has_a_lower_bound(name):
     assert [str(each) for each in libraries if ">=" not in str(each.specifier)] == []
 
 
+@pytest.mark.parametrize("system", ["darwin", "linux", "win32"])
+def test_only_a_mac_refuses_the_pytorch_whose_batch_normalisation_is_wrong_there(system):
+    needed = [each for each in requirements(CORE) if not each.marker or each.marker.evaluate({"sys_platform": system})]
+    assert all("2.13.0" in each.specifier for each in needed if each.name == "torch") == (system != "darwin")
+
+
 def test_a_new_plugin_needs_only_pytest_for_its_tests():
     project = tomllib.loads((ROOT / "medvid/template/pyproject.toml").read_text("utf-8"))["project"]
     assert project["optional-dependencies"]["test"] == ["pytest"]

@@ -6,7 +6,6 @@ Beside the manifest, files.csv says what every file is and why it is or is not u
 from __future__ import annotations
 
 import argparse
-import os
 from pathlib import Path
 
 from medvid_core.errors import ConfigError, DataError, printable
@@ -55,6 +54,7 @@ def _check(arguments: argparse.Namespace, listing: Path) -> None:
 
 def run(arguments: argparse.Namespace) -> None:
     """Carry out ``data collect``."""
+    from medvid.system import Share
     from medvid_clinic.collect import scan, studies, summary, tables
     from medvid_clinic.collect.labels import read_labels
     from medvid_clinic.collect.slices import admit_mr, find_slices
@@ -65,7 +65,7 @@ def run(arguments: argparse.Namespace) -> None:
     _check(arguments, listing)
     labels = read_labels(arguments.labels, arguments.on, arguments.columns) if arguments.labels else None
     out.parent.mkdir(parents=True, exist_ok=True)
-    workers = min(os.cpu_count() or 1, 8) if arguments.workers is None else arguments.workers
+    workers = min(max(1, int(Share.here().cores)), 8) if arguments.workers is None else arguments.workers
     with Progress() as progress:
         names = []
         for name in scan.walk(root):

@@ -12,19 +12,20 @@ from operator import attrgetter
 from typing import Any, ParamSpec, TypeVar, cast
 
 import numpy as np
-import psutil
 from cachetools import RRCache, cached
 from cachetools.keys import hashkey
 
+from medvid.system import Share
 from medvid_core.runtime import filling_a_cache
 
 P = ParamSpec("P")
 T = TypeVar("T", bound=np.ndarray)
 
 _WORKER = multiprocessing.current_process().name != "MainProcess"
-_SHARING = int(os.environ.get("LOCAL_WORLD_SIZE", "1")) * (4 if _WORKER else 1)
+_RANKS = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+_SHARE = Share.here()
 
-BYTES = min(psutil.virtual_memory().total // 12, 2**31) // _SHARING
+BYTES = min(int(_SHARE.memory + _SHARE.used_memory) // 12, 2**31 // _RANKS) // (4 if _WORKER else 1)
 """The room for all that is kept in a process. The ranks on a machine share it; a loading process gets a quarter."""
 
 

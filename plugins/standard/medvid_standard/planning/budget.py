@@ -268,12 +268,19 @@ class Schedule:
         """The seconds of the network for one window, without a frozen encoder."""
         return FORWARD * (self._training_s if self.candidate.trained_side else self._network_s(self.candidate.cost))
 
+    @cached_property
+    def _loaders(self) -> int:
+        """How many clips the run will load at once."""
+        clips, workers = self.batch_size // (self.machine.processes * self.accumulate), self.fixed.get("train.workers")
+        pixels = clips * self.frames * math.prod(self.size)
+        return self.machine.count_loaders(pixels, workers if isinstance(workers, int) else None)
+
     @property
     def _decoding_s(self) -> float:
         """The seconds to decode all training videos into the cache of frames; 0 if steps decode their own clips."""
         seconds = self.training_videos * self.data.mean_length / self.frames * self._read_s(False) / self.stride
         keeps = self.data.level != "pixel" and not self.frozen and seconds < self.budget_s / 4
-        return seconds / self.machine.loaders if keeps else 0.0
+        return seconds / self._loaders if keeps else 0.0
 
     def _read_s(self, seek: bool) -> float:
         """Return the seconds that one core takes to read a clip."""
@@ -291,9 +298,9 @@ class Schedule:
             loading = self._read_s(seek=True) if self.data.level == "pixel" else FRAME_S
             return self.batch_size * (network + loading / self.machine.processes)
         reading = CLIP_S if self._decoding_s else self._read_s(seek=True)
-        loading = (reading + AUGMENT_S * self.training_pixels / 1e6) / self.machine.loaders
+        loading = (reading + AUGMENT_S * self.training_pixels / 1e6) / self._loaders
         if self.patch:  # a video gives many patches, so nearly all come from the cache of decoded frames
-            loading = (PATCH_S + CACHED_S * self.frames * math.prod(self.size) / 1e6) / self.machine.loaders
+            loading = (PATCH_S + CACHED_S * self.frames * math.prod(self.size) / 1e6) / self._loaders
         return self.batch_size * (network + loading if self.machine.device == "cpu" else max(network, loading))
 
     def _scoring_s(self, share: float) -> float:

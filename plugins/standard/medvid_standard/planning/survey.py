@@ -9,11 +9,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 import numpy as np
-import psutil
 import torch
 from accelerate import Accelerator
 
 from medvid.cohort import fixes_parts, groups_of, index_data, open_data, scan_contents
+from medvid.system import Share
 from medvid_core.config import ClipConfig, ResolvedConfig
 from medvid_core.data import Case, Index, frame_size
 from medvid_core.errors import DataError
@@ -111,7 +111,8 @@ class Machine:
         cores: CPU threads of all processes together.
         minutes: the time budget.
         bf16: whether the GPUs of all processes compute in bfloat16 without emulating it.
-        memory_gb: the memory of one process's device.
+        memory_gb: the memory of one process's device; the smallest, if they differ.
+        share: the least that any process may use of its host; None if only ``cores`` is known.
     """
 
     device: str
@@ -120,6 +121,7 @@ class Machine:
     minutes: float
     bf16: bool = False
     memory_gb: float = math.inf
+    share: Share | None = None
 
     @property
     def speed(self) -> float:
@@ -128,22 +130,39 @@ class Machine:
 
     @property
     def loaders(self) -> int:
-        """How many clips are loaded at once."""
-        return self.processes * (1 if self.device == "cpu" else 4)
+        """How many clips are loaded at once, if batches are small and the run chooses its workers."""
+        return self.count_loaders()
+
+    def count_loaders(self, batch_pixels: int = 0, workers: int | None = None) -> int:
+        """Return how many clips are loaded at once, given the pixels of a micro-batch and ``train.workers``."""
+        if self.device == "cpu":
+            return self.processes
+        share = self.share or Share(self.cores / self.processes, math.inf)
+        if workers is None:
+            workers = share.workers(Share.BYTES_PER_PIXEL * batch_pixels)
+        return self.processes * max(1, min(workers, int(share.cores)))
 
     @staticmethod
     def of(front: Accelerator, minutes: float | None) -> Machine:
-        """Describe the devices of this command."""
+        """Describe the devices of this command. Processes wait for one another, so the weakest decides."""
         device = front.device.type if front.device.type in MINUTES else "cuda"
-        cores = torch.get_num_threads() * front.num_processes
-        own = front.device.type == "cuda" and torch.cuda.is_bf16_supported(including_emulation=False)
-        bf16 = own if front.num_processes == 1 else all(front.gather_objects(own))
-        minutes = minutes or MINUTES[device]
-        memory = min(SHARED_GB, psutil.virtual_memory().total / 1e9 / front.num_processes)
+        share = Share.here()
+        host_memory = share.memory + share.used_memory
+        bf16, memory_gb = False, min(SHARED_GB, host_memory / 1e9)
         if front.device.type == "cuda":
-            memory = torch.cuda.get_device_properties(front.device).total_memory / 1e9
+            bf16 = torch.cuda.is_bf16_supported(including_emulation=False)
+            memory_gb = torch.cuda.get_device_properties(front.device).total_memory / 1e9
+        own = (torch.get_num_threads(), bf16, memory_gb, share.cores, host_memory, share.shared_memory)
+        everyone = [own] if front.num_processes == 1 else front.gather_objects(own)
+        threads, bf16, memory_gb, *of_host = (min(values) for values in zip(*everyone, strict=True))
         return Machine(
-            device=device, processes=front.num_processes, cores=cores, minutes=minutes, bf16=bf16, memory_gb=memory
+            device=device,
+            processes=front.num_processes,
+            cores=threads * front.num_processes,
+            minutes=minutes or MINUTES[device],
+            bf16=bf16,
+            memory_gb=memory_gb,
+            share=Share(*of_host),
         )
 
 

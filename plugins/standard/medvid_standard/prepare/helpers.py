@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 import psutil
 import torch
 
+from medvid.system import Share
 from medvid_core.data import Case
 from medvid_core.io import parse_json, scratch
 from medvid_standard.prepare.cache import Cache
@@ -33,7 +34,7 @@ def affordable() -> int:
     There is one for each further thread that PyTorch may use, so ``OMP_NUM_THREADS=1`` means none; and each needs as
     much memory as this process, which has prepared a video.
     """
-    room = psutil.virtual_memory().available // psutil.Process().memory_info().rss
+    room = Share.here().memory // psutil.Process().memory_info().rss
     return int(min(torch.get_num_threads() - 1, MOST, room))
 
 
@@ -63,7 +64,7 @@ def helped(cases: Sequence[Case], preparation: Staged, root: Path, count: int) -
                     stdin=subprocess.PIPE,  # closed when this process ends, however it ends
                     stdout=subprocess.DEVNULL,
                     stderr=subprocess.DEVNULL,
-                    env={**os.environ, "OMP_NUM_THREADS": "1"},
+                    env={**os.environ, "OMP_NUM_THREADS": "1", "OPENCV_FOR_THREADS_NUM": "1"},
                 )
             )
     try:

@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import math
-import os
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
-from pathlib import Path
+from contextlib import contextmanager
 from typing import Any
 
-import psutil
 import torch
 from accelerate.utils import convert_to_fp32
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from medvid.system import Share
 from medvid_core.data import ClipKey, Sample, collate, to_device
 from medvid_core.training import Session
 
@@ -56,14 +54,8 @@ def usable_bytes(device: torch.device) -> float:
     """Return the memory that one process may use for training."""
     if device.type == "cuda":
         return SHARE_OF_GPU * torch.cuda.get_device_properties(device).total_memory
-    limits = [psutil.virtual_memory().total]
-    with suppress(OSError):  # a container or a cluster's job: the limit may be set on any group above this one
-        group = Path("/sys/fs/cgroup" + Path("/proc/self/cgroup").read_text("ascii").rpartition("::")[2].strip())
-        files = [each / "memory.max" for each in (group, *group.parents)]
-        limits += [
-            int(text) for file in files if file.is_file() and (text := file.read_text("ascii").strip()).isdigit()
-        ]
-    return float(SHARE_OF_HOST * min(limits) / int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
+    share = Share.here()
+    return SHARE_OF_HOST * (share.memory + share.used_memory)
 
 
 def _held_bytes(session: Session) -> float:

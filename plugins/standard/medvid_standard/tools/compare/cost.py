@@ -21,13 +21,14 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
+import psutil
 import torch
 from torch import nn
 
 from medvid.cohort import index_data, plan_preparation, streams_at_hand
 from medvid.prediction import Predictor
 from medvid.settings import compose
-from medvid.system import create_accelerator, measure_process_peak_mib, read_linux_kib
+from medvid.system import Share, create_accelerator, measure_process_peak_mib
 from medvid_core.data import Batch, ClipPlan, Sample, collate, plan_steps, to_device
 from medvid_core.io import parse_json
 from medvid_core.plugins import registry
@@ -299,22 +300,10 @@ def throughput(
 
 
 def _free_mib(device: torch.device) -> float:
-    """Return the free memory; 0 if unknown."""
+    """Return the free memory."""
     if device.type == "cuda":
         return torch.cuda.mem_get_info(device)[0] / MIB
-    found = [read_linux_kib("/proc/meminfo", "MemAvailable") / 1024 or _available_mib()]
-    with contextlib.suppress(OSError, ValueError):  # limits of a container
-        group = Path("/sys/fs/cgroup")
-        limit, used = (int((group / name).read_text("ascii")) for name in ("memory.max", "memory.current"))
-        found.append((limit - used) / MIB)
-    return min(found)
-
-
-def _available_mib() -> float:
-    """Return the free memory of a machine without Linux's tables."""
-    import psutil
-
-    return float(psutil.virtual_memory().available) / MIB
+    return Share.here().memory / MIB
 
 
 def _memory(directory: Path, run: Callable[[], None], device: torch.device) -> Memory:
@@ -344,7 +333,7 @@ def print_memory(directory: str, threads: str) -> None:
     device = torch.device("cpu")
     torch.set_num_threads(int(threads))
     batch = collate([own_sample(Path(directory))])
-    base = read_linux_kib("/proc/self/status", "VmRSS") / 1024 or measure_process_peak_mib()
+    base = psutil.Process().memory_info().rss / MIB if psutil.LINUX else measure_process_peak_mib()
     run = caller(Predictor.load(directory, device=device).model, batch, device)
     with contextlib.suppress(OSError):  # memory used to read the file does not belong to the model
         Path("/proc/self/clear_refs").write_text("5")

@@ -1,0 +1,48 @@
+"""A plan counts on what the weakest process may use."""
+
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from medvid.system import Share
+from medvid_standard.planning.survey import Machine
+
+
+def test_the_limit_of_a_container_counts_however_much_of_it_is_free(monkeypatch):
+    monkeypatch.setattr(Share, "here", lambda: Share(2, 1e9, used_memory=2e9))
+    machine = Machine.of(SimpleNamespace(device=torch.device("cpu"), num_processes=1), None)
+    assert (machine.memory_gb, machine.loaders) == (3, 1)
+
+
+def test_the_weakest_card_and_the_weakest_host_decide(monkeypatch):
+    told = []
+
+    def describe(memory, bf16, cores):
+        monkeypatch.setattr(Share, "here", lambda: Share(cores, 64e9))
+        monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: SimpleNamespace(total_memory=memory))
+        monkeypatch.setattr(torch.cuda, "is_bf16_supported", lambda **_: bf16)
+        front = SimpleNamespace(
+            device=torch.device("cuda"), num_processes=2, gather_objects=lambda own: told.append(own) or told
+        )
+        return Machine.of(front, None)
+
+    describe(8e9, False, 6)
+    machine = describe(24e9, True, 32)
+    assert (machine.memory_gb, machine.bf16, machine.loaders) == (8, False, 10)
+
+
+@pytest.mark.parametrize(
+    ("share", "workers", "expected"),
+    [
+        (Share(2, 64e9), None, 1),
+        (Share(32, 64e9), None, 16),
+        (Share(32, 64e9, shared_memory=2**26), None, 2),
+        (Share(32, 64e9), 3, 3),
+        (Share(32, 64e9), 0, 1),
+        (Share(2, 64e9), 8, 2),
+    ],
+)
+def test_a_gpu_is_fed_by_the_workers_of_the_run(share, workers, expected):
+    machine = Machine(device="cuda", processes=1, cores=1, minutes=120, share=share)
+    assert machine.count_loaders(2**21, workers) == expected
