@@ -254,8 +254,9 @@ class Candidate:
             ``cost`` then counts those pixels.
         encoder_stride: if set, the frozen encoder sees only every n-th frame, and training does not need it.
         memory: the gigabytes that a training step keeps for its backward pass, per million pixels.
-        inspect: a reference to ``(training cases, settings) -> Choice``, which looks at the videos and chooses further
-            settings of this network.
+        inspect: a reference to a function that chooses further settings of this network. ``(outline) -> choices``
+            gets a `medvid_standard.planning.Outline` and must be quick. ``(training cases, settings) -> Choice`` is
+            called only for the chosen candidate, and may read the videos.
         is_fallback: whether it is chosen only if it suits the user's ``model.…`` settings better than the other
             candidates with the same weights do.
         refine: a reference to ``(candidate, draft, outputs) -> Candidate``, for a network whose costs are known only
@@ -310,7 +311,7 @@ class ModelSpec:
         presets: named groups of settings that override the recipe. ``tiny`` (for tests), ``small`` (the default without
             ``--data``) and ``full`` can always be requested; one that is left out changes nothing.
         candidates: the networks that ``preset=auto`` chooses from, the best first. The last should need no download and
-            suit any CPU. If there are none, ``full`` is the default with ``--data``.
+            suit any CPU. If there are none, the plan trains the network of the preset ``full``.
         clip: the input that the model is made for.
         streams: ``(config) -> tuple[str, ...]``, for a model whose settings decide which streams it reads. Without it,
             ``clip.streams`` says.

@@ -7,13 +7,13 @@ from contextlib import suppress
 from dataclasses import replace
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.utils.flop_counter import FlopCounterMode
 
 from medvid.own.layers import FrameByFrame
 from medvid.own.network import build_network, make_trial_batch, set_to_evaluation
 from medvid_core.config.resolved import ResolvedConfig
-from medvid_core.specs import Candidate, OutputSpec
+from medvid_core.specs import Candidate, ClipSpec, OutputSpec
 from medvid_core.tasks import task_of
 
 OPERATIONS_PER_S, SECONDS_PER_GB = 60e9, 1.5
@@ -26,17 +26,23 @@ def measure_candidate(candidate: Candidate, draft: ResolvedConfig, outputs: tupl
     network = build_network(draft.model.name, None, outputs, clip)
     if isinstance(network.network, FrameByFrame) and all(task_of(each).belongs_to == "pixel" for each in outputs):
         candidate = replace(candidate, frames=1)
+    with suppress(KeyError):  # a blank batch may lack an entry that the network reads
+        return count_cost(candidate, network, clip)
+    return replace(candidate, summary=f"{candidate.summary}, whose cost is unknown and taken for that of a ResNet-18")
+
+
+def count_cost(candidate: Candidate, network: nn.Module, clip: ClipSpec) -> Candidate:
+    """Return the candidate with the cost and memory that a network has on a blank clip."""
     kept: dict[int, Tensor] = {}
 
     def keep(tensor: Tensor) -> None:
         kept[tensor.data_ptr()] = tensor
 
-    with suppress(KeyError), set_to_evaluation(network):  # a blank batch may lack an entry that the network reads
-        with FlopCounterMode(display=False) as counter, torch.autograd.graph.saved_tensors_hooks(keep, lambda x: x):
-            network(make_trial_batch(network, clip, clip.frames))
-        megapixels = clip.frames * math.prod(clip.size) / 1e6
-        gigabytes = sum(tensor.nbytes for tensor in kept.values()) / 1e9
-        operations = 3 * counter.get_total_flops()  # the backward pass has twice those of the forward pass
-        seconds = operations / OPERATIONS_PER_S + SECONDS_PER_GB * gigabytes
-        return replace(candidate, cost=seconds / megapixels, memory=gigabytes / megapixels)
-    return replace(candidate, summary=f"{candidate.summary}, whose cost is unknown and taken for that of a ResNet-18")
+    keeping = torch.autograd.graph.saved_tensors_hooks(keep, lambda x: x)
+    with set_to_evaluation(network), FlopCounterMode(display=False) as counter, keeping:
+        network(make_trial_batch(network, clip, clip.frames))
+    megapixels = clip.frames * math.prod(clip.size) / 1e6
+    gigabytes = sum(tensor.nbytes for tensor in kept.values()) / 1e9
+    operations = 3 * counter.get_total_flops()  # the backward pass has twice those of the forward pass
+    seconds = operations / OPERATIONS_PER_S + SECONDS_PER_GB * gigabytes
+    return replace(candidate, cost=seconds / megapixels, memory=gigabytes / megapixels)

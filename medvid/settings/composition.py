@@ -132,7 +132,7 @@ def compose(
         user.drop("dataset", str(config_file))  # the file's settings belong to another data set
     usual_preset = FULL_PRESET if data or root or user.get("dataset.name") else DEFAULT_PRESET
     preset = str(user.get("preset") or (usual_preset if plan is None else AUTO_PRESET))
-    if preset == AUTO_PRESET and preset not in model_spec.presets and plan is None:
+    if preset == AUTO_PRESET and can_be_planned(model_spec) and plan is None:
         _check_planned(model_spec, config_file)
 
     # 2. Collect their defaults.
@@ -140,6 +140,11 @@ def compose(
     is_recipe_dataset = is_installed and registry.find("dataset", recipe_dataset).spec is dataset_spec
     original = resolve(dataset_spec.origin)(located(root)) if dataset_spec.origin and root else dataset_spec
     layers = _collect_defaults(model_spec, original, preset, is_recipe_dataset)
+    tasks = [task_named(name) for name in model_spec.tasks if name in original.tasks] or [Task()]
+    usual_loss = next((task.loss for task in tasks if task.belongs_to == "pixel"), tasks[0].loss)
+    if plan is not None and layers.get("loss.name") is None:  # a loss without a name would lose its class weights
+        layers.drop("loss")
+        layers.add({"loss.name": usual_loss}, "default")
 
     # 3. Add what follows from the model's settings, from the initial weights and from the plan.
     of_weights = weights.settings if weights else {}
@@ -156,8 +161,6 @@ def compose(
         _check_file(config_file, model_spec, user, {**derived, **of_weights}, weights is not None)
 
     # 4. Choose the loss and the preprocessor.
-    tasks = [task_named(name) for name in model_spec.tasks if name in original.tasks] or [Task()]
-    usual_loss = next((task.loss for task in tasks if task.belongs_to == "pixel"), tasks[0].loss)
     loss_spec = _choose_loss(registry, layers, user, usual_loss)
     preprocess_config, preprocess_name = _choose_preprocessor(registry, layers, user)
 
@@ -175,9 +178,15 @@ def compose(
     return dataclasses.replace(composed, weights=weights, original=original.name, plan=plan)
 
 
+def can_be_planned(model: ModelSpec) -> bool:
+    """Whether ``preset=auto`` makes a plan. Without candidates, a model must learn labels from random weights."""
+    suits_recipe = not model.needs_weights and "reconstruction" not in model.tasks
+    return AUTO_PRESET not in model.presets and (bool(model.candidates) or suits_recipe)
+
+
 def _check_planned(model: ModelSpec, config_file: Path | None) -> None:
     """Refuse ``preset=auto`` without a plan, unless the file holds the settings that one has chosen."""
-    if model.candidates and (config_file is None or not is_complete(config_file)):
+    if config_file is None or not is_complete(config_file):
         others = ", ".join(dict.fromkeys((*model.presets, *PRESETS)))
         raise ConfigError(f"preset=auto is for the commands train, cv and compare. Choose one of {others}.")
 
@@ -221,8 +230,9 @@ def _collect_defaults(model: ModelSpec, dataset: DatasetSpec, preset: str, is_re
         preset: the name of the preset.
         is_recipe_dataset: whether the data set is the one that the model's recipe names.
     """
-    planned = preset == AUTO_PRESET and model.candidates and preset not in model.presets
-    of_preset = {} if planned else expand_short_keys(get_preset_settings(model, preset))
+    if preset == AUTO_PRESET and can_be_planned(model):
+        preset = "" if model.candidates else FULL_PRESET
+    of_preset = expand_short_keys(get_preset_settings(model, preset)) if preset else {}
     layers = Layers()
     layers.add(TOP_LEVEL, "default")
     layers.add({"clip.frames": model.clip.frames, "clip.size": model.clip.size}, f"model {model.name}")

@@ -130,6 +130,9 @@ def references(spec: Spec) -> Iterator[tuple[str, str]]:
     if isinstance(spec, ModelSpec):
         for source, reference in spec.importers.items():
             yield f"importers[{source!r}]", reference
+        for number, candidate in enumerate(spec.candidates):
+            functions = {"inspect": candidate.inspect, "refine": candidate.refine}
+            yield from ((f"candidates[{number}].{name}", text) for name, text in functions.items() if text)
         if spec.prompts:
             yield from ((f"prompts: {name}", f"{spec.prompts}:{name}") for name in ("read", "annotated"))
     if isinstance(spec, CommandSpec | ReaderSpec):

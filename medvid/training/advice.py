@@ -16,6 +16,7 @@ from medvid.cohort.splits import fixes_parts, straddles
 from medvid.own.specs import is_own
 from medvid.prediction.cautions import on_weights
 from medvid.prediction.studies import warn_of_pooling_choice
+from medvid.settings.composition import can_be_planned
 from medvid.training.start import Start
 from medvid_core.data.cases import have_targets
 from medvid_core.data.readers.formats import format_notes
@@ -129,7 +130,7 @@ def on_data(session: Session) -> list[str]:
         and "small" in composed.model.presets
         and composed.config.preset not in ("small", "auto")
     ):
-        quick = "auto" if composed.model.candidates else "small"
+        quick = "auto" if can_be_planned(composed.model) else "small"
         notes.append(f"a network of this size takes days on a CPU: preset={quick} takes minutes")
     if learns and not splits["val"]:
         notes.append("no validation cases: the last weights are kept, not the best")

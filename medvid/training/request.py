@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from medvid.cohort.reuse import indexed_once
-from medvid.settings.composition import choose_model, compose
+from medvid.settings.composition import can_be_planned, choose_model, compose
 from medvid.settings.launcher import check_launcher
 from medvid.settings.layers import user_layers
 from medvid.settings.parsing import is_complete
@@ -207,7 +207,7 @@ class TrainingRequest:
     def wants_plan(self, chosen: bool = False) -> bool:
         """Whether ``preset=auto`` is named, or data are and no architecture is; ``chosen``: weights or a file are."""
         model, given = self._model(), self._given()
-        if not model.candidates or AUTO_PRESET in model.presets:
+        if not can_be_planned(model):
             return False
         if given.get("preset"):
             return bool(given["preset"] == AUTO_PRESET)

@@ -104,7 +104,7 @@ def write_plugin():
     medvid("plugins new pulse")
     package = Path("medvid-pulse")
     sources = {str(path.relative_to(package)): path.read_text("utf-8") for path in package.glob("medvid_pulse/*.py")}
-    sources["medvid_pulse/plugin.py"] = sources["medvid_pulse/plugin.py"].replace("= (2, 0)", f"= {PLUGIN_API}")
+    sources["medvid_pulse/plugin.py"] = sources["medvid_pulse/plugin.py"].replace("= (2, 3)", f"= {PLUGIN_API}")
     install(Path("site"), "medvid-pulse", sources, {"pulse": "medvid_pulse.plugin"})
     shutil.rmtree(package)
     sys.path.insert(0, str(Path("site").resolve()))

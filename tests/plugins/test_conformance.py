@@ -61,6 +61,14 @@ MUTATIONS = {
         "plugin.py.test_preset_composes",
         "Did you mean 'model.width'? Unknown key 'model.widht' (value 8, preset tiny)",
     ),
+    "candidate with an unknown key": (
+        "plugin",
+        "def medvid_models():\n    return [\n        ModelSpec(",
+        "def medvid_models():\n    from medvid_core.specs import Candidate\n"
+        '    return [ModelSpec(candidates=(Candidate(summary="wide", settings={"model.widht": 64}),),',
+        "plugin.py.test_candidates_compose",
+        "Unknown key 'model.widht' (value 64, plan: the candidate 'wide' of acme-net)",
+    ),
     "setting without a default": (
         "config",
         "width: int = 16",

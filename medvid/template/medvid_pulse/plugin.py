@@ -4,8 +4,9 @@ Code is named as ``"module:attribute"`` and imported when it is needed, so this 
 """
 
 from medvid_core import Card, DatasetSpec, LossSpec, MetricSpec, ModelSpec, hookimpl
+from medvid_core.specs import Candidate
 
-MEDVID_PLUGIN_API = (2, 0)
+MEDVID_PLUGIN_API = (2, 3)
 
 
 @hookimpl
@@ -28,6 +29,11 @@ def medvid_models() -> list[ModelSpec]:
                 "metrics": ("dice", "pulse-area"),
                 "optimizer.lr": 1e-2,
             },
+            # With --data, the plan takes the first of these networks that the time budget pays for.
+            candidates=(
+                Candidate(summary="32 feature maps", settings={"model.width": 32}, frames=4, cost=5.0),
+                Candidate(summary="16 feature maps", settings={"model.width": 16}, frames=4, cost=2.0, sides=(64, 128)),
+            ),
         )
     ]
 

@@ -12,6 +12,7 @@ import pytest
 from medvid.settings.composition import compose
 from medvid.testing.subject import Subject, heavy_after_import, references, required_references, subject_of
 from medvid_core.config.settings import PRESETS
+from medvid_core.plan import Choice, Plan
 from medvid_core.plugins import Provided, registry
 from medvid_core.specs import PLUGIN_API, CommandSpec, ModelSpec, TaskSpec, resolve
 
@@ -133,3 +134,23 @@ def test_preset_composes(subject_: Subject, model: Provided, preset: str) -> Non
     composed = compose(subject_.registry, model.full_name, overrides=[f"preset={preset}"])
     multiple, size = model.spec.clip.multiple, composed.config.clip.size
     assert not any(side % multiple for side in size), f"clip.size={size} is not a multiple of {multiple}"
+
+
+def test_candidates_compose(subject: Subject) -> None:
+    """Each candidate has valid settings, weights, tasks, sizes and costs, and one needs no download."""
+    tasks = {task.name for task in registry().specs(TaskSpec)}
+    for model in subject.of_kind("model"):
+        spec = model.spec
+        assert isinstance(spec, ModelSpec)
+        listed = {weights.name: weights for weights in spec.card.weights}
+        for each in spec.candidates:
+            who = f"the candidate {each.summary!r} of {spec.name}"
+            assert each.weights in ("", *listed), f"{who} needs the weights {each.weights!r}: list them in the card"
+            assert set(each.tasks) <= tasks, f"{who} names an unknown task: {each.tasks}"
+            assert min(each.cost, each.frames) > 0, f"{who} needs a cost and a number of frames above 0"
+            for sides in (each.sides, each.patches):
+                assert list(sides) == sorted(sides), f"{who} must list {sides} in rising order"
+            plan = Plan((Choice(who, each.summary, {**each.settings, **each.if_still}),))
+            compose(subject.registry, model.full_name, weights=listed.get(each.weights), plan=plan)
+        if spec.candidates and not spec.needs_weights:
+            assert not all(each.weights for each in spec.candidates), f"give {spec.name} a candidate without weights"

@@ -91,6 +91,7 @@ def _pair_with_encoders(motion: Candidate) -> Iterator[Candidate]:
                 sides=sides,
                 encoder_cost=cost,
                 trained_side=side,
+                inspect="medvid_cnn_mamba._choices:choose_validation",
                 least_steps=least_steps,
             )
             probed = replace(both, settings={**both.settings, "model.linear_probe": True})

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from medvid_core.specs import Candidate, Settings, Weights
-from medvid_standard.unet import LARGE, ON_PATCHES, RANDOM, SMALL, USUAL
+from medvid_standard.unet import CANDIDATES as UNET_CANDIDATES
 from medvid_standard.unet import WEIGHTS as TIMM_WEIGHTS
 
 _SEGFORMER = "nvidia/segformer-b3-finetuned-ade-512-512"
@@ -46,16 +46,18 @@ def _with_mamba(base: Candidate, layers: Settings, frames: int, cost: float) -> 
         span_s=0.0 if base.patches else _SPAN_S,
         cost=base.cost + cost,
         memory=base.memory + cost / 3,
+        inspect="medvid_vivim._choices:choose_settings",
     )
 
 
-def _for_thin_structures(base: Candidate) -> Candidate:
-    layers = {**_LIGHT, "model.mamba_depths": (0, 0, 0, 1), "model.mamba_start": "identity"}
-    return replace(_with_mamba(base, layers, frames=8, cost=0.7), if_still={"model.clip_maximum": True})
+def _extend_unet(base: Candidate) -> Candidate:
+    """Add Mamba layers to a U-Net: the fewer stages its encoder has, the fewer and lighter they are."""
+    if base.patches:
+        layers = {**_LIGHT, "model.mamba_depths": (0, 0, 0, 1), "model.mamba_start": "identity"}
+        return replace(_with_mamba(base, layers, frames=8, cost=0.7), if_still={"model.clip_maximum": True})
+    if "model.coarsest" in base.settings:
+        return _with_mamba(base, _LIGHT, frames=4, cost=0.5)
+    return _with_mamba(base, {"model.mamba_depths": (1, 1, 1, 1)}, frames=5, cost=1.8)
 
 
-CANDIDATES = (
-    *(_with_mamba(base, {"model.mamba_depths": (1, 1, 1, 1)}, frames=5, cost=1.8) for base in (LARGE, USUAL)),
-    *(_with_mamba(base, _LIGHT, frames=4, cost=0.5) for base in (SMALL, RANDOM)),
-    *map(_for_thin_structures, ON_PATCHES),
-)
+CANDIDATES = tuple(map(_extend_unet, UNET_CANDIDATES))

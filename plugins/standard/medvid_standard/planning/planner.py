@@ -11,11 +11,13 @@ from medvid.system import create_accelerator
 from medvid_core.errors import CheckpointError, counted
 from medvid_core.plan import Choice, Plan, PlanRequest
 from medvid_core.plugins import registry
-from medvid_core.specs import Candidate, LossSpec, ModelSpec, PoolingSpec, Settings, resolve
+from medvid_core.specs import Candidate, LossSpec, PoolingSpec, Settings, resolve
 from medvid_core.tasks import task_of
 from medvid_standard.planning import rules
+from medvid_standard.planning._inspection import inspects_videos
+from medvid_standard.planning._outline import Outline
 from medvid_standard.planning.budget import ALL_WINDOWS, AMPLE_CEILING, LEAST_CEILING, Schedule, fitted
-from medvid_standard.planning.suitable import find_foreign_settings, list_suitable
+from medvid_standard.planning.suitable import find_foreign_settings, find_given_backbone, list_suitable
 from medvid_standard.planning.survey import Machine, Survey, survey
 
 MOST_OVERRUN = 3
@@ -46,13 +48,12 @@ def plan_for(request: PlanRequest, data: Survey, machine: Machine) -> Plan:
     chosen, notes = _first_at_hand(request, _ranked(options))
     schedule, candidate = chosen.schedule, chosen.schedule.candidate
     choices = [
-        resolve(candidate.inspect)(data.training, schedule.fixed) if candidate.inspect else None,
+        resolve(candidate.inspect)(data.training, schedule.fixed) if inspects_videos(candidate) else None,
         chosen.validation,
         *_clips(schedule, chosen.why_size),
         _describe_patches(schedule, coarse) if candidate.patches else None,
         rules.exploit_stillness(data, candidate),
         rules.augmentation(data, candidate, chosen.patients, schedule.variants),
-        *_adapt_pyramid(request, chosen),
         rules.class_weights(data) if _weighs_classes(request, candidate) else None,
         _steps(schedule, patient=request.draft.config.train.patience > 0),
         _describe_memory(schedule),
@@ -64,18 +65,26 @@ def plan_for(request: PlanRequest, data: Survey, machine: Machine) -> Plan:
     network = _network(request, candidate, "" if notes else _describe_outlook(request, candidates, chosen))
     weights = candidate.weights if request.obtain is not None else ""
     return Plan(
-        (network, *made), weights, (*notes, *_warn_of_lost_detail(schedule), *_on_time(request, chosen, options))
+        (network, *chosen.own, *made),
+        weights,
+        (*notes, *_warn_of_lost_detail(schedule), *_on_time(request, chosen, options)),
     )
 
 
 @dataclass(frozen=True)
 class _Option:
-    """A candidate, fitted to the data and the machine; ``patients`` are those that it would train on."""
+    """A candidate, fitted to the data and the machine; ``own`` are the choices that it has made itself."""
 
     schedule: Schedule
     why_size: str
     validation: Choice
-    patients: int
+    own: tuple[Choice, ...] = ()
+
+    @property
+    def patients(self) -> int:
+        """The patients that it would train on."""
+        data = self.schedule.data
+        return max(1, round(data.patients * (1 - data.test - self.schedule.val)))
 
     @property
     def has_patients(self) -> bool:
@@ -86,22 +95,42 @@ def _list_options(
     request: PlanRequest, candidates: Sequence[Candidate], data: Survey, machine: Machine
 ) -> tuple[list[_Option], Schedule]:
     """Return the options for detail if the usual ones lose that, else the usual ones; and the best of the latter."""
-    options = [_option(request, data, machine, candidate) for candidate in candidates]
+    options = [_fit_candidate(request, data, machine, candidate) for candidate in candidates]
     on_frames = [each for each in options if not rules.is_for_detail(each.schedule.candidate)] or options
     coarse = _ranked(on_frames)[0].schedule
     return [each for each in options if _prefers_detail(request, each.schedule, coarse)] or on_frames, coarse
 
 
-def _option(request: PlanRequest, data: Survey, machine: Machine, candidate: Candidate) -> _Option:
+def _fit_candidate(request: PlanRequest, data: Survey, machine: Machine, candidate: Candidate) -> _Option:
+    """Fit a candidate, let it make its own choices, and fit it again with those."""
+
+    def fit(fixed: Settings, validation: Choice) -> _Option:
+        clip, val = request.draft.config.clip, validation.settings.get("split.val", data.val)
+        size = clip.size if "clip.size" in request.given else fixed.get("clip.size", (1, 1))
+        draft = Schedule(data=data, machine=machine, candidate=candidate, fixed=fixed, val=val, size=(size[0], size[1]))
+        return _Option(*fitted(replace(draft, patch=clip.patch), request.draft.model.clip.multiple), validation)
+
     fixed = {**candidate.settings, **find_foreign_settings(request, candidate), **request.given}
-    calibrates, has_probe = (str(fixed.get(key)).lower() == "true" for key in ("train.calibrate", "model.linear_probe"))
-    weighs = has_probe and candidate.trained_side > 0 and data.level == "clip"
-    val, validation = rules.validation(data, _needs_validation(request, data), calibrates, weighs)
-    size = request.draft.config.clip.size if "clip.size" in request.given else fixed.get("clip.size", (1, 1))
-    draft = Schedule(data=data, machine=machine, candidate=candidate, fixed=fixed, val=val, size=(size[0], size[1]))
-    draft = replace(draft, patch=request.draft.config.clip.patch)
-    schedule, why_size = fitted(draft, request.draft.model.clip.multiple)
-    return _Option(schedule, why_size, validation, max(1, round(data.patients * (1 - data.test - val))))
+    is_needed = data.val_fixed or _needs_validation(request, data)
+    validation = rules.choose_validation(data, is_needed, str(fixed.get("train.calibrate")).lower() == "true")
+    option = fit(fixed, validation)
+    if not candidate.inspect or inspects_videos(candidate):
+        return option
+    own = []
+    for choice in resolve(candidate.inspect)(_make_outline(request, option)):
+        if choice.topic != "validation":
+            own.append(_without(choice, fixed, request.given))
+        elif not is_needed:
+            validation = choice
+    chosen = {key: value for choice in own for key, value in choice.settings.items()}
+    return replace(fit(fixed | chosen, validation), own=tuple(own))
+
+
+def _make_outline(request: PlanRequest, option: _Option) -> Outline:
+    schedule = option.schedule
+    fixed = {key: value for key, value in schedule.fixed.items() if key not in request.given}  # the draft has those
+    clips = {f"clip.{name}": getattr(schedule, name) for name in ("size", "frames", "stride", "patch")}
+    return Outline(data=schedule.data, patients=option.patients, settings=request.draft.settings | fixed | clips)
 
 
 def _prefers_detail(request: PlanRequest, schedule: Schedule, on_frames: Schedule) -> bool:
@@ -116,11 +145,9 @@ def _prefers_detail(request: PlanRequest, schedule: Schedule, on_frames: Schedul
 
 
 def _replaces_network(request: PlanRequest, candidate: Candidate) -> bool:
-    """Whether the user's encoder or weights call for another architecture than the candidate's."""
-    theirs = {
-        **find_foreign_settings(request, candidate),
-        **{k: v for k, v in request.given.items() if k == "model.encoder"},
-    }
+    """Whether the user's backbone or weights call for another architecture than the candidate's."""
+    backbone = find_given_backbone(request) if candidate.patches else {}  # a patch may be too small for another one
+    theirs = {**find_foreign_settings(request, candidate), **backbone}
     return any(theirs.get(key, own) != own for key, own in candidate.settings.items() if key.startswith("model."))
 
 
@@ -194,9 +221,11 @@ def _network(request: PlanRequest, candidate: Candidate, outlook: str) -> Choice
     if "schedule.warmup_steps" in given:  # the two exclude each other
         own.pop("schedule.warmup", None)
     reason = candidate.summary + outlook
-    encoder = given.get("model.encoder", candidate.settings.get("model.encoder"))
-    if (theirs is not None and theirs.name != candidate.weights) or encoder != candidate.settings.get("model.encoder"):
-        name = theirs.name if theirs else encoder
+    card = {each.name: each.settings for each in request.draft.model.card.weights}
+    usual = {**card.get(candidate.weights, {}), **candidate.settings}
+    backbones = [name for key, name in find_given_backbone(request).items() if name != usual.get(key)]
+    if (theirs is not None and theirs.name != candidate.weights) or backbones:
+        name = theirs.name if theirs else backbones[0]
         reason = f"{name}, with the recipe and the time estimate of: {candidate.summary}"
     elif theirs is not None and foreign:  # more time or more patients would not change it
         reason = f"your trained model, with the recipe and the time estimate of: {candidate.summary}"
@@ -327,30 +356,13 @@ def _describe_changes(schedule: Schedule) -> Choice | None:
     return Choice("changes", reason, {"evaluate.changed_cases": count})
 
 
-def _adapt_pyramid(request: PlanRequest, chosen: _Option) -> Iterator[Choice | None]:
-    """Yield the choices for a network on a timm encoder, as far as it has their settings."""
-    schedule, model = chosen.schedule, request.draft.model
-    if not schedule.fixed.get("model.encoder"):
-        return
-    if _has_setting(model, "standardise") and not schedule.patch:
-        yield rules.exposure(chosen.patients)
-    if _has_setting(model, "shuffle_frames") and schedule.frames > 1:
-        yield rules.hide_frame_order(schedule.data)
-    if _has_setting(model, "clip_statistics") and schedule.frames > 1 and not schedule.patch:
-        yield rules.gather_over_clips(schedule.data)
-
-
-def _has_setting(spec: ModelSpec | LossSpec, name: str) -> bool:
-    return name in {field.name for field in dataclasses.fields(resolve(spec.config))}
-
-
 def _weighs_classes(request: PlanRequest, candidate: Candidate) -> bool:
     """Whether the loss is not one that the user chose, and takes class weights."""
     if "loss.name" in request.given:
         return False
     name = candidate.settings.get("loss") or request.draft.config.loss.name
     loss = registry().get(LossSpec, str(name))
-    return _has_setting(loss, "class_weights")
+    return any(field.name == "class_weights" for field in dataclasses.fields(resolve(loss.config)))
 
 
 def _steps(schedule: Schedule, patient: bool) -> Choice:

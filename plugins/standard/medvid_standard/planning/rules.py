@@ -37,7 +37,7 @@ SPARSE = 0.25
 """With a smaller share of labelled frames, a clip holds one labelled frame and its two neighbours."""
 
 FEW_PATIENTS = 50
-"""With fewer training patients, the augmentation of masks is stronger, and frames are standardised."""
+"""With fewer training patients, the augmentation of masks is stronger."""
 
 _HANDFUL = 8
 """Fewer patients than this, in all parts together, are a handful."""
@@ -56,39 +56,32 @@ _IMITATED = {
 }
 
 
-def validation(data: Survey, needed: bool, calibrates: bool = False, weighs: bool = False) -> tuple[float, Choice]:
-    """Return the share of the data that validates, and the choice.
+def choose_validation(data: Survey, needed: bool, calibrates: bool) -> Choice:
+    """Choose the share of the data that validates.
 
     Args:
         data: the survey.
         needed: whether more than a checkpoint depends on it.
         calibrates: whether the run calibrates its probabilities, for which even a few patients are better than none.
-        weighs: whether the network has one path for appearance and one for motion, which these patients weigh.
     """
     patients = round(data.val * data.patients)
     who = counted(patients, "validation patient")
     if data.val_fixed or needed:
         some = f"about {who}" if patients else f"{100 * data.val:.0f} % of the data" if data.val else "none"
-        return data.val, Choice("validation", f"{some}, as the data or your settings ask")
-    if weighs and patients:
-        reason = f"appearance and motion are both trained, and then weighed on about {who}"
-        if patients < LEAST_VALIDATION and not calibrates:
-            reason += ". Afterwards, the linear probe also learns from them"
-            return data.val, Choice("validation", reason, {"train.refit_probe": True})
-        return data.val, Choice("validation", reason)
+        return Choice("validation", f"{some}, as the data or your settings ask")
     if calibrates and 1 < patients < LEAST_VALIDATION and any(map(has_findings, data.outputs)):
-        return data.val, Choice("validation", f"about {who} calibrate the last weights: too few to choose among others")
+        return Choice("validation", f"about {who} calibrate the last weights: too few to choose among others")
     if patients < LEAST_VALIDATION:
         enough = f"{LEAST_VALIDATION} validation patients"
         reason = f"none, and the last weights are kept: choosing a checkpoint would need {enough}"
-        return 0.0, Choice("validation", reason, {"split.val": 0.0})
+        return Choice("validation", reason, {"split.val": 0.0})
     if data.level == "pixel" and patients > ENOUGH_VALIDATION:
         share = round(ENOUGH_VALIDATION / data.patients, 4)
         reason = (
             f"about {ENOUGH_VALIDATION} patients choose the checkpoint, which is enough when every pixel has a label"
         )
-        return share, Choice("validation", reason, {"split.val": share})
-    return data.val, Choice("validation", f"about {who} choose the checkpoint")
+        return Choice("validation", reason, {"split.val": share})
+    return Choice("validation", f"about {who} choose the checkpoint")
 
 
 def is_for_detail(candidate: Candidate) -> bool:
@@ -222,37 +215,6 @@ def _imitate_scanners(data: Survey, factor: int) -> dict[str, float]:
     if not without_masks(data.outputs) and not data.has_other_streams:
         chances |= {**({"sector": 0.8} if data.shows_sectors else {}), "deform": 0.3 * factor}
     return chances | {"scanner": 0.3 * factor}
-
-
-def exposure(patients: int) -> Choice | None:
-    """Take brightness and contrast out of the frames if the training patients are too few to show their range."""
-    if patients >= FEW_PATIENTS:
-        return None
-    reason = f"each frame is standardised: the brightness varies more than {counted(patients, 'patient')} can show"
-    return Choice("exposure", reason, {"model.standardise": True})
-
-
-def gather_over_clips(data: Survey) -> Choice | None:
-    """Give frames the statistics of their clip, if the labelled clips are like those that will be predicted."""
-    if not has_dense_masks(data):
-        return None
-    reason = (
-        "each frame also gets the mean and spread of its clip's features, since "
-        f"{data.labelled:.0f} of a video's {data.mean_length:.0f} frames have a mask"
-    )
-    return Choice("motion", reason, {"model.clip_statistics": True})
-
-
-def hide_frame_order(data: Survey) -> Choice | None:
-    """Shuffle the frames of training clips if masks exist at only two moments, whose order a network would learn."""
-    stillness = data.detail.stillness if data.detail else None
-    if round(data.labelled) > 2 or stillness is None or stillness >= STILL:
-        return None
-    reason = (
-        f"training shuffles the frames of a clip: a video has only {data.labelled:.2g} masks, with a Dice of "
-        f"{stillness:.2f} between them, so the network could guess a mask from its frame's position"
-    )
-    return Choice("order", reason, {"model.shuffle_frames": True})
 
 
 def exploit_stillness(data: Survey, candidate: Candidate) -> Choice | None:

@@ -14,12 +14,15 @@ from medvid_standard.planning import rules
 from medvid_standard.planning.survey import Survey
 from medvid_standard.planning.trained import match_candidates
 
+_RECIPE = Candidate(summary="the model's own recipe", refine="medvid.own._recipe:derive_candidate")
+"""The only candidate of a model that lists none."""
+
 
 def list_suitable(request: PlanRequest, data: Survey) -> Sequence[Candidate]:
     """Return the candidates for these tasks that go with the weights and the architecture which the user has chosen."""
     model, theirs, given = request.draft.model, request.draft.weights, request.given
     tasks = {output.task for output in data.outputs}
-    able = [each for each in model.candidates if not each.tasks or tasks <= set(each.tasks)]
+    able = [each for each in model.candidates or (_RECIPE,) if not each.tasks or tasks <= set(each.tasks)]
     if not able:
         raise ConfigError(f"{model.name} has no plan for {' with '.join(sorted(tasks))}. Set preset=full or small.")
     able = [resolve(each.refine)(each, request.draft, data.outputs) if each.refine else each for each in able]
@@ -54,12 +57,22 @@ def _keep_trainable(candidates: list[Candidate], given: Settings) -> list[Candid
     return with_steps if with_steps and "train.epochs" in given else candidates
 
 
+def find_given_backbone(request: PlanRequest) -> Settings:
+    """Return the user's settings that name a backbone. These are the ones that all published weights set to a name."""
+    published = request.draft.model.card.weights
+    return {
+        key: value
+        for key, value in request.given.items()
+        if key.startswith("model.") and published and all(isinstance(each.settings.get(key), str) for each in published)
+    }
+
+
 def find_foreign_settings(request: PlanRequest, candidate: Candidate) -> Settings:
     """Return the settings that go with weights or an architecture that are the user's, not the candidate's."""
     theirs = request.draft.weights
     is_foreign = theirs is not None and (theirs.name != candidate.weights or bool(_get_trained_settings(request)))
     of_weights = theirs.settings if theirs and is_foreign else {}
-    if not of_weights and "model.encoder" not in request.given:
+    if not of_weights and not find_given_backbone(request):
         return {}
     chosen = {**candidate.settings, **of_weights, **request.given, "weights": theirs is not None}
     return {**derive_settings(request.draft.model, chosen), **of_weights}

@@ -1,5 +1,7 @@
 """What other packages may import. Each name is loaded when it is first used."""
 
+from ._choices import choose_exposure as choose_exposure
+from .candidates import CANDIDATES as CANDIDATES
 from .candidates import LARGE as LARGE
 from .candidates import ON_PATCHES as ON_PATCHES
 from .candidates import RANDOM as RANDOM

@@ -112,7 +112,7 @@ def test_a_model_cannot_be_created_from_a_plan_that_nobody_made():
         create_model("unet", outputs=(OutputSpec(name="mask", task="segmentation", classes=("a",)),), preset="auto")
 
 
-def test_a_model_without_candidates_refuses_auto(refused):
+def test_a_model_that_needs_weights_and_has_no_candidates_refuses_auto(refused):
     assert "has no preset 'auto'" in refused("--model", "sam3-video", "preset=auto", "--print-config")
 
 

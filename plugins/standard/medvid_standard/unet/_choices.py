@@ -1,0 +1,19 @@
+"""What a U-Net on a timm encoder chooses from the data; see `Candidate.inspect`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from medvid_core.errors import counted
+from medvid_core.plan import Choice
+from medvid_standard.planning._outline import Outline
+from medvid_standard.planning.rules import FEW_PATIENTS
+
+
+def choose_exposure(outline: Outline) -> Iterator[Choice]:
+    """Take brightness and contrast out of the frames if the training patients are too few to show their range."""
+    settings, patients = outline.settings, outline.patients
+    is_able = "model.standardise" in settings and settings.get("model.encoder")  # other models reuse these candidates
+    if is_able and not settings["clip.patch"] and patients < FEW_PATIENTS:
+        reason = f"each frame is standardised: the brightness varies more than {counted(patients, 'patient')} can show"
+        yield Choice("exposure", reason, {"model.standardise": True})
