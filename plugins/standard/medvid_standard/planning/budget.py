@@ -215,9 +215,9 @@ class Schedule:
     def _fewest_clips(self) -> int:
         """The smallest micro-batch. On a single clip, batch normalisation would remove what sets that clip apart.
 
-        Only a CPU takes whole clips at full resolution one by one.
+        A network for whole clips at full resolution must cope with single ones, as it has no smaller size.
         """
-        return 1 if self.machine.device == "cpu" and not self.candidate.sides else 2
+        return 2 if self.candidate.sides else 1
 
     def estimate_memory_gb(self, accumulate: int) -> float:
         """Return the memory of a process that divides its share of the batch into so many micro-batches."""
