@@ -19,6 +19,7 @@ import torch
 from measuring import MIB, interleaved, machine, seconds, table
 
 from medvid.settings.composition import compose
+from medvid.system._memory import peak_bytes
 from medvid.system.devices import create_accelerator
 from medvid.training.setup import open_session
 from medvid.training.start import Start
@@ -29,7 +30,6 @@ from medvid_core.data.training_clips import TrainingClips, build_loader
 from medvid_core.training.session import Session
 from medvid_core.training.step import train_step
 from medvid_standard.scaling.allocator import reuse_freed_memory
-from medvid_standard.scaling.batch_size import peak_bytes
 
 MODELS = {
     "unet": "dataset.cases=8",

@@ -38,11 +38,13 @@ class Plan:
         choices: in the order in which they are shown.
         weights: the name, in the model's card, of the weights to start from; empty: the user's, or random ones.
         notes: what the user should know, such as weights that could not be had.
+        timings: what was measured on the machine, and what is ``expected`` of the run; empty if nothing was measured.
     """
 
     choices: tuple[Choice, ...] = ()
     weights: str = ""
     notes: tuple[str, ...] = ()
+    timings: Mapping[str, Any] = field(default_factory=dict)
 
     def to_dict(self) -> dict[str, Any]:
         """Return plain data, as the record of a run holds it."""
@@ -51,7 +53,8 @@ class Plan:
     @staticmethod
     def from_dict(data: Mapping[str, Any]) -> Plan:
         """Read plain data back."""
-        return Plan(tuple(Choice(**choice) for choice in data["choices"]), data["weights"], tuple(data["notes"]))
+        choices = tuple(Choice(**choice) for choice in data["choices"])
+        return Plan(choices, data["weights"], tuple(data["notes"]), data.get("timings", {}))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -65,6 +68,10 @@ class PlanRequest:
             if the user has chosen the weights, random ones included.
         folds: of a cross-validation; 0 for a single run.
         searches: whether settings or models are compared, so that all must keep the usual validation part.
+        rehearse: ``(plan, a few cases, seconds) -> costs`` takes real steps for so many seconds, and leaves no trace.
+            The costs are those of one process: ``training_s``, ``loading_s`` and ``clip_gb`` for a clip (infinite if
+            the memory runs out), ``reading_s`` and ``forward_s`` for a window, ``encoding_s`` and ``preparing_s`` for
+            a frame, and ``weights_gb``. None if the settings are only printed.
     """
 
     draft: ResolvedConfig
@@ -72,6 +79,7 @@ class PlanRequest:
     obtain: Callable[[str], object] | None
     folds: int = 0
     searches: bool = False
+    rehearse: Callable[..., Mapping[str, float]] | None = None
 
 
 def plan_lines(plan: Mapping[str, Any] | None) -> list[str]:

@@ -228,8 +228,8 @@ NO_SETTINGS = f"{__name__}:NoSettings"
 class Candidate:
     """A network that ``preset=auto`` may choose, and how it is trained.
 
-    Costs are seconds of one CPU core per million input pixels (frames · height · width). They are declared, not
-    measured at run time, so that the same data and settings always give the same plan.
+    Costs are seconds of one CPU core per million input pixels (frames · height · width). They are a first guess,
+    which the plan corrects by timing the network on the user's machine.
 
     Attributes:
         summary: what it is, in a few words. The plan prints it.

@@ -16,7 +16,7 @@ _KNOWN: ContextVar[list[tuple[object, Index]]] = ContextVar("indices")
 @contextmanager
 def indexed_once() -> Iterator[None]:
     """Reuse each index until the block ends; afterwards, the files may have changed."""
-    token = _KNOWN.set([])
+    token = _KNOWN.set(_KNOWN.get([]))
     try:
         yield
     finally:

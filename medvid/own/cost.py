@@ -1,4 +1,4 @@
-"""Estimate what a step of the user's network costs. It is counted, not timed, so the plan is always the same."""
+"""Declare the costs of a network whose author has not. They are the first guess, which a plan's timings correct."""
 
 from __future__ import annotations
 
@@ -7,11 +7,12 @@ from contextlib import suppress
 from dataclasses import replace
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 from torch.utils.flop_counter import FlopCounterMode
 
 from medvid.own.layers import FrameByFrame
 from medvid.own.network import build_network, make_trial_batch, set_to_evaluation
+from medvid.system._memory import peak_bytes
 from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.specs import Candidate, ClipSpec, OutputSpec
 from medvid_core.tasks import task_of
@@ -33,16 +34,10 @@ def measure_candidate(candidate: Candidate, draft: ResolvedConfig, outputs: tupl
 
 def count_cost(candidate: Candidate, network: nn.Module, clip: ClipSpec) -> Candidate:
     """Return the candidate with the cost and memory that a network has on a blank clip."""
-    kept: dict[int, Tensor] = {}
-
-    def keep(tensor: Tensor) -> None:
-        kept[tensor.data_ptr()] = tensor
-
-    keeping = torch.autograd.graph.saved_tensors_hooks(keep, lambda x: x)
-    with set_to_evaluation(network), FlopCounterMode(display=False) as counter, keeping:
-        network(make_trial_batch(network, clip, clip.frames))
+    batch = make_trial_batch(network, clip, clip.frames)
+    with set_to_evaluation(network), FlopCounterMode(display=False) as counter:
+        gigabytes = peak_bytes(lambda: network(batch), torch.device("cpu")) / 1e9
     megapixels = clip.frames * math.prod(clip.size) / 1e6
-    gigabytes = sum(tensor.nbytes for tensor in kept.values()) / 1e9
     operations = 3 * counter.get_total_flops()  # the backward pass has twice those of the forward pass
     seconds = operations / OPERATIONS_PER_S + SECONDS_PER_GB * gigabytes
     return replace(candidate, cost=seconds / megapixels, memory=gigabytes / megapixels)

@@ -1,5 +1,6 @@
 """What other packages may import. Each name is loaded when it is first used."""
 
+from ._rehearsal import TrialStep as TrialStep
 from .optimizer import build_optimizer as build_optimizer
 from .optimizer import freeze as freeze
 from .request import Outset as Outset

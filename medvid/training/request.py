@@ -198,11 +198,25 @@ class TrainingRequest:
         draft = compose(registry, self.model, self.data, self.settings, self.config, theirs.listed, Plan())
         draft.weights_file = theirs.weights
         request = PlanRequest(draft=draft, given=given, obtain=obtain if free else None, folds=folds, searches=searches)
-        if (plan := registry.manager.hook.medvid_plan(request=request)) is None:
+        if not self.print_config:
+            request = replace(request, rehearse=functools.partial(self._rehearse, theirs.listed))
+        with indexed_once():
+            plan = registry.manager.hook.medvid_plan(request=request)
+        if plan is None:
             raise ConfigError(
                 "preset=auto needs a plugin that makes plans. Install medvid-standard, or set preset=full."
             )
         return following(plan)
+
+    def _rehearse(self, theirs: Weights | None, plan: Plan, cases: Sequence[Case], seconds: float) -> dict[str, float]:
+        from medvid.training._rehearsal import rehearse
+
+        weights = next((each for each in self._model().card.weights if each.name == plan.weights), theirs)
+        planned = {key: value for choice in plan.choices for key, value in choice.settings.items()}
+        size = planned.get("train.batch_size")  # it stands in for the user's "auto"
+        settings = [*self.settings, f"train.batch_size={size}"] if size else self.settings
+        composed = compose(plugins.registry(), self.model, self.data, settings, self.config, weights, plan)
+        return rehearse(composed, cases, seconds)
 
     def wants_plan(self, chosen: bool = False) -> bool:
         """Whether ``preset=auto`` is named, or data are and no architecture is; ``chosen``: weights or a file are."""

@@ -7,6 +7,7 @@ import dataclasses
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -25,6 +26,7 @@ from medvid.system import devices
 from medvid.system.environment import describe_environment, get_command_line, now
 from medvid.system.nvidia import card_lines
 from medvid.training._dividing import BatchDivider
+from medvid.training._pace import PaceWatcher
 from medvid.training._trial import try_own_code
 from medvid.training.advice import on_data, on_training
 from medvid.training.header import header_lines
@@ -32,6 +34,7 @@ from medvid.training.inputs import epoch_items, plan_model, plan_reading
 from medvid.training.optimizer import build_optimizer, freeze
 from medvid.training.pretrained import OWN_WEIGHTS, base_of, fits_anew, initial_network
 from medvid.training.start import Start
+from medvid_core import plugins
 from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.config.settings import RunConfig
 from medvid_core.data.cases import Case
@@ -49,6 +52,7 @@ from medvid_core.models.info import ModelInfo, model_info
 from medvid_core.plugins import Observers, Registry
 from medvid_core.runs.record import Run
 from medvid_core.runs.stored import FORMAT, StoredRun, initial_weights
+from medvid_core.runtime.estimate import Clock
 from medvid_core.runtime.processes import Accelerator
 from medvid_core.runtime.progress import Progress
 from medvid_core.specs import TrackerSpec, check_tasks, resolve
@@ -134,10 +138,12 @@ def build_session(start: Start) -> Session:
         raise ConfigError("evaluate.map has no effect on training. Give it to medvid-run evaluate afterwards.")
     accelerator = devices.create_accelerator(config.train.precision)
     trackers = chosen_trackers(config, registry)
+    if start.composed.plan and (expected := start.composed.plan.timings.get("expected")):
+        trackers["medvid:pace"] = PaceWatcher(expected, lambda line: session.note(line))
     progress = Progress(enabled=accelerator.is_main_process)
     data, built, prepared = _open(start, accelerator, progress)
     data, changes = (data, []) if start.past is None else start.past.restore_data(data)
-    return Session(
+    session = Session(
         **vars(dataclasses.replace(built, scorer=dataclasses.replace(built.scorer, watch=progress.frames))),
         composed=start.composed,
         registry=registry,
@@ -150,6 +156,45 @@ def build_session(start: Start) -> Session:
         prepared=prepared,
         notes=changes,
     )
+    return session
+
+
+def build_trial_session(composed: ResolvedConfig, cases: Sequence[Case]) -> Session:
+    """Return a session of this process alone, on a few cases and with random weights. It shows and records nothing."""
+    config, registry, progress = composed.config, plugins.registry(), Progress(enabled=False)
+    accelerator, index = devices.create_accelerator(config.train.precision), index_data(composed)
+    info = model_info(composed, registry, index.outputs, index.cases)
+    cases = [case.restrict_to(info.outputs) for case in cases]
+    clips, preparation = plan_reading(composed, info, Data(index, {}), registry)
+    prepared = {}
+    if preparation is not None:
+        alone = devices.create_local_accelerator(accelerator.device)
+        first = preparation.prepare(cases[:1], config.cache, alone, progress).of(cases)  # this loads what it needs
+        clock, rest = Clock(), preparation.prepare(cases[1:], config.cache, alone, progress).of(cases)
+        prepared = {"seconds_per_frame": clock.seconds() / sum(case.frames for case in rest)} if rest else {}
+        cases = [*first, *rest]
+    built = _build(
+        Start(composed=composed, registry=registry, directory=Path()), accelerator, info, clips, (), is_trial=True
+    )
+    built.network.to(accelerator.device)
+    session = Session(
+        **vars(built),
+        composed=composed,
+        registry=registry,
+        accelerator=accelerator,
+        run=Run(Path(), main=False),
+        data=Data(index, {"train": list(cases)}),
+        items=epoch_items(composed, cases, info, {}),
+        observers=Observers(registry, enabled=False),
+        progress=progress,
+        prepared=prepared,
+        notes=[],
+    )
+    if config.train.checkpointing:  # making the strategy turns it on
+        registry.manager.hook.medvid_strategy(session=session)
+    share = int(config.train.batch_size) // accelerator.num_processes
+    session.batches = dataclasses.replace(session.plan_batches(share, 0, 1), last_step=10**9)
+    return session
 
 
 def _open(start: Start, accelerator: Accelerator, progress: Progress) -> tuple[Data, _Built, Mapping[str, Any]]:
@@ -208,7 +253,14 @@ class _Built:
     scorer: Scorer
 
 
-def _build(start: Start, accelerator: Accelerator, info: ModelInfo, clips: ClipPlan, cases: Sequence[Case]) -> _Built:
+def _build(
+    start: Start,
+    accelerator: Accelerator,
+    info: ModelInfo,
+    clips: ClipPlan,
+    cases: Sequence[Case],
+    is_trial: bool = False,
+) -> _Built:
     """Build the network, and everything that trains and scores it."""
     composed, config = start.composed, start.composed.config
     model, info, begun = initial_network(start, info)
@@ -219,7 +271,9 @@ def _build(start: Start, accelerator: Accelerator, info: ModelInfo, clips: ClipP
     check_tasks(composed.loss, info.outputs)
     learnt = dataclasses.replace(clips, spec=dataclasses.replace(info.clip, streams=clips.spec.streams))
     loss = build_loss(composed.loss, config.loss.config, info.outputs)
-    loss_module = _place_loss(loss, accelerator, config)
+    if is_trial and isinstance(loss, FunctionLoss):
+        loss = loss.copy()
+    loss_module = _place_loss(loss, accelerator, config, is_shared=not is_trial)
     return _Built(
         network=model,
         info=info,
@@ -242,12 +296,12 @@ def _build(start: Start, accelerator: Accelerator, info: ModelInfo, clips: ClipP
     )
 
 
-def _place_loss(loss: Loss, accelerator: Accelerator, config: RunConfig) -> nn.Module | None:
+def _place_loss(loss: Loss, accelerator: Accelerator, config: RunConfig, is_shared: bool) -> nn.Module | None:
     """Return the module of the user's loss on the device, with the main process's weights; None if it has none."""
     if not isinstance(loss, FunctionLoss) or loss.module is None:
         return None
     module = loss.module.to(accelerator.device)
-    for weight in module.parameters() if accelerator.num_processes > 1 else ():
+    for weight in module.parameters() if is_shared and accelerator.num_processes > 1 else ():
         if config.train.shard and weight.requires_grad:
             raise ConfigError("train.shard cannot train the parameters of your loss. Leave it out, or freeze them.")
         torch.distributed.broadcast(weight.detach(), src=0)

@@ -389,6 +389,8 @@ class TrainConfig:
         epochs: passes over the training cases.
         minutes: the time budget from which ``preset=auto`` plans; null: 15 on a CPU, 30 on Apple's GPU and
             120 on other GPUs.
+        measure: whether ``preset=auto`` times this machine. With false, the plan does not depend on timings. null: it
+            does time it, unless you set ``epochs`` or ``max_steps`` on a CPU and give no ``minutes``.
         max_steps: stop after this many optimiser steps; null for all epochs; 0 scores the weights as they are.
         batch_size: clips per optimiser step, over all processes; ``auto``: as many as fit into memory.
         accumulate: gradient accumulation: number of parts into which each process splits its batch, to save memory.
@@ -438,6 +440,7 @@ class TrainConfig:
     calibrate: bool = False
     tf32: bool | None = None
     cudnn_benchmark: bool | None = None
+    measure: bool | None = field(default=None, kw_only=True)
     refit_probe: bool = field(default=False, kw_only=True)
     motion_share: float | None = field(default=None, kw_only=True)
     cache_gb: float | None = None

@@ -44,6 +44,11 @@ def filling_a_cache() -> Iterator[None]:
         _FILLING.seconds = before + time.monotonic() - began
 
 
+def read_steady_clock() -> float:
+    """Return the seconds on a clock that stands still while this thread fills a cache."""
+    return time.perf_counter() - _FILLING.seconds
+
+
 class TimeLeft:
     """Estimates the rest of a training from three parts, each at its own pace: steps, validations and caches.
 

@@ -45,7 +45,7 @@ def _with_mamba(base: Candidate, layers: Settings, frames: int, cost: float) -> 
         frames=frames,
         span_s=0.0 if base.patches else _SPAN_S,
         cost=base.cost + cost,
-        memory=base.memory + cost / 3,
+        memory=base.memory + 1.4 * cost,  # with the scan in plain PyTorch, which keeps the most
         inspect="medvid_vivim._choices:choose_settings",
     )
 

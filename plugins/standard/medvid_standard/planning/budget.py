@@ -1,4 +1,7 @@
-"""What a run costs, and so the frame size and number of steps that the time budget pays for."""
+"""What a run costs, and so the frame size and number of steps that the time budget pays for.
+
+All estimates follow from the few `Schedule.declared_costs`, each corrected by the timings of the machine.
+"""
 
 from __future__ import annotations
 
@@ -8,6 +11,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 
 from medvid_core.specs import Candidate, Settings
+from medvid_standard.planning._timing import correct_cost
 from medvid_standard.planning.detail import SCALES
 from medvid_standard.planning.rules import (
     clip_shape,
@@ -16,7 +20,7 @@ from medvid_standard.planning.rules import (
     is_for_detail,
     learns_single_frames,
 )
-from medvid_standard.planning.survey import Machine, Survey
+from medvid_standard.planning.survey import SCALING, Machine, Survey
 
 START_S = 30.0
 """Imports, indexing and the report."""
@@ -69,6 +73,12 @@ FRAMES_PER_BATCH = 512
 
 USABLE_MEMORY, FIXED_GB = 0.7, 1.5
 """The share of a device's memory that a step may fill, and what libraries, weights and the optimiser take of that."""
+
+_LIBRARIES_GB = 1.0
+"""The part of `FIXED_GB` that does not depend on the network."""
+
+_BOOKKEEPING_S = 0.002
+"""The seconds in which one core logs a step."""
 
 AMPLE = 3
 """Larger frames are worth their cost once training has this many times the candidate's ``least_steps``."""
@@ -190,7 +200,7 @@ class Schedule:
         usual = self.windows if self.data.level == "clip" else math.ceil(pieces)
         return self._given("clip.per_case", min(MOST_PER_CASE, usual))
 
-    @property
+    @cached_property
     def batch_size(self) -> int:
         """Clips of a step: few on a CPU, where more steps gain more than larger ones."""
         on_cpu = self.machine.device == "cpu"
@@ -224,17 +234,20 @@ class Schedule:
         return self._estimate_gb_for_clips(self.batch_size / (self.machine.processes * accumulate))
 
     def _estimate_gb_for_clips(self, clips: float) -> float:
-        if self.frozen and self.data.level != "pixel":  # a batch holds nothing but a few features of each frame
-            return FIXED_GB
-        return FIXED_GB + clips * self.training_pixels / 1e6 * self.candidate.memory
+        return max(FIXED_GB, _LIBRARIES_GB + self._costs["weights_gb"]) + clips * self._costs["clip_gb"]
 
-    @property
+    @cached_property
     def accumulate(self) -> int:
         """The fewest micro-batches that fit into the device's memory; the most that are allowed if none do."""
         share, room = max(1, self.batch_size // self.machine.processes), USABLE_MEMORY * self.machine.memory_gb
         allowed = [n for n in range(1, share // self._fewest_clips + 1) if share % n == 0] or [1]
         fitting = (n for n in allowed if self.estimate_memory_gb(n) <= room)
         return self._given("train.accumulate", next(fitting, allowed[-1]))
+
+    @property
+    def clips_at_once(self) -> int:
+        """The clips of a micro-batch."""
+        return max(1, self.batch_size // (self.machine.processes * self.accumulate))
 
     @property
     def fits_memory(self) -> bool:
@@ -254,61 +267,85 @@ class Schedule:
             for length in self.data.lengths or (self.data.mean_length,)
         )
 
-    def _network_s(self, cost: float) -> float:
-        """Return the seconds for one clip at a cost per million pixels."""
-        return cost * self.frames * math.prod(self.size) / 1e6 / self.machine.speed
+    @cached_property
+    def declared_costs(self) -> dict[str, float]:
+        """The first guess of what a rehearsal measures; see `PlanRequest.rehearse`."""
+        candidate, machine, data = self.candidate, self.machine, self.data
+        pace = machine.processes / machine.speed * (machine.slowness if machine.device == "cpu" else 1)
+        trained, frame = self.training_pixels / 1e6, math.prod(self.size) / 1e6
+        loading = PATCH_S + CACHED_S * self.frames * frame if self.patch else CLIP_S + AUGMENT_S * trained
+        opening = FRAME_S / 4 if data.compressed else FRAME_S  # a video is one file for all frames
+        reading = self.frames * (opening + self._decoded_frame_s * (self.stride if data.compressed else 1))
+        return {
+            "training_s": pace * candidate.cost * trained,
+            "forward_s": pace * candidate.cost * FORWARD * (trained if candidate.trained_side else self.frames * frame),
+            "encoding_s": pace * candidate.encoder_cost * frame,
+            "loading_s": machine.slowness * (loading if self._needs_pixels else FRAME_S),
+            "reading_s": machine.slowness * reading,
+            "preparing_s": machine.slowness * PREPARE_S if data.prepared else 0.0,
+            "clip_gb": candidate.memory * trained if self._needs_pixels else 0.0,
+            "weights_gb": FIXED_GB - _LIBRARIES_GB,
+        }
+
+    @cached_property
+    def _costs(self) -> dict[str, float]:
+        timings, network = self.machine.timings, self.candidate.summary
+        return {name: correct_cost(timings, network, name, cost) for name, cost in self.declared_costs.items()}
 
     @property
-    def _training_s(self) -> float:
-        """The seconds of the network for one clip, forward and backward."""
-        return self.candidate.cost * self.training_pixels / 1e6 / self.machine.speed
+    def _needs_pixels(self) -> bool:
+        """Whether a batch holds more than a few cached features of each frame."""
+        return not self.frozen or self.data.level == "pixel"
 
     @property
-    def _forward_s(self) -> float:
-        """The seconds of the network for one window, without a frozen encoder."""
-        return FORWARD * (self._training_s if self.candidate.trained_side else self._network_s(self.candidate.cost))
+    def _decoded_frame_s(self) -> float:
+        return DECODE_S * math.prod(self.size if self.data.prepared else self.data.size) / 1e6
+
+    @property
+    def _encoder_s(self) -> float:
+        """The seconds in which the frozen encoder of one process computes a window."""
+        return math.ceil(self.frames / (self.candidate.encoder_stride or 1)) * self._costs["encoding_s"]
 
     @cached_property
     def _loaders(self) -> int:
-        """How many clips the run will load at once."""
-        clips, workers = self.batch_size // (self.machine.processes * self.accumulate), self.fixed.get("train.workers")
-        pixels = clips * self.frames * math.prod(self.size)
+        """How many clips the run will load at once. Cached features are read without workers."""
+        if self.frozen:
+            return self.machine.processes
+        pixels, workers = self.clips_at_once * self.frames * math.prod(self.size), self.fixed.get("train.workers")
         return self.machine.count_loaders(pixels, workers if isinstance(workers, int) else None)
 
     @property
     def _decoding_s(self) -> float:
         """The seconds to decode all training videos into the cache of frames; 0 if steps decode their own clips."""
-        seconds = self.training_videos * self.data.mean_length / self.frames * self._read_s(False) / self.stride
-        keeps = self.data.level != "pixel" and not self.frozen and seconds < self.budget_s / 4
-        return seconds / self._loaders if keeps else 0.0
+        span = self.frames * (self.stride if self.data.compressed else 1)
+        windows = self.training_videos * min(self.data.mean_length / span, 2 * self.data.labelled)
+        seconds = windows * self._costs["reading_s"] / self._loaders
+        return seconds if self._needs_pixels and seconds < self.budget_s / 4 else 0.0
 
-    def _read_s(self, seek: bool) -> float:
-        """Return the seconds that one core takes to read a clip."""
-        decoded = self.frames * (self.stride if self.data.compressed else 1)
-        decoded += min(KEY_FRAME, self.data.length // 2) if seek and self.data.compressed else 0
-        pixels = math.prod(self.size if self.data.prepared else self.data.size) / 1e6
-        opening = FRAME_S / 4 if self.data.compressed else FRAME_S  # a video is one file for all frames
-        return self.frames * opening + decoded * pixels * DECODE_S
+    @cached_property
+    def step_s(self) -> float:
+        """Seconds of a training step; a GPU computes while workers load the next clips."""
+        machine, loading = self.machine, self._costs["loading_s"]
+        if self._needs_pixels and not self._decoding_s:
+            in_vain = min(KEY_FRAME, self.data.length // 2) if self.data.compressed else 0
+            loading += self._costs["reading_s"] + in_vain * self._decoded_frame_s * machine.slowness
+        parts = self._costs["training_s"] / machine.processes, loading / self._loaders
+        clip_s = sum(parts) if machine.device == "cpu" or self.frozen else max(parts)
+        return self.batch_size * clip_s + _BOOKKEEPING_S * machine.slowness
 
     @property
-    def step_s(self) -> float:
-        """Seconds of a training step; a GPU computes while the next clips are loaded."""
-        network = self._training_s
-        if self.frozen:
-            loading = self._read_s(seek=True) if self.data.level == "pixel" else FRAME_S
-            return self.batch_size * (network + loading / self.machine.processes)
-        reading = CLIP_S if self._decoding_s else self._read_s(seek=True)
-        loading = (reading + AUGMENT_S * self.training_pixels / 1e6) / self._loaders
-        if self.patch:  # a video gives many patches, so nearly all come from the cache of decoded frames
-            loading = (PATCH_S + CACHED_S * self.frames * math.prod(self.size) / 1e6) / self._loaders
-        return self.batch_size * (network + loading if self.machine.device == "cpu" else max(network, loading))
+    def rehearsal_s(self) -> float:
+        """The seconds of the shortest rehearsal: it builds the network, and does each kind of work a few times."""
+        preparing = len(self.data.typical) * self.data.length * self._costs["preparing_s"]
+        building = self.machine.slowness * (2 if self.candidate.encoder_cost else 1)
+        return building + preparing + 3 * self.step_s + 2 * self._costs["forward_s"] + 4 * self._costs["encoding_s"]
 
     def _scoring_s(self, share: float) -> float:
         """Return the seconds to score a share of the videos once."""
-        reading = FRAME_S if self.frozen and self.data.level != "pixel" else self._read_s(seek=False)
+        window = self._costs["forward_s"] + self._costs["reading_s" if self._needs_pixels else "loading_s"]
         masks = SCORE_S * self.data.labelled * math.prod(self.data.size) / 1e6 if self.data.level == "pixel" else 0.0
-        host = (self.windows * reading + masks) / self.machine.processes
-        return share * self.data.videos * (self.windows * self._forward_s + host)
+        video_s = self.windows * window + masks * self.machine.slowness
+        return share * self.data.videos * video_s / self.machine.processes
 
     @property
     def encoding_s(self) -> float:
@@ -317,13 +354,13 @@ class Schedule:
             return 0.0
         scored = self.data.test + self.val  # of the other videos, only windows with a label are encoded
         windows = scored * self.windows + (1 - scored) * self.per_case if self.frozen else self.windows
-        share = math.ceil(self.frames / (self.candidate.encoder_stride or 1)) / self.frames
-        return self.data.videos * windows * share * (self._network_s(self.candidate.encoder_cost) + self._read_s(False))
+        reading = self._costs["reading_s"] / (self.candidate.encoder_stride or 1)
+        return self.data.videos * windows * (self._encoder_s + reading) / self.machine.processes
 
     @property
     def _variant_s(self) -> float:
         """The seconds to encode one augmented variant of all training clips."""
-        return self.epoch_steps * self.batch_size * self._network_s(self.candidate.encoder_cost)
+        return self.epoch_steps * self.batch_size * self._encoder_s / self.machine.processes
 
     @property
     def variants(self) -> int:
@@ -338,9 +375,8 @@ class Schedule:
     @property
     def _changed_s(self) -> float:
         """The seconds to score one video under all changes. No cache holds their frames or features."""
-        share = math.ceil(self.frames / (self.candidate.encoder_stride or 1)) / self.frames
-        window = share * self._network_s(self.candidate.encoder_cost) + 2 * self._read_s(seek=False)
-        preparing = PREPARE_S * self.data.mean_length if self.data.prepared else 0.0
+        window = self._encoder_s + 2 * self._costs["reading_s"]
+        preparing = self._costs["preparing_s"] * self.data.mean_length
         scoring = self._scoring_s(1 / self.data.videos) * self.machine.processes  # the main process does it alone
         return _SCORINGS * (scoring + self.windows * window + preparing)
 
@@ -354,7 +390,7 @@ class Schedule:
     def _robustness_s(self) -> float:
         """The seconds for augmented variants, for fitting the estimate of quality, and for scoring under changes."""
         clips = _FITTING_CLIPS if self.val and self.data.level == "pixel" else 0
-        fitting = clips * (self._forward_s + self._network_s(self.candidate.encoder_cost))
+        fitting = clips * (self._costs["forward_s"] + self._encoder_s)
         return self.variants * self._variant_s + min(fitting, self.budget_s / 20) + self.changed_cases * self._changed_s
 
     @property
@@ -362,8 +398,8 @@ class Schedule:
         """The seconds to score one video with each frame shown alone."""
         if self.data.level != "clip":
             return self._scoring_s(1 / self.data.videos) + FRAME_S * self.data.mean_length
-        network = self._forward_s + self._network_s(self.candidate.encoder_cost)
-        return FRAMES_ALONE * (network / self.frames + FRAME_S) + self.windows * self._read_s(seek=False)
+        network = self._costs["forward_s"] / self.frames + self._costs["encoding_s"]
+        return FRAMES_ALONE * (network + FRAME_S) + self.windows * self._costs["reading_s"]
 
     @property
     def cases_alone(self) -> int:
@@ -389,18 +425,26 @@ class Schedule:
             scored += 1 - self.data.test
         return self.encoding_s + self._scoring_s(scored)
 
-    @property
+    @cached_property
     def other_s(self) -> float:
         """Seconds of all but the training steps."""
-        preparing = PREPARE_S * self.data.videos * self.data.mean_length if self.data.prepared else 0.0
+        machine = self.machine
+        preparers = min(machine.cores, 8) ** SCALING if machine.device == "cpu" else machine.processes
+        preparing = self._costs["preparing_s"] * self.data.videos * self.data.mean_length / preparers
         alone = min(self.cases_alone, self.data.test * self.data.videos) * self._alone_s
-        reading = preparing / self.machine.processes + self._decoding_s
-        return START_S + reading + self.windows_s + alone + self._robustness_s
+        start = machine.planning_s + START_S * machine.slowness
+        return start + preparing + self._decoding_s + self.windows_s + alone + self._robustness_s
+
+    @property
+    def can_keep_budget(self) -> bool:
+        """Whether encoding and scoring leave any time for training."""
+        return self.other_s <= 0.95 * self.budget_s
 
     @property
     def affordable_steps(self) -> int:
-        """Steps that the budget pays for. Training gets a third of it even if encoding and scoring take longer."""
-        return int(max(self.budget_s - self.other_s, self.budget_s / 3) / self.step_s)
+        """Steps that the budget pays for. Training gets a sixth of it at least, or a third if it cannot be kept."""
+        least_s = self.budget_s / (6 if self.can_keep_budget else 3)
+        return int(max(self.budget_s - self.other_s, least_s) / self.step_s)
 
     @property
     def motion_minutes(self) -> float:
@@ -445,6 +489,24 @@ class Schedule:
     def minutes(self) -> float:
         """Estimated length of the whole run."""
         return (self.other_s + self.steps * self.step_s) / 60
+
+    @property
+    def expected(self) -> dict[str, float]:
+        """What the run compares its pace with.
+
+        ``ending_s`` follow the last step. ``around_s`` lie before its set-up and after its test. During ``warm_up_s``,
+        workers fill the cache of frames.
+        """
+        report_s = START_S * self.machine.slowness / 2 + self.changed_cases * self._changed_s
+        return {
+            "budget_s": self.budget_s,
+            "run_s": round(60 * self.minutes),
+            "steps": self.steps,
+            "step_s": self.step_s,
+            "ending_s": round(report_s + self._scoring_s(2.5 * self.data.test)),
+            "around_s": round(self.machine.planning_s + report_s),
+            "warm_up_s": 0 if self.machine.device == "cpu" else round(START_S + 2 * self._decoding_s),
+        }
 
 
 def fitted(draft: Schedule, multiple: int) -> tuple[Schedule, str]:

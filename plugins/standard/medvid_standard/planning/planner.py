@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Iterator, Sequence
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 
 from medvid.system import create_accelerator
 from medvid_core.errors import CheckpointError, counted
@@ -15,6 +18,7 @@ from medvid_core.specs import Candidate, LossSpec, PoolingSpec, Settings, resolv
 from medvid_core.tasks import task_of
 from medvid_standard.planning import rules
 from medvid_standard.planning._inspection import inspects_videos
+from medvid_standard.planning._measuring import measure_machine
 from medvid_standard.planning._outline import Outline
 from medvid_standard.planning.budget import ALL_WINDOWS, AMPLE_CEILING, LEAST_CEILING, Schedule, fitted
 from medvid_standard.planning.suitable import find_foreign_settings, find_given_backbone, list_suitable
@@ -23,17 +27,26 @@ from medvid_standard.planning.survey import Machine, Survey, survey
 MOST_OVERRUN = 3
 """A pretrained network gives way to a quicker, random one if it needs more than this many times the budget."""
 
+_LENGTHS = {"train.epochs", "train.max_steps"}
+"""If the user gives one of these settings, the budget does not decide when training ends."""
+
 
 def make_plan(request: PlanRequest) -> Plan:
-    """Survey the data and plan for this machine; all processes get the plan of the first.
+    """Survey the data, time this machine, and plan for both; all processes get the plan of the first.
 
     Raises:
         MedvidError: the data cannot be read, or the model has no candidate for them.
     """
-    config = request.draft.config
-    front = create_accelerator(config.train.precision)
-    plan = plan_for(request, survey(request.draft, request.folds), Machine.of(front, config.train.minutes))
-    return front.gather_objects(plan)[0]
+    began, train = time.monotonic(), request.draft.config.train
+    accelerator = create_accelerator(train.precision)
+    data, machine = survey(request.draft, request.folds), Machine.of(accelerator, train.minutes)
+    candidates = list_suitable(request, data)
+    if not _explain_estimates(request, machine):
+        if accelerator.is_main_process:
+            print("timing   a few steps on this machine", file=sys.stderr)
+        machine = replace(machine, planning_s=time.monotonic() - began)
+        machine = measure_machine(request, machine, partial(draft_plan, request, candidates, data), accelerator)
+    return accelerator.gather_objects(_plan_among(request, candidates, data, machine))[0]
 
 
 def plan_for(request: PlanRequest, data: Survey, machine: Machine) -> Plan:
@@ -43,10 +56,41 @@ def plan_for(request: PlanRequest, data: Survey, machine: Machine) -> Plan:
         ConfigError: the model has no candidate for these tasks.
         CheckpointError: no weights can be had, and no candidate does without.
     """
-    candidates = list_suitable(request, data)
+    return _plan_among(request, list_suitable(request, data), data, machine)
+
+
+def _plan_among(request: PlanRequest, candidates: Sequence[Candidate], data: Survey, machine: Machine) -> Plan:
     options, coarse = _list_options(request, candidates, data, machine)
     chosen, notes = _first_at_hand(request, _ranked(options))
-    schedule, candidate = chosen.schedule, chosen.schedule.candidate
+    outlook, advice = ("", ()) if notes else _describe_outlook(request, candidates, chosen, options)
+    plan, schedule = _write_down(request, chosen, coarse, outlook), chosen.schedule
+    timings: dict[str, object] = {}
+    if machine.timings:
+        timings = {"slowness": machine.slowness, "rehearsals": [*map(dataclasses.asdict, machine.timings)]}
+        timings |= {} if request.given.keys() & _LENGTHS else {"expected": schedule.expected}
+    return replace(
+        plan,
+        choices=(*plan.choices, _describe_timing(request, machine)),
+        notes=(*notes, *_warn_of_lost_detail(schedule), *advice, *_on_time(request, chosen, options)),
+        timings=timings,
+    )
+
+
+def draft_plan(
+    request: PlanRequest, candidates: Sequence[Candidate], data: Survey, machine: Machine
+) -> tuple[Schedule, Plan]:
+    """Return the best schedule and its settings for a rehearsal: quickly, and without getting any weights."""
+    given = {key: value for key, value in request.given.items() if (key, value) != ("train.batch_size", "auto")}
+    request = replace(request, given=given)
+    options, coarse = _list_options(request, candidates, replace(data, training=data.typical[:1]), machine)
+    chosen = _ranked(options)[0]
+    return chosen.schedule, _write_down(request, chosen, coarse, "")
+
+
+def _write_down(request: PlanRequest, chosen: _Option, coarse: Schedule, outlook: str) -> Plan:
+    """Return the settings of an option, each with its reason."""
+    schedule = chosen.schedule
+    data, machine, candidate = schedule.data, schedule.machine, schedule.candidate
     choices = [
         resolve(candidate.inspect)(data.training, schedule.fixed) if inspects_videos(candidate) else None,
         chosen.validation,
@@ -62,13 +106,27 @@ def plan_for(request: PlanRequest, data: Survey, machine: Machine) -> Plan:
         *(_on_cuda(machine) if machine.device == "cuda" and schedule.steps else ()),
     ]
     made = [_without(choice, schedule.fixed, request.given) for choice in choices if choice is not None]
-    network = _network(request, candidate, "" if notes else _describe_outlook(request, candidates, chosen))
     weights = candidate.weights if request.obtain is not None else ""
-    return Plan(
-        (network, *chosen.own, *made),
-        weights,
-        (*notes, *_warn_of_lost_detail(schedule), *_on_time(request, chosen, options)),
-    )
+    return Plan((_network(request, candidate, outlook), *chosen.own, *made), weights)
+
+
+def _explain_estimates(request: PlanRequest, machine: Machine) -> str:
+    """Say why this machine is not timed; empty if it is."""
+    train = request.draft.config.train
+    if train.measure is False:
+        return "train.measure=false"
+    if train.measure is None and train.minutes is None and machine.device == "cpu" and request.given.keys() & _LENGTHS:
+        return "you have set the length of training"
+    if train.shard and machine.processes > 1:
+        return "a sharded network cannot be timed on one device"
+    return "" if request.rehearse else "a run times this machine first, and may then choose otherwise"
+
+
+def _describe_timing(request: PlanRequest, machine: Machine) -> Choice:
+    if machine.timings:
+        return Choice("timing", f"the times follow from {counted(len(machine.timings), 'trial')} on this machine")
+    reason = _explain_estimates(request, machine) or "no trial could be made within the time and the memory"
+    return Choice("timing", f"the times are estimates: {reason}")
 
 
 @dataclass(frozen=True)
@@ -178,6 +236,8 @@ def _ranked(options: Sequence[_Option]) -> list[_Option]:
     pays for: too few steps from pretrained weights beat as few from random ones. Last come random weights.
     """
     able = [each for each in options if each.has_patients] or list(options[-1:])
+    if any(each.schedule.can_keep_budget for each in able):
+        able = [each for each in able if each.schedule.can_keep_budget or not each.schedule.candidate.weights]
     pretrained = [each for each in able if each.schedule.candidate.weights]
     random = [each for each in able if not each.schedule.candidate.weights]
     quickest = min((each.schedule.needed_minutes for each in random), default=0.0)
@@ -232,22 +292,36 @@ def _network(request: PlanRequest, candidate: Candidate, outlook: str) -> Choice
     return _without(Choice("network", reason, {"metrics": ("auto",), **own}), given, given)
 
 
-def _describe_outlook(request: PlanRequest, candidates: Sequence[Candidate], chosen: _Option) -> str:
-    """Say which other network more patients or more time would bring, by planning for them."""
+def _describe_outlook(
+    request: PlanRequest, candidates: Sequence[Candidate], chosen: _Option, options: Sequence[_Option]
+) -> tuple[str, tuple[str, ...]]:
+    """Say which other network more patients or more time would bring, by planning for them.
+
+    Returns:
+        A sentence for the choice of the network, or else a note if only the time keeps it from being pretrained.
+    """
     data, machine, own = chosen.schedule.data, chosen.schedule.machine, chosen.schedule.candidate.summary
 
     def plan_again(data: Survey, machine: Machine) -> Candidate:
         return _ranked(_list_options(request, candidates, data, machine)[0])[0].schedule.candidate
 
+    def find_minutes(is_wanted: Callable[[Candidate], object], doublings: int) -> tuple[int, Candidate] | None:
+        budgets = (math.ceil(machine.minutes * factor * 2**n) for n in range(doublings) for factor in (1.5, 2))
+        others = ((minutes, plan_again(data, replace(machine, minutes=minutes))) for minutes in budgets)
+        return next((other for other in others if is_wanted(other[1])), None)
+
+    could_be_pretrained = any(each.schedule.candidate.weights and each.has_patients for each in options)
+    is_random = could_be_pretrained and not chosen.schedule.candidate.weights
+    if is_random and (found := find_minutes(lambda other: other.weights, 10)):
+        problem = f"train.minutes={machine.minutes:g} is too little for a pretrained network on these data"
+        return "", (f"{problem}: it needs about train.minutes={found[0]}",)
     for least in sorted({each.least_patients for each in candidates}):
         if (factor := (least + 1) / chosen.patients) > 1 and least > chosen.patients:
             more = replace(data, patients=math.ceil(factor * data.patients), videos=math.ceil(factor * data.videos))
             if (other := plan_again(more, machine)).least_patients == least and other.summary != own:
-                return f". With {least} training patients it would be {other.summary}"
-    for minutes in (factor * machine.minutes for factor in (2, 4, 8, 16)):
-        if (other := plan_again(data, replace(machine, minutes=minutes))).summary != own:
-            return f". With train.minutes={minutes:g} it would be {other.summary}"
-    return ""
+                return f". With {least} training patients it would be {other.summary}", ()
+    found = find_minutes(lambda other: other.summary != own, 4)
+    return f". With train.minutes={found[0]} it would be {found[1].summary}" if found else "", ()
 
 
 def _on_time(request: PlanRequest, chosen: _Option, options: Sequence[_Option]) -> Iterator[str]:
@@ -255,9 +329,8 @@ def _on_time(request: PlanRequest, chosen: _Option, options: Sequence[_Option]) 
     schedule = chosen.schedule
     budget = f"train.minutes={schedule.machine.minutes:g}"
     pretrained = [each.schedule for each in options if each.schedule.candidate.weights and each.has_patients]
-    needed = math.ceil(min((each.motion_minutes or each.needed_minutes for each in pretrained), default=0))
-    if not schedule.candidate.weights and needed > schedule.machine.minutes:
-        yield f"{budget} is too little for a pretrained network on these data: it needs about train.minutes={needed}"
+    if schedule.machine.problem:
+        yield f"a trial of a network has failed, so the run may not keep to {budget}: {schedule.machine.problem}"
     if not schedule.candidate.weights and pretrained and not any(each.fits_memory for each in pretrained):
         yield f"no pretrained network fits into {schedule.machine.memory_gb:.1f} GB, so expect a worse model"
     if not schedule.fits_memory and schedule.steps:
@@ -265,7 +338,7 @@ def _on_time(request: PlanRequest, chosen: _Option, options: Sequence[_Option]) 
             f"a step needs about {schedule.estimate_memory_gb(schedule.accumulate):.1f} GB, and may not fit into the "
             "memory. If it fails, set a smaller clip.size or fewer clip.frames"
         )
-    if request.given.keys() & {"train.epochs", "train.max_steps"}:
+    if request.given.keys() & _LENGTHS:
         return
     if (
         schedule.steps < schedule.candidate.least_steps
@@ -276,7 +349,7 @@ def _on_time(request: PlanRequest, chosen: _Option, options: Sequence[_Option]) 
             f"the budget {budget} allows {counted(schedule.steps, 'step')}, and this network needs about "
             f"{schedule.candidate.least_steps}: give it more with train.minutes"
         )
-    if schedule.minutes > 1.5 * schedule.machine.minutes:
+    if schedule.minutes > 1.2 * schedule.machine.minutes:
         yield f"encoding and scoring all videos make this run take about {schedule.minutes:.0f} min, despite {budget}"
 
 

@@ -23,13 +23,14 @@ from medvid_standard._adapting.anatomy import survey_anatomy
 from medvid_standard._adapting.appearance import measure_video
 from medvid_standard._adapting.form import find_sector_direction
 from medvid_standard.planning._inspection import inspects_videos
+from medvid_standard.planning._timing import Timing
 from medvid_standard.planning.detail import Detail, measure_detail
 
 MEASURED = 32
 """Videos, spread over the data, whose frame size is read and whose lengths stand for all."""
 
 GPU_CORES = {"cuda": 100.0, "mps": 12.0}
-"""CPU cores that a GPU is taken to be worth: estimates from peak rates, on the slow side."""
+"""The CPU cores that a GPU is taken to be worth until it has been measured."""
 
 SCALING = 0.7
 """n cores train n ** SCALING times as fast as one."""
@@ -72,6 +73,7 @@ class Survey:
         shows_sectors: whether the videos are ultrasound sectors.
         has_sided_masks: whether the masks look like those of paired organs, or of one such organ.
         has_other_streams: whether flow, points or other streams must be augmented together with the video.
+        typical: a few cases of about the median length, on which the machine is timed.
     """
 
     outputs: tuple[OutputSpec, ...]
@@ -100,6 +102,7 @@ class Survey:
     shows_sectors: bool = False
     has_sided_masks: bool = False
     has_other_streams: bool = False
+    typical: Sequence[Case] = field(default=(), repr=False, compare=False)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -114,6 +117,10 @@ class Machine:
         bf16: whether the GPUs of all processes compute in bfloat16 without emulating it.
         memory_gb: the memory of one process's device; the smallest, if they differ.
         share: the least that any process may use of its host; None if only ``cores`` is known.
+        slowness: how many times as long a core takes as the one for which costs are declared.
+        timings: what rehearsals have measured; empty if the plan rests on declared costs alone.
+        planning_s: the seconds that surveying and measuring have taken.
+        problem: why a rehearsal has failed; empty if none has.
     """
 
     device: str
@@ -123,10 +130,14 @@ class Machine:
     bf16: bool = False
     memory_gb: float = math.inf
     share: Share | None = None
+    slowness: float = 1.0
+    timings: tuple[Timing, ...] = ()
+    planning_s: float = 0.0
+    problem: str = ""
 
     @property
     def speed(self) -> float:
-        """How many times as fast as one CPU core it runs a network."""
+        """A first guess of how many times as fast as one CPU core it runs a network."""
         return GPU_CORES[self.device] * self.processes if self.device in GPU_CORES else self.cores**SCALING
 
     @property
@@ -223,7 +234,18 @@ def survey(draft: ResolvedConfig, folds: int = 0) -> Survey:
         has_sided_masks=masks is not None and survey_anatomy(some, masks).is_sided,
         has_other_streams=config.prepares_videos
         or any(case.points or case.streams.keys() - {"video", "mask", "fan"} for case in seen),
+        typical=_select_typical(some, statistics.median_low(lengths) * step),
     )
+
+
+def _select_typical(cases: Sequence[Case], length: int) -> list[Case]:
+    """Return up to four readable cases whose length is nearest to the given one."""
+    typical: list[Case] = []
+    for case in sorted(cases, key=lambda case: abs(case.frames - length)):
+        with contextlib.suppress(DataError):  # training names the damaged ones
+            if len(typical) < 4 and frame_size(case):
+                typical.append(case)
+    return typical
 
 
 def _show_sectors(cases: Sequence[Case], clip: ClipConfig) -> bool:

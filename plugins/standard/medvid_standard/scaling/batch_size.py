@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import math
-import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
 
 import torch
-from accelerate.utils import convert_to_fp32
 from torch import Tensor
-from torch.utils._python_dispatch import TorchDispatchMode
 
 from medvid.system import Share
+from medvid.training import TrialStep
 from medvid_core.data import ClipKey, Sample, collate, to_device
 from medvid_core.training import Session
 
@@ -22,9 +18,6 @@ SHARE_OF_GPU, SHARE_OF_HOST = 0.8, 0.5
 
 FEWEST_STEPS = 8
 """Steps that an epoch keeps, however much memory there is: few large steps learn little."""
-
-_COPIES = {"sgd": 1, "madgrad": 3}
-"""Size of an optimiser's state, in copies of the weights; Adam keeps two."""
 
 
 def largest_batch(session: Session) -> int:
@@ -39,7 +32,7 @@ def largest_batch(session: Session) -> int:
     session.progress.say("trying batch sizes")
     sample = session.build_dataset()[ClipKey(0, 0, 0)]
     session.network.to(accelerator.device).train()
-    room, size = usable_bytes(accelerator.device) - _held_bytes(session), 1
+    room, size = usable_bytes(accelerator.device) - TrialStep(session).held_bytes, 1
     while 2 * size <= most and (needed := step_bytes(session, sample, 2 * size)) <= room:
         size *= 2
         if 2 * needed > room:  # not tried: on a CPU, the system would kill the process
@@ -58,65 +51,10 @@ def usable_bytes(device: torch.device) -> float:
     return SHARE_OF_HOST * (share.memory + share.used_memory)
 
 
-def _held_bytes(session: Session) -> float:
-    """Return what a process holds between steps: weights, their average, the optimiser's state, DDP's buckets."""
-    config, weights = session.config, list(session.network.parameters())
-    copies: int = _COPIES.get(config.optimizer.name, 2) + (session.accelerator.num_processes > 1)
-    return sum(weight.nbytes * (1 + bool(config.train.ema) + copies * weight.requires_grad) for weight in weights)
-
-
 def step_bytes(session: Session, sample: Sample, size: int) -> float:
     """Return the peak of what a step on ``size`` copies of a clip allocates; infinite if the GPU runs out."""
-    accelerator, network = session.accelerator, session.network
-
-    def step() -> None:
-        batch = to_device(collate([sample] * size), accelerator.device)
-        with accelerator.autocast():
-            outputs = convert_to_fp32(network(batch))
-        torch.stack(list(session.loss(outputs, batch).values())).sum().backward()  # type: ignore[no-untyped-call]
-
-    try:
-        with unchanged(list(network.buffers())):
-            return peak_bytes(step, accelerator.device)
-    except RuntimeError as error:
-        if not isinstance(error, torch.OutOfMemoryError) and "out of memory" not in str(error):  # Apple's GPU
-            raise
-        return math.inf
-    finally:
-        network.zero_grad()
-
-
-def peak_bytes(step: Callable[[], object], device: torch.device) -> float:
-    """Return the most memory that the tensors made by a call take at one time."""
-    if device.type == "cuda":
-        torch.cuda.reset_peak_memory_stats(device)
-        before = torch.cuda.memory_allocated(device)
-        step()
-        return int(torch.cuda.max_memory_allocated(device) - before)
-    tensors = _Tensors()
-    with tensors:
-        step()
-    return tensors.peak
-
-
-class _Tensors(TorchDispatchMode):
-    """Counts the bytes of the tensors that operations return, as long as they live."""
-
-    def __init__(self) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
-        self.sizes: dict[int, int] = {}
-        self.peak = 0
-
-    def __torch_dispatch__(self, operation: Any, types: Any, inputs: Any = (), named: Any = None) -> Any:
-        result = operation(*inputs, **(named or {}))
-        if operation.is_view or operation._schema.is_mutable:  # these return what exists
-            return result
-        for tensor in result if isinstance(result, tuple | list) else [result]:
-            if isinstance(tensor, Tensor) and id(storage := tensor.untyped_storage()) not in self.sizes:
-                self.sizes[id(storage)] = storage.nbytes()
-                weakref.finalize(storage, self.sizes.pop, id(storage))
-        self.peak = max(self.peak, sum(self.sizes.values()))
-        return result
+    with unchanged(list(session.network.buffers())):
+        return TrialStep(session).measure_bytes(lambda: to_device(collate([sample] * size), session.accelerator.device))
 
 
 @contextmanager

@@ -1,0 +1,231 @@
+"""A plan times the machine, keeps the timings, and says if the run does not keep its pace."""
+
+import json
+import math
+import random
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from safetensors.torch import load_file
+
+import medvid as package
+from medvid.settings.composition import compose
+from medvid.training import TrainingRequest, _pace, _rehearsal
+from medvid_core import OutputSpec, plugins
+from medvid_core.plan import Plan, PlanRequest
+from medvid_standard.planning import _measuring
+from medvid_standard.planning.planner import draft_plan, plan_for
+from medvid_standard.planning.suitable import list_suitable
+from medvid_standard.planning.survey import Machine, Survey, survey
+
+HEARTS = Survey(
+    outputs=(OutputSpec(name="mask", task="segmentation", classes=("background", "lv", "myo")),),
+    **{"level": "pixel", "videos": 300, "patients": 300, "test": 0.2, "val": 0.15, "val_fixed": False},
+    **{"length": 60, "mean_length": 60, "labelled": 60, "fps": 30.0, "even": True, "size": (512, 512), "aspect": 1.0},
+)
+
+
+class Card:
+    """A GPU whose time and memory follow from a plan's settings, and not from what the candidates declare."""
+
+    def __init__(self, speed, memory_gb, building_s=1):
+        self.speed, self.memory_gb, self.building_s, self.tried, self.spent = speed, memory_gb, building_s, [], 0
+
+    def describe(self, plan):
+        chosen = {key: value for choice in plan.choices for key, value in choice.settings.items()}
+        work = chosen["clip.frames"] * math.prod(chosen["clip.size"]) / 1e6 * (2 if plan.weights == "resnet50" else 1)
+        clips = chosen["train.batch_size"] // chosen.get("train.accumulate", 1)
+        return {"training_s": 0.02 / clips + 8 * work / self.speed, "clip_gb": 4 * work}, clips, chosen
+
+    def rehearse(self, plan, cases, seconds):
+        costs, clips, _ = self.describe(plan)
+        self.tried.append(costs["clip_gb"])
+        self.spent += self.building_s + seconds
+        return costs if 1 + clips * costs["clip_gb"] < self.memory_gb else {"clip_gb": math.inf}
+
+    def plan(self, minutes=120):
+        draft = compose(plugins.registry(), "vivim", "echo-phantom", plan=Plan())
+        request = PlanRequest(draft=draft, given={}, obtain=lambda name: None, rehearse=self.rehearse)
+        machine = Machine(device="cuda", processes=1, cores=32, minutes=minutes, memory_gb=self.memory_gb)
+        choose = partial(draft_plan, request, list_suitable(request, HEARTS), HEARTS)
+        return plan_for(request, HEARTS, _measuring.climb(request, machine, choose, lambda: self.spent))
+
+
+@pytest.mark.parametrize("memory_gb", [4, 8, 24])
+@pytest.mark.parametrize("speed", [5, 50, 500])
+def test_a_plan_fits_the_time_and_the_memory_of_any_card(speed, memory_gb):
+    card = Card(speed, memory_gb)
+    plan = card.plan()
+    costs, clips, chosen = card.describe(plan)
+    assert 1 + clips * costs["clip_gb"] < memory_gb
+    assert plan.timings["expected"]["step_s"] == pytest.approx(chosen["train.batch_size"] * costs["training_s"], 0.1)
+    assert plan.timings["expected"]["run_s"] <= 120 * 60
+    assert card.tried[0] == min(card.tried)
+
+
+def test_only_a_quick_card_gets_the_large_network_or_even_builds_it():
+    slow, quick = Card(2, 24).plan(), Card(500, 24).plan()
+    assert (slow.weights, quick.weights) == ("resnet18", "resnet50")
+    assert not any("ResNet-50" in each["network"] for each in slow.timings["rehearsals"])
+
+
+def test_no_trial_begins_after_the_time_for_measuring():
+    card = Card(500, 24, building_s=400)
+    card.plan()
+    assert len(card.tried) == 1
+
+
+def test_a_failed_trial_is_named():
+    card = Card(50, 8)
+    card.rehearse = lambda *_: 1 / 0
+    plan = card.plan()
+    assert plan.timings == {}
+    assert plan.notes[0].endswith("may not keep to train.minutes=120: division by zero")
+
+
+@pytest.fixture
+def stand_in(monkeypatch, tmp_path, vtus):
+    """Return a function that plans on a machine with a given load, and the list of its rehearsals."""
+    rehearsed, data = [], str(vtus())
+
+    def plan(load=1.0, *words, **options):
+        def rehearse(composed, cases, seconds):
+            rehearsed.append(composed)
+            return {"training_s": 0.5 * load, "clip_gb": 0.01}
+
+        monkeypatch.setattr(_measuring, "probe_load", lambda device: {"host_s": 0.002 * load, "device_s": load})
+        monkeypatch.setattr(_rehearsal, "rehearse", rehearse)
+        settings = [f"cache={tmp_path / 'cache'}", *words]
+        weights = Path("random")
+        return TrainingRequest(model="unet", data=data, settings=settings, weights=weights, **options).outset().plan
+
+    return plan, rehearsed
+
+
+def test_timings_are_kept_as_long_as_the_load_is_the_same(stand_in, tmp_path):
+    plan, rehearsed = stand_in
+    first, count = plan(1.0), len(rehearsed)
+    assert (plan(1.05), len(rehearsed)) == (first, count)
+    assert plan(2.0).timings["expected"]["steps"] == pytest.approx(first.timings["expected"]["steps"] / 2, rel=0.15)
+    (stored,) = (tmp_path / "cache" / "timings").glob("*.json")
+    stored.write_text("{torn")
+    assert plan(1.0).timings["rehearsals"] == first.timings["rehearsals"]
+
+
+@pytest.mark.parametrize(
+    ("words", "options", "reason"),
+    [
+        (["train.measure=false"], {}, "train.measure=false"),
+        (["train.epochs=2"], {}, "you have set the length of training"),
+        ([], {"print_config": True}, "a run times this machine first, and may then choose otherwise"),
+    ],
+)
+def test_a_plan_without_timings_says_so(stand_in, words, options, reason):
+    plan, rehearsed = stand_in
+    idle, busy = plan(1.0, *words, **options), plan(3.0, *words, **options)
+    assert (idle, rehearsed) == (busy, [])
+    assert idle.choices[-1].reason == f"the times are estimates: {reason}"
+
+
+def test_an_automatic_batch_size_is_rehearsed_with_the_planned_one(stand_in):
+    plan, rehearsed = stand_in
+    plan(1.0, "train.batch_size=auto")
+    assert rehearsed[0].config.train.batch_size == 4
+
+
+def rehearse_tiny(model, *words):
+    composed = compose(plugins.registry(), model, None, ("preset=tiny", *words))
+    return partial(_rehearsal.rehearse, composed, survey(composed).typical, 0.02)
+
+
+@pytest.mark.parametrize(
+    ("words", "more"),
+    [
+        (("unet", "dataset.cases=6"), set()),
+        (("cnn-mamba", "model.frozen=true", "dataset.patients=6"), {"encoding_s"}),
+        pytest.param(("two-stream",), {"preparing_s"}, marks=pytest.mark.slow),
+        pytest.param(("vivim", "train.checkpointing=true", "train.workers=1"), set(), marks=pytest.mark.slow),
+    ],
+)
+def test_a_rehearsal_measures_each_cost_and_leaves_no_trace(tmp_path, monkeypatch, words, more):
+    monkeypatch.setattr(_rehearsal, "_SECONDS_FOR_WORKERS", 0)
+    rehearse = rehearse_tiny(*words, f"cache={tmp_path}")
+
+    def read_generators():
+        return torch.get_rng_state().tolist(), random.getstate(), np.random.get_state()[1].tolist()
+
+    before, costs = read_generators(), rehearse()
+    assert costs.keys() == {"training_s", "forward_s", "loading_s", "reading_s", "clip_gb", "weights_gb", *more}
+    assert (read_generators(), list(tmp_path.iterdir())) == (before, [])
+
+
+def test_a_rehearsal_reports_full_memory(monkeypatch):
+    def fail(self, batch):
+        raise torch.OutOfMemoryError("CUDA out of memory")
+
+    monkeypatch.setattr(_rehearsal.TrialStep, "compute_gradients", fail)
+    assert rehearse_tiny("unet", "dataset.cases=6")()["clip_gb"] == math.inf
+
+
+class ScaledLoss(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.scale = torch.nn.Parameter(torch.ones(()))
+
+    def forward(self, logits, target):
+        return torch.nn.functional.binary_cross_entropy_with_logits(self.scale * logits, target.float())
+
+
+@pytest.mark.slow
+def test_timing_changes_neither_the_users_network_nor_their_loss(vtus, tmp_path):
+    network, data, weights = torch.nn.Conv2d(3, 1, 1), vtus(), []
+    for measure in (True, False):
+        settings = {"train.measure": measure, "train.max_steps": 3, "train.epochs": 3, "cache": str(tmp_path)}
+        package.train(network, data=data, loss=ScaledLoss(), settings=settings, out=tmp_path / str(measure))
+        record = json.loads((tmp_path / str(measure) / "run.json").read_text("utf-8"))
+        assert bool(record["plan"]["timings"]) == measure
+        weights.append(tmp_path / str(measure) / "model.safetensors")
+    torch.testing.assert_close(*map(load_file, weights), rtol=0, atol=0)
+
+
+def watch(monkeypatch, step_seconds):
+    """Return the notes on a run of ten minutes, whose 500 steps were planned at a second each, with their steps."""
+    expected = {"budget_s": 600, "run_s": 600, "steps": 500, "step_s": 1.0, "ending_s": 50, "around_s": 100}
+    now, notes = 0.0, []
+    monkeypatch.setattr(_pace, "read_steady_clock", lambda: now)
+    watcher = _pace.PaceWatcher({**expected, "warm_up_s": 0}, lambda line: notes.append((step, line)))
+    watcher.clock.seconds = lambda: now
+    for step, seconds in enumerate(step_seconds, 1):
+        now += seconds
+        watcher.medvid_step_ended(step)
+        if step == 100:
+            now += 25
+            watcher.medvid_checkpoint_saved()
+    watcher.medvid_evaluated(500, final=True)
+    return notes
+
+
+def test_a_machine_that_slows_down_is_reported_early_and_once(monkeypatch):
+    ((step, line),) = watch(monkeypatch, [1.0] * 46 + [2.0] * 454)
+    assert step == 54
+    assert line.endswith("At this pace, the run takes 18.4 min instead of train.minutes=10")
+
+
+def test_an_early_end_has_a_reason_and_a_punctual_run_no_note(monkeypatch):
+    assert "because its steps were quicker" in watch(monkeypatch, [0.5] * 500)[0][1]
+    assert watch(monkeypatch, [1.1] * 500) == []
+
+
+def test_advice_about_more_time_names_one_figure_that_is_enough():
+    draft = compose(plugins.registry(), "medivista-sam", "echo-phantom", plan=Plan())
+    request = PlanRequest(draft=draft, given={}, obtain=lambda name: None)
+    data = replace(HEARTS, length=2, mean_length=2, labelled=2, size=(224, 224))
+    machine = Machine(device="cpu", processes=1, cores=1, minutes=4)
+    plan = plan_for(request, data, machine)
+    assert (plan.weights, plan.notes[0].rpartition(": ")[2]) == ("", "it needs about train.minutes=12")
+    assert "train.minutes" not in plan.choices[0].reason
+    assert plan_for(request, data, replace(machine, minutes=12)).weights == "sam-vit-base"
