@@ -255,7 +255,7 @@ class Candidate:
         encoder_stride: if set, the frozen encoder sees only every n-th frame, and training does not need it.
         memory: the gigabytes that a training step keeps for its backward pass, per million pixels.
         inspect: a reference to a function that chooses further settings of this network. ``(outline) -> choices``
-            gets a `medvid_standard.planning.Outline` and must be quick. ``(training cases, settings) -> Choice`` is
+            gets the planner's ``Outline`` and must be quick. ``(training cases, settings) -> Choice`` is
             called only for the chosen candidate, and may read the videos.
         is_fallback: whether it is chosen only if it suits the user's ``model.…`` settings better than the other
             candidates with the same weights do.

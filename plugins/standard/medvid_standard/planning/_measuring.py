@@ -28,7 +28,7 @@ from medvid_standard.prepare.cache import default_root
 _SHARE, _LEAST_S = 1 / 20, 20.0
 """Measuring may take this share of the budget, or so many seconds if that is more."""
 
-_USUAL_PROBE_S = 0.0021
+_USUAL_PROBE_S = 0.0038
 """What `probe_load` finds for the host on the core for which costs are declared."""
 
 _SAME_LOAD = 0.12
@@ -87,7 +87,7 @@ def climb(
         if spare_s < 0:
             break
         is_chosen = _identify(schedule) == _identify(choose(machine)[0])
-        seconds = min(spare_s / 2, allowed_s / (7 if is_chosen else 25), 6.0)
+        seconds = min(spare_s / 2, allowed_s / (7 if is_chosen else 14), 6.0)
         try:
             costs, problem = request.rehearse(plan, schedule.data.typical, seconds), "another process failed"
         except Exception as error:  # the run will meet it too, and can explain it better
@@ -107,13 +107,13 @@ def climb(
 def _find_next_rung(machine: Machine, choose: Choose) -> tuple[Schedule, Plan] | None:
     """Return the next plan to rehearse. The first is the one for a single core and a few minutes.
 
-    A small network leaves most of a GPU idle, and so makes larger ones look too slow. A GPU therefore also tries the
-    plan for a longer time.
+    Small steps leave much of a device idle, above all of a GPU, and so make larger ones look too slow. The plan for a
+    longer time is therefore tried too.
     """
     if not machine.timings:
         budgets = [min(machine.minutes, 3 / machine.speed)]
     else:
-        budgets = [machine.minutes] if machine.device == "cpu" else [machine.minutes, 4 * machine.minutes]
+        budgets = [machine.minutes, (1.5 if machine.device == "cpu" else 4) * machine.minutes]
     timed = {(each.network, each.batch) for each in machine.timings}
     rungs = (choose(replace(machine, minutes=minutes)) for minutes in budgets)
     return next((rung for rung in rungs if _identify(rung[0]) not in timed and rung[0].fits_memory), None)

@@ -22,8 +22,8 @@ from medvid_standard.planning.rules import (
 )
 from medvid_standard.planning.survey import SCALING, Machine, Survey
 
-START_S = 30.0
-"""Imports, indexing and the report."""
+START_S = 15.0
+"""Seconds of one core for the imports and the report."""
 
 FORWARD = 0.33
 """Share of a training step's cost that is the forward pass."""
@@ -185,6 +185,10 @@ class Schedule:
         """Windows that a video of the mean length is scored on."""
         return self._count_windows(self.data.mean_length)
 
+    @cached_property
+    def _mean_windows(self) -> float:
+        return statistics.fmean(map(self._count_windows, self.data.lengths or (self.data.mean_length,)))
+
     def _count_windows(self, length: float) -> int:
         if self.data.level != "clip" or self.fixed.get("clip.windows") == 0:
             return math.ceil(length / self.frames)
@@ -344,7 +348,7 @@ class Schedule:
         """Return the seconds to score a share of the videos once."""
         window = self._costs["forward_s"] + self._costs["reading_s" if self._needs_pixels else "loading_s"]
         masks = SCORE_S * self.data.labelled * math.prod(self.data.size) / 1e6 if self.data.level == "pixel" else 0.0
-        video_s = self.windows * window + masks * self.machine.slowness
+        video_s = self._mean_windows * window + masks * self.machine.slowness
         return share * self.data.videos * video_s / self.machine.processes
 
     @property
@@ -353,8 +357,9 @@ class Schedule:
         if not self.candidate.encoder_cost:
             return 0.0
         scored = self.data.test + self.val  # of the other videos, only windows with a label are encoded
-        windows = scored * self.windows + (1 - scored) * self.per_case if self.frozen else self.windows
-        reading = self._costs["reading_s"] / (self.candidate.encoder_stride or 1)
+        trained = self._count_fixed_clips() if self.frozen else self._mean_windows
+        windows = scored * self._mean_windows + (1 - scored) * trained
+        reading = self._costs["reading_s"] / (1 if self.data.compressed else self.candidate.encoder_stride or 1)
         return self.data.videos * windows * (self._encoder_s + reading) / self.machine.processes
 
     @property
@@ -505,7 +510,7 @@ class Schedule:
             "step_s": self.step_s,
             "ending_s": round(report_s + self._scoring_s(2.5 * self.data.test)),
             "around_s": round(self.machine.planning_s + report_s),
-            "warm_up_s": 0 if self.machine.device == "cpu" else round(START_S + 2 * self._decoding_s),
+            "warm_up_s": 0 if self.machine.device == "cpu" else round(2 * (START_S + self._decoding_s)),
         }
 
 

@@ -37,6 +37,9 @@ def largest_batch(session: Session) -> int:
         size *= 2
         if 2 * needed > room:  # not tried: on a CPU, the system would kill the process
             break
+    has_batch_norm = any(isinstance(each, torch.nn.modules.batchnorm._BatchNorm) for each in session.network.modules())
+    if has_batch_norm and (most < 2 or accelerator.device.type != "cpu"):
+        size = max(size, 2)  # if a GPU cannot hold two clips, the run divides them and freezes the statistics
     chosen: int = parts * min(accelerator.gather_objects(size))
     why = "not fit into memory" if 2 * chosen <= parts * most else f"leave fewer than {FEWEST_STEPS} steps in an epoch"
     session.notes.append(f"train.batch_size=auto chose {chosen}: twice as much would {why}")

@@ -247,7 +247,7 @@ def test_a_budget_that_is_too_small_is_said():
 
 
 def test_a_tight_budget_keeps_pretrained_weights_or_says_what_they_need():
-    many = replace(CLASSES, videos=3000, patients=3000, size=(480, 640))
+    many = replace(CLASSES, videos=1000, patients=1000, size=(480, 640))
     assert planned(many, model="probe")[0].weights == "dinov2-s-hub"
     plan, _ = planned(replace(many, videos=300_000), model="probe")
     assert plan.weights == ""
@@ -301,7 +301,7 @@ def test_cnn_mamba_reads_long_videos_whole_even_among_short_ones(lacking, usual)
     assert f"less than {config.clip.stride / 30:.2g} s may fall between its frames" in reason(plan, "clips")
 
 
-@pytest.mark.parametrize(("videos", "warned"), [(10, False), (3000, True)])
+@pytest.mark.parametrize(("videos", "warned"), [(10, False), (1000, True)])
 def test_windows_cover_the_videos_or_the_plan_says_what_is_never_seen(videos, warned):
     data = replace(CLASSES, videos=videos, patients=videos, length=200, mean_length=250, longest=3000)
     plan, config = planned(data, model="probe")
@@ -344,7 +344,7 @@ def test_fixed_clips_are_counted_for_each_video():
 def test_a_batch_that_would_not_fit_is_accumulated():
     roomy = replace(SERVER, processes=1, memory_gb=80)
     plan, config = planned(MASKS, machine=replace(roomy, memory_gb=4))
-    assert (config.train.batch_size, config.train.accumulate) == (planned(MASKS, machine=roomy)[1].train.batch_size, 2)
+    assert (config.train.batch_size, config.train.accumulate) == (8, 2)
     assert "of the 4.0 GB" in reason(plan, "memory")
     assert planned(MASKS, machine=roomy)[1].train.accumulate == 1
     assert planned(MASKS, "train.accumulate=2", machine=replace(roomy, memory_gb=4))[1].train.accumulate == 2
@@ -359,7 +359,7 @@ def test_a_micro_batch_keeps_two_clips(processes, gigabytes):
 
 def test_an_odd_batch_grows_so_that_it_can_be_divided():
     plan, config = planned(replace(MASKS, labelled=2), machine=replace(SERVER, processes=1, memory_gb=8))
-    assert (plan.weights, config.train.batch_size, config.train.accumulate) == ("resnet50", 12, 2)
+    assert (plan.weights, config.train.batch_size, config.train.accumulate) == ("resnet50", 12, 3)
 
 
 def test_frames_are_scored_alone_within_a_tenth_of_the_budget():

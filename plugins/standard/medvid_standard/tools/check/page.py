@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +13,6 @@ from PIL import Image
 
 from medvid.cohort import read_in_parallel
 from medvid.prediction import palette
-from medvid.system import now
 from medvid_core.data import UNLABELLED, Case, read_case_masks, read_images
 from medvid_core.errors import DataError, counted
 from medvid_core.io import write_rows, write_text
@@ -171,7 +171,7 @@ def write_findings(folder: Path, found: Findings) -> Path:
             " · ".join([*([str(found.root)] if found.root else []), _verdict(found)]),
             [*found.problems, *found.warnings],
             parts,
-            f"medvid · {now()}",
+            f"medvid · {datetime.now().astimezone():%Y-%m-%d %H:%M %z}",
             found.synthetic,
         ),
     )
