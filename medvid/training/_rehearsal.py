@@ -10,8 +10,9 @@ import gc
 import itertools
 import math
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
+from pathlib import Path
 
 import torch
 from accelerate.utils import convert_to_fp32
@@ -87,13 +88,22 @@ class TrialStep:
 
 def rehearse(composed: ResolvedConfig, cases: Sequence[Case], seconds: float) -> dict[str, float]:
     """Return what a run with these settings costs on this machine; see `PlanRequest.rehearse`."""
+    if cache := Path(composed.config.cache).expanduser() if composed.config.cache else None:
+        cache.mkdir(parents=True, exist_ok=True)  # patients' frames stay on the disk that the user has chosen
     try:
-        with leave_no_trace(), scratch() as folder:
+        with leave_no_trace(), scratch(cache) as folder:
+            with suppress(OSError):  # not every file system has permissions
+                folder.chmod(0o700)
             train = replace(composed.config.train, save="all", compile=False)
             composed = replace(composed, config=replace(composed.config, cache=str(folder), train=train))
             return dict(_measure(build_trial_session(composed, cases), seconds))
     finally:
         gc.collect()  # the next network needs the memory
+        if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+            torch.cuda.empty_cache()
+            torch.cuda.reset_peak_memory_stats()  # the run records its own peak
+        elif torch.backends.mps.is_available():
+            torch.mps.empty_cache()
 
 
 def _measure(session: Session, seconds: float) -> Iterator[tuple[str, float]]:

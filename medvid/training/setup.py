@@ -6,6 +6,7 @@ import copy
 import dataclasses
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -17,7 +18,7 @@ from medvid.cohort.drawn import count_masks
 from medvid.cohort.fingerprints import fingerprint, recordings
 from medvid.cohort.index import check_processes_have_same_data, index_data, open_data
 from medvid.cohort.memory import Memory
-from medvid.cohort.preparation import prepare_index
+from medvid.cohort.preparation import Preparation, prepare_index
 from medvid.cohort.pseudonyms import key_fingerprint
 from medvid.hub.runs import warn_if_unfinished
 from medvid.media.fan import check_fans
@@ -42,7 +43,7 @@ from medvid_core.data.loader import ClipPlan
 from medvid_core.data.parts import Data
 from medvid_core.data.sampling import ClipItem
 from medvid_core.data.sharing import collector_paused
-from medvid_core.errors import CheckpointError, ConfigError, did_you_mean
+from medvid_core.errors import CheckpointError, ConfigError, DataError, did_you_mean
 from medvid_core.evaluation.scoring import Scorer, build_metrics, pointing_of
 from medvid_core.io import checkpoint
 from medvid_core.io.json import restored
@@ -138,7 +139,7 @@ def build_session(start: Start) -> Session:
         raise ConfigError("evaluate.map has no effect on training. Give it to medvid-run evaluate afterwards.")
     accelerator = devices.create_accelerator(config.train.precision)
     trackers = chosen_trackers(config, registry)
-    if start.composed.plan and (expected := start.composed.plan.timings.get("expected")):
+    if start.past is None and start.composed.plan and (expected := start.composed.plan.timings.get("expected")):
         trackers["medvid:pace"] = PaceWatcher(expected, lambda line: session.note(line))
     progress = Progress(enabled=accelerator.is_main_process)
     data, built, prepared = _open(start, accelerator, progress)
@@ -166,13 +167,11 @@ def build_trial_session(composed: ResolvedConfig, cases: Sequence[Case]) -> Sess
     info = model_info(composed, registry, index.outputs, index.cases)
     cases = [case.restrict_to(info.outputs) for case in cases]
     clips, preparation = plan_reading(composed, info, Data(index, {}), registry)
-    prepared = {}
+    prepared: dict[str, float] = {}
     if preparation is not None:
-        alone = devices.create_local_accelerator(accelerator.device)
-        first = preparation.prepare(cases[:1], config.cache, alone, progress).of(cases)  # this loads what it needs
-        clock, rest = Clock(), preparation.prepare(cases[1:], config.cache, alone, progress).of(cases)
-        prepared = {"seconds_per_frame": clock.seconds() / sum(case.frames for case in rest)} if rest else {}
-        cases = [*first, *rest]
+        cases, prepared = _prepare_for_trial(preparation, cases, config.cache, accelerator.device)
+    if not (cases := [case for case in cases if _is_readable(case, clips)]):
+        raise DataError("none of the videos that it tried can be used")
     built = _build(
         Start(composed=composed, registry=registry, directory=Path()), accelerator, info, clips, (), is_trial=True
     )
@@ -195,6 +194,27 @@ def build_trial_session(composed: ResolvedConfig, cases: Sequence[Case]) -> Sess
     share = int(config.train.batch_size) // accelerator.num_processes
     session.batches = dataclasses.replace(session.plan_batches(share, 0, 1), last_step=10**9)
     return session
+
+
+def _prepare_for_trial(
+    preparation: Preparation, cases: Sequence[Case], cache: str, device: torch.device
+) -> tuple[list[Case], dict[str, float]]:
+    """Return the cases that can be prepared, and the pace after the first one, which loads what all of them need."""
+    alone, done, seconds = devices.create_local_accelerator(device), list[Case](), 0.0
+    for case in cases:
+        with suppress(DataError):
+            clock = Clock()
+            done += preparation.prepare([case], cache, alone, Progress(enabled=False)).of([case])
+            seconds += clock.seconds() if done[1:] else 0.0
+        if seconds > 2:  # long enough to know the pace
+            break
+    return done, {"seconds_per_frame": seconds / sum(case.frames for case in done[1:])} if done[1:] else {}
+
+
+def _is_readable(case: Case, clips: ClipPlan) -> bool:
+    with suppress(DataError):  # training names the damaged ones
+        return bool(clips.read(case, *clips.window(case)))
+    return False
 
 
 def _open(start: Start, accelerator: Accelerator, progress: Progress) -> tuple[Data, _Built, Mapping[str, Any]]:

@@ -17,7 +17,7 @@ pytestmark = [
 ]
 
 SHORT = "train.max_steps=3 train.workers=0 train.batch_size=2 evaluate.overlays=0 clip.frames=3 clip.size=[32,32]"
-PLANNED = f"preset=auto --weights random split.val=0.25 {SHORT}"
+PLANNED = f"preset=auto train.measure=false --weights random split.val=0.25 {SHORT}"
 ECHO = "dataset.cases=4 dataset.frames=5 dataset.size=[40,40]"
 MOTION = "dataset.patients=8 dataset.frames=12 dataset.size=[32,32]"
 
@@ -107,6 +107,27 @@ def test_plans_take_bf16_and_the_autotuner(seen, folder, name):
 def test_other_settings_reach_the_kernels(seen):
     assert ["torch.float16", False, False] in seen["edges"]["in_steps"]
     assert ["torch.float32", True, False] in seen["gaps"]["in_steps"]
+
+
+REHEARSAL = """
+import json, sys, on_cuda, standin
+from medvid.settings.composition import compose
+from medvid.training._rehearsal import rehearse
+from medvid_core import plugins
+from medvid_standard.planning.survey import survey
+
+with standin.cuda():
+    composed = compose(plugins.registry(), "cnn-mamba", None, sys.argv[1:])
+    print(json.dumps([rehearse(composed, survey(composed).typical, 0.01), [*standin.PRODUCTS], [*standin.WAITS]]))
+"""
+
+
+def test_a_rehearsal_takes_the_kernels_of_the_run_and_waits_for_the_gpu(tmp_path):
+    settings = f"preset=tiny {SHORT} {MOTION} model.frozen=true train.precision=bf16 train.cudnn_benchmark=true"
+    costs, products, waits = on_standin(tmp_path, "-c", REHEARSAL, *settings.split())
+    assert min(costs[name] for name in ("training_s", "forward_s", "encoding_s", "clip_gb")) > 0
+    assert ["torch.bfloat16", False, True] in products
+    assert any(each.endswith("synchronize") for each in waits)
 
 
 MISTAKES = """

@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import asdict, replace
 from importlib.metadata import version
 from pathlib import Path
+from typing import Any
 
 import torch
 from accelerate import Accelerator
@@ -47,20 +48,28 @@ def measure_machine(request: PlanRequest, machine: Machine, choose: Choose, acce
         return {name: max(each[name] for each in everyone if name in each) for name in set().union(*everyone)}
 
     load, known = agree(probe_load(accelerator.device)), None
-    with suppress(MedvidError, OSError, KeyError, TypeError):  # such a file only saves time
+    with suppress(MedvidError, OSError, KeyError, TypeError, ValueError, AttributeError):  # such a file only saves time
         stored = read_json(_find_file(request, machine, accelerator.device))
         if all(math.isclose(stored["load"][name], load[name], rel_tol=_SAME_LOAD) for name in load):
-            known = stored["load"], stored["planning_s"], tuple(Timing(**each) for each in stored["timings"])
+            known = stored["load"], float(stored["planning_s"]), tuple(map(_read_timing, stored["timings"]))
     load, planning_s, timings = accelerator.gather_objects(known or (load, machine.planning_s, ()))[0]
     slowness = round_coarsely(load["host_s"] / _USUAL_PROBE_S)
     start = replace(machine, slowness=slowness, planning_s=planning_s, timings=timings)
-    measured = climb(request, start, choose, lambda: agree({"spent": time.monotonic() - began})["spent"], agree)
-    if measured.timings != timings and accelerator.is_main_process:
+    measured = climb(request, start, choose, lambda: time.monotonic() - began, agree)
+    has_run_out = any("training_s" not in each.measured for each in measured.timings)  # another job may fill the GPU
+    if measured.timings != timings and not has_run_out and accelerator.is_main_process:
         with suppress(MedvidError, OSError):
             path = _find_file(request, machine, accelerator.device)
             path.parent.mkdir(parents=True, exist_ok=True)
             write_json(path, {"load": load, "planning_s": measured.planning_s, "timings": asdict(measured)["timings"]})
     return measured
+
+
+def _read_timing(stored: Mapping[str, Any]) -> Timing:
+    timing = Timing(**stored)
+    if not all(0 < cost < math.inf and timing.declared[name] >= 0 for name, cost in timing.measured.items()):
+        raise ValueError("a cost is out of range")
+    return timing
 
 
 def climb(
@@ -81,11 +90,13 @@ def climb(
     """
     assert request.rehearse is not None
     allowed_s, before_s = max(_LEAST_S, _SHARE * 60 * machine.minutes), 0.0 if machine.timings else machine.planning_s
-    while rung := _find_next_rung(machine, choose):
+    while True:
+        rung = _find_next_rung(machine, choose)
+        # All processes stop together, even if their hosts or their data lead them to different plans.
+        spare_s = allowed_s - agree({"end_s": read_clock() + rung[0].rehearsal_s if rung else math.inf})["end_s"]
+        if rung is None or spare_s < 0:
+            return machine
         schedule, plan = rung
-        spare_s = allowed_s - read_clock() - schedule.rehearsal_s
-        if spare_s < 0:
-            break
         is_chosen = _identify(schedule) == _identify(choose(machine)[0])
         seconds = min(spare_s / 2, allowed_s / (7 if is_chosen else 14), 6.0)
         try:
@@ -99,9 +110,8 @@ def climb(
         network, batch = _identify(schedule)
         measured = {name: round_coarsely(cost) for name, cost in sorted(costs.items())}
         timing = Timing(network=network, batch=batch, declared=schedule.declared_costs, measured=measured)
-        planning_s = 5 * round((before_s + read_clock()) / 5)
+        planning_s = 5 * round((before_s + agree({"spent_s": read_clock()})["spent_s"]) / 5)
         machine = replace(machine, timings=(*machine.timings, timing), planning_s=planning_s)
-    return machine
 
 
 def _find_next_rung(machine: Machine, choose: Choose) -> tuple[Schedule, Plan] | None:
@@ -114,9 +124,11 @@ def _find_next_rung(machine: Machine, choose: Choose) -> tuple[Schedule, Plan] |
         budgets = [min(machine.minutes, 3 / machine.speed)]
     else:
         budgets = [machine.minutes, (1.5 if machine.device == "cpu" else 4) * machine.minutes]
-    timed = {(each.network, each.batch) for each in machine.timings}
+    # Other declared costs show that the videos or the user's network have changed since a timing was stored.
+    timed = [(each.network, each.batch, each.declared) for each in machine.timings]
     rungs = (choose(replace(machine, minutes=minutes)) for minutes in budgets)
-    return next((rung for rung in rungs if _identify(rung[0]) not in timed and rung[0].fits_memory), None)
+    new = (rung for rung in rungs if (*_identify(rung[0]), rung[0].declared_costs) not in timed)
+    return next((rung for rung in new if rung[0].fits_memory), None)
 
 
 def _identify(schedule: Schedule) -> tuple[str, str]:

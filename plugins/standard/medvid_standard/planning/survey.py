@@ -29,6 +29,9 @@ from medvid_standard.planning.detail import Detail, measure_detail
 MEASURED = 32
 """Videos, spread over the data, whose frame size is read and whose lengths stand for all."""
 
+MOST_PREPARED = 150
+"""A rehearsal prepares at most so many frames of a video with one label."""
+
 GPU_CORES = {"cuda": 100.0, "mps": 12.0}
 """The CPU cores that a GPU is taken to be worth until it has been measured."""
 
@@ -234,18 +237,16 @@ def survey(draft: ResolvedConfig, folds: int = 0) -> Survey:
         has_sided_masks=masks is not None and survey_anatomy(some, masks).is_sided,
         has_other_streams=config.prepares_videos
         or any(case.points or case.streams.keys() - {"video", "mask", "fan"} for case in seen),
-        typical=_select_typical(some, statistics.median_low(lengths) * step),
+        typical=_select_typical(training or seen, draft, step if config.prepares_videos and level == "clip" else 0),
     )
 
 
-def _select_typical(cases: Sequence[Case], length: int) -> list[Case]:
-    """Return up to four readable cases whose length is nearest to the given one."""
-    typical: list[Case] = []
-    for case in sorted(cases, key=lambda case: abs(case.frames - length)):
-        with contextlib.suppress(DataError):  # training names the damaged ones
-            if len(typical) < 4 and frame_size(case):
-                typical.append(case)
-    return typical
+def _select_typical(cases: Sequence[Case], draft: ResolvedConfig, step: int) -> list[Case]:
+    """Return up to four cases of about the median length. With a preprocessor's ``step``, long ones are cut short."""
+    cases = [case for case in cases if draft.config.study.takes(case.view)] or cases
+    length, some = statistics.median_low(case.frames for case in cases), cases[:: math.ceil(2 * len(cases) / MEASURED)]
+    typical, most = sorted(some, key=lambda case: abs(case.frames - length))[:4], step * MOST_PREPARED
+    return [replace(c, frames=most, times_s=c.times_s[:most]) if 0 < most < c.frames else c for c in typical]
 
 
 def _show_sectors(cases: Sequence[Case], clip: ClipConfig) -> bool:

@@ -16,6 +16,7 @@ import medvid as package
 from medvid.settings.composition import compose
 from medvid.training import TrainingRequest, _pace, _rehearsal
 from medvid_core import OutputSpec, plugins
+from medvid_core.data import Source
 from medvid_core.plan import Plan, PlanRequest
 from medvid_standard.planning import _measuring
 from medvid_standard.planning.planner import draft_plan, plan_for
@@ -47,12 +48,12 @@ class Card:
         self.spent += self.building_s + seconds
         return costs if 1 + clips * costs["clip_gb"] < self.memory_gb else {"clip_gb": math.inf}
 
-    def plan(self, minutes=120):
+    def plan(self, minutes=120, agree=dict):
         draft = compose(plugins.registry(), "vivim", "echo-phantom", plan=Plan())
         request = PlanRequest(draft=draft, given={}, obtain=lambda name: None, rehearse=self.rehearse)
         machine = Machine(device="cuda", processes=1, cores=32, minutes=minutes, memory_gb=self.memory_gb)
         choose = partial(draft_plan, request, list_suitable(request, HEARTS), HEARTS)
-        return plan_for(request, HEARTS, _measuring.climb(request, machine, choose, lambda: self.spent))
+        return plan_for(request, HEARTS, _measuring.climb(request, machine, choose, lambda: self.spent, agree))
 
 
 @pytest.mark.parametrize("memory_gb", [4, 8, 24])
@@ -79,6 +80,12 @@ def test_no_trial_begins_after_the_time_for_measuring():
     assert len(card.tried) == 1
 
 
+def test_no_process_goes_on_when_another_has_nothing_left_to_try():
+    card = Card(50, 8)
+    card.plan(agree=lambda own: dict.fromkeys(own, math.inf))
+    assert card.tried == []
+
+
 def test_a_failed_trial_is_named():
     card = Card(50, 8)
     card.rehearse = lambda *_: 1 / 0
@@ -92,10 +99,10 @@ def stand_in(monkeypatch, tmp_path, vtus):
     """Return a function that plans on a machine with a given load, and the list of its rehearsals."""
     rehearsed, data = [], str(vtus())
 
-    def plan(load=1.0, *words, **options):
+    def plan(load=1.0, *words, costs=None, **options):
         def rehearse(composed, cases, seconds):
             rehearsed.append(composed)
-            return {"training_s": 0.5 * load, "clip_gb": 0.01}
+            return costs or {"training_s": 0.5 * load, "clip_gb": 0.01}
 
         monkeypatch.setattr(_measuring, "probe_load", lambda device: {"host_s": 0.002 * load, "device_s": load})
         monkeypatch.setattr(_rehearsal, "rehearse", rehearse)
@@ -131,6 +138,22 @@ def test_a_plan_without_timings_says_so(stand_in, words, options, reason):
     assert idle.choices[-1].reason == f"the times are estimates: {reason}"
 
 
+@pytest.mark.parametrize(("part", "cost"), [("measured", None), ("measured", -1), ("declared", "1"), ("declared", 7)])
+def test_damaged_timings_and_those_of_another_network_are_measured_again(stand_in, tmp_path, part, cost):
+    plan, _ = stand_in
+    first, (path,) = plan(), (tmp_path / "cache" / "timings").glob("*.json")
+    stored = json.loads(path.read_text("utf-8"))
+    for timing in stored["timings"]:
+        timing[part]["training_s"] = cost
+    path.write_text(json.dumps(stored))
+    assert plan().timings["expected"]["step_s"] == first.timings["expected"]["step_s"]
+
+
+def test_full_memory_is_not_remembered(stand_in, tmp_path):
+    assert stand_in[0](costs={"clip_gb": math.inf}).timings
+    assert not (tmp_path / "cache" / "timings").exists()
+
+
 def test_an_automatic_batch_size_is_rehearsed_with_the_planned_one(stand_in):
     plan, rehearsed = stand_in
     plan(1.0, "train.batch_size=auto")
@@ -161,6 +184,22 @@ def test_a_rehearsal_measures_each_cost_and_leaves_no_trace(tmp_path, monkeypatc
     before, costs = read_generators(), rehearse()
     assert costs.keys() == {"training_s", "forward_s", "loading_s", "reading_s", "clip_gb", "weights_gb", *more}
     assert (read_generators(), list(tmp_path.iterdir())) == (before, [])
+
+
+@pytest.mark.parametrize("words", [("unet", "dataset.cases=6"), pytest.param(("two-stream",), marks=pytest.mark.slow)])
+def test_a_rehearsal_passes_over_a_damaged_video_and_cuts_long_ones(tmp_path, monkeypatch, words):
+    monkeypatch.setattr("medvid_standard.planning.survey.MOST_PREPARED", 10)
+    composed, (first, *others), seconds = rehearse_tiny(*words).args
+    (torn := tmp_path / "torn.png").write_bytes(b"torn")
+    video = Source(reader="frames", paths=(str(torn),) * first.frames)
+    costs = _rehearsal.rehearse(composed, [replace(first, streams={**first.streams, "video": video}), *others], seconds)
+    assert costs["training_s"] > 0
+    assert "unet" in words or first.frames == 10 * composed.config.preprocess.config.stride
+
+
+def test_a_rehearsal_keeps_frames_on_the_chosen_disk(tmp_path, monkeypatch):
+    monkeypatch.setattr(_rehearsal, "_measure", lambda session, _: {"folder": Path(session.config.cache)})
+    assert rehearse_tiny("unet", "dataset.cases=6", f"cache={tmp_path / 'new'}")()["folder"].parent == tmp_path / "new"
 
 
 def test_a_rehearsal_reports_full_memory(monkeypatch):
