@@ -6,6 +6,7 @@ import random
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -14,7 +15,8 @@ from safetensors.torch import load_file
 
 import medvid as package
 from medvid.settings.composition import compose
-from medvid.training import TrainingRequest, _pace, _rehearsal
+from medvid.training import TrainingRequest, _pace, _rehearsal, setup
+from medvid.training.start import Start
 from medvid_core import OutputSpec, plugins
 from medvid_core.data import Source
 from medvid_core.plan import Plan, PlanRequest
@@ -257,6 +259,16 @@ def test_a_machine_that_slows_down_is_reported_early_and_once(monkeypatch):
 def test_an_early_end_has_a_reason_and_a_punctual_run_no_note(monkeypatch):
     assert "because its steps were quicker" in watch(monkeypatch, [0.5] * 500)[0][1]
     assert watch(monkeypatch, [1.1] * 500) == []
+
+
+@pytest.mark.parametrize("past", [None, Mock()])
+def test_the_pace_of_a_resumed_fold_is_not_judged(monkeypatch, past):
+    composed = compose(plugins.registry(), "unet", None, plan=Plan(timings={"expected": {"steps": 1}}))
+    monkeypatch.setattr(setup, "PaceWatcher", watcher := Mock())
+    monkeypatch.setattr(setup, "_open", Mock(side_effect=InterruptedError))
+    with pytest.raises(InterruptedError):
+        setup.build_session(Start(composed=composed, registry=plugins.registry(), directory=Path(), past=past))
+    assert watcher.called == (past is None)
 
 
 def test_advice_about_more_time_names_one_figure_that_is_enough():
