@@ -20,7 +20,7 @@ from medvid_standard.planning.rules import (
     is_for_detail,
     learns_single_frames,
 )
-from medvid_standard.planning.survey import SCALING, Machine, Survey
+from medvid_standard.planning.survey import MOST_PREPARED, SCALING, Machine, Survey
 
 START_S = 15.0
 """Seconds of one core for the imports and the report."""
@@ -340,7 +340,8 @@ class Schedule:
     @property
     def rehearsal_s(self) -> float:
         """The seconds of the shortest rehearsal: it builds the network, and does each kind of work a few times."""
-        preparing = len(self.data.typical) * self.data.length * self._costs["preparing_s"]
+        length = min(self.data.length, MOST_PREPARED) if self.data.level == "clip" else self.data.length
+        preparing = len(self.data.typical) * length * self._costs["preparing_s"]
         building = self.machine.slowness * (2 if self.candidate.encoder_cost else 1)
         return building + preparing + 3 * self.step_s + 2 * self._costs["forward_s"] + 4 * self._costs["encoding_s"]
 
