@@ -16,6 +16,7 @@ from medvid.own.network import Network
 from medvid.settings.launcher import refuse_sharding
 from medvid.settings.parsing import GivenSettings, to_words
 from medvid.settings.wording import in_python
+from medvid.system._console import open_console
 from medvid.system.device_scope import on_device
 from medvid.system.environment import record_command_as
 from medvid.system.isolation import isolated, muted
@@ -211,6 +212,7 @@ def run_as_command(
     refuse_sharding()
     arguments = Namespace(**{"command": command, "settings": settings, "from_python": True, **options})
     with _in_python(verbose) as lines, on_device(None if device is None else str(device)), ExitStack() as stack:
+        stack.enter_context(open_console(command))
         for context in plugins.registry().manager.hook.medvid_around_command(arguments=arguments):
             stack.enter_context(context)
         stored = StoredRun(work())

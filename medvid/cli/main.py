@@ -8,12 +8,13 @@ import io
 import os
 import sys
 from collections.abc import Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Any
 
 import medvid_core
 from medvid.cli.usage import Parser, listing
 from medvid.settings.launcher import refuse_sharding
+from medvid.system._console import open_console
 from medvid.system.device_scope import on_device
 from medvid.system.open_files import release_files
 from medvid_core import plugins
@@ -102,6 +103,8 @@ def _parsers(chosen: Sequence[str]) -> dict[str, Parser]:
             sub.register("action", None, Once)
             command = load_module(module)
             command.add_arguments(sub)
+            with suppress(argparse.ArgumentError):  # a plugin's command may have a --verbose of its own
+                sub.add_argument("--verbose", action="store_true", help="show every detail, as MEDVID_VERBOSE=1 does")
             sub.set_defaults(run=command.run)
             sub.description = command.__doc__
             sub.epilog = "\n".join(f"See also: medvid-run {each}" for each in known if each.startswith(f"{name} "))
@@ -170,7 +173,7 @@ def main(argv: Sequence[str] | None = None) -> None:
         if arguments.strict_plugins:
             plugins.require_healthy(plugins.registry())
         refuse_sharding()
-        with ExitStack() as stack:
+        with open_console(arguments.command, getattr(arguments, "verbose", False)), ExitStack() as stack:
             stack.callback(release_files)
             if hasattr(arguments, "medvid_device"):
                 stack.enter_context(on_device(arguments.medvid_device))

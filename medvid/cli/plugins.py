@@ -11,9 +11,13 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from rich.console import Console
+from rich.table import Column, Table
+
 from medvid.cli.new_plugin import write_plugin
+from medvid.system._console import open_console
 from medvid_core import plugins
-from medvid_core.errors import ConfigError, quoted
+from medvid_core.errors import ConfigError, printable, quoted
 from medvid_core.packages import install_command
 from medvid_core.plugins import Registry
 from medvid_core.specs import ModelSpec
@@ -93,14 +97,33 @@ def run(arguments: argparse.Namespace) -> None:
             print(f"{name}, for {', '.join(about.pop('models'))}")
             print(*(f"  {key:<10}  {value}" for key, value in about.items() if value), sep="\n")
         return
+    with open_console("plugins") as printer:
+        if printer.is_brief:
+            _print_names(registry)
+        else:
+            _print_summaries(registry, listing)
+    for problem in registry.problems:
+        print(problem, file=sys.stderr)
+
+
+def _print_names(registry: Registry) -> None:
+    """Show the names of each kind of component, fitted to the terminal."""
+    table = Table.grid(Column(style="bold"), Column(overflow="fold"), padding=(0, 2))
+    for kind, entries in registry.provided.items():
+        names = sorted(registry.name_of(kind, entry.spec) for entry in entries)
+        table.add_row(_plural(kind), printable(", ".join(names)) or "none")
+    Console(markup=False, emoji=False, highlight=False).print(table)
+    print("\nAdd --verbose to see what each one does, and which package it comes from.")
+
+
+def _print_summaries(registry: Registry, listing: dict[str, Any]) -> None:
+    """Print a line for each component."""
     for kind in registry.provided:
         print(_plural(kind))
         rows = [(e["name"], e["full_name"].partition("/")[0], e["summary"]) for e in listing[_plural(kind)]]
         wide, wider = (max((len(row[column]) for row in rows), default=0) for column in (0, 1))
         for name, distribution, summary in rows or [("none", "", "")]:
             print(f"  {name:<{wide}}  {distribution:<{wider}}  {summary}".rstrip())
-    for problem in registry.problems:
-        print(problem, file=sys.stderr)
 
 
 def _write(name: str | None) -> None:

@@ -36,13 +36,14 @@ from medvid.prediction.cautions import (
 from medvid.prediction.clips import plan_clips
 from medvid.prediction.loading import Loaded, described
 from medvid.prediction.predictor import Predictor
+from medvid.system._console import open_console
 from medvid.system.environment import describe_environment, now
 from medvid.system.folder import LOCK, from_main, reserved
 from medvid.system.header import prepare_lines, scan_lines, weights_lines
 from medvid.system.nvidia import card_lines
 from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.data.cases import Case
-from medvid_core.errors import ConfigError, DataError, StoppedError, counted, few, printable
+from medvid_core.errors import ConfigError, DataError, StoppedError, counted, few
 from medvid_core.evaluation.alarms import own_alarms, set_alarms
 from medvid_core.evaluation.scored import Scored
 from medvid_core.evaluation.scoring import (
@@ -67,6 +68,7 @@ from medvid_core.runtime.progress import Progress
 from medvid_core.specs import MetricSpec, OutputSpec
 
 
+@open_console("evaluate")
 def score_model(
     run_or_file: Path,
     data: str | None,
@@ -175,12 +177,13 @@ def _score(plan: EvaluationPlan, predictor: Predictor, folder: Path) -> Scored:
     before = f"; {len(cache)} of them were scored before this command was stopped" if cache else ""
     total = len(plan.studies(plan.index.cases)) + (0 if plan.own else len(plan.index.skipped))
     progress.say(f"scoring  {len(cases)} of {counted(total, 'case')}, split {plan.part}{before}")
-    progress.say(weights_lines(loaded.initial_weights)[0])
-    header = (*card_lines(accelerator.device), *scan_lines(scan), *prepare_lines(prepared.record))
+    for line in (weights_lines(loaded.initial_weights)[0], *scan_lines(scan)):
+        progress.say(line, "detail")
+    header = (*card_lines(accelerator.device), *prepare_lines(prepared.record))
     for line in (*header, *(f"note     {note}" for note in notes)):
         progress.say(line)
     planned = requested["mapping"].get("said", [])
-    _print_mapping(planned, accelerator)
+    _print_mapping(planned, progress)
     with progress:
         track = functools.partial(progress.track, what="evaluating")
         rows = score_cases(loaded.model, cases, scorer, accelerator, track, cache)
@@ -216,7 +219,7 @@ def _score(plan: EvaluationPlan, predictor: Predictor, folder: Path) -> Scored:
         "finished": now(),
         **describe_environment(registry(), accelerator.device, accelerator.num_processes),
     }
-    _print_mapping([line for line in record["mapping"].get("said", []) if line not in planned], accelerator)
+    _print_mapping([line for line in record["mapping"].get("said", []) if line not in planned], progress)
     return Scored(
         folder=folder,
         trained=False,
@@ -332,10 +335,10 @@ def _record(plan: EvaluationPlan, loaded: Loaded, scorer: Scorer) -> dict[str, A
     }
 
 
-def _print_mapping(lines: Sequence[str], accelerator: Accelerator) -> None:
+def _print_mapping(lines: Sequence[str], progress: Progress) -> None:
     """Print lines where the scores go, so that the two stay together."""
-    for line in lines if accelerator.is_main_process else ():
-        print(printable(f"mapped   {line}"), flush=True)
+    for line in lines:
+        progress.say(f"mapped   {line}", stdout=True)
 
 
 def _write(scored: Scored) -> None:
@@ -345,12 +348,12 @@ def _write(scored: Scored) -> None:
     summary = scored.record["results"]
     width = max(28, *map(len, summary))
     for name, value in summary.items():
-        print(printable(f"{name:<{width}} {value:.4f}"))
+        scored.progress.say(f"{name:<{width}} {value:.4f}", "script", stdout=True)
     if StoredRun.MODEL_LABELLED in scored.record["notes"]:
-        print(f"caution  {StoredRun.MODEL_LABELLED}")  # where the scores go
+        scored.progress.say(f"caution  {StoredRun.MODEL_LABELLED}", stdout=True)  # where the scores go
     Observers(registry()).notify("medvid_scored", scored=scored)
     forget(scored.folder)  # last: until then, the same command goes on
-    scored.progress.say(f"wrote    {scored.folder}")
+    scored.progress.say(f"wrote    {scored.folder}", "script")
 
 
 def _directions(metrics: Sequence[Metric | CaseMetric], names: Sequence[str]) -> dict[str, bool]:

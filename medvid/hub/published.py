@@ -22,6 +22,7 @@ from medvid_core.models.build import MODEL_FILE, sha256
 from medvid_core.models.info import ModelInfo
 from medvid_core.remedies import for_path
 from medvid_core.runs.stored import StoredRun
+from medvid_core.runtime.progress import Progress
 from medvid_core.specs import ModelSpec, Weights, resolve
 from medvid_core.weights import downloads, read_state, unwrap_state
 
@@ -73,7 +74,7 @@ class Found:
                 "try again."
             )
         checked = "checksum verified" if self.listed.sha256 else "no checksum is known to verify it"
-        print(f"{self.listed.name} is in {path} ({checked})", file=sys.stderr)
+        Progress().say(f"{self.listed.name} is in {path} ({checked})", "detail" if self.listed.sha256 else "message")
         return path
 
 

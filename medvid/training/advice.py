@@ -120,7 +120,7 @@ def on_data(session: Session) -> list[str]:
     if features := session.clips.adapt_to(session.network).features:
         cached = session.training_clip_plan is not session.clips  # else the encoder runs in every step
         but = "" if cached else "; not those of training clips, unless augment.preset=none"
-        session.progress.say(f"{features}{but}")  # not recorded: in the report, it would look like a warning
+        session.progress.say(f"{features}{but}", "detail")  # not recorded: in the report, it would look like a warning
         if large and cached and not composed.plan and session.accelerator.device.type == "cpu":
             notes.append("on a CPU, the first epoch takes seconds per clip: days for thousands of videos")
         large = large and not cached

@@ -27,7 +27,7 @@ from medvid_core.inference.pooling import Pooling, count_studies, get_pooling_sp
 from medvid_core.io import checkpoint
 from medvid_core.models.build import build_model, describe, save_model
 from medvid_core.runs.stored import StoredRun
-from medvid_core.runtime.progress import Progress
+from medvid_core.runtime.progress import LineKind, Progress
 from medvid_core.specs import resolve
 from medvid_core.training.session import Session
 from medvid_core.training.validate import Alarms, score
@@ -161,7 +161,7 @@ def _untrained(session: Session) -> nn.Module:
             untrained.set_submodule(name, part)
     choose_backends(untrained, device)
     if getattr(untrained, "pretrained", False):
-        session.note("the baseline 'untrained' is the pretrained network, before its training on these data")
+        session.note("the baseline 'untrained' is the pretrained network, before its training on these data", "detail")
     return untrained
 
 
@@ -225,9 +225,10 @@ def _say_result(session: Session, summary: Mapping[str, float], baselines: Mappi
     name = session.scorer.metrics[0].name
     ours, untrained = summary.get(name, math.nan), baselines.get("untrained", {}).get(name, math.nan)
     others = "".join(f"; {baseline} {values.get(name, math.nan):.4f}" for baseline, values in baselines.items())
+    kind: LineKind = "script" if session.run.stored.report.is_file() else "message"  # a report comes with a table
     caveat = f" ({said})" if (said := session.run.record.get("caveat")) else ""
-    session.progress.say(f"{session.reported_split} {name} {ours:.4f}{others}{caveat}")
+    session.progress.say(f"{session.reported_split} {name} {ours:.4f}{others}{caveat}", kind)
     if StoredRun.MODEL_LABELLED in session.run.record["notes"]:
         session.progress.say(f"caution  {StoredRun.MODEL_LABELLED}")
     if session.state.step and (ours <= untrained if session.higher_is_better(name) else ours >= untrained):
-        session.progress.say("On these cases, the model is no better than the untrained network.")
+        session.progress.say("On these cases, the model is no better than the untrained network.", kind)

@@ -2,13 +2,31 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 from medvid.settings.launcher import LAUNCHER
+from medvid.system._console import LOG_FILE
 from medvid.system.header import prepare_lines, scan_lines, weights_lines
 from medvid_core.errors import counted
 from medvid_core.plan import plan_lines
+from medvid_core.runtime.progress import Progress
+
+_FREE_TERMS = {f"terms    {licence}" for licence in ("Apache-2.0", "MIT", "BSD-3-Clause")}
+
+
+def say_header(progress: Progress, record: Mapping[str, Any]) -> None:
+    """Show what a person needs in order to decide whether to wait. The rest of the header is detail."""
+    details = ["scan ", "plan "]
+    if record.get("plan"):  # it describes the network in words
+        details.append("model ")
+    if sys.stderr.isatty():  # a script reads the folder from this line
+        details.append("output ")
+    for line in header_lines(record):
+        is_detail = line.startswith(tuple(details)) and not line.startswith(("plan     network", "plan     schedule"))
+        progress.say(line, "detail" if is_detail or line in _FREE_TERMS else "message")
 
 
 def header_lines(record: Mapping[str, Any]) -> list[str]:
@@ -31,6 +49,8 @@ def header_lines(record: Mapping[str, Any]) -> list[str]:
         *plan_lines(record.get("plan")),
         *prepare_lines(record.get("preprocess")),
         f"output   {record['directory']}",
+        f"watch    {Path(record['directory'], 'report.html')}",
+        f"log      {Path(record['directory'], LOG_FILE)}",
         *[f"note     {note}" for note in record["notes"]],
     ]
 

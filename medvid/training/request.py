@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import os
-import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, fields, replace
 from pathlib import Path
@@ -23,6 +22,7 @@ from medvid_core.config.yaml_text import as_word
 from medvid_core.errors import CheckpointError, ConfigError, printable, quoted
 from medvid_core.plan import Choice, Plan, PlanRequest
 from medvid_core.runs.stored import StoredRun, for_run
+from medvid_core.runtime.progress import Progress
 from medvid_core.specs import RANDOM, ModelSpec, Settings, Weights
 
 if TYPE_CHECKING:
@@ -127,7 +127,7 @@ class TrainingRequest:
             composed, outset = self._composed()
             if os.environ.get("RANK", "0") == "0":  # at once: importing PyTorch takes seconds
                 chosen = composed.config
-                print(f"training {chosen.model.name} on {chosen.dataset.name}, preset {chosen.preset}", file=sys.stderr)
+                Progress().say(f"training {chosen.model.name} on {chosen.dataset.name}, preset {chosen.preset}")
             return outset.train(composed, plugins.registry(), self.out, self.resume, self.expect_processes)
 
     def complete_from_weights(self) -> TrainingRequest:

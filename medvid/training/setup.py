@@ -30,7 +30,7 @@ from medvid.training._dividing import BatchDivider
 from medvid.training._pace import PaceWatcher
 from medvid.training._trial import try_own_code
 from medvid.training.advice import on_data, on_training
-from medvid.training.header import header_lines
+from medvid.training.header import say_header
 from medvid.training.inputs import epoch_items, plan_model, plan_reading
 from medvid.training.optimizer import build_optimizer, freeze
 from medvid.training.pretrained import OWN_WEIGHTS, base_of, fits_anew, initial_network
@@ -106,7 +106,7 @@ def open_session(start: Start) -> Session:
         _load_state(session)
     _write_start(session, new=start.past is None)
     if session.begun is not None:
-        session.progress.say(session.begun.text())
+        session.progress.say(session.begun.text(), "detail" if start.source else "message")
     if fits_anew(start.composed, session.begun):
         session.run.update(fits_anew=True)
     if session.base is not None:
@@ -404,7 +404,8 @@ def _write_start(session: Session, new: bool) -> None:
         origins=run.record.get("origins", session.composed.origins),
         notes=run.record["notes"] if "notes" in run.record else on_data(session),
     )
-    for line in (*header_lines(run.record), *card_lines(session.accelerator.device)):
+    say_header(session.progress, run.record)
+    for line in card_lines(session.accelerator.device):
         session.progress.say(line)
     if session.state.step:
         session.progress.say(f"resumes  at step {session.state.step}")

@@ -11,6 +11,7 @@ from pathlib import Path
 from medvid.cohort._lineage import Lineage
 from medvid.settings.launcher import check_launcher
 from medvid.system import devices
+from medvid.system._console import keep_log, open_console
 from medvid.system.environment import now
 from medvid.system.folder import refuse_run, reserved, run_folder
 from medvid.training._criterion import counting_failures
@@ -29,6 +30,7 @@ from medvid_core.training.session import Session
 
 
 @collector_restored()
+@open_console("train")
 def train(
     composed: ResolvedConfig,
     registry: Registry,
@@ -67,7 +69,8 @@ def train(
         )
         session = open_session(start)
         try:
-            return _trained(session, weights, source)
+            with keep_log(directory) if session.run.main else contextlib.nullcontext():
+                return _trained(session, weights, source)
         except (CheckpointError, OSError, RuntimeError) as error:
             if not (mishap := _mishap(error, directory)):
                 raise

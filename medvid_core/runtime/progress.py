@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Iterator, Sequence
-from typing import Any, TypeVar
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, ClassVar, Literal, TypeVar
 
 from rich.console import Console
-from rich.progress import BarColumn, MofNCompleteColumn, Task, TextColumn, TimeElapsedColumn, TimeRemainingColumn
+from rich.progress import BarColumn, MofNCompleteColumn, Task, TextColumn, TimeRemainingColumn
 from rich.progress import Progress as Bars
 from rich.text import Text
 
@@ -16,6 +16,7 @@ from medvid_core.errors import printable
 from medvid_core.runtime.estimate import TimeLeft
 
 T = TypeVar("T")
+LineKind = Literal["message", "detail", "closing", "script"]
 
 SOONEST_S, LATEST_S = 5.0, 30.0
 """Seconds between lines if there are no bars: few at first, more in a long run, whose log would grow too long."""
@@ -31,28 +32,26 @@ class _Remaining(TimeRemainingColumn):
 class Progress:
     """Bars and lines on standard error; silent on all but the main process."""
 
+    printer: ClassVar[Callable[..., None]] = lambda console, line, *_: console.print(line, soft_wrap=True)
+    """Gets the console and the arguments of `say`. During a command, the program puts its own in this place."""
+
     def __init__(self, enabled: bool = True) -> None:
         self.enabled = enabled
         self.console = Console(  # in a notebook, Rich would go past the stream, and past whoever mutes it
-            stderr=True,
-            quiet=not enabled,
-            soft_wrap=True,
-            highlight=False,
-            markup=False,
-            emoji=False,
-            force_jupyter=False,
+            stderr=True, quiet=not enabled, highlight=False, markup=False, emoji=False, force_jupyter=False
         )
         self._bars = Bars(
             TextColumn("{task.description}", markup=False),
             BarColumn(),
             MofNCompleteColumn(),
-            TimeElapsedColumn(),
             _Remaining(),
             TextColumn("{task.fields[note]}", markup=False),
             console=self.console,
+            transient=True,
             disable=not enabled or not sys.stderr.isatty(),
         )
         self._training: int | None = None
+        self.score = ""  # of the latest validation; it is shown in place of the loss
         self._live: Any = None
         self._tracked: tuple[Any, str] | None = None
         self._began = self._said_at = time.monotonic()
@@ -67,10 +66,19 @@ class Progress:
     def __exit__(self, *_: object) -> None:
         self._bars.stop()
 
-    def say(self, line: str) -> None:
-        """Show one line above the bars."""
-        self.console.print(printable(line))
-        self._said_at = time.monotonic()
+    def say(self, line: str, kind: LineKind = "message", stdout: bool = False) -> None:
+        """Show one line above the bars. A run's log and ``--verbose`` have the lines of all kinds.
+
+        Args:
+            line: the text.
+            kind: a ``message`` is shown, and a ``detail`` is not. ``closing`` lines sum up a command, and are left out
+                for each of several runs. A line for a ``script`` is left out where a terminal shows those instead.
+            stdout: whether a command prints the line to standard output.
+        """
+        if self.enabled:
+            Progress.printer(self.console, printable(line), kind, stdout)
+        if kind != "detail":
+            self._said_at = time.monotonic()
 
     def _in_a_line(self, line: str) -> None:
         """Print a line if no bar shows the progress and nothing was printed for a while."""
@@ -89,7 +97,7 @@ class Progress:
         """Advance the training bar."""
         if self._training is not None:
             self._time_left.stepped(step)
-            note, left = f"loss {loss:.4f}", self._time_left.text()
+            note, left = self.score or f"loss {loss:.4f}", self._time_left.text()
             self._bars.update(self._training, completed=step, note=note, left=left)  # type: ignore[arg-type]
             self._in_a_line(f"training: step {step} of {self._steps}, {note}{left and f', {left}'}")
 

@@ -38,7 +38,7 @@ from medvid_core.plugins import Observers, Registry
 from medvid_core.runs.record import Run
 from medvid_core.runs.stored import StoredRun
 from medvid_core.runtime.processes import Accelerator
-from medvid_core.runtime.progress import Progress
+from medvid_core.runtime.progress import LineKind, Progress
 from medvid_core.runtime.stopping import StopRequest
 from medvid_core.specs import MetricSpec
 from medvid_core.training import checkpoint
@@ -205,11 +205,11 @@ class Session:
             cases = [case.drop_model_labels() for case in cases]
         return merge_into_studies(cases, self.info.pooling, self.data.index.cases)
 
-    def note(self, line: str) -> None:
-        """Show a message and keep it in the run's record, unless it is there already."""
+    def note(self, line: str, kind: LineKind = "message") -> None:
+        """Show a message and keep it in the run's record, unless it is there already; see `Progress.say`."""
         notes = self.run.record["notes"]
         if line not in notes:
-            self.progress.say(line)
+            self.progress.say(f"note     {line}", kind)
             self.run.update(notes=[*notes, line])
 
     def save(self) -> None:

@@ -90,9 +90,9 @@ def _compare_with_best(session: Session, network: nn.Module, summary: dict[str, 
     else:
         state.without_improvement += 1
     charged = " with failed cases" if abs(value - summary.get(name, math.nan)) > 0 else ""
-    session.progress.say(
-        f"step {state.step}: validation {name} {value:.4f}{charged} (best {state.best:.4f} at step {state.best_step})"
-    )
+    best = f"best {state.best:.4f} at step {state.best_step}"
+    session.progress.say(f"step {state.step}: validation {name} {value:.4f}{charged} ({best})", "detail")
+    session.progress.score = "" if math.isnan(value) else f"val {name} {value:.3f}"
 
 
 def keep_best(session: Session, network: nn.Module) -> None:

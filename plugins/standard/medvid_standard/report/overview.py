@@ -35,8 +35,8 @@ def leave_out_classes(run: RunData, absent: Sequence[str]) -> RunData:
     return replace(run, record=record, rows=[average(row) for row in run.rows])
 
 
-def overview_table(run: RunData, absent: Sequence[str]) -> str:
-    """Return the headline, its classes and the measurements, each with its interval."""
+def list_titles(run: RunData, absent: Sequence[str]) -> dict[str, str]:
+    """Return the columns of the headline, of its classes and of the measurements, each with its title."""
     whose = f"{name_class(run, run.mask_classes[0])}: " if len(run.mask_classes) == 1 and not run.others else ""
     titles = {run.headline: whose + name_number(run, run.headline)}
     metric = next(filter(run.parts, (run.headline, *_OF_CLASSES)), "")
@@ -46,14 +46,19 @@ def overview_table(run: RunData, absent: Sequence[str]) -> str:
     for column in filter(run.values, _MEASURED):
         title = name_number(run, column).replace(" error", ": mean absolute error")
         titles[column] = f"{title}, {counted(len(run.values(column)), 'case')}"
+    return titles
+
+
+def overview_table(run: RunData, absent: Sequence[str]) -> str:
+    """Return the headline, its classes and the measurements, each with its interval."""
     patients = counted(len({row.get("group_id") or row.get("case_id") for row in run.scored}), "patient")
-    rows = [[title, *_format_result(run, column)] for column, title in titles.items()]
+    rows = [[title, *format_result(run, column)] for column, title in list_titles(run, absent).items()]
     if all(interval == UNDEFINED for _, _, interval in rows):
         return text_table(["", f"result, {patients}"], [row[:2] for row in rows])
     return text_table(["", "result", f"95 % interval, {patients}"], rows)
 
 
-def _format_result(run: RunData, column: str) -> tuple[str, str]:
+def format_result(run: RunData, column: str) -> tuple[str, str]:
     """Return a value and its interval."""
     digits = 1 if column in _MEASURED and column != run.headline else 3
     ends = (run.record.get("intervals") or {}).get(column)

@@ -8,7 +8,6 @@ from typing import Any
 
 from medvid_core.config import ClipConfig
 from medvid_core.data import Case
-from medvid_core.errors import printable
 from medvid_core.evaluation import Scored
 from medvid_core.inference import Predicted
 from medvid_core.runs import Run
@@ -25,7 +24,8 @@ from medvid_standard.analysis.uncertainty import estimate_intervals
 from medvid_standard.analysis.withheld import withheld_warnings
 from medvid_standard.render.plots import write_figure
 from medvid_standard.render.text import as_float
-from medvid_standard.report._robustness import describe_changes, describe_findings
+from medvid_standard.report._closing import say_closing
+from medvid_standard.report._robustness import describe_changes, describe_findings, list_breaks
 from medvid_standard.report.breakdown import in_lines, in_rows, looked_at, write_breakdowns
 from medvid_standard.report.calibration import calibration_lines
 from medvid_standard.report.crops import SHOWN, TABLE, write_crops
@@ -57,7 +57,7 @@ def show_scored(scored: Scored) -> None:
         if scored.run:
             scored.run.update(**cautions)
         run = run_data(scored, overlays)
-        scored.progress.say(f"report   {write_report(run, evidence_of(run, scored))}")
+        say_closing(scored, write_report(run, evidence_of(run, scored)))
         return
     breakdowns = [
         break_down(column, values, scored.rows, scored.scorer.metrics, scored.metrics)
@@ -72,12 +72,13 @@ def show_scored(scored: Scored) -> None:
     }
     scored = replace(scored, record=record)
     scored.write_summary()
-    write_evaluation(scored, breakdowns, overlays)
+    page = write_evaluation(scored, breakdowns, overlays)
     videos = [video for case in scored.cases for video in case.videos]
     write_crops(scored.folder, videos, scored.scorer.clips.config.fan_crop, scored.progress)
     for lines in (calibration_lines(record["probabilities"]), *map(in_lines, breakdowns), looked_at(breakdowns)):
         if lines:
-            print("", *map(printable, lines), sep="\n")
+            scored.progress.say("\n".join(["", *lines]), "script", stdout=True)
+    say_closing(scored, page, breakdowns)
 
 
 def _cautions(scored: Scored) -> dict[str, Any]:
@@ -93,10 +94,11 @@ def _cautions(scored: Scored) -> dict[str, Any]:
     for line in (
         *([f"time     {describe_frames_alone(alone)}"] if alone else []),
         *(f"measured {line}" for line in measurement_lines(measurements)),
-        *(f"warning  {line}" for line in warnings),
         *(f"baseline {name}: {metric} {found[metric]:.4f}" for name, found in baselines.items() if metric in found),
     ):
-        scored.progress.say(line)
+        scored.progress.say(line, "detail")
+    for warning in warnings:
+        scored.progress.say(f"warning  {warning}")
     return {
         "measurements": [asdict(each) for each in measurements],
         "shortcuts": [asdict(each) for each in shortcuts],
@@ -111,11 +113,11 @@ def _assess_robustness(scored: Scored) -> dict[str, Any]:
     """Say where the model fails and whether it notices, and return what the record gains."""
     found = {"quality_estimate": check_estimate(scored.rows), **score_changed_cases(scored)}
     if changed := found.get("changed_cases"):
-        scored.progress.say(f"changes  {describe_changes(changed)}")
+        scored.progress.say(f"changes  {describe_changes(changed)}", "message" if list_breaks(changed) else "detail")
     if not scored.trained:
         found["worst_cases"] = _list_worst_cases(scored)
         for label, sentence in describe_findings({**scored.record, **found}).items():
-            scored.progress.say(f"{label:<8} {sentence}")
+            scored.progress.say(f"{label:<8} {sentence}", "message" if label == "own test" else "detail")
     return found
 
 

@@ -6,7 +6,6 @@ import ipaddress
 import os
 import secrets
 import socket
-import sys
 import time
 from argparse import Namespace
 from collections import Counter
@@ -20,8 +19,9 @@ import torch
 from accelerate import Accelerator
 
 from medvid.system import create_accelerator, from_main
-from medvid_core.errors import ConfigError, MedvidError, counted, few, printable, quoted
+from medvid_core.errors import ConfigError, MedvidError, counted, few, quoted
 from medvid_core.plugins import registry
+from medvid_core.runtime import Progress
 from medvid_standard.scaling.watch import Watch
 
 VISIBLE_S = 10.0
@@ -63,7 +63,7 @@ def together(arguments: Namespace) -> Iterator[None]:
     versions = {"torch": str(torch.__version__), **registry().distributions}
     members: list[Member] = front.gather_objects(Member(f"{socket.gethostname()} ({address})", versions | asked))
     if front.is_main_process:
-        print(printable(f"runs on  {_spread(members)}"), file=sys.stderr)
+        Progress().say(f"runs on  {_spread(members)}")
     advice = _how_to_go_on(arguments)
     try:
         if not several_hosts():  # the launcher watches the processes of its own host

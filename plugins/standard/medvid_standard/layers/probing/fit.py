@@ -76,7 +76,7 @@ def fit_probe(probe: LinearProbe, session: Session) -> None:
         line.weight.copy_(torch.tensor(factor * fit.weight))
         line.bias.copy_(torch.tensor(factor * fit.bias))
         line.share.fill_(share)
-        session.note(f"{output.name}: {said}; {verdict}")
+        session.note(f"{output.name}: {said}; {verdict}", "detail")
     session.run.update(
         caveat="" if probe.uses_network else PROBE_ALONE, fitted_on_validation=refits, motion_shares=shares
     )

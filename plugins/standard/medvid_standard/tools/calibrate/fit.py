@@ -158,7 +158,7 @@ def after_training(session: Session, cases: Sequence[ScoredCase]) -> list[Calibr
         if known := [case for case in cases if output.name in case.true]:
             fit = _fit(info, output, known, session.config.dataset.name, Aims(), _cautious(output, known))
             how = "Platt scaling" if task_of(output).several else method(fit, output, 0)
-            session.note(f"{output.name} is calibrated on {fit.cases}: {how}")
+            session.note(f"{output.name} is calibrated on {fit.cases}: {how}", "detail")
             fits.append(fit)
         else:
             session.note(

@@ -23,7 +23,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> None:
     """Carry out ``data check``."""
     from medvid.settings import check_words
-    from medvid_core.errors import DataError, printable
+    from medvid_core.errors import DataError
     from medvid_core.io import remove_abandoned, safe_names, write_paths
     from medvid_core.runtime import Progress
     from medvid_standard.tools.check.look import check_data
@@ -39,7 +39,7 @@ def run(arguments: argparse.Namespace) -> None:
         raise DataError(f"Choose another --out: {out} holds something else.")  # such as the cases.csv of a run
     progress = Progress()
     found = check_data(arguments.data, arguments.settings, arguments.quick, progress)
-    print(printable("\n".join(lines(found))))
+    progress.say("\n".join(lines(found)), stdout=True)
     if arguments.out is None:  # folders in different places may have the same name
         folders = (out.with_name(f"{out.name}-{number}") if number > 1 else out for number in itertools.count(1))
         out = next(folder for folder in folders if not is_of_other_data(folder, found))

@@ -16,7 +16,7 @@ from medvid.cli import add_options
 from medvid.settings import choose_model, compose_data
 from medvid.training import Outset, TrainingRequest
 from medvid_core import plugins
-from medvid_core.errors import ConfigError, printable
+from medvid_core.errors import ConfigError, printable, quoted
 from medvid_core.runs import StoredRun
 from medvid_standard.render.markdown import for_terminal
 
@@ -65,6 +65,7 @@ def run(arguments: argparse.Namespace) -> None:
         return
     from medvid.system import create_accelerator
     from medvid_core.runtime import Progress
+    from medvid_standard.tools.cv.tables import say_pooled_result
     from medvid_standard.tools.cv.write import write_cv
 
     options = CvOptions(
@@ -86,7 +87,9 @@ def run(arguments: argparse.Namespace) -> None:
     if found is None:
         return
     write_cv(found, out)
-    print(for_terminal((out / "cv.md").read_text("utf-8")))
+    progress.say(for_terminal((out / "cv.md").read_text("utf-8")), "script", stdout=True)
+    say_pooled_result(progress, found)
+    progress.say(f"predict  medvid-run predict {quoted(out)} VIDEO")
     progress.say(f"wrote    {out / 'cv.html'}")
 
 

@@ -10,14 +10,18 @@ from typing import TYPE_CHECKING, Any
 from medvid_core.errors import counted
 from medvid_core.io import safe_names
 from medvid_core.metrics import mean
+from medvid_core.runtime import Progress
 from medvid_core.tasks import task_of
 from medvid_standard.analysis.contrast import with_interval
 from medvid_standard.analysis.shortcuts.find import shortcut_warnings
+from medvid_standard.analysis.uncertainty import OF_CLASSES
 from medvid_standard.analysis.withheld import withheld_warnings
 from medvid_standard.render import figures
 from medvid_standard.render.tables import Table, as_markdown
 from medvid_standard.render.text import UNDEFINED, arrow, in_brackets, metric_name, number, with_deviation
+from medvid_standard.report._closing import say_table
 from medvid_standard.report.measurements import measurement_tables, measurement_warnings
+from medvid_standard.report.overview import MOST_ROWS
 from medvid_standard.stats.intervals import deviation
 
 if TYPE_CHECKING:
@@ -28,6 +32,26 @@ if TYPE_CHECKING:
 def markdown_of(found: CrossValidation) -> str:
     """Return all tables as Markdown."""
     return as_markdown(title(found), [f"weights: {found.weights}", *warnings_of(found), *found.notes], tables(found))
+
+
+def say_pooled_result(progress: Progress, found: CrossValidation) -> None:
+    """Show the first metric and each class on the console, and where the result may deceive."""
+    first, rows = found.main[0], []
+    labels = [label for output in found.outputs for label in output.classes]
+    by_class = (
+        [name for label in labels if (name := f"{metric}/{label}") in found.pooled] for metric in (first, *OF_CLASSES)
+    )
+    for name in (first, *next(filter(None, by_class), [])[:MOST_ROWS]):
+        value, constant = found.pooled[name], mean([fold.constant.get(name, math.nan) for fold in found.folds])
+        interval = UNDEFINED if math.isnan(value.low) else f"{number(value.low)} to {number(value.high)}"
+        rows.append([metric_name(name), number(value.value), interval, number(constant)])
+    cases, patients = counted(found.data["cases"], "case"), counted(found.data["patients"], "patient")
+    say_table(progress, f"{cases} of {patients}, {counted(len(found.folds), 'fold')}", rows)
+    progress.say("baseline constant prediction, mean over folds")
+    for note in filter(None, (found.pooled[first].note, *found.notes)):
+        progress.say(f"note     {note}")
+    for warning in filter(None, (*warnings_of(found), _rivals(found).after)):
+        progress.say(f"warning  {warning}")
 
 
 def warnings_of(found: CrossValidation) -> list[str]:

@@ -1,0 +1,119 @@
+"""Decide which lines of a command a person sees, fit them to the terminal, and keep all of them in a run's log."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+import textwrap
+import time
+import traceback
+import warnings
+from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from rich.console import Console
+from rich.text import Text
+
+from medvid_core.errors import MedvidError, printable
+from medvid_core.runtime.progress import LineKind, Progress
+
+LOG_FILE = "log.txt"
+
+_LABEL = re.compile(r"[a-z][a-z: ]{7} (?=\S)")
+_VERBATIM = re.compile(r"medvid-run .*|^(watch|report|wrote|list|log)  .*")
+"""Commands and paths, which could not be copied if they held a line break."""
+_SAID_ONCE = ("model ", "weights:", "terms ", "predicts ", "device ", "plan ", "note ")
+"""Such lines are not repeated word for word, as they would be for each fold of a cross-validation."""
+
+
+class Printer:
+    """Shows the lines of every `Progress` during one command."""
+
+    def __init__(self, command: str, verbose: bool) -> None:
+        self.command = command
+        self.verbose = verbose or os.environ.get("MEDVID_VERBOSE", "").lower() not in ("", "0", "false", "no")
+        self.log: Path | None = None
+        self.unlogged: deque[str] = deque(maxlen=10_000)
+        self.said: set[str] = set()
+
+    @property
+    def is_brief(self) -> bool:
+        """Whether a person reads all of the output, and has not asked for details."""
+        return not self.verbose and sys.stdout.isatty() and sys.stderr.isatty()
+
+    def __call__(self, console: Console, text: str, kind: LineKind, stdout: bool) -> None:
+        """Show a text if it is wanted, and log it in any case."""
+        if self.verbose or self._is_wanted(text, kind):
+            is_fitted = kind != "script" and (sys.stdout if stdout else console.file).isatty()
+            shown = "\n".join(wrap(line, console.width) for line in text.split("\n")) if is_fitted else text
+            if stdout:
+                print(shown, flush=kind != "script")  # a reader that stops early must not cost the results' page
+            else:
+                styled = Text(shown)
+                styled.highlight_regex(r"^(note|caution|warning|terms)(?=  )", "yellow")
+                console.print(styled, soft_wrap=True)
+        if text.startswith(_SAID_ONCE):
+            self.said.add(text)
+        self.record(text)
+
+    def _is_wanted(self, text: str, kind: LineKind) -> bool:
+        is_one_of_several = self.log is not None and self.command != "train"
+        if kind == "closing":
+            return not is_one_of_several
+        if kind == "script":
+            return is_one_of_several or not self.is_brief
+        return kind == "message" and text not in self.said
+
+    def record(self, text: str) -> None:
+        """Add a text to the log. It waits in memory while there is no run, or while the disk fails."""
+        self.unlogged.extend(f"{time.strftime('%Y-%m-%d %H:%M:%S')}  {line}\n" for line in text.split("\n") if line)
+        if self.log is not None:
+            with suppress(OSError):
+                with open(self.log, "a", encoding="utf-8", errors="backslashreplace") as file:
+                    file.write("".join(self.unlogged))
+                self.unlogged.clear()
+
+
+def wrap(line: str, width: int) -> str:
+    """Break a line between words, and indent the rest to stand clear of its label."""
+    margin = len(line) - len(line.lstrip())
+    indent = label.end() if (label := _LABEL.match(line)) else margin + 2 if margin else 0
+    glued = _VERBATIM.sub(lambda found: found[0].replace(" ", "\0"), line)
+    lines = textwrap.fill(glued, width, subsequent_indent=" " * indent, break_long_words=False, break_on_hyphens=False)
+    return re.sub(r"^(\w+)\n +", lambda found: f"{found[1]:<8} ", lines).replace("\0", " ")  # no label stands alone
+
+
+@contextmanager
+def open_console(command: str, verbose: bool = False) -> Iterator[Printer]:
+    """Let a printer show all lines until the block ends. Within another command, that one's printer stays."""
+    before = Progress.printer
+    Progress.printer = printer = before if isinstance(before, Printer) else Printer(command, verbose)
+    try:
+        yield printer
+    finally:
+        Progress.printer = before
+
+
+@contextmanager
+def keep_log(run: Path) -> Iterator[None]:
+    """Append to a run's log the lines so far and those of the block, with Python's warnings and any final error."""
+    show_warning = warnings.showwarning
+
+    def log_warning(message: Warning | str, *where: Any, **more: Any) -> None:
+        show_warning(message, *where, **more)
+        printer.record(printable(f"warning  {message}"))
+
+    with open_console("train") as printer:
+        printer.log, warnings.showwarning = run / LOG_FILE, log_warning
+        printer.record("")
+        try:
+            yield
+        except Exception as error:
+            printer.record(printable(error if isinstance(error, MedvidError) else traceback.format_exc()))
+            raise
+        finally:
+            printer.log, warnings.showwarning = None, show_warning

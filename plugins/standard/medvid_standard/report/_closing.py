@@ -1,0 +1,86 @@
+"""The small table with which a training, an evaluation or a cross-validation ends on the console."""
+
+from __future__ import annotations
+
+import io
+import math
+import sys
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from rich.console import Console
+from rich.table import Column, Table
+from rich.text import Text
+
+from medvid_core.errors import counted, printable, quoted
+from medvid_core.evaluation import Scored
+from medvid_core.runtime import Progress
+from medvid_standard.analysis.breakdown import Breakdown
+from medvid_standard.render.text import UNDEFINED, joined, number
+from medvid_standard.report.breakdown import in_lines, looked_at
+from medvid_standard.report.evidence import evidence_of
+from medvid_standard.report.overview import format_result, leave_out_classes, list_titles
+from medvid_standard.report.rundata import RunData, run_data
+from medvid_standard.report.summary import SMALL
+
+_VOLUMES = ("ejection-fraction/edv", "ejection-fraction/esv")
+
+
+def say_table(progress: Progress, title: str, rows: Sequence[Sequence[str]]) -> None:
+    """Show rows of a name, a result, its interval and a baseline. Long names are folded to fit the terminal."""
+    numbers = [Column(head, justify="right", no_wrap=True) for head in ("result", "95 % interval", "baseline")]
+    table = Table(Column(title, overflow="fold"), *numbers, box=None, pad_edge=False)
+    for row in rows:
+        table.add_row(*(Text("-" if cell == UNDEFINED else printable(cell)) for cell in row))
+    text = io.StringIO()
+    Console(file=text, width=progress.console.width, color_system=None, force_jupyter=False).print(table)
+    progress.say("\n".join(["", *map(str.rstrip, text.getvalue().splitlines()), ""]), "closing")
+
+
+def say_closing(scored: Scored, page: Path, breakdowns: Sequence[Breakdown] = ()) -> None:
+    """Show the result, where its page is and, after training, how to use the model."""
+    progress, run = scored.progress, run_data(scored)
+    if sys.stdout.isatty():  # all metrics side by side would be too wide
+        narrow = [replace(each, metrics=dict(list(each.metrics.items())[:1])) for each in breakdowns]
+        for lines in filter(None, (*map(in_lines, narrow), looked_at(breakdowns))):
+            progress.say("\n".join(["", *lines]), "closing")
+    if (pixels := evidence_of(run, scored).pixels) is not None and len(run.mask_classes) > 1:
+        run = replace(run, absent=[label for label, row in zip(run.mask_classes, pixels, strict=True) if not row.any()])
+    _say_result(progress, run)
+    progress.say(f"report   {page}", "closing")
+    if scored.trained:
+        progress.say(f"predict  medvid-run predict {quoted(scored.folder)} VIDEO", "closing")
+
+
+def _say_result(progress: Progress, run: RunData) -> None:
+    """Show the numbers of the report's first screen beside the strongest baseline, and what limits their meaning."""
+    name, remarks = run.headline, []
+    absent = [label for label in run.parts(name) if label in run.absent]
+    if 0 < len(absent) < len(run.parts(name)):
+        run = leave_out_classes(run, absent)
+        remarks.append(f"note     the table leaves out {joined(absent)}, which no scored case shows")
+    known = [which for which in run.baseline_names if not math.isnan(run.baseline(which, name))]
+    choose = max if run.higher_is_better(name) else min
+    best = choose(known, key=lambda which: run.baseline(which, name), default="")
+    patients = len({row.get("group_id") for row in run.scored})
+    cases = counted(len(run.scored), f"{run.record.get('split') or ''} case".removeprefix("all").strip())
+    rows = [
+        [title, *format_result(run, column), number(run.baseline(best, column))]
+        for column, title in list_titles(run, absent).items()
+        if column not in _VOLUMES
+    ]
+    say_table(progress, f"{cases} of {counted(patients, 'patient')}", rows)
+    if best:
+        fitted = ", fitted to these very cases" if "baselines_fitted_to" in run.record else ""
+        progress.say(f"baseline {run.baseline_names[best]}{fitted}", "closing")
+    if math.isnan(run.result(name)):
+        remarks.append(f"caution  {name} is undefined on these cases: the report says why")
+    elif best and not run.better(run.result(name), run.baseline(best, name)):
+        remarks.append("caution  the model does not beat this baseline")
+    if 0 < patients < SMALL:
+        remarks.append(f"caution  a result on only {counted(patients, 'patient')} is a rough estimate at best")
+    if caveat := run.record.get("caveat"):
+        remarks.append(f"note     {caveat}")
+    for remark in remarks:
+        progress.say(remark, "closing")

@@ -1,0 +1,174 @@
+"""What commands show by default, on a terminal and elsewhere, and what the log of a run keeps."""
+
+import io
+import re
+import signal
+import subprocess
+import sys
+import warnings
+
+import pytest
+
+from medvid.system._console import keep_log, open_console, wrap
+from medvid.training.header import say_header
+from medvid_core.plan import Choice, Plan
+from medvid_core.runs import StoredRun
+from medvid_core.runtime import Progress
+
+DATA = ("dataset.cases=7", "dataset.frames=4", "dataset.size=[32,32]")
+QUICK = ("--model", "unet", "preset=tiny", *DATA, "train.max_steps=2", "evaluate.overlays=0")
+
+
+@pytest.fixture(autouse=True)
+def quiet(monkeypatch, tmp_path):
+    monkeypatch.delenv("MEDVID_VERBOSE")
+    monkeypatch.chdir(tmp_path)
+
+
+class Terminal(io.TextIOWrapper):
+    def isatty(self):
+        return True
+
+
+@pytest.fixture
+def on_terminal(medvid):
+    """Run a command on a plain terminal with 80 columns and a code page of Windows, and return what it shows."""
+
+    def run(*words):
+        screen = Terminal(io.BytesIO(), "cp437", newline="\n", write_through=True)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("TERM", "dumb")
+            patch.setenv("COLUMNS", "80")
+            patch.setattr(sys, "stdout", screen)
+            patch.setattr(sys, "stderr", screen)
+            medvid(*words)
+        text = screen.buffer.getvalue().decode("cp437")
+        if "--verbose" not in words:
+            assert max(map(len, text.splitlines())) <= 80, text
+            assert "\\u" not in text
+        return text
+
+    return run
+
+
+@pytest.mark.slow
+def test_training_ends_with_the_table_the_report_and_the_next_command(on_terminal):
+    text = on_terminal(*QUICK, "split.test=0.45", "--out", "my run")
+    run = StoredRun("my run")
+    record = run.record
+    best = max(record["baselines"].values(), key=lambda values: values["dice"])
+    row = next(line for line in text.splitlines() if "(lv): Dice" in line).replace(" to ", " ")
+    expected = [record["results"]["dice/lv"], *record["intervals"]["dice/lv"], best["dice/lv"]]
+    assert [float(cell) for cell in row.split()[-4:]] == pytest.approx(expected, abs=1e-3)
+    assert f"watch    {run.report}\n" in text
+    assert "caution  the model does not beat this baseline\n" in text
+    assert text.rstrip().endswith(f'report   {run.report}\npredict  medvid-run predict "my run" VIDEO')
+    for detail in ("test dice ", "validation dice ", "output   "):
+        assert detail not in text
+        assert detail in (run / "log.txt").read_text("utf-8")
+
+
+@pytest.mark.slow
+def test_the_log_goes_on_after_a_stop_and_scripts_keep_their_lines(medvid, capsys, monkeypatch, tmp_path):
+    with monkeypatch.context() as patch:
+        patch.setattr(Progress, "trained", lambda _, step, loss: signal.raise_signal(signal.SIGINT))
+        with pytest.raises(SystemExit):
+            medvid(*QUICK, "train.max_steps=4", "--out", "run")
+    medvid("--resume", "run")
+    out, err = capsys.readouterr()
+    assert not out
+    assert "output   run\n" in err
+    assert "validation dice" not in err
+    assert re.search(r"\ntest dice [\d.]+; untrained [\d.]+; constant [\d.]+\n(On these cases.*\n)?$", err)
+    log = (tmp_path / "run" / "log.txt").read_text("utf-8")
+    assert re.search("(?s)training unet.*Stopped at step.*resumes  at step.*validation dice.*test dice", log)
+    assert [line for line in err.splitlines() if line.removeprefix("medvid-run: ") not in log] == []
+
+
+@pytest.mark.slow
+@pytest.mark.posix
+def test_two_processes_print_and_log_once(tmp_path):
+    launch = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
+    words = [*launch, "--nproc-per-node=2", "-m", "medvid", *QUICK, "train.batch_size=2", "--out", "run"]
+    done = subprocess.run(words, capture_output=True, encoding="utf-8", timeout=300)
+    assert done.returncode == 0, done.stderr
+    for text in (done.stderr, (tmp_path / "run" / "log.txt").read_text("utf-8")):
+        assert [text.count(part) for part in ("training unet", "watch  ", "95 % interval", "test dice")] == [1] * 4
+
+
+@pytest.mark.slow
+def test_cross_validation_has_a_line_for_each_fold_and_one_table(on_terminal, tmp_path):
+    text = on_terminal("cv", *QUICK, "--folds", "2", "--resamples", "100", "--out", "cv")
+    assert [text.count(part) for part in ("test dice", "watch  ", "device  ", "medvid-run predict")] == [2, 2, 1, 1]
+    assert re.search(r"7 cases of 7 patients, 2 folds +result +95 % interval +baseline\nDice .*\n.*lv", text)
+    assert "| ---" not in text
+    assert "device  " in (tmp_path / "cv" / "fold1" / "log.txt").read_text("utf-8")
+
+
+def test_evaluate_lists_all_metrics_for_scripts_and_on_request(medvid, on_terminal, tiny_run, capsys):
+    words = ("evaluate", tiny_run, "evaluate.overlays=0", "--out")
+    results = StoredRun(tiny_run).record["results"]
+    line = f"dice/lv                      {results['dice/lv']:.4f}\n"
+    medvid(*words, "piped")
+    out = capsys.readouterr().out
+    assert line in out
+    assert [each.split()[0] for each in out.splitlines()] == list(results)
+    assert line in on_terminal(*words, "verbose", "--verbose")
+    text = on_terminal(*words, "brief")
+    assert line not in text
+    assert "(lv): Dice" in text
+    assert text.endswith("evaluation.html\n")
+
+
+def test_the_list_of_plugins_and_the_check_of_data_fit_a_terminal(on_terminal):
+    brief, whole = on_terminal("plugins", "list"), on_terminal("plugins", "list", "--verbose")
+    assert [name for name in re.findall(r"(?m)^  (\S+)", whole) if name not in brief] == []
+    assert brief.count("\n") < whole.count("\n") / 3
+    assert "7 of 7 patients" in on_terminal("data", "check", "echo-phantom", *DATA)
+
+
+@pytest.mark.parametrize(("terms", "is_shown"), [("Apache-2.0", False), ("MIT, for research only", True), ("", True)])
+def test_the_header_keeps_time_notes_and_restrictions(tiny_run, capsys, terms, is_shown):
+    plan = Plan((Choice("network", "a U-Net"), Choice("size", "48 x 48"), Choice("schedule", "about 9 min")))
+    weights = {"name": "theirs", "terms": terms, "trained_on": ""}
+    record = StoredRun(tiny_run).record | {"plan": plan.to_dict(), "weights": weights, "notes": ["add patients"]}
+    capsys.readouterr()
+    with open_console("train"):
+        say_header(Progress(), record)
+    text = capsys.readouterr().err
+    assert re.findall(r"(?m)^(?:plan|note) +(.*)", text) == [
+        "network: a U-Net",
+        "schedule: about 9 min",
+        "add patients",
+    ]
+    assert ("terms  " in text) == is_shown
+
+
+@pytest.mark.parametrize(("value", "shown"), [("1", "a detail\n"), ("0", ""), ("", "")])
+def test_the_environment_can_ask_for_details(monkeypatch, capsys, value, shown):
+    monkeypatch.setenv("MEDVID_VERBOSE", value)
+    with open_console("train"):
+        Progress().say("a detail", "detail")
+    assert capsys.readouterr().err == shown
+
+
+def test_the_log_outlasts_a_failing_disk_and_keeps_warnings_and_errors(tmp_path, recwarn):
+    @keep_log(tmp_path / "run")
+    def fail():
+        Progress().say("心臓 \udcff \x1b[2J", "detail")
+        (tmp_path / "run").mkdir()
+        warnings.warn("mind this", stacklevel=1)
+        raise ValueError("a bug")
+
+    with pytest.raises(ValueError, match="a bug"):
+        fail()
+    log = (tmp_path / "run" / "log.txt").read_text("utf-8")
+    assert re.search(r"(?s)心臓 \\udcff \\x1b\[2J.*warning  mind this.*Traceback.*ValueError: a bug", log)
+    assert "mind this" in str(recwarn.pop(UserWarning).message)
+
+
+def test_prose_is_wrapped_but_commands_and_paths_are_not():
+    assert wrap("note     one two three four", 22) == "note     one two three\n         four"
+    assert wrap("  one two three", 10) == "  one two\n    three"
+    for line in ('predict  medvid-run predict "my long run" VIDEO', "watch    my long run/report.html"):
+        assert wrap(line, 22) == line
