@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import re
+from collections import defaultdict
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
@@ -24,6 +25,9 @@ from medvid_core.specs import ModelSpec, Spec, resolve
 
 ROOT = Path(__file__).parents[1]
 PART = re.compile(r"^(<!-- medvid: (\S+)([^\n]*?) -->)\n.*?^<!-- end -->$", re.MULTILINE | re.DOTALL)
+COMMON_OPTIONS = ("--help", "--verbose", "--strict-plugins", "--device")
+"""Options that the page of commands explains once, at its top."""
+_SETTING_COLUMNS = ("key", "type", "default", "meaning")
 _ADDRESS = re.compile(r"https://\S*[\w/]")
 
 PLUGIN_TYPES = {
@@ -74,12 +78,17 @@ def _escape(cell: str) -> str:
 
 
 def code(value: object) -> str:
-    """Return a value as it is typed in a configuration."""
+    """Return a value as a span of code."""
+    return f"`{_format_value(value)}`" if value != "" else "empty"
+
+
+def _format_value(value: object) -> str:
+    """Return a value as it is typed on the command line."""
     if isinstance(value, bool) or value is None:
-        return f"`{'null' if value is None else str(value).lower()}`"
+        return "null" if value is None else str(value).lower()
     if isinstance(value, tuple | list):
-        return f"`[{', '.join(map(str, value))}]`"
-    return f"`{value}`" if value != "" else "empty"
+        return f"[{','.join(map(_format_value, value))}]"
+    return str(value)
 
 
 def commands() -> dict[str, argparse.ArgumentParser]:
@@ -93,15 +102,28 @@ def commands() -> dict[str, argparse.ArgumentParser]:
 
 
 def options(*command: str) -> str:
-    """Return the options of a sub-command."""
+    """Return the options of a sub-command, without the common ones."""
     rows = []
     for action in commands()[" ".join(command)]._actions:
+        if set(action.option_strings) & set(COMMON_OPTIONS):
+            continue
         name = ", ".join(action.option_strings) or str(action.metavar or action.dest)
         if action.option_strings and action.nargs != 0:
             choices = "{" + ",".join(action.choices) + "}" if action.choices else action.dest.upper()
             name += f" {action.metavar or choices}"
         rows.append((f"`{name}`", action.help or ""))
     return table(("argument", "meaning"), rows)
+
+
+def common_options() -> str:
+    """Return each of the common options, with the commands that take it."""
+    parsers, users = commands(), defaultdict(list)
+    for name, parser in parsers.items():
+        for action in parser._actions:
+            if set(action.option_strings) & set(COMMON_OPTIONS):
+                users[code(", ".join(action.option_strings)), action.help].append(name)
+    rows = [(*option, "all" if len(names) == len(parsers) else ", ".join(names)) for option, names in users.items()]
+    return table(("option", "meaning", "commands"), rows)
 
 
 def meanings(config_class: type) -> dict[str, str]:
@@ -128,7 +150,7 @@ def key_rows(prefix: str, config_class: type) -> list[tuple[str, str, str, str]]
 
 def keys(section: str) -> str:
     """Return every key of one of core's sections."""
-    return table(("key", "type", "default", "meaning"), key_rows(section, SECTIONS[section]))
+    return table(_SETTING_COLUMNS, key_rows(section, SECTIONS[section]))
 
 
 def find(kind: str, name: str) -> Spec:
@@ -136,32 +158,50 @@ def find(kind: str, name: str) -> Spec:
     return plugins.registry().find(kind, name).spec
 
 
-def settings(kind: str, name: str) -> str:
-    """Return the settings of an installed component."""
-    spec = find(kind, name)
-    config = getattr(spec, "config", "")
+def settings(kind: str, name: str, explained: dict[tuple[str, ...], str] | None = None) -> str:
+    """Return the settings of an installed component.
+
+    `explained` says under which component the page has already shown a row, and gains the new rows. A setting whose
+    type, default and meaning are all the same as there is only named.
+    """
+    explained = {} if explained is None else explained
     section = "preprocess" if kind == "preprocessor" else kind
-    rows = key_rows(section, resolve(config)) if config else []
-    return table(("key", "type", "default", "meaning"), rows) if rows else "No settings."
+    rows = defaultdict(list)
+    for row in key_rows(section, resolve(find(kind, name).config)):
+        rows[explained.setdefault(row, name)].append(row)
+    parts = [table(_SETTING_COLUMNS, rows.pop(name))] if name in rows else []
+    parts += [f"As for [{other}](#{other}): {', '.join(row[0] for row in same)}." for other, same in rows.items()]
+    return "\n\n".join(parts) or "No settings."
 
 
-def all_settings(kind: str) -> str:
-    """Return a section for every installed component of a kind, with its summary and its settings."""
-    specs = [entry.spec for entry in _list_ours(kind)]
-    return "\n\n".join(f"## {spec.name}\n\n{_summary(spec)}\n\n{settings(kind, spec.name)}" for spec in specs)
+def dataset_settings() -> str:
+    """Return a section for every data set. The manifest comes first, because many others share its settings."""
+    specs = sorted((entry.spec for entry in _list_ours("dataset")), key=lambda spec: spec.name != "manifest")
+    explained: dict[tuple[str, ...], str] = {}
+    return "\n\n".join(
+        f"## {spec.name}\n\n{_summary(spec)}\n\n{settings('dataset', spec.name, explained)}" for spec in specs
+    )
 
 
 def model_settings() -> str:
     """Return a section for every model, with its settings and, if it has any, its presets."""
-    specs = [entry.spec for entry in _list_ours("model")]
-    parts = ((f"## {spec.name}", settings("model", spec.name), presets(spec.name)) for spec in specs)
-    return "\n\n".join(part for own in parts for part in own if part)
+    explained: dict[tuple[str, ...], str] = {}
+    parts = []
+    for name in (entry.spec.name for entry in _list_ours("model")):
+        parts += [f"## {name}", settings("model", name, explained), presets(name, explained)]
+    return "\n\n".join(filter(None, parts))
 
 
 def all_weights() -> str:
-    """Return a section for every model that lists published weights."""
-    names = [entry.spec.name for entry in _list_ours("model") if entry.spec.card.weights]
-    return "\n\n".join(f"## {name}\n\n{weights(name)}" for name in names)
+    """Return the published weights, in one section for each group of models that accepts the same ones."""
+    models, sections = defaultdict(list), defaultdict(list)
+    for entry in _list_ours("model"):
+        for each in entry.spec.card.weights:
+            models[f"`{each.name}`", each.trained_on, each.terms, each.download].append(entry.spec.name)
+    for row, names in models.items():
+        sections[", ".join(names)].append(row)
+    head = ("name", "trained on", "terms", "download")
+    return "\n\n".join(f"## For {names}\n\n{table(head, rows)}" for names, rows in sections.items())
 
 
 def python_api() -> str:
@@ -187,40 +227,35 @@ def _list_ours(kind: str) -> list[plugins.Provided]:
 
 
 def card(kind: str, name: str) -> str:
-    """Return where a component comes from, and on what terms."""
-    spec = find(kind, name)
-    rows = [
-        (item.name.replace("_", " "), getattr(spec.card, item.name))
-        for item in dataclasses.fields(spec.card)
-        if item.name != "weights"
+    """Return what a component is, where it comes from, and on what terms."""
+    about = find(kind, name).card
+    lines = [
+        f"- **{item.name.replace('_', ' ').capitalize()}:** {text}"
+        for item in dataclasses.fields(about)
+        if item.name not in ("summary", "weights") and (text := getattr(about, item.name))
     ]
-    return table(("", name), [(f"**{label}**", _ADDRESS.sub(r"<\g<0>>", text)) for label, text in rows if text])
+    return _ADDRESS.sub(r"<\g<0>>", "\n".join([about.summary, "", *lines]))
 
 
-def weights(name: str) -> str:
-    """Return the published weights that a model's card lists."""
-    rows = [(f"`{each.name}`", each.trained_on, each.terms, each.download) for each in find("model", name).card.weights]
-    return table(("name", "trained on", "terms", "download"), rows)
-
-
-def presets(name: str) -> str:
-    """Return what each preset of a model sets, beside the recipe."""
+def presets(name: str, explained: dict[tuple[str, ...], str]) -> str:
+    """Return what the recipe and each preset of a model set. `explained` works as in `settings`."""
     spec = find("model", name)
     assert isinstance(spec, ModelSpec)
-    columns = {"recipe": spec.recipe, **spec.presets}
-    rows = [
-        (f"`{key}`", *(code(values[key]) if key in values else "" for values in columns.values()))
-        for key in dict.fromkeys(key for values in columns.values() for key in values)
-    ]
-    return table(("key", *columns), rows) if rows else ""
+    lines = []
+    for title, values in {"recipe": spec.recipe, **spec.presets}.items():
+        typed = ", ".join(f"`{key}={_format_value(value)}`" for key, value in values.items())
+        if typed and (first := explained.setdefault((title, typed), name)) != name:
+            typed = f"as for [{first}](#{first})"
+        lines.append(f"- **{title}:** {typed or 'no changes'}")
+    return "\n".join(lines)
 
 
 def listing(kind: str) -> str:
-    """Return everything of a kind that core and the plugins of this repository offer."""
-    entries = _list_ours(kind)
-    return table(
-        ("name", "from", "what it is"), [(f"`{e.spec.name}`", e.distribution, _summary(e.spec)) for e in entries]
-    )
+    """Return links to the sections about all components of a kind, by the package that offers them."""
+    links = defaultdict(list)
+    for entry in _list_ours(kind):
+        links[entry.distribution].append(f"[{entry.spec.name}](#{entry.spec.name})")
+    return "\n".join(f"- {package}: {', '.join(own)}" for package, own in links.items())
 
 
 def scan_backends() -> str:
@@ -259,9 +294,10 @@ def results(name: str) -> str:
 
 RENDERERS: dict[str, Callable[..., str]] = {
     "options": options,
+    "common-options": common_options,
     "keys": keys,
     "settings": settings,
-    "all": all_settings,
+    "dataset-settings": dataset_settings,
     "plugin-api": plugin_api,
     "card": card,
     "python-api": python_api,

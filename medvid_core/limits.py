@@ -1,6 +1,6 @@
 """The largest inputs that medvid takes. Past a limit, a file is refused before it costs time or memory.
 
-docs/reference/limits.md lists them.
+docs/reference/file-formats.md lists them.
 """
 
 __all__ = ["FRAMES", "FRAME_PIXELS"]

@@ -32,15 +32,30 @@ def test_navigation_holds_every_page_once(docs):
     assert sorted(nav_pages(configuration(docs)["nav"])) == sorted(docs.pages())
 
 
+def test_the_home_page_links_to_every_page(docs):
+    home = docs.source("index.md")
+    assert [page for page in docs.pages() if f"]({page})" not in home] == ["index.md"]
+
+
+def test_a_shared_setting_is_explained_again_only_if_it_differs(docs):
+    explained = {}
+    docs.generator.settings("model", "cnn-gru", explained)
+    own, _, shared = docs.generator.settings("model", "cnn-transformer", explained).partition("As for [cnn-gru]")
+    assert "| `model.layers` |" in own  # it has another default
+    assert "`model.encoder`" in shared
+    assert "`model.encoder`" not in own
+
+
 def test_every_command_and_option_is_documented(docs):
     page = docs.source("reference/cli.md")
+    common = page.partition("\n## Common options\n")[2].partition("\n## ")[0]
     for name, parser in docs.generator.commands().items():
         section = page.partition(f"\n## {name}\n")[2].partition("\n## ")[0]
         assert section, f"no section for the command {name}"
         for action in parser._actions:
             assert action.help, f"{name} {action.dest} has no help text"
             for option in action.option_strings or [action.metavar or action.dest]:
-                assert option.replace("|", r"\|") in section, f"{name} {option} is not documented"
+                assert option.replace("|", r"\|") in common + section, f"{name} {option} is not documented"
 
 
 def test_every_key_of_core_is_documented_with_its_meaning(docs):
@@ -80,10 +95,11 @@ def test_every_component_and_setting_is_documented(docs, kind, page):
     for provided in plugins.registry().provided[kind]:
         if provided.distribution not in OURS:
             continue  # others that happen to be installed document themselves
-        assert f"## {provided.spec.name}\n" in text
+        section = text.partition(f"## {provided.spec.name}\n")[2].partition("\n#")[0]
+        assert section, f"no section for {provided.full_name}"
         config_class = resolve(provided.spec.config)
         for key, _kind, _default, meaning in docs.generator.key_rows(kind, config_class):
-            assert key in text, f"{provided.full_name}: {key} is not documented"
+            assert key in section, f"{provided.full_name}: {key} is not documented"
             assert meaning, f"the docstring of {config_class.__name__} does not say what {key} means"
 
 

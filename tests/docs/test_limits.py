@@ -1,4 +1,4 @@
-"""The page of limits states those that are in force."""
+"""The manual states the limits that are in force."""
 
 import re
 from pathlib import Path
@@ -8,7 +8,7 @@ from medvid_core.config.settings import MOST_PIXELS
 from medvid_deploy.serve.limits import Limits
 from medvid_standard import limits as of_standard
 
-PAGE = (Path(__file__).parents[2] / "docs/reference/limits.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/reference/file-formats.md").read_text("utf-8")
 
 
 def test_every_limit_is_stated_with_its_value():

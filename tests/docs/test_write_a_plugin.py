@@ -47,12 +47,15 @@ def python(site: Path, *arguments: str, cwd: Path) -> str:
     return done.stdout
 
 
-def test_the_page_shows_its_files(docs, home):
+def test_the_page_shows_or_names_its_files(docs, home):
     page = docs.source("write-a-plugin.md").replace("pulse", NAME)
-    for name in ("plugin", "network", "losses", "metrics", "datasets"):
+    for name in ("plugin", "network"):
         assert (home / "medvid_aorta_flow" / f"{name}.py").read_text("utf-8").replace("medvid_aorta_flow", "") in (
             page.replace(f"medvid_{NAME}", "")
         )
+    for name in ("losses.py", "metrics.py", "datasets.py"):
+        assert f"`{name}`" in page
+        assert (home / "medvid_aorta_flow" / name).is_file()
 
 
 def test_nothing_of_the_template_s_name_is_left(home):

@@ -1,6 +1,6 @@
 """The largest inputs that only this package reads; those of the core are in `medvid_core.limits`.
 
-docs/reference/limits.md lists them.
+docs/reference/file-formats.md lists them.
 """
 
 TABLE_ROWS = 10_000_000
