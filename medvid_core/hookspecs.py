@@ -293,6 +293,11 @@ def medvid_measure(
 
 
 @hookspec
+def medvid_observer(session: Session) -> object:
+    """Return an object whose hooks observe this one run, or None. The session is complete once the run starts."""
+
+
+@hookspec
 def medvid_run_started(run: Run, cases: Sequence[Case], clip: ClipConfig) -> None:
     """Observe the start of a run, after its folder was made.
 
@@ -336,6 +341,16 @@ def medvid_scored(scored: Scored) -> None:
 @hookspec
 def medvid_predicted(predicted: Predicted) -> None:
     """Show the predictions for one case, in the process that made them. Masks and tables are already written."""
+
+
+@hookspec
+def medvid_listed(
+    folder: Path, rows: Sequence[Mapping[str, str]], cautions: Sequence[str], unread: Mapping[str, str]
+) -> None:
+    """Show all predictions in a ``folder``, at the end of ``predict``. ``rows`` are those of ``predictions.csv``.
+
+    ``cautions`` apply to every answer of the model, and ``unread`` says by case id why a video has no prediction.
+    """
 
 
 # -- Around every command ----------------------------------------------------------------------------------------------

@@ -80,6 +80,8 @@ def predict(
     background where the network saw nothing. ``<case>/made.json`` says how the video was adapted to the model, and with
     ``clip.fan_crop``, ``<case>/crop.json`` gives the crop in source pixels.
 
+    ``predictions.html`` shows every case with its overlay, its numbers and its cautions.
+
     A command that was stopped goes on where it was if it is repeated: with the same model, settings and videos.
 
     Args:
@@ -211,6 +213,7 @@ class _Job:
         waiting = create_waiting_group(processes.num_processes)
         if processes.is_main_process and (table := write_list(out)):
             self.predictor.progress.say(f"list     {table}")
+            self._show_list(table, unread)
         if self.writer and processes.is_main_process:
             self.writer.finish()
         # this waits until all is written: a process that ends with an error ends all
@@ -218,9 +221,19 @@ class _Job:
         remarks = gather_results(own, processes.num_processes, waiting)
         self.predictor.say("note", group_remarks({name: notes for name, (notes, _) in remarks.items()}))
         self.predictor.say("caution", unlike_lines({name: caution for name, (_, caution) in remarks.items()}))
+        if (page := out / "predictions.html").is_file():
+            self.predictor.progress.say(f"page     {page}")
         report_failed(unread)
         if self.failed:
             raise self.failed[0]
+
+    def _show_list(self, table: Path, unread: Mapping[str, str]) -> None:
+        """Let plugins show all predictions together."""
+        rows, cautions = list(read_rows(table)), self.predictor.cautions()
+        try:
+            self.reports.notify("medvid_listed", folder=table.parent, rows=rows, cautions=cautions, unread=unread)
+        except ReportError as error:  # the writer and the other processes are waiting
+            self.failed.append(error)
 
 
 def _read_mask(file: Path) -> Array:

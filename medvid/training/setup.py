@@ -152,11 +152,15 @@ def build_session(start: Start) -> Session:
         run=Run(start.directory, main=accelerator.is_main_process),
         data=data,
         items=_items(start, data, built.info),
-        observers=Observers(registry, trackers, enabled=accelerator.is_main_process),
+        observers=Observers(registry, enabled=False),
         progress=progress,
         prepared=prepared,
         notes=changes,
     )
+    if accelerator.is_main_process:
+        offered = registry.manager.hook.medvid_observer(session=session)
+        trackers |= {f"{type(each).__module__}:{number}": each for number, each in enumerate(offered)}
+        session.observers = Observers(registry, trackers)
     return session
 
 

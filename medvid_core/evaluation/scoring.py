@@ -45,17 +45,8 @@ from medvid_core.runtime.processes import create_waiting_group, gather_results
 from medvid_core.specs import MetricSpec, ModelSpec, OutputSpec, check_tasks, load_module
 from medvid_core.tasks import masks_of, task_of, without_masks
 
-_NO_METRICS = (
-    "case_id",
-    "group_id",
-    "frames",
-    "fps",
-    "scored_frames",
-    "problem",
-    "adapted",
-    "doubtful",
-    "estimated_dice",
-)
+_ABOUT_THE_CASE = ("case_id", "group_id", "frames", "fps", "scored_frames")
+_NO_METRICS = (*_ABOUT_THE_CASE, "problem", "adapted", "doubtful", "estimated_dice")
 
 
 class CaseRow(dict[str, Any]):
@@ -79,7 +70,7 @@ class CaseRow(dict[str, Any]):
 
 @dataclass(frozen=True)
 class Scorer:
-    """Everything needed to score a model on cases, except the model and the cases."""
+    """Everything needed to score a model on cases, except the model and the cases. ``on_masks`` sees each block."""
 
     outputs: tuple[OutputSpec, ...]
     metrics: tuple[Metric | CaseMetric, ...]
@@ -89,6 +80,7 @@ class Scorer:
     pointing: Pointing | None = None
     watch: Watch = lambda frame, frames: None
     matching: Matching | None = None
+    on_masks: Callable[[Case, FrameBlock], None] = lambda case, block: None
 
     @property
     def masks(self) -> OutputSpec | None:
@@ -120,6 +112,7 @@ class Scorer:
         own = masks_of(self._predicted)
         assert own is not None
         for block in segment_case(model, own, case, self.windows, self.prompts(case)):
+            self.on_masks(case, block)
             yield replace(block, probabilities=self._convert({own.name: block.probabilities})[own.name])
 
     def predict(self, model: nn.Module, case: Case, adaptation: Adaptation | None = None) -> ScoredCase:

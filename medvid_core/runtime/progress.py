@@ -52,6 +52,7 @@ class Progress:
         )
         self._training: int | None = None
         self.score = ""  # of the latest validation; it is shown in place of the loss
+        self.time_left = TimeLeft(0, 0, 1)
         self._live: Any = None
         self._tracked: tuple[Any, str] | None = None
         self._began = self._said_at = time.monotonic()
@@ -91,13 +92,13 @@ class Progress:
         """Show the bar of training steps; without ``time_left``, they are taken for one epoch without validation."""
         self._training = int(self._bars.add_task("training", total=total, completed=done, note="", left=""))
         self._steps, self._began = total, time.monotonic()
-        self._time_left = time_left or TimeLeft(total, done, total)
+        self.time_left = time_left or TimeLeft(total, done, total)
 
     def trained(self, step: int, loss: float) -> None:
         """Advance the training bar."""
         if self._training is not None:
-            self._time_left.stepped(step)
-            note, left = self.score or f"loss {loss:.4f}", self._time_left.text()
+            self.time_left.stepped(step)
+            note, left = self.score or f"loss {loss:.4f}", self.time_left.text()
             self._bars.update(self._training, completed=step, note=note, left=left)  # type: ignore[arg-type]
             self._in_a_line(f"training: step {step} of {self._steps}, {note}{left and f', {left}'}")
 

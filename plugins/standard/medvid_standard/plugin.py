@@ -26,6 +26,7 @@ from medvid_standard.catalogue.models import medvid_models as medvid_models
 if TYPE_CHECKING:
     from argparse import Namespace
     from contextlib import AbstractContextManager
+    from pathlib import Path
 
     from accelerate import Accelerator
     from torch import nn
@@ -339,6 +340,14 @@ def medvid_around_command(arguments: Namespace) -> AbstractContextManager[None]:
     return launched(arguments)
 
 
+@hookimpl
+def medvid_observer(session: Session) -> object:
+    """Keep the report up to date while the run trains."""
+    from medvid_standard.report._live import LiveReport
+
+    return LiveReport(session)
+
+
 @hookimpl(tryfirst=True)
 def medvid_run_started(run: Run, cases: Sequence[Case], clip: ClipConfig) -> None:
     """Show the crop."""
@@ -363,3 +372,13 @@ def medvid_predicted(predicted: Predicted) -> None:
     from medvid_standard.report.show import show_predicted
 
     show_predicted(predicted)
+
+
+@hookimpl(tryfirst=True)
+def medvid_listed(
+    folder: Path, rows: Sequence[Mapping[str, str]], cautions: Sequence[str], unread: Mapping[str, str]
+) -> None:
+    """Write the page of all predictions."""
+    from medvid_standard.report._gallery import write_gallery
+
+    write_gallery(folder, rows, cautions, unread)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import base64
+import hashlib
 import html
 import math
 from collections.abc import Iterable, Mapping, Sequence
@@ -206,7 +208,7 @@ def _encodable(text: str) -> str:
     return text.encode("utf-8", "replace").decode("utf-8")
 
 
-_POLICY = "default-src 'none'; style-src 'unsafe-inline'; img-src data:; media-src data:"
+_POLICY = "default-src 'none'; style-src 'unsafe-inline'; img-src {0}; media-src {0}"
 
 
 def document(
@@ -216,8 +218,11 @@ def document(
     parts: Iterable[str],
     footer: str = "medvid",
     synthetic: bool = False,
+    *,
+    script: str = "",
+    loads_files: bool = False,
 ) -> str:
-    """Return a complete page that loads no resources and runs no scripts.
+    """Return a complete page. By default, it loads no resources and runs no scripts.
 
     Args:
         title: title of the page; text, like everything except the parts.
@@ -226,7 +231,13 @@ def document(
         parts: HTML, one after another; empty ones are left out.
         footer: the last line.
         synthetic: whether the page is about generated data.
+        script: the only script that may run; it must hold no text from a file.
+        loads_files: whether pictures and videos may come from files beside the page.
     """
+    policy = _POLICY.format("'self' file:" if loads_files else "data:")
+    if script:
+        policy += f"; script-src 'sha256-{base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()}'"
+        parts = [*parts, tag("script", script)]
     cautions = "".join(tag("p", caution, class_="caution") for caution in cautions_of(synthetic))
     above = tag("header", tag("h1", esc(title)) + tag("p", esc(subtitle)) + cautions)
     if said := "".join(tag("p", esc(note)) for note in notes):
@@ -235,7 +246,7 @@ def document(
     head = "\n".join(
         [
             '<meta charset="utf-8">',
-            f'<meta http-equiv="Content-Security-Policy" content="{esc(_POLICY)}">',
+            f'<meta http-equiv="Content-Security-Policy" content="{esc(policy)}">',
             '<meta name="viewport" content="width=device-width, initial-scale=1">',
             '<meta name="robots" content="noindex">',
             tag("title", esc(title)),

@@ -11,14 +11,17 @@ import math
 import os
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from fractions import Fraction
+from itertools import islice
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
 import av
 import numpy as np
+from av.error import FFmpegError
+from PIL import Image
 
 from medvid.prediction import palette
 from medvid_core.data import Source, image_size, portions
@@ -63,6 +66,13 @@ def read_together(frames: range, source: Source | None = None) -> Iterator[range
         if source.reader == "video":  # its decoder goes on where it was, so small groups cost nothing
             count = max(1, min(count, _TOGETHER // math.prod(image_size(source))))
     return (frames[first : first + count] for first in range(0, len(frames), count))
+
+
+def read_picture(path: Path, frame: int = 0) -> Image.Image | None:
+    """Return a frame of a video that `VideoWriter` has written; None if it cannot be read."""
+    with suppress(OSError, FFmpegError, StopIteration), av.open(f"file:{path}", "r", format="webm") as video:
+        return Image.fromarray(next(islice(video.decode(video=0), frame, None)).to_ndarray(format="rgb24"))
+    return None
 
 
 def _even(image: Bytes) -> Bytes:

@@ -33,7 +33,7 @@ def environment_section(run: RunData) -> str:
     return section(
         "How it was made",
         _costs(run),
-        details("The plan (preset=auto)", _plan(run)),
+        details("The plan (preset=auto)", describe_plan(run)),
         details(f"Configuration ({StoredRun.CONFIG})", _pre(run.config)),
         details("Where each setting came from", _flat(run.record.get("origins"))),
         details("Versions", _flat({**_map(run.record.get("versions")), **_map(run.record.get("plugins"))})),
@@ -72,7 +72,8 @@ def _costs(run: RunData) -> str:
     )
 
 
-def _plan(run: RunData) -> str:
+def describe_plan(run: RunData) -> str:
+    """Return each choice of the automatic plan with its reason; empty without a plan."""
     return facts((choice["topic"], choice["reason"]) for choice in _map(run.record.get("plan")).get("choices", ()))
 
 

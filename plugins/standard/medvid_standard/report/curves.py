@@ -107,7 +107,7 @@ def validation_curve(run: RunData) -> str:
         axes.plot(steps, values, color=INK, label="mean" if run.parts(name) else metric_name(name), marker="o", ms=2.5)
         if best in steps:
             axes.plot([best], values[steps == best], "o", ms=8, mfc="none", mec=INK, label=f"kept: step {best:.0f}")
-        axes.legend(loc="lower right" if run.higher_is_better(name) else "upper right")
+        axes.legend(loc="best")
         axes.set_title(f"Validation {metric_name(name)}")
         axes.set_xlabel("step")
 

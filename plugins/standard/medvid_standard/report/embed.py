@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +13,7 @@ from medvid.prediction import foreground, palette, to_hex
 from medvid_core.errors import counted
 from medvid_standard.render.draw import as_webp, data_uri
 from medvid_standard.render.text import as_float, esc, metric_name, number, section, tag
+from medvid_standard.render.video import read_picture
 from medvid_standard.report.names import name_class, name_number
 from medvid_standard.report.rundata import RunData
 
@@ -50,19 +51,48 @@ def overlays_section(run: RunData) -> str:
     return section("What it looks like", words, tag("div", figures, class_="cases"), lead=lead)
 
 
-def legend(run: RunData) -> str:
-    """Return the legend: the colour of each class, and the styles of prediction and annotation; empty without masks."""
-    classes = run.mask_classes
-    if not run.has_masks:
-        return ""
-    colours = palette(len(classes))
-    chips = []
+def show_extremes(run: RunData) -> str:
+    """Return one frame of the best case and one of the worst, for the first screen; empty without overlays."""
+    figures = ""
+    for kind in ("best", "worst"):
+        entry = next((entry for entry in run.overlays if entry.get("kind") == kind), {})
+        if picture := _read_picture(run, entry, entry.get("poster", 0)):
+            words = [kind.capitalize() if len(run.scored) > 1 else "", entry.get("phase"), _value(entry)]
+            figures += thumbnail(data_uri(as_webp(picture), "image/webp"), " · ".join(filter(None, words)))
+    key = tag("small", "Predicted in colour, annotated with dashes.") if run.has_masks else ""
+    return figures and tag("div", tag("div", figures, class_="frames") + key)
+
+
+def _read_picture(run: RunData, entry: Mapping[str, Any], frame: int = 0) -> Image.Image | None:
+    return read_picture(path, frame) if (path := _inside(run, entry, "video")) else None
+
+
+def thumbnail(source: str, caption: str) -> str:
+    """Return a picture above its caption, which is text."""
+    return tag("figure", f'<img src="{esc(source)}" alt="{esc(caption)}">' + tag("small", esc(caption)))
+
+
+def player(source: str, size: tuple[int, int], label: str, **attributes: str) -> str:
+    """Return a looping video, given its width and height, with room for the controls below its picture."""
+    video = tag("video", "", loop="", muted="", playsinline="", controls="", **attributes, src=source, aria_label=label)
+    return tag("div", video, class_="player", style=f"--shape:{size[0] / size[1]:.3f}")
+
+
+def legend(run: RunData, predicted: bool = True) -> str:
+    """Return the colour of each class and, beside ``predicted`` masks, the annotation's style; empty without masks."""
+    chips = list_colours(run.mask_classes, lambda label: name_class(run, label) + ", predicted" * predicted)
+    if predicted:
+        chips += tag("li", '<i class="dash"></i>annotation, dashed contour')
+    return tag("ul", chips, class_="legend") if run.has_masks else ""
+
+
+def list_colours(classes: Sequence[str], name: Callable[[str], str]) -> str:
+    """Return an item of a legend for each class of masks but the background."""
+    colours, chips = palette(len(classes)), ""
     for value, label in foreground(classes).items() if classes else ():
         colour = to_hex(colours[value])
-        chip = f'<i style="border-color:{colour};background:{colour}66"></i>'
-        chips.append(tag("li", f"{chip}{esc(name_class(run, label))}, predicted"))
-    chips.append(tag("li", '<i class="dash"></i>annotation, dashed contour'))
-    return tag("ul", "".join(chips), class_="legend")
+        chips += tag("li", f'<i style="border-color:{colour};background:{colour}66"></i>{esc(name(label))}')
+    return chips
 
 
 def _captioned(entry: Mapping[str, Any]) -> bool:
@@ -102,11 +132,8 @@ def _figure(run: RunData, entry: Mapping[str, Any], video: str, still: str) -> s
     caption += _list_measurements(run, case_id)
     media = ""
     what = "Video, with the prediction above it, of" if _captioned(entry) else "Prediction and annotation over"
-    if video:
-        media += (
-            f'<video autoplay loop muted playsinline controls src="{video}" '
-            f'aria-label="{esc(f"{what} {case_id}")}"></video>'
-        )
+    if video and (picture := _read_picture(run, entry)):
+        media += player(video, picture.size, f"{what} {case_id}", autoplay="")
     if still:
         below = "predictions below" if _captioned(entry) else "image above, overlay below"
         media += f'<img src="{still}" alt="{esc(f"Frames of {case_id}: {below}")}">'

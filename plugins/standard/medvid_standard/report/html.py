@@ -17,7 +17,7 @@ from medvid_standard.report import curves
 from medvid_standard.report._robustness import changes_section
 from medvid_standard.report.appendix import environment_section, notices
 from medvid_standard.report.cases import cases_section
-from medvid_standard.report.embed import overlays_section
+from medvid_standard.report.embed import overlays_section, show_extremes
 from medvid_standard.report.rundata import RunData, read_run
 from medvid_standard.report.summary import summary_section
 from medvid_standard.report.tables import metrics_section
@@ -46,7 +46,7 @@ def write_report(run: RunData, evidence: Evidence) -> Path:
     from medvid_core.io import write_text
 
     path = run.directory / "report.html"
-    parts = [*list_sections(run, evidence), *map(fold, (curves_section(run), environment_section(run)))]
+    parts = [*list_sections(run, evidence, curves_section(run)), fold(environment_section(run))]
     write_text(path, _make_document(run, parts))
     return path
 
@@ -59,9 +59,7 @@ def list_sections(run: RunData, evidence: Evidence, *more: str) -> list[str]:
     from medvid_standard.report import measurements, predictions, studies
 
     predictions.write_confusions(run, evidence)
-    if evidence.pixels is not None and len(run.mask_classes) > 1:
-        drawn = zip(run.mask_classes, evidence.pixels.sum(1), strict=True)
-        run = replace(run, absent=[label for label, pixels in drawn if not pixels])
+    run = mark_absent_classes(run, evidence)
     rest = (
         measurements.measurements_section(run),
         predictions.further_plots_section(run, evidence),
@@ -71,13 +69,21 @@ def list_sections(run: RunData, evidence: Evidence, *more: str) -> list[str]:
         studies.studies_section(run),
     )
     return [
-        summary_section(run),
+        summary_section(run, show_extremes(run)),
         overlays_section(run),
         predictions.predictions_section(run, evidence),
         changes_section(run),
         *more,
         *map(fold, rest),
     ]
+
+
+def mark_absent_classes(run: RunData, evidence: Evidence) -> RunData:
+    """Return the run with the classes that no scored case shows as `RunData.absent`."""
+    if evidence.pixels is None or len(run.mask_classes) < 2:
+        return run
+    drawn = zip(run.mask_classes, evidence.pixels.sum(1), strict=True)
+    return replace(run, absent=[label for label, pixels in drawn if not pixels])
 
 
 def fold(whole: str) -> str:

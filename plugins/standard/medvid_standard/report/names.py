@@ -17,7 +17,12 @@ _IN_UNIT_OF_TARGET = ("mae", "rmse", "mae-low", "bland-altman")
 
 def name_class(run: RunData, label: str) -> str:
     """Return ``Left ventricle (lv)`` for a structure of the vocabulary, and any other class as it is."""
-    known = term(label, "structure") if label in run.mask_classes else None
+    return name_structure(label) if label in run.mask_classes else label
+
+
+def name_structure(label: str) -> str:
+    """Return the name of a class of masks, spelt out if the vocabulary knows it."""
+    known = term(label, "structure")
     return f"{known.meaning} ({label})" if known and known.meaning.lower() != label.lower() else label
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -11,9 +11,9 @@ import numpy as np
 from av.error import FFmpegError
 from PIL import Image
 
-from medvid.prediction import palette
+from medvid.prediction import foreground, palette
 from medvid_core.arrays import Array
-from medvid_core.data import Case, read_case_masks, read_images
+from medvid_core.data import Case, image_size, read_case_masks, read_images
 from medvid_core.errors import MedvidError
 from medvid_core.evaluation import Scored
 from medvid_core.inference import FrameBlock, Predicted
@@ -21,16 +21,21 @@ from medvid_core.io import safe_names, write_json
 from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of
+from medvid_standard.measuring import gate
+from medvid_standard.measuring.beat import beat_obstacle
 from medvid_standard.render.captions import lines, write_captioned
 from medvid_standard.render.draw import LARGEST, Bytes, Still, draw, fitted_size, resize_image, resize_mask, strip
-from medvid_standard.render.video import OverlayWriter, read_together
+from medvid_standard.render.video import OverlayWriter, read_picture, read_together
 from medvid_standard.report.ranking import best_and_worst
 from medvid_standard.report.studies import leading
+from medvid_standard.vocabulary import term
 
 __all__ = ["OverlayWriter", "draw", "write_overlays"]
 
 FRAMES = 64
 """Maximum number of frames per video in the report, which keeps it small."""
+VIDEO, POSTER = "overlay.webm", "overlay.jpg"
+"""What ``predict`` draws for each case: the video, and one of its frames."""
 STILLS = 5
 LONGEST = 512
 """Longer side of a video in the report, in pixels."""
@@ -96,29 +101,50 @@ def _frames_of_part(block: FrameBlock, places: range, case: Case, wanted: range)
         yield ShownFrame(number, images[i], predicted[i], truth[i] if labelled[i] else None)
 
 
-def _still(frame: ShownFrame, colours: Array, aspect: float) -> Still:
+def name_phases(case: Case, classes: Sequence[str]) -> dict[int, str]:
+    """Return the names of the frames at the ends of a beat, if the data or the drawn left ventricle tell them."""
+    ends = gate.named_frames(case)
+    cavities = [value for value, label in foreground(classes).items() if term(label) == term("lv")]
+    drawn = [frame for frame in ends or range(case.frames) if case.is_labelled(frame)]
+    if len(cavities) == 1 and (len(drawn) == 2 or len(drawn) == case.frames <= FRAMES):
+        size = image_size(case.streams["video"])
+        areas = np.array([(read_case_masks(case, [frame], size)[0] == cavities[0]).sum() for frame in drawn])
+        if 0 < areas.min() < areas.max() and (len(drawn) == 2 or not beat_obstacle(areas**1.5, gate.duration(case))):
+            ends = drawn[areas.argmax()], drawn[areas.argmin()]  # tables mix the two up
+    return dict(zip(ends, ("end diastole", "end systole"), strict=False))
+
+
+def draw_still(frame: ShownFrame, colours: Array, aspect: float, phase: str = "", side: int = _STILL_LONGEST) -> Still:
+    """Return a small copy of a frame with and without its masks, labelled with its ``phase`` or else its number."""
     height, width = frame.image.shape[:2]
-    size = fitted_size(height, width, _STILL_SIDE, _STILL_LONGEST, aspect)
+    size = fitted_size(height, width, _STILL_SIDE, side, aspect)
     image = resize_image(frame.image, size)
     truth = None if frame.truth is None else resize_mask(frame.truth, size)
     drawn = draw(image, resize_mask(frame.predicted, size), truth, colours)
-    label = f"frame {frame.number}" + ("" if truth is not None else ", not annotated")
+    label = (phase or f"frame {frame.number}") + ("" if truth is not None else ", not annotated")
     return Still(label, image, drawn)
 
 
-def _write_overlay(blocks: Iterable[FrameBlock], case: Case, stem: Path, classes: int) -> dict[str, Any]:
+def _write_overlay(
+    blocks: Iterable[FrameBlock], case: Case, stem: Path, classes: int, names: Sequence[str] = ()
+) -> dict[str, Any]:
     """Write video and still strip of one case; return their entry for the index."""
     shown = shown_frames(case)
-    picks, stills, colours = still_frames(case, shown), [], palette(classes)
+    phases = {frame: phase for frame, phase in name_phases(case, names).items() if frame in shown}
+    picks = still_frames(replace(case, labelled=tuple(sorted(phases))) if phases else case, shown)
+    stills, colours, drawn_pixels = [], palette(classes), {}
     video, still = stem.with_name(f"{stem.name}.webm"), stem.with_name(f"{stem.name}.png")
     times_s = case.times_s[shown.start : shown.stop]
     with OverlayWriter(video, classes, case.fps, longest=LONGEST, times_s=times_s, aspect=case.shown_aspect) as writer:
         for frame in frames_of(blocks, case, shown):
             writer.write(frame.image, frame.predicted, frame.truth)
             if frame.number in picks:
-                stills.append(_still(frame, colours, case.shown_aspect))
+                stills.append(draw_still(frame, colours, case.shown_aspect, phases.get(frame.number, "")))
+                drawn_pixels[frame.number] = -1 if frame.truth is None else int(np.count_nonzero(frame.truth))
     strip(stills).save(still)
-    return {**_entry(case, video, still, shown, writer.fps), "shows": "masks"}
+    poster = next(iter(phases), max(drawn_pixels, key=drawn_pixels.__getitem__))
+    entry = _entry(case, video, still, shown, writer.fps)
+    return {**entry, "shows": "masks", "poster": poster - shown.start, "phase": phases.get(poster, "")}
 
 
 def _write_captions(case: Case, scored: ScoredCase, stem: Path, outputs: Sequence[OutputSpec]) -> dict[str, Any]:
@@ -167,7 +193,7 @@ def write_overlays(scored: Scored) -> list[dict[str, Any]]:
         try:
             if scorer.masks is not None:
                 blocks = scorer.segment(scored.model, case)
-                entry |= _write_overlay(blocks, case, directory / name, len(scorer.masks.classes))
+                entry |= _write_overlay(blocks, case, directory / name, len(scorer.masks.classes), scorer.masks.classes)
             else:
                 entry |= _write_captions(case, others[case_id], directory / name, scorer.others)
         except (MedvidError, OSError, FFmpegError) as error:
@@ -179,12 +205,12 @@ def write_overlays(scored: Scored) -> list[dict[str, Any]]:
 
 
 def write_predicted(predicted: Predicted) -> None:
-    """Write ``overlay.webm``: predicted masks, and annotated ones if there are any; without masks, captions.
+    """Write `VIDEO` and `POSTER`: predicted masks, and annotated ones if there are any; without masks, captions.
 
     Raises:
         DataError: a frame or mask cannot be read.
     """
-    path, case = predicted.folder / "overlay.webm", predicted.case
+    path, case = predicted.folder / VIDEO, predicted.case
     masks = masks_of(predicted.outputs)
     if masks is None:
         assert predicted.scored is not None
@@ -193,12 +219,24 @@ def write_predicted(predicted: Predicted) -> None:
         positive = ", ".join(each.label for each in first if each.positive) or "none"
         more = [f"positive at {first[0].rule}: {positive}"] if first else []
         write_captioned(path, case, predicted.scored, predicted.outputs, range(case.frames), LARGEST, more)
+        _write_poster(read_picture(path), predicted.folder)
         return
     classes, aspect = len(masks.classes), case.shown_aspect
+    poster, most_pixels = None, -1
     with OverlayWriter(path, classes, case.fps, longest=LARGEST, times_s=case.times_s, aspect=aspect) as writer:
         for numbers in read_together(range(case.frames), case.streams["video"]):
             images = read_images(case.streams["video"], numbers)
             truth, labelled = read_case_masks(case, numbers, images.shape[1:3])
             for place, number in enumerate(numbers):
                 with Image.open(predicted.masks[number]) as found:
-                    writer.write(images[place], np.asarray(found), truth[place] if labelled[place] else None)
+                    mask = np.asarray(found)
+                drawn = writer.write(images[place], mask, truth[place] if labelled[place] else None)
+                if (pixels := int(np.count_nonzero(mask))) > most_pixels:
+                    poster, most_pixels = Image.fromarray(drawn), pixels
+    _write_poster(poster, predicted.folder)
+
+
+def _write_poster(picture: Image.Image | None, folder: Path) -> None:
+    if picture is not None:
+        picture.thumbnail((LONGEST, LONGEST))
+        picture.save(folder / POSTER, quality=85)

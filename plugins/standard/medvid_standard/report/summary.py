@@ -32,8 +32,8 @@ SMALL = 10
 _PART = {"test": "held-out test", "val": "validation", "train": "training"}
 
 
-def summary_section(run: RunData) -> str:
-    """Return headline number, bars against the baselines, and the verdict in words."""
+def summary_section(run: RunData, pictures: str = "") -> str:
+    """Return headline number, bars against the baselines, any ``pictures`` (HTML), and the verdict in words."""
     name = run.headline
     if not name or math.isnan(run.result(name)):
         return section("Result", tag("p", esc(_no_result(run))))
@@ -49,6 +49,8 @@ def summary_section(run: RunData) -> str:
         run = leave_out_classes(run, absent)
     figure = tag("div", number(run.result(name)), class_="figure") + tag("p", esc(_what(run)))
     head = tag("div", tag("div", figure) + _bars(run), class_="result")
+    if pictures:
+        head = tag("div", head + pictures, class_="opening")
     sentences = [
         esc(left_out),
         _by_model(run),

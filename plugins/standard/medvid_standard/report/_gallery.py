@@ -1,0 +1,101 @@
+"""The page of ``predict``: every video with its overlay, numbers and caution. It links to the files beside it."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from urllib.parse import quote
+
+from PIL import Image
+
+from medvid_core.errors import counted
+from medvid_core.io import read_json, write_text
+from medvid_standard.measuring.reasons import IMPLAUSIBLE
+from medvid_standard.render.text import as_float, document, esc, facts, section, tag
+from medvid_standard.report.embed import list_colours, player
+from medvid_standard.report.names import name_structure
+from medvid_standard.report.overlay import POSTER, VIDEO
+
+_MOST_PLAYERS = 60
+"""Browsers limit the players in a page. Further videos get a picture that leads to them."""
+
+_NUMBERS = {
+    "ejection_fraction_percent": ("Ejection fraction", "{:.0f} %"),
+    "edv_ml": ("End-diastolic volume", "{:.0f} ml"),
+    "esv_ml": ("End-systolic volume", "{:.0f} ml"),
+    "estimated_dice": ("Estimated Dice", "{:.2f}"),
+}
+
+
+def write_gallery(
+    folder: Path, rows: Sequence[Mapping[str, str]], cautions: Sequence[str], unread: Mapping[str, str]
+) -> Path:
+    """Write ``predictions.html``; see the hook ``medvid_listed``."""
+    cases = [(row, (row.get("cautions") or "").removeprefix(" ".join(cautions)).strip()) for row in rows]
+    cases.sort(key=lambda case: not case[1])
+    models = list(dict.fromkeys(row["model"] for row in rows))
+    cards = [
+        _make_card(folder / row["folder"], row, caution, plays=place < _MOST_PLAYERS, names_model=len(models) > 1)
+        for place, (row, caution) in enumerate(cases)
+    ]
+    doubtful = sum(bool(caution) for _, caution in cases)
+    parts = [
+        section(f"Check these first: {counted(doubtful, 'case')} with a caution", *cards[:doubtful]),
+        section(
+            f"{counted(len(cards) - doubtful, 'case')} without a caution",
+            *cards[doubtful:],
+            lead="An answer can be wrong without a caution, too. Look at the video before you use its numbers.",
+        ),
+    ]
+    notes = [*cautions, *(f"No prediction for {name}: {reason}" for name, reason in unread.items())]
+    title, subtitle = f"Predictions for {counted(len(rows), 'case')}", f"model {', '.join(models)}"
+    footer = "medvid · All numbers are in predictions.csv. This page needs the folders beside it."
+    write_text(path := folder / "predictions.html", document(title, subtitle, notes, parts, footer, loads_files=True))
+    return path
+
+
+def _make_card(folder: Path, row: Mapping[str, str], caution: str, plays: bool, names_model: bool) -> str:
+    files = {"areas.svg": "areas over time", "frames.csv": "values of each frame", VIDEO: "video in full size"}
+    links = [tag("a", words, href=_link(folder, name)) for name, words in files.items() if (folder / name).is_file()]
+    words = [
+        tag("h3", esc(row["case_id"])),
+        caution and tag("p", esc(caution), class_="bad"),
+        facts([*_list_numbers(row), ("Adapted", row.get("adapted")), ("Model", row["model"] if names_model else "")]),
+        tag("p", esc(row["findings"])) if row.get("findings") else "",
+        tag("p", " · ".join(links)),
+    ]
+    return tag("article", _show_overlay(folder, row["case_id"], plays) + tag("div", "".join(words)))
+
+
+def _show_overlay(folder: Path, name: str, plays: bool) -> str:
+    try:
+        with Image.open(folder / POSTER) as image:
+            size = image.size
+    except OSError:  # as with --no-video
+        return ""
+    video, poster, label = _link(folder, VIDEO), _link(folder, POSTER), f"Prediction over {name}"
+    picture = f'<img loading="lazy" src="{poster}" width="{size[0]}" height="{size[1]}" alt="{esc(label)}">'
+    shown = player(video, size, label, poster=poster, preload="none") if plays else tag("a", picture, href=video)
+    classes = read_json(folder / "masks.json").get("classes", ())
+    return tag("figure", shown + tag("ul", list_colours(classes, name_structure), class_="legend"))
+
+
+def _link(folder: Path, name: str) -> str:
+    return f"{quote(folder.name)}/{name}"
+
+
+def _list_numbers(row: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+    """Yield the names and values of the columns that a reader looks for."""
+    yield from ((name, form.format(as_float(row[key]))) for key, (name, form) in _NUMBERS.items() if row.get(key))
+    for column, cell in row.items():
+        (kind, _, name), value = column.partition("/"), as_float(cell)
+        if kind in ("predicted", "decision", "score") and cell:
+            is_class = math.isnan(value) or any(other.startswith(f"p/{name}/") for other in row)
+            doubt = f" ({row[IMPLAUSIBLE + name]})" if row.get(IMPLAUSIBLE + name) else ""
+            yield f"{kind.capitalize()} {name.replace('/', ', ')}", (cell if is_class else f"{value:.4g}") + doubt
+        elif kind == "p" and value >= 0.005:
+            yield f"Probability of {name.replace('/', ': ', 1)}", f"{value:.2f}"
+        elif kind.startswith("largest_area_") and cell:
+            smallest = as_float(row.get(column.replace("largest", "smallest", 1)))
+            yield f"Area of {name}", f"{smallest:,.0f} to {value:,.0f} {'mm²' if kind.endswith('mm2') else 'pixels'}"
