@@ -286,12 +286,6 @@ def file(name: str) -> str:
     return f"```python\n# {name}\n{(TEMPLATE / name).read_text('utf-8')}```"
 
 
-def results(name: str) -> str:
-    """Return a page of ``benchmarks/results`` without its title, its headings one level lower."""
-    text = (ROOT / "benchmarks" / "results" / name).read_text("utf-8").partition("\n")[2]
-    return re.sub(r"<!--.*-->\n\n?", "", text).replace("\n## ", "\n### ")
-
-
 RENDERERS: dict[str, Callable[..., str]] = {
     "options": options,
     "common-options": common_options,
@@ -305,7 +299,6 @@ RENDERERS: dict[str, Callable[..., str]] = {
     "weights": all_weights,
     "list": listing,
     "file": file,
-    "results": results,
     "scan-backends": scan_backends,
 }
 
