@@ -1,27 +1,24 @@
-"""How good are the masks that ``medvid-run annotate`` spreads, and a Vivim trained on them?
+"""How good are the masks that ``medvid-run annotate`` spreads?
 
     python benchmarks/annotate.py DATA WORK
 
 DATA holds ``seg_vtus_thyroid`` and ``seg_colonoscopy_polyp``. Finished jobs are kept in WORK: repeat the command to
-resume, or start it twice to share the work. The process that finishes last prints the tables.
+resume.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
-import os
 import shutil
-import subprocess
 import sys
-from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 from xml.etree.ElementTree import Element, ElementTree, SubElement
 
 import numpy as np
-from filelock import FileLock, Timeout
+from measuring import measured, table
 from PIL import Image
 
 from medvid_core.data import Source, read_images
@@ -34,7 +31,7 @@ CLIPS = ("polyp", *SWEEPS)
 POLYP = "seg_colonoscopy_polyp/challenging_7_detectionsignal_480p.mp4"
 PLACES = (1 / 2, 1 / 6, 5 / 6, 1 / 3, 2 / 3)
 """Where frames are drawn, as shares of the clip: the first one, three or five of these."""
-COUNTS, TRAINED_FROM = (1, 3, 5), 3
+COUNTS = (1, 3, 5)
 
 
 class Clip:
@@ -90,16 +87,6 @@ def write_cvat(folder: Path, clips: Sequence[Clip], count: int) -> None:
     ElementTree(root).write(folder / "annotations.xml", "utf-8", xml_declaration=True)
 
 
-def medvid(log: Path, *words: object) -> float:
-    """Run a command, and return its CPU seconds."""
-    before = sum(os.times()[2:4])
-    with log.open("a") as file:
-        command = [sys.executable, "-m", "medvid", *map(str, words)]
-        if subprocess.run(command, stdout=file, stderr=file, stdin=subprocess.DEVNULL).returncode:
-            raise SystemExit(f"medvid-run {words[0]} failed: see {log}")
-    return sum(os.times()[2:4]) - before
-
-
 def clip_of(options: argparse.Namespace, name: str) -> Clip:
     return Clip(options.data, name, slice(0, options.frames, options.polyp_every if name == "polyp" else options.every))
 
@@ -111,10 +98,7 @@ def spread(options: argparse.Namespace, name: str, count: int) -> dict[str, Any]
     clip.write(videos)
     write_cvat(videos, [clip], count)
     words = ["dataset.mask_first_frame=0", "--image-size", options.image_size, "--yes"]
-    seconds = medvid(folder / "log.txt", "annotate", videos, *words)
-    if count == TRAINED_FROM:
-        shutil.copytree(videos, folder / "kept" / videos.name, dirs_exist_ok=True)
-        shutil.copytree(out, folder / "kept" / out.name, dirs_exist_ok=True)
+    measured(sys.executable, "-m", "medvid", "annotate", videos, *words)
     record, drawn = json.loads((out / "masks" / name / "record.json").read_text()), clip.drawn(count)
     dices = clip.dices(sorted((out / "masks" / name).glob("*.png")))
     if record["drawn"] != drawn or any(dices[frame] != 1 for frame in drawn):
@@ -124,60 +108,7 @@ def spread(options: argparse.Namespace, name: str, count: int) -> dict[str, Any]
     return {
         "dice": [dices[frame] for frame in frames],
         "copied": [dice(clip.truth[frame], clip.truth[other]) for frame, other in zip(frames, nearest, strict=True)],
-        "seconds": seconds,
     }
-
-
-def train(options: argparse.Namespace, name: str, masks: str) -> dict[str, Any]:
-    """Train on one sweep, and score its undrawn frames and the other sweep."""
-    kept, folder = options.work / name / "kept", options.work / name / masks
-    shutil.rmtree(folder, ignore_errors=True)
-    folder.mkdir()
-    data, log = kept / ("videos-annotated" if masks == "spread" else "videos"), folder / "log.txt"
-    words = [f"preset={options.preset}", f"train.max_steps={options.steps}", "split.val=0", "split.test=0"]
-    seconds = medvid(log, "--model", "vivim", "--data", data, "--out", folder / "run", *words)
-    clips = [clip_of(options, sweep) for sweep in SWEEPS]
-    for clip in clips:
-        clip.write(folder / "videos")
-    seconds += medvid(log, "predict", folder / "run", folder / "videos", "--out", folder / "predicted", "--no-video")
-    found = {"seconds": seconds}
-    for clip in clips:
-        dices = clip.dices(sorted((folder / "predicted" / clip.name / "masks").glob("*.png")))
-        seen = clip.drawn(TRAINED_FROM) if clip.name == name else []
-        found["same" if seen else "other"] = float(np.mean([d for frame, d in enumerate(dices) if frame not in seen]))
-    return found
-
-
-def two_commands(options: argparse.Namespace) -> dict[str, Any]:
-    """Go from six frames of each clip and one CVAT file to a report."""
-    folder = options.work / "two-commands"
-    clips = [Clip(options.data, name, slice(42, 48)) for name in CLIPS]
-    for clip in clips:
-        clip.write(folder / "videos")
-    write_cvat(folder / "videos", clips, 1)
-    shutil.rmtree(run := folder / "run", ignore_errors=True)
-    seconds = medvid(folder / "log.txt", "annotate", folder / "videos", "--image-size", options.image_size, "--yes")
-    words = ["--data", folder / "videos-annotated", "--out", run, f"preset={options.preset}", "train.max_steps=4"]
-    seconds += medvid(folder / "log.txt", "--model", "vivim", *words)
-    return {"report": (run / "report.html").is_file(), "seconds": seconds}
-
-
-def tables(results: Mapping[str, Any]) -> str:
-    masks = ["| clip | drawn frames | spread | nearest drawn mask, copied |", "| --- " * 4 + "|"]
-    for name in CLIPS:
-        for count in COUNTS:
-            result = results[f"{name}-{count}"]
-            dices = np.array(result["dice"])
-            masks.append(f"| {name} | {count} | {dices.mean():.3f} | {np.mean(result['copied']):.3f} |")
-    trained = ["| trained on | masks | its undrawn frames | the other sweep |", "| --- " * 4 + "|"]
-    for name in SWEEPS:
-        for kind in ("drawn", "spread"):
-            result = results[f"{name}-{kind}"]
-            trained.append(f"| {name} | {kind} | {result['same']:.3f} | {result['other']:.3f} |")
-    minutes = sum(result["seconds"] for result in results.values()) / 60
-    report = "produced" if results["two-commands"]["report"] else "did not produce"
-    last = f"The two commands {report} a report. All commands together took {minutes:.0f} CPU minutes."
-    return "\n\n".join([*map("\n".join, (masks, trained)), last])
 
 
 def main() -> None:
@@ -188,8 +119,6 @@ def main() -> None:
     parser.add_argument("--every", type=int, default=2, help="take every Nth frame of the sweeps")
     parser.add_argument("--polyp-every", type=int, default=3, help="take every Nth frame of the polyp clip")
     parser.add_argument("--frames", type=int, help="take none beyond this frame")
-    parser.add_argument("--preset", default="small")
-    parser.add_argument("--steps", type=int, default=100)
     options = parser.parse_args()
     options.work.mkdir(parents=True, exist_ok=True)
     settings = {key: value for key, value in vars(options).items() if key not in ("data", "work")}
@@ -197,23 +126,14 @@ def main() -> None:
         parser.error(f"{options.work} was begun with other options: see {noted}")
     write_json(noted, settings)
 
-    chains: dict[str, dict[str, Callable[[], dict[str, Any]]]] = {}
+    rows = []
     for name in CLIPS:
-        chains[name] = {f"{name}-{count}": partial(spread, options, name, count) for count in COUNTS}
-        for kind in ("drawn", "spread") if name in SWEEPS else ():
-            chains[name][f"{name}-{kind}"] = partial(train, options, name, kind)
-    chains["two-commands"] = {"two-commands": partial(two_commands, options)}
-    files = {job: options.work / f"{job}.json" for chain in chains.values() for job in chain}
-    for name, chain in chains.items():
-        try:
-            with FileLock(options.work / f"{name}.lock", timeout=0):
-                for job in (job for job in chain if not files[job].exists()):
-                    write_json(files[job], result := chain[job]())
-                    print(f"{job}: {result['seconds']:.0f} CPU s", file=sys.stderr)
-        except Timeout:
-            continue
-    if all(file.exists() for file in files.values()):
-        print(tables({job: json.loads(file.read_text()) for job, file in files.items()}))
+        for count in COUNTS:
+            if not (file := options.work / f"{name}-{count}.json").exists():
+                write_json(file, spread(options, name, count))
+            result = json.loads(file.read_text())
+            rows.append([name, str(count), *(f"{np.mean(result[key]):.3f}" for key in ("dice", "copied"))])
+    print(table(["clip", "drawn frames", "spread", "nearest drawn mask, copied"], rows))
 
 
 if __name__ == "__main__":

@@ -1,11 +1,11 @@
-"""How do models of masks hold on other scanners, and does the caution find their failures? Prints Markdown.
+"""How good are our masks of real patients, at home and on other scanners, and are their failures cautioned?
 
     python benchmarks/elsewhere.py PATIENTS --clips FOLDER_OR_FILE... --out runs/elsewhere
 
-PATIENTS holds ``camus-ends``, ``sunnybrook-ends``, ``larynx`` and the rival ``varied_unet.py``. Patients are set aside
-first. Each model is trained on the others by the bare command, and scored on them under the changes of
-``other_scanners.py``. The CAMUS models also predict the real echocardiograms of ``--clips``; their overlays are in
-``--out``. Finished parts are kept, so ``--only`` and ``--models`` can divide the work of about three hours.
+PATIENTS holds ``camus-ends``, ``sunnybrook-ends`` and ``larynx``. Patients are set aside first. Each model is trained
+on the others by the bare command, and scored on them as they are and under the changes of ``other_scanners.py``. The
+CAMUS models also predict the real echocardiograms of ``--clips``; their overlays are in ``--out``. Finished parts are
+kept, so ``--only`` and ``--models`` can divide the work of about three hours.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from measuring import say, table
+from measuring import RIVALS, measured, say, table
 from other_scanners import HELD_OUT, KNOWN, apply_changes
-from real_patients import measured, set_aside
+from real_patients import format_hearts, run_nnunet, score_hearts, set_aside
 from real_videos import Question, write_data
 
 import medvid
@@ -97,8 +97,8 @@ def predict_clips(run: Path, paths: Sequence[Path], out: Path) -> dict[str, str]
     return found
 
 
-def run_rival(patients: Path, data: Path, seconds: float) -> float:
-    words = (sys.executable, patients / "varied_unet.py", str(seconds), "colour", data / "train", data / "test")
+def run_rival(data: Path, seconds: float) -> float:
+    words = (sys.executable, RIVALS / "varied_unet.py", str(seconds), "colour", data / "train", data / "test")
     return float(re.findall(r"Dice ([\d.]+);", subprocess.check_output(words, encoding="utf-8"))[0])
 
 
@@ -128,12 +128,18 @@ def run_model(name: str, model: str, arguments: argparse.Namespace) -> None:
     count = min(MOST_CHANGED[model], len(cases))
     some = [cases[number * len(cases) // count] for number in range(count)]
     keep("unchanged", score_cases, predictor, cases, "unchanged")
+    if name == "camus":
+        keep("hearts", score_hearts, folder / "run", held, folder / "held")
+    if name == "camus" and model == "vivim" and arguments.nnunet:
+        keep(
+            "nnunet", run_nnunet, arguments.nnunet, data / "nnunet", folder, *map(medvid.open_dataset, (training, held))
+        )
     if name == "camus" and arguments.clips:
         keep("clips", predict_clips, folder / "run", arguments.clips, folder / "clips")
     for change in CHANGES[name]:
         keep(change, score_cases, predictor, some, change)
     if name == "larynx":
-        keep("rival", run_rival, arguments.patients, data, result["cost"]["cpu_s"])
+        keep("rival", run_rival, data, result["cost"]["cpu_s"])
     else:
         keep("time", compare_times, predictor, some)
 
@@ -175,6 +181,7 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", choices=CHANGES, default=list(CHANGES))
     parser.add_argument("--models", nargs="+", choices=MODELS, default=MODELS)
     parser.add_argument("--minutes", type=float, help="train.minutes; 24 on one thread equals the default on two")
+    parser.add_argument("--nnunet", metavar="PYTHON", help="an interpreter with nnunetv2, to train it on CAMUS too")
     parser.add_argument("--table", action="store_true", help="train nothing; show what is finished")
     arguments = parser.parse_args()
     for name in arguments.only:
@@ -186,6 +193,10 @@ def main() -> None:
         print(
             format_table(name, {model: dict(list_figures(name, each)) for model, each in results.items()}), end="\n\n"
         )
+        if hearts := {model: each["hearts"] for model, each in results.items() if "hearts" in each}:
+            if nnunet := results.get("vivim", {}).get("nnunet"):
+                hearts["nnU-Net 2D"] = nnunet
+            print(format_hearts(hearts), end="\n\n")
         if clips := {model: each["clips"] for model, each in results.items() if "clips" in each}:
             print(format_table("real clip", clips), end="\n\n")
 

@@ -93,6 +93,8 @@ def overhead(model: str, seconds: float, folder: Path) -> dict[str, float]:
     from medvid_core.training.step import compute_step_seed
 
     session = planned_session(model, folder)
+    cases = session.data.splits["train"]
+    session.observers.notify("medvid_run_started", run=session.run, cases=cases, clip=session.config.clip)
     batch = collate([session.build_dataset()[ClipKey(0, 0, 0)]] * session.batches.batch_size)
     schedule, plain = loop._Schedule(session), plain_step(session, batch)
     session.model.train()

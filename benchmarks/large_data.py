@@ -1,7 +1,7 @@
 """A real run over many synthetic index rows: time to the first step, memory, order; and what a clip costs to read.
 
-Run from the repository: ``python benchmarks/large_data.py --inputs FOLDER``. It prints the tables of
-``benchmarks/results/large_data.md``. Inputs that the folder lacks are made first.
+Run from the repository: ``python benchmarks/large_data.py --inputs FOLDER``. Inputs that the folder lacks are made
+first.
 """
 
 from __future__ import annotations

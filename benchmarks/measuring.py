@@ -7,23 +7,21 @@ import json
 import os
 import re
 import resource
-import statistics
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
-Key = TypeVar("Key", bound=Hashable)
-
+RIVALS = Path(__file__).with_name("rivals")
 MIB = 2**20
 
 
 def seconds(run: Callable[[], Any], device: torch.device) -> float:
-    """Wall time of one call; on a GPU between two CUDA events."""
+    """Time one call. On one thread of a CPU, this is CPU time, which other programs disturb least."""
     if device.type == "cuda":
         start, end = (torch.cuda.Event(enable_timing=True) for _ in range(2))
         start.record()
@@ -31,22 +29,21 @@ def seconds(run: Callable[[], Any], device: torch.device) -> float:
         end.record()
         end.synchronize()
         return start.elapsed_time(end) / 1000
-    before = time.perf_counter()
+    clock = time.process_time if device.type == "cpu" and torch.get_num_threads() == 1 else time.perf_counter
+    before = clock()
     run()
-    return time.perf_counter() - before
+    return clock() - before
 
 
-def interleaved(
-    runs: Mapping[Key, Callable[[], Any]], repeats: Mapping[Key, int], device: torch.device
-) -> dict[Key, list[float]]:
-    """Seconds of every call, in rounds A, B, C, A, B, C, …; fewer repeats are spread evenly over the rounds."""
-    rounds = max(repeats.values())
-    times: dict[Key, list[float]] = {name: [] for name in runs}
-    for number in range(rounds):
-        for name, run in runs.items():
-            if (number + 1) * repeats[name] // rounds > number * repeats[name] // rounds:
-                times[name].append(seconds(run, device))
-    return times
+def measured(*words: object) -> dict[str, float]:
+    """Run a program; return its CPU time, wall time and peak memory."""
+    say(" ".join(map(str, words)))
+    began, child = time.perf_counter(), subprocess.Popen(list(map(str, words)), stdout=sys.stderr)
+    _, status, used = os.wait4(child.pid, 0)
+    if status:
+        sys.exit(f"{words[0]} failed.")
+    peak = used.ru_maxrss / (2**30 if sys.platform == "darwin" else 2**20)
+    return {"cpu_s": used.ru_utime + used.ru_stime, "wall_s": time.perf_counter() - began, "peak_gib": peak}
 
 
 def forget_peak(device: torch.device) -> float:
@@ -99,14 +96,6 @@ def measure_in_child(script: str, *words: str, threads: int = 1) -> Any:
     if (found := in_child(script, *words, **thread_limits(threads))) is None:
         sys.exit(1)
     return found
-
-
-def mean_and_spread(values: Sequence[float]) -> str:
-    """The mean, ± the standard deviation if there are several values."""
-    if not values:
-        return "–"
-    spread = f" ± {statistics.stdev(values):.3f}" if len(values) > 1 else ""
-    return f"{statistics.mean(values):.3f}{spread}"
 
 
 def say(line: str) -> None:

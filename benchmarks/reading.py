@@ -1,7 +1,7 @@
-"""What it costs to decode clips for the first time: beside other decoders, by kind of file, and by container.
+"""What it costs to read clips: beside other decoders, by kind of file, by container, and from the frame cache.
 
 Run from the repository: ``python benchmarks/reading.py [--rivals FOLDER]``. torchcodec, decord and
-OpenCV get rows if they can be imported. The method is described in ``benchmarks/results/reading.md``.
+OpenCV get rows if they can be imported. The method is described in ``benchmarks/results/speed.md``.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -37,6 +38,13 @@ CONTAINERS = {
     "GIF": (".gif", "gif", 25),
 }
 """Ending, codec and frames between keyframes."""
+
+CHANGES = {"rotation_deg": 10.0, "scale": 0.12, "translate": 0.05, "brightness": 0.2, "contrast": 0.2, "gamma": 0.2}
+AUGMENTATIONS = {
+    "not augmented": {},
+    "augmented by OpenCV": {**CHANGES, "backend": "opencv"},
+    "augmented by torchvision": CHANGES,
+}
 
 Read = Callable[[int], Any]
 """Returns the clip that begins at a frame of an open video."""
@@ -192,13 +200,13 @@ OPENERS: dict[str, Callable[[str, bool], Read]] = {
 }
 
 
-def least(work: Callable[[], object], rounds: int, clock: Callable[[], float] = time.process_time) -> float:
+def least(work: Callable[[], object], rounds: int) -> float:
     """Return the seconds of the fastest round."""
     taken = []
     for _ in range(rounds):
-        start = clock()
+        start = time.process_time()
         work()
-        taken.append(clock() - start)
+        taken.append(time.process_time() - start)
     return max(min(taken), 1e-6)
 
 
@@ -275,17 +283,33 @@ def windows(folder: Path) -> dict[str, float]:
     return found
 
 
-def alone(folder: Path, frames: int, rounds: int) -> dict[str, float]:
-    """Return frames per second on the clock for one process that reads a whole video, as in prediction."""
-    starts = range(0, frames - WINDOW + 1, WINDOW)
-    work = functools.partial(read_clips, "medvid", folder / "1080p.mp4", True, [starts])
-    return {f"1080p to {SIDE}², in sequence": WINDOW * len(starts) / least(work, rounds, time.perf_counter)}
+def feed_epochs(folder: Path, augment: Mapping[str, Any]) -> float:
+    """Return frames per CPU second of the training loader, once the decoded frames are in its cache."""
+    from medvid_core.config.settings import AugmentConfig, ClipConfig, TrainConfig
+    from medvid_core.data.batches import expand_batch
+    from medvid_core.data.cases import Case, Source
+    from medvid_core.data.loader import ClipPlan
+    from medvid_core.data.sampling import ClipItem, RankBatches
+    from medvid_core.data.training_clips import TrainingClips, build_loader
+    from medvid_core.plugins import registry
+    from medvid_core.specs import ClipSpec
+
+    streams = {"video": Source(reader="video", paths=(str(folder / "1080p.mp4"),))}
+    cases, size, steps = [Case(case_id="a", group_id="a", frames=WINDOW, streams=streams)], 4, 5
+    clip, spec = ClipConfig(frames=WINDOW, size=(SIDE, SIDE)), ClipSpec()
+    config = SimpleNamespace(clip=clip, train=TrainConfig(), cache="")
+    with registry().manager.hook.medvid_frame_caches(
+        config=config, training=cases, validation=(), epochs=100, accelerator=None, say=print
+    ) as caches:
+        plan = ClipPlan(clip, spec, frame_cache=caches[0])
+        clips = TrainingClips(cases, [ClipItem(0, None)] * size, plan, AugmentConfig(**augment), 0)
+        clips.compact = True
+        batches = iter(build_loader(clips, RankBatches(0, size, size, 1, 0, 1, 0, steps), 0, pin=False))
+        return size * WINDOW / least(lambda: expand_batch(next(batches), spec, clip.padding), steps)
 
 
 def work(reader: str, folder: Path, frames: int, rounds: int) -> dict[str, dict[str, float]]:
     """Measure one reader in this process."""
-    if reader == "alone":
-        return {"alone": alone(folder, frames, rounds)}
     if hasattr(os, "sched_setaffinity"):  # libraries that count the cores then find one
         os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
     if reader != "medvid":
@@ -300,6 +324,7 @@ def work(reader: str, folder: Path, frames: int, rounds: int) -> dict[str, dict[
         "decoding": decoding(reader, folder, frames, rounds),
         "loading": loading(folder, rounds),
         "windows": windows(folder),
+        "cached": {name: feed_epochs(folder, augment) for name, augment in AUGMENTATIONS.items()},
     }
 
 
@@ -330,15 +355,14 @@ def main(words: Sequence[str] | None = None) -> None:
     given = [f"--{name}={value}" for name in ("rivals", "frames", "rounds") if (value := getattr(options, name))]
     with tempfile.TemporaryDirectory() as folder:
         write_inputs(Path(folder), options.frames, options.shrink)
-        cores, rivals = os.cpu_count() or 1, {}
+        rivals = {}
         ours = measure_in_child(__file__, *given, "--work", "medvid", folder)
-        ours |= measure_in_child(__file__, *given, "--work", "alone", folder, threads=cores)
         for reader in RIVALS:  # one that fails prints why, and gets no column
             rivals |= in_child(__file__, *given, "--work", reader, folder, **thread_limits()) or {}
     titles = {
         "decoding": "H.264 to uint8 clips, frames per CPU second",
         "loading": f"file to sample at {SIDE}², frames per CPU second",
-        "alone": f"one process on {cores} cores, frames per second",
+        "cached": "cache to batch, frames per CPU second",
         "windows": "64 × 48 pixels, frames per CPU second",
     }
     for part, title in titles.items():

@@ -1,10 +1,8 @@
 """Which signals find the worst masks of ``medvid-run annotate``? Prints Markdown.
 
-    python benchmarks/review.py frames DATA WORK
-    python benchmarks/review.py videos PATIENTS WORK
+    python benchmarks/review.py DATA WORK
 
-``frames`` ranks the followed frames of the clips of ``annotate.py``. ``videos`` ranks the masks that a briefly trained
-Vivim proposes for its test patients in ``camus-ends`` and ``dias-angiography``. Finished steps are kept in WORK.
+It ranks the followed frames of the clips of ``annotate.py``. Finished steps are kept in WORK.
 """
 
 from __future__ import annotations
@@ -18,21 +16,18 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from annotate import CLIPS, COUNTS, TRAINED_FROM, Clip, dice, medvid, write_cvat
+from annotate import CLIPS, COUNTS, Clip, dice
 from measuring import table
 
-from medvid import Predictor, open_dataset
 from medvid_annotate.drawings import Drawing
 from medvid_annotate.fusion import Fusion
 from medvid_annotate.model import IMAGE_SIZE, WEIGHTS, Tracker
 from medvid_annotate.plan import Keyframe, Plan
 from medvid_annotate.tracking import Found, follow, pass_length, read_step, write_pass
-from medvid_core.data import read_images, read_masks
+from medvid_core.data import read_images
 
 WORST = 0.2
 DISTANCE, LISTED = "distance from a drawn frame", "the doubt of `annotate`"
-SETS = {"CAMUS": ("camus-ends", 0.2), "DIAS": ("dias-angiography/manifest.csv", 0.6)}
-"""The data, and the share of their patients that is left for testing."""
 
 Signals = dict[str, list[float]]
 
@@ -81,19 +76,7 @@ class Followed:
         return [self.view(mask > 0) for mask, _, _ in results], [doubt for _, doubt, _ in results]
 
 
-def predict_from_drawn(clip: Clip, folder: Path) -> np.ndarray:
-    """Return the masks of a Vivim that has learnt from three drawn frames of the clip."""
-    if not (folder / "run" / "report.html").is_file():
-        clip.write(folder / "videos")
-        write_cvat(folder / "videos", [clip], TRAINED_FROM)
-        words = ["dataset.mask_first_frame=0", "train.minutes=1", "split.val=0", "split.test=0", "--yes"]
-        medvid(folder / "log.txt", "--model", "vivim", "--data", folder / "videos", "--out", folder / "run", *words)
-    if not (kept := folder / "masks.npz").is_file():
-        np.savez_compressed(kept, Predictor.load(folder / "run")(read_images(clip.source, clip.frames)).masks > 0)
-    return np.load(kept)["arr_0"]
-
-
-def measure_frames(plain: Followed, mirrored: Followed, modelled: np.ndarray, count: int) -> Signals:
+def measure_frames(plain: Followed, mirrored: Followed, count: int) -> Signals:
     """Return the Dice of each followed frame, and each signal for it."""
     clip, plan, rows = plain.clip, plain.plan(count), []
     (masks, doubts), (others, _) = plain.fuse(count), mirrored.fuse(count)
@@ -116,7 +99,7 @@ def measure_frames(plain: Followed, mirrored: Followed, modelled: np.ndarray, co
             "the mirrored clip disagrees": 1 - dice(mask, others[frame]),
             LISTED: doubts[frame],
         }
-        rows.append(row | ({"a model disagrees": 1 - dice(mask, modelled[frame])} if count >= TRAINED_FROM else {}))
+        rows.append(row)
     return {name: [float(row[name]) for row in rows] for name in rows[0]}
 
 
@@ -131,7 +114,7 @@ def rank_frames(data: Path, work: Path) -> str:
     for name in CLIPS:
         clip, folder = Clip(data, name, slice(0, None, 3 if name == "polyp" else 2)), work / name
         views = [Followed(clip, tracker, folder / view, view == "mirrored") for view in ("plain", "mirrored")]
-        measure = partial(measure_frames, *views, predict_from_drawn(clip, folder))
+        measure = partial(measure_frames, *views)
         runs[name] = [keep(folder / f"{count}.json", partial(measure, count)) for count in COUNTS]
     return f"{tabulate(runs)}\n\n{choose_on_others(runs)}"
 
@@ -140,7 +123,7 @@ def tabulate(runs: Mapping[str, Sequence[Signals]]) -> str:
     names = dict.fromkeys(name for each in runs.values() for run in each for name in run if name != "dice")
     rows = [["chance", *[f"{WORST:.2f}"] * (len(runs) + 1)]]
     for name in names:
-        shares = [np.mean([share_found(r[name], r["dice"]) for r in each if name in r]) for each in runs.values()]
+        shares = [np.mean([share_found(r[name], r["dice"]) for r in each]) for each in runs.values()]
         rows.append([name, *(f"{share:.2f}" for share in (*shares, np.mean(shares)))])
     return table(["signal", *runs, "mean"], rows)
 
@@ -158,54 +141,13 @@ def choose_on_others(runs: Mapping[str, Sequence[Signals]]) -> str:
     return table(["clip left out", "best signal on the others", "share found", "by distance", "by chance"], rows)
 
 
-def measure_videos(data: Path, run: Path) -> Signals:
-    """Return the Dice of each test video of a run, and each signal for it."""
-    predictor, rows = Predictor.load(run), []
-    tested = {line.partition(",")[0] for line in (run / "cases.csv").read_text().splitlines()}
-    for case in (case for case in open_dataset(data).cases if case.case_id in tested):
-        frames, labelled = read_images(case.streams["video"], range(case.frames)), case.labelled or range(case.frames)
-        plain = predictor(frames, mask_probabilities=True)
-        masks, soft = plain.masks, plain.mask_probabilities
-        labels, truth = range(1, max(2, soft.shape[1])), read_masks(case.streams["mask"], labelled, frames.shape[1:3])
-
-        def agree(one: np.ndarray, other: np.ndarray, labels: range = labels) -> float:
-            return np.mean([dice(a == n, b == n) for a, b in zip(one, other, strict=True) for n in labels])
-
-        margin = frames.shape[1] // 16
-        padded = np.pad(frames, [(0, 0), (margin, margin), (margin, margin), (0, 0)])
-        blurs = [expected_loss(p[n - (len(p) == 1)], m == n) for p, m in zip(soft, masks, strict=True) for n in labels]
-        rows.append(
-            {
-                "dice": agree(masks[list(labelled)], truth),
-                "the outline is blurred": np.mean(blurs),
-                "the mirrored video disagrees": 1 - agree(masks, predictor(frames[:, :, ::-1]).masks[:, :, ::-1]),
-                "the reversed video disagrees": 1 - agree(masks, predictor(frames[::-1]).masks[::-1]),
-                "the shrunk video disagrees": 1
-                - agree(masks, predictor(padded).masks[:, margin:-margin, margin:-margin]),
-            }
-        )
-    return {name: [float(row[name]) for row in rows] for name in rows[0]}
-
-
-def rank_videos(patients: Path, work: Path) -> str:
-    runs = {}
-    for name, (data, share) in SETS.items():
-        if not ((run := work / name) / "report.html").is_file():
-            words = ["--data", patients / data, "--out", run, "--yes", "train.minutes=4", f"split.test={share}"]
-            medvid(work / f"{name}.txt", "--model", "vivim", *words)
-        signals = keep(work / f"{name}.json", partial(measure_videos, patients / data, run))
-        runs[f"{name}, {len(signals['dice'])} videos"] = [signals]
-    return tabulate(runs)
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("what", choices=("frames", "videos"))
     parser.add_argument("data", type=Path)
     parser.add_argument("work", type=Path)
     options = parser.parse_args()
     options.work.mkdir(parents=True, exist_ok=True)
-    print((rank_frames if options.what == "frames" else rank_videos)(options.data, options.work))
+    print(rank_frames(options.data, options.work))
 
 
 if __name__ == "__main__":

@@ -8,45 +8,26 @@ from __future__ import annotations
 
 import argparse
 import datetime
-import os
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import redirect_stdout
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import Any
 
-import av
 import numpy as np
 import torch
 import torch.nn.functional as F
 from measuring import machine, say, seconds, table, verdict
-from PIL import Image
-from recipes import CLASSES, MASKS, RECIPES, Recipe, Workload, operations
+from recipes import RECIPES, Recipe, Workload, operations
+from rivals.libraries import rivals
 from torch import nn
 
 from medvid.system.devices import choose_backends, create_accelerator
-from medvid_core.models.build import create_model
 from medvid_standard.scaling.allocator import reuse_freed_memory
-from medvid_standard.tools.stream.stream import predict_stream
 
 TOLERANCE = {"float32": 1e-2, "bf16": 1e-1}
 """Largest acceptable distance from the outputs in plain float32. On recent GPUs, convolutions round to TF32."""
-
-FROZEN, ADAPTERS = RECIPES["MediViSTA-SAM, frozen"], RECIPES["MediViSTA-SAM, adapters"]
-FULL = "`preset=full`"
-SAMS = {
-    "frozen": FROZEN,
-    "adapters": replace(ADAPTERS, clips=2, frames=4),
-    FULL: replace(ADAPTERS, clips=1, frames=4, size=(256, 256)),
-}
-"""The batches on which a frame of MediViSTA-SAM is compared with one of transformers' SAM."""
-
-STREAMS = {FULL: 1, "CNN-Mamba, ResNet-18": 1, "CNN-Mamba, DINOv2-S": 6}
-"""The models that stream, with the stride of their clips."""
 
 Figures = dict[str, Any]
 Timer = Callable[[], float]
@@ -59,15 +40,15 @@ class Bench:
         self.arguments, self.device = arguments, create_accelerator().device
         self.timers: dict[str, Timer] = {}
 
-    def timer(self, run: Callable[[], object], frames: int = 1) -> Timer:
-        """Return a function that gives the seconds of a call, or of one of its frames."""
+    def timer(self, run: Callable[[], object]) -> Timer:
+        """Return a function that gives the seconds of a call."""
 
         def finished() -> None:
             run()
             if self.device.type == "mps":
                 torch.mps.synchronize()
 
-        return lambda: seconds(finished, self.device) / frames
+        return lambda: seconds(finished, self.device)
 
     def in_turns(self, timers: Mapping[str, Timer]) -> dict[str, float]:
         """Return the fastest time of each. They take turns, as a machine's speed drifts; short ones take more."""
@@ -108,84 +89,27 @@ class Bench:
         self.timers = {"forward": self.timer(work.forward), "step": self.timer(work.step)}
         return {**found, "error": error}
 
-    def open_frame(self, name: str, network: nn.Module | None = None) -> None:
-        """Get ready to time a ``frame`` of one of `SAMS`."""
-        recipe = self.sized(SAMS[name])
-        if network is not None:
-            recipe = replace(recipe, summary=ADAPTERS.summary)
-        else:
-            network = create_model(recipe.model, outputs=(MASKS,)) if name == FULL else recipe.network()
-        work = Workload(recipe, network, self.device, self.arguments.precision)
-        self.timers = {"frame": self.timer(work.forward, recipe.clips * recipe.frames)}
 
-    def open_stream(self, name: str, video: str) -> None:
-        """Get ready to time a ``frame`` of a video that one of `STREAMS` streams."""
-        if name in RECIPES:
-            recipe = self.sized(RECIPES[name])
-            network = recipe.network()
-            network.medvid = replace(network.medvid, size=recipe.size, stride=STREAMS[name])
-        else:
-            network = create_model("cnn-mamba", outputs=(CLASSES,))
-
-        def frame() -> float:
-            with tempfile.TemporaryDirectory() as folder, redirect_stdout(sys.stderr):
-                result = predict_stream(network.eval(), video, folder)
-            return result.seconds / result.frames
-
-        self.timers = {"frame": frame}
-
-
-def compare(bench: Bench, video: Path) -> tuple[Figures, Figures]:
+def compare(bench: Bench) -> tuple[Figures, Figures]:
     """Return our figures, and those of the rivals."""
-    from rivals import Sam, rivals
-
-    ours: Figures = {"recipes": {}, "frames": {}, "streams": {}}
-    theirs: Figures = {"recipes": {}, "frames": {}}
+    ours: Figures = {}
+    theirs: Figures = {}
 
     def in_turns(call: str, others: Mapping[str, Bench]) -> dict[str, float]:
         return bench.in_turns({name: each.timers[call] for name, each in {"ours": bench, **others}.items()})
 
-    for name, recipe in chosen(bench.arguments).items():
+    for name in bench.arguments.recipes:
         say(name)
         torch.compiler.reset()
         found = {"ours": bench.open_recipe(name)}
-        makers = rivals(name, bench.sized(recipe), found["ours"]["forward_operations"])
+        makers = rivals(name, bench.sized(RECIPES[name]), found["ours"]["forward_operations"])
         others = {rival: Bench(bench.arguments) for rival in makers}
         found |= {rival: others[rival].open_recipe(name, make()) for rival, make in makers.items()}
         for call in ("forward", "step"):
             for who, taken in in_turns(call, others).items():
                 found[who][call] = taken
-        ours["recipes"][name], theirs["recipes"][name] = found.pop("ours"), found
-    for name in SAMS if FROZEN.model in bench.arguments.models else ():
-        other = Bench(bench.arguments)
-        other.open_frame(name, Sam(bench.sized(SAMS[name]).size[0], "transformers", adapters=False))
-        bench.open_frame(name)
-        times = in_turns("frame", {"rival": other})
-        ours["frames"][name], theirs["frames"][name] = times["ours"], times["rival"]
-    for name in STREAMS if video.exists() else ():
-        bench.open_stream(name, str(video))
-        ours["streams"][name] = 1 / in_turns("frame", {})["ours"]
+        ours[name], theirs[name] = found.pop("ours"), found
     return ours, theirs
-
-
-def chosen(arguments: argparse.Namespace) -> dict[str, Recipe]:
-    """Return the recipes of the models that are asked for."""
-    return {name: recipe for name, recipe in RECIPES.items() if recipe.model in arguments.models}
-
-
-def write_video(path: Path, frames: int) -> None:
-    """Write a texture that drifts across a 1080p picture, with noise, as H.264 at 8 Mbit/s."""
-    random = np.random.default_rng(0)
-    coarse = Image.fromarray(random.integers(0, 240, (150, 260, 3), np.uint8))
-    texture = np.asarray(coarse.resize((1920 + 2 * frames, 1080 + frames), Image.Resampling.BILINEAR))
-    noise = random.integers(0, 12, (5, 1080, 1920, 1), np.uint8)
-    with av.open(str(path), "w") as container:
-        stream = container.add_stream("libx264", rate=25, options={"preset": "superfast"})
-        stream.width, stream.height, stream.bit_rate = 1920, 1080, 8_000_000
-        for number in range(frames):
-            picture = texture[number : number + 1080, 2 * number : 2 * number + 1920] + noise[number % len(noise)]
-            container.mux(stream.encode(av.VideoFrame.from_ndarray(picture, format="rgb24")))
-        container.mux(stream.encode())
 
 
 def recipe_table(call: str, bench: Bench, ours: Figures, theirs: Figures, peak: float) -> str:
@@ -196,8 +120,8 @@ def recipe_table(call: str, bench: Bench, ours: Figures, theirs: Figures, peak: 
         return [f"{count / 1e9:.3g}", f"{100 * count / figures[call] / peak:.0f} %"]
 
     rows = []
-    for name, own in ours["recipes"].items():
-        rival, other = min(theirs["recipes"][name].items(), key=lambda item: item[1][call])
+    for name, own in ours.items():
+        rival, other = min(theirs[name].items(), key=lambda item: item[1][call])
         cells = [name, str(bench.sized(RECIPES[name])), f"{1000 * own[call]:.0f}", *work(own)]
         rows.append([*cells, rival, f"{1000 * other[call]:.0f}", *work(other), f"{own[call] / other[call]:.2f}"])
     head = ["recipe", "batch", "ms", "GFLOP", "of peak"]
@@ -209,27 +133,16 @@ def report(bench: Bench, ours: Figures, theirs: Figures, peak: float) -> None:
     print(f"Matrix-product peak in {bench.arguments.precision}: {peak / 1e9:.0f} GFLOP/s.")
     for title, call in (("Training step", "step"), ("Forward pass", "forward")):
         print(f"\n### {title}\n\n{recipe_table(call, bench, ours, theirs, peak)}")
-    if ours["frames"]:
-        times = {name: (own, theirs["frames"][name]) for name, own in ours["frames"].items()}
-        rows = [
-            [name, str(bench.sized(SAMS[name])), f"{1000 * own:.0f}", f"{1000 * other:.0f}", f"{own / other:.2f}"]
-            for name, (own, other) in times.items()
-        ]
-        head = ["MediViSTA-SAM", "batch", "ms", "transformers' SAM, ms", "ours / theirs"]
-        print(f"\n### A frame of SAM\n\n{table(head, rows)}")
-    if ours["streams"]:
-        rows = [[name, str(stride), f"{ours['streams'][name]:.0f}"] for name, stride in STREAMS.items()]
-        print(f"\n### Streaming 1080p with CNN-Mamba\n\n{table(['model', 'stride', 'frames/s'], rows)}")
 
 
 def parser() -> argparse.ArgumentParser:
     """Return the parser of the command line."""
-    found, models = argparse.ArgumentParser(description=__doc__), sorted({each.model for each in RECIPES.values()})
-    found.add_argument("--models", nargs="+", choices=models, default=models)
-    found.add_argument("--precision", choices=TOLERANCE, default="float32", help="of the networks, but not of stream")
+    found = argparse.ArgumentParser(description=__doc__)
+    found.add_argument("--recipes", nargs="+", choices=RECIPES, default=list(RECIPES))
+    found.add_argument("--precision", choices=TOLERANCE, default="float32")
     found.add_argument("--compile", action="store_true", help="use torch.compile; on a CPU it needs a C++ compiler")
     found.add_argument("--scale", type=int, default=1, help="multiply the clips of every batch")
-    found.add_argument("--threads", type=int, default=min(2, os.cpu_count() or 1))
+    found.add_argument("--threads", type=int, default=1)
     found.add_argument("--rounds", type=int, default=3)
     found.add_argument("--quick", action="store_true", help="tiny inputs, to see that it runs")
     return found
@@ -240,13 +153,10 @@ def main(words: Sequence[str] | None = None) -> int:
     torch.set_num_threads(arguments.threads)
     bench = Bench(arguments)
     print(f"{machine(bench.device)} {datetime.date.today()}.")
-    with tempfile.TemporaryDirectory() as folder:
-        video, peak = Path(folder, "video.mp4"), bench.peak()
-        if "cnn-mamba" in arguments.models:
-            write_video(video, 4 if arguments.quick else 64)
-        ours, theirs = compare(bench, video)
+    peak = bench.peak()
+    ours, theirs = compare(bench)
     report(bench, ours, theirs, max(peak, bench.peak()))
-    errors = {name: figures["error"] for name, figures in ours["recipes"].items()}
+    errors = {name: figures["error"] for name, figures in ours.items()}
     right = all(error <= TOLERANCE[arguments.precision] for error in errors.values())
     if any(errors.values()):
         found = "; ".join(f"{name} {error:.0e}" for name, error in errors.items())

@@ -74,7 +74,7 @@ class MediViSTAConfig:
         mlp_residual: a skip connection around the feed-forward layer, which the published figure and code lack
             (``paper`` only).
         sam_positions: keep SAM's patch embedding, positions and windows in addition to the convolutional stem
-            (``paper`` only). Trained from scratch, networks without them are no worse (benchmarks/results/wirings.md).
+            (``paper`` only).
         up_path: how tokens are upsampled to pixels: ``mhca`` (attention that brings in the stem's features) or ``sam``
             (transposed convolutions). Only the wiring ``paper`` has this choice; ``released`` always uses ``mhca``, and
             the other wirings use ``sam``.

@@ -1,7 +1,7 @@
 """Fixtures computed by the original code, and how far this code is from them.
 
 ``tests/golden/README.md`` describes the fixtures. The tests assert the rows, and as a script this prints their table,
-from the repository: ``python plugins/two_stream/tests/golden.py > benchmarks/results/parity_two_stream.md``.
+from the repository: ``python plugins/two_stream/tests/golden.py``.
 """
 
 from __future__ import annotations

@@ -6,16 +6,12 @@ network takes the parameters of ours, which have the original's names, and nothi
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator
 from typing import Any
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
-
-Scan = Callable[..., Tensor]
-"""u, delta [B,D,L], A [D,N], B, C [B,N,L], D [D], z [B,D,L], delta_bias [D], delta_softplus -> y [B,D,L]."""
 
 
 def step_by_step(
@@ -57,25 +53,32 @@ def _steps(decay: Tensor, drive: Tensor, C: Tensor) -> Iterator[tuple[Tensor, Te
             yield decay[:, :, t], drive[:, :, t], C[:, :, t]
 
 
-def no_scan(u: Tensor, *rest: Any, **options: Any) -> Tensor:
-    """Stands in for a scan, to count everything else."""
-    return u
+def scan_with_mambapy(
+    u: Tensor, delta: Tensor, A: Tensor, B: Tensor, C: Tensor, D: Tensor, z: Tensor, delta_bias: Tensor
+) -> Tensor:
+    """The same function around mambapy's parallel scan, with the channels last as in its own layer."""
+    from mambapy.pscan import pscan
+
+    u, delta, B, C, z = (x.transpose(1, 2).contiguous() for x in (u, delta, B, C, z))
+    delta = F.softplus(delta + delta_bias)[..., None]
+    states = pscan(torch.exp(delta * A), delta * B[:, :, None] * u[..., None])
+    return (((states @ C[..., None]).squeeze(3) + D * u) * F.silu(z)).transpose(1, 2)
 
 
-def plain_mixer(mixer: nn.Module, tokens: Tensor, frames: int, scan: Scan = step_by_step) -> Tensor:
+def plain_mixer(mixer: nn.Module, tokens: Tensor, frames: int) -> Tensor:
     """Vivim's mixer as three separate scans, each on a reordered copy of the tokens: [B,L,C] -> [B,L,C]."""
     x: Any = mixer  # only its parameters are used
     xz = x.in_proj(tokens).transpose(1, 2)
     chunks = getattr(x, "frames", None) or frames
     interleaved = torch.stack(xz.chunk(chunks, dim=-1), dim=-1).flatten(-2)
-    forward = _branch(x, "", xz, scan)
-    backward = _branch(x, "_b", xz.flip(-1), scan).flip(-1)
-    spatial = _branch(x, "_s", interleaved, scan)
+    forward = _branch(x, "", xz)
+    backward = _branch(x, "_b", xz.flip(-1)).flip(-1)
+    spatial = _branch(x, "_s", interleaved)
     spatial = spatial.reshape(*spatial.shape[:2], -1, chunks).transpose(2, 3).flatten(2)
     return x.out_proj((forward + backward + spatial).transpose(1, 2) / 3)
 
 
-def _branch(mixer: Any, suffix: str, xz: Tensor, scan: Scan) -> Tensor:
+def _branch(mixer: Any, suffix: str, xz: Tensor) -> Tensor:
     conv = getattr(mixer, f"conv1d{suffix}")
     dt_proj = getattr(mixer, f"dt_proj{suffix}")
     x, z = xz.contiguous().chunk(2, dim=1)
@@ -88,46 +91,15 @@ def _branch(mixer: Any, suffix: str, xz: Tensor, scan: Scan) -> Tensor:
     delta = (dt_proj.weight @ step.t()).view(inner, batch, length).transpose(0, 1)
     B, C = (m.view(batch, length, -1).transpose(1, 2).contiguous() for m in (B, C))
     D = getattr(mixer, f"D{suffix}").float()
-    return scan(u, delta, A, B, C, D, z=z, delta_bias=dt_proj.bias.float(), delta_softplus=True)
-
-
-class Meter:
-    """Adds up, for each part, the advance of a monotonic clock (CPU seconds, or counted operations)."""
-
-    def __init__(self, clock: Callable[[], float]) -> None:
-        self.clock = clock
-        self.found: dict[str, float] = {}
-
-    @contextmanager
-    def part(self, name: str) -> Iterator[None]:
-        """Measure a block of code."""
-        before = self.clock()
-        yield
-        self.found[name] = self.found.get(name, 0) + self.clock() - before
-
-    def watch(self, name: str, module: nn.Module) -> None:
-        """Measure every call of a module."""
-        blocks = []
-
-        def enter(*_: Any) -> None:
-            blocks.append(self.part(name))
-            blocks[-1].__enter__()
-
-        def leave(*_: Any) -> None:
-            blocks.pop().__exit__(None, None, None)
-
-        module.register_forward_pre_hook(enter)
-        module.register_forward_hook(leave)
+    return step_by_step(u, delta, A, B, C, D, z=z, delta_bias=dt_proj.bias.float(), delta_softplus=True)
 
 
 class PlainVivim(nn.Module):
     """Vivim computed as published, with the parameters of `network` (one of ours)."""
 
-    def __init__(self, network: nn.Module, scan: Scan, meter: Meter) -> None:
+    def __init__(self, network: nn.Module) -> None:
         super().__init__()
         self.network: Any = network
-        self.scan = scan
-        self.meter = meter
 
     def forward(self, batch: dict[str, Tensor]) -> dict[str, Tensor]:
         """``video`` [B,T,C,H,W] -> logits [B,T,K,H,W]."""
@@ -136,16 +108,14 @@ class PlainVivim(nn.Module):
         x = video.flatten(0, 1)
         features = []
         for stage, layers in enumerate(encoder.stages):
-            with self.meter.part(f"SegFormer, stage {stage + 1}"):
-                x = self.segformer_stage(encoder.downsample_layers, x, stage)
+            x = self.segformer_stage(encoder.downsample_layers, x, stage)
             x = x.view(*video.shape[:2], *x.shape[1:]).transpose(1, 2)
             for layer in layers:
-                x = self.mamba_layer(layer[0], x, stage)
+                x = self.mamba_layer(layer[0], x)
             x = x.transpose(1, 2).flatten(0, 1).contiguous()
             features.append(x)
-        with self.meter.part("decoder and head"):
-            logits = self.network.out(self.decoder(self.network.decoder, features))
-            logits = F.interpolate(logits, size=video.shape[3:], mode="bilinear", align_corners=False)
+        logits = self.network.out(self.decoder(self.network.decoder, features))
+        logits = F.interpolate(logits, size=video.shape[3:], mode="bilinear", align_corners=False)
         return {self.network.output_name: logits.view(*video.shape[:2], *logits.shape[1:])}
 
     def segformer_stage(self, encoder: Any, x: Tensor, stage: int) -> Tensor:
@@ -177,17 +147,15 @@ class PlainVivim(nn.Module):
         scores = q @ k.transpose(-1, -2) / q.shape[-1] ** 0.5
         return (scores.softmax(-1) @ v).transpose(1, 2).flatten(2)
 
-    def mamba_layer(self, layer: Any, x: Tensor, stage: int) -> Tensor:
+    def mamba_layer(self, layer: Any, x: Tensor) -> Tensor:
         """[B,C,T,h,w] -> [B,C,T,h,w]."""
         shape = x.shape
         tokens = x.flatten(2).transpose(1, 2)
-        with self.meter.part(f"mixers, stage {stage + 1}"):
-            tokens = tokens + plain_mixer(layer.mamba, layer.norm1(tokens), shape[2], self.scan)
-        with self.meter.part(f"detail FFN, stage {stage + 1}"):
-            hidden = layer.mlp.fc1(layer.norm2(tokens))
-            hidden = hidden.transpose(1, 2).view(*hidden.shape[::2], *shape[2:])
-            hidden = layer.mlp.dwconv.dwconv(hidden).flatten(2).transpose(1, 2)
-            tokens = tokens + layer.mlp.fc2(F.gelu(hidden))
+        tokens = tokens + plain_mixer(layer.mamba, layer.norm1(tokens), shape[2])
+        hidden = layer.mlp.fc1(layer.norm2(tokens))
+        hidden = hidden.transpose(1, 2).view(*hidden.shape[::2], *shape[2:])
+        hidden = layer.mlp.dwconv.dwconv(hidden).flatten(2).transpose(1, 2)
+        tokens = tokens + layer.mlp.fc2(F.gelu(hidden))
         return tokens.transpose(1, 2).reshape(shape)
 
     def decoder(self, decoder: Any, features: list[Tensor]) -> Tensor:

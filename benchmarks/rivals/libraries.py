@@ -1,4 +1,4 @@
-"""Networks from timm, transformers, torchvision and MONAI that do the work of our recipes (see results/systems.md).
+"""Networks from timm, transformers, torchvision and MONAI that do the work of our recipes (see results/speed.md).
 
 Each maps our batches to our outputs, has random weights, and lies in memory as its library's advice for speed says.
 """

@@ -1,6 +1,6 @@
 """Train nnU-Net's 2D configuration for a given CPU time, and segment other frames with it.
 
-``real_patients.py`` runs this in an environment that has ``nnunetv2`` and need not have medvid:
+``elsewhere.py`` runs this in an environment that has ``nnunetv2`` and need not have medvid:
 ``python nnunet_2d.py FOLDER SECONDS SEED``. FOLDER holds ``raw/Dataset001_frames`` in nnU-Net's layout; the masks of
 its ``imagesTs`` are written to ``FOLDER/predicted``.
 
