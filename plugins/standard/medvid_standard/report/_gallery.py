@@ -43,7 +43,7 @@ def write_gallery(
     parts = [
         section(f"Check these first: {counted(doubtful, 'case')} with a caution", *cards[:doubtful]),
         section(
-            f"{counted(len(cards) - doubtful, 'case')} without a caution",
+            f"{counted(len(cards) - doubtful, 'case')} without a {'further ' * bool(cautions)}caution",
             *cards[doubtful:],
             lead="An answer can be wrong without a caution, too. Look at the video before you use its numbers.",
         ),

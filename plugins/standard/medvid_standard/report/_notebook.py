@@ -19,6 +19,7 @@ _STYLE = """
 .medvid .pictures > div { display: inline-block; width: 26rem; max-width: 100%; }
 .medvid progress, .medvid svg { width: 100%; }
 .medvid .figure { font-size: 2.5em; font-weight: bold; }
+.medvid th { text-align: left; }
 .medvid .bars { display: none; }
 """
 

@@ -84,7 +84,10 @@ class TrainingPictures:
 
     def to_section(self, run: RunData) -> str:
         """Return the clips as HTML; empty before they are drawn."""
-        lead = "Training clips after cropping and augmentation. If a label or the crop is wrong, stop now."
+        lead = (
+            "Training clips with their labels. Augmentation may zoom, turn and shade them on purpose. Stop the run if "
+            "a label does not fit its picture, or if all clips miss what matters."
+        )
         if not self.session.config.clip.black_out:
             lead += " Burned-in text of ultrasound DICOM is blacked out here, but not for the network."
         return _rows_section("What the network gets", lead, legend(run, predicted=False), self.clips)
@@ -199,4 +202,4 @@ def _rows_section(title: str, lead: str, key: str, rows: Mapping[str, Sequence[P
         tag("div", tag("h3", esc(name)) + tag("div", "".join(thumbnail(*each) for each in row), class_="frames"))
         for name, row in rows.items()
     )
-    return cells and section(title, key, tag("div", cells, class_="pictures"), lead=lead)
+    return cells and section(title, key, tag("div", cells, class_="clips"), lead=lead)

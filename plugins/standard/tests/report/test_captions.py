@@ -188,4 +188,4 @@ def test_captions_of_a_run(tmp_path, record):
     assert "overlay below" not in text
     assert "Frames of c: predictions below" in text
     assert "Video, with the prediction above it, of c" in text
-    assert page.tags.count("video") == page.tags.count("img") == 2
+    assert (page.tags.count("video"), page.tags.count("img")) == (2, 4)

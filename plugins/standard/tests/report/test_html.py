@@ -234,7 +234,7 @@ def test_videos_beyond_the_budget_are_left_out(run_files):
         add_overlay(run_files, noise=True, name=f"clip{i}")
     text, _, page = report(run_files)
     assert len(text) < 5_000_000
-    assert page.tags.count("img") == 3
+    assert page.tags.count("img") == 4  # the stills, and the best case beside the result
     assert page.tags.count("video") < 3
 
 
