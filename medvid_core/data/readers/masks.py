@@ -169,7 +169,7 @@ def _outside(raw: Array, bad: Array, source: Source, name: str) -> DataError:
     if found[-1] >= LEAST_WHITE and (len(found) > 8 or np.diff(found).min(initial=9) < 4):
         remedy = "Such greys come from smoothing, or a lossy format such as JPEG: export the masks again as PNG"
     elif source.configured:
-        remedy = "Set dataset.mask_values=[…], one value for each class in order"
+        remedy = "Name the values 0, 1, 2, … with dataset.classes=[background,…]. For others, set dataset.mask_values"
     else:
         remedy = "Correct the mask, or the values that its data set allows"
     if source.configured and len(source.values) == 2:

@@ -98,7 +98,7 @@ def climb(
             return machine
         schedule, plan = rung
         is_chosen = _identify(schedule) == _identify(choose(machine)[0])
-        seconds = min(spare_s / 2, allowed_s / (7 if is_chosen else 14), 6.0)
+        seconds = min(spare_s / 2, allowed_s / (5 if is_chosen else 14), 8.0)
         try:
             costs, problem = request.rehearse(plan, schedule.data.typical, seconds), "another process failed"
         except Exception as error:  # the run will meet it too, and can explain it better

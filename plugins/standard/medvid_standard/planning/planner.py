@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import math
-import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -14,6 +13,7 @@ from medvid.system import create_accelerator
 from medvid_core.errors import CheckpointError, counted
 from medvid_core.plan import Choice, Plan, PlanRequest
 from medvid_core.plugins import registry
+from medvid_core.runtime import Progress
 from medvid_core.specs import Candidate, LossSpec, PoolingSpec, Settings, resolve
 from medvid_core.tasks import task_of
 from medvid_standard.planning import rules
@@ -42,8 +42,7 @@ def make_plan(request: PlanRequest) -> Plan:
     data, machine = survey(request.draft, request.folds), Machine.of(accelerator, train.minutes)
     candidates = list_suitable(request, data)
     if not _explain_estimates(request, machine):
-        if accelerator.is_main_process:
-            print("timing   a few steps on this machine", file=sys.stderr)
+        Progress(enabled=accelerator.is_main_process).say("timing   a few steps on this machine")
         machine = replace(machine, planning_s=time.monotonic() - began)
         machine = measure_machine(request, machine, partial(draft_plan, request, candidates, data), accelerator)
     return accelerator.gather_objects(_plan_among(request, candidates, data, machine))[0]
@@ -462,7 +461,7 @@ def _steps(schedule: Schedule, patient: bool) -> Choice:
         what, why = "no training steps", limit
     elif is_cut:
         what, why = f"{counted(steps, 'step')} of {counted(schedule.batch_size, 'clip')}", "train.max_steps is set"
-    return Choice("schedule", f"{what}, about {math.ceil(schedule.minutes)} min in all on {on}: {why}", settings)
+    return Choice("schedule", f"{what}, about {max(1, schedule.minutes):.0f} min in all on {on}: {why}", settings)
 
 
 def _on_cuda(machine: Machine) -> Iterator[Choice]:

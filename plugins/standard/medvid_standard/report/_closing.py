@@ -58,8 +58,9 @@ def _say_result(progress: Progress, run: RunData) -> None:
     name, remarks = run.headline, []
     absent = [label for label in run.parts(name) if label in run.absent]
     if 0 < len(absent) < len(run.parts(name)):
+        over_all = f"over all classes, {name} is {number(run.result(name))}"
+        remarks.append(f"note     the table leaves out {joined(absent)}, which no scored case shows; {over_all}")
         run = leave_out_classes(run, absent)
-        remarks.append(f"note     the table leaves out {joined(absent)}, which no scored case shows")
     known = [which for which in run.baseline_names if not math.isnan(run.baseline(which, name))]
     choose = max if run.higher_is_better(name) else min
     best = choose(known, key=lambda which: run.baseline(which, name), default="")
