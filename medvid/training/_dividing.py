@@ -68,7 +68,7 @@ class BatchDivider:
     def _compute_in_parts(self, compute: Callable[[list[Batch]], T], micro_batches: list[Batch], limit: int) -> T:
         parts = [part for batch in micro_batches for part in _divide(batch, limit)]
         has_single_clips = any(len(part["case_id"]) == 1 for part in parts)
-        with freeze_batch_norms(self.session.network) if has_single_clips else nullcontext([]) as frozen:
+        with freeze_batch_norms(self.session.network) if has_single_clips else nullcontext() as frozen:
             result = compute(parts)
         first_step = min(int(step) for step, most in self.limits.items() if most == limit)
         note = f"the GPU's memory ran out: from step {first_step} on, it computes {counted(limit, 'clip')} at a time"

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 
 from medvid.own._probing import leave_no_trace
 from medvid.system._memory import peak_bytes
-from medvid.training.setup import build_trial_session
+from medvid.training._trial_session import build_trial_session
 from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.data.batches import collate, expand_batch, to_device
 from medvid_core.data.cases import Batch, Case

@@ -6,9 +6,7 @@ import copy
 import dataclasses
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -18,7 +16,7 @@ from medvid.cohort.drawn import count_masks
 from medvid.cohort.fingerprints import fingerprint, recordings
 from medvid.cohort.index import check_processes_have_same_data, index_data, open_data
 from medvid.cohort.memory import Memory
-from medvid.cohort.preparation import Preparation, prepare_index
+from medvid.cohort.preparation import prepare_index
 from medvid.cohort.pseudonyms import key_fingerprint
 from medvid.hub.runs import warn_if_unfinished
 from medvid.media.fan import check_fans
@@ -35,7 +33,6 @@ from medvid.training.inputs import epoch_items, plan_model, plan_reading
 from medvid.training.optimizer import build_optimizer, freeze
 from medvid.training.pretrained import OWN_WEIGHTS, base_of, fits_anew, initial_network
 from medvid.training.start import Start
-from medvid_core import plugins
 from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.config.settings import RunConfig
 from medvid_core.data.cases import Case
@@ -43,7 +40,7 @@ from medvid_core.data.loader import ClipPlan
 from medvid_core.data.parts import Data
 from medvid_core.data.sampling import ClipItem
 from medvid_core.data.sharing import collector_paused
-from medvid_core.errors import CheckpointError, ConfigError, DataError, did_you_mean
+from medvid_core.errors import CheckpointError, ConfigError, did_you_mean
 from medvid_core.evaluation.scoring import Scorer, build_metrics, pointing_of
 from medvid_core.io import checkpoint
 from medvid_core.io.json import restored
@@ -53,7 +50,6 @@ from medvid_core.models.info import ModelInfo, model_info
 from medvid_core.plugins import Observers, Registry
 from medvid_core.runs.record import Run
 from medvid_core.runs.stored import FORMAT, StoredRun, initial_weights
-from medvid_core.runtime.estimate import Clock
 from medvid_core.runtime.processes import Accelerator
 from medvid_core.runtime.progress import Progress
 from medvid_core.specs import TrackerSpec, check_tasks, resolve
@@ -162,63 +158,6 @@ def build_session(start: Start) -> Session:
         trackers |= {f"{type(each).__module__}:{number}": each for number, each in enumerate(offered)}
         session.observers = Observers(registry, trackers)
     return session
-
-
-def build_trial_session(composed: ResolvedConfig, cases: Sequence[Case]) -> Session:
-    """Return a session of this process alone, on a few cases and with random weights. It shows and records nothing."""
-    config, registry, progress = composed.config, plugins.registry(), Progress(enabled=False)
-    accelerator, index = devices.create_accelerator(config.train.precision), index_data(composed)
-    info = model_info(composed, registry, index.outputs, index.cases)
-    cases = [case.restrict_to(info.outputs) for case in cases]
-    clips, preparation = plan_reading(composed, info, Data(index, {}), registry)
-    prepared: dict[str, float] = {}
-    if preparation is not None:
-        cases, prepared = _prepare_for_trial(preparation, cases, config.cache, accelerator.device)
-    if not (cases := [case for case in cases if _is_readable(case, clips)]):
-        raise DataError("none of the videos that it tried can be used")
-    built = _build(
-        Start(composed=composed, registry=registry, directory=Path()), accelerator, info, clips, (), is_trial=True
-    )
-    built.network.to(accelerator.device)
-    session = Session(
-        **vars(built),
-        composed=composed,
-        registry=registry,
-        accelerator=accelerator,
-        run=Run(Path(), main=False),
-        data=Data(index, {"train": list(cases)}),
-        items=epoch_items(composed, cases, info, {}),
-        observers=Observers(registry, enabled=False),
-        progress=progress,
-        prepared=prepared,
-        notes=[],
-    )
-    if config.train.checkpointing:  # making the strategy turns it on
-        registry.manager.hook.medvid_strategy(session=session)
-    share = int(config.train.batch_size) // accelerator.num_processes
-    session.batches = dataclasses.replace(session.plan_batches(share, 0, 1), last_step=10**9)
-    return session
-
-
-def _prepare_for_trial(
-    preparation: Preparation, cases: Sequence[Case], cache: str, device: torch.device
-) -> tuple[list[Case], dict[str, float]]:
-    """Return the cases that can be prepared, and the pace after the first one, which loads what all of them need."""
-    alone, done, seconds = devices.create_local_accelerator(device), list[Case](), 0.0
-    for case in cases:
-        with suppress(DataError):
-            clock = Clock()
-            done += preparation.prepare([case], cache, alone, Progress(enabled=False)).of([case])
-            seconds += clock.seconds() if done[1:] else 0.0
-        if seconds > 2:  # long enough to know the pace
-            break
-    return done, {"seconds_per_frame": seconds / sum(case.frames for case in done[1:])} if done[1:] else {}
-
-
-def _is_readable(case: Case, clips: ClipPlan) -> bool:
-    with suppress(DataError):  # training names the damaged ones
-        return bool(clips.read(case, *clips.window(case)))
-    return False
 
 
 def _open(start: Start, accelerator: Accelerator, progress: Progress) -> tuple[Data, _Built, Mapping[str, Any]]:

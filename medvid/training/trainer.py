@@ -116,6 +116,7 @@ def _trained(session: Session, weights: Path | None, source: str | None) -> Run:
         run.update(status=status, finished=now(), seconds=round(session.state.seconds, 2))
         if run.main:
             observers.notify("medvid_run_ended", run=run, status=status)
+    session.accelerator.wait_for_everyone()  # every process may go on to read the record
     return run
 
 

@@ -493,6 +493,12 @@ def test_a_value_outside_the_classes(tmp_path):
         read_masks(mask_source(path, values=(0, 255), ignore=7), [0])
 
 
+def test_masks_with_class_numbers_ask_for_their_names(tmp_path):
+    path = save(tmp_path / "a.png", np.kron(np.array([[0, 1, 2, 5]], np.uint8), np.ones((3, 3), np.uint8)))
+    with pytest.raises(DataError, match=r"Set dataset\.classes=\[background,…\] with a name for each number"):
+        read_masks(mask_source(path, values=(0, 255)), [0])
+
+
 def test_undeclared_values(tmp_path):
     path = save(tmp_path / "a.png", np.zeros((2, 2), np.uint8))
     with pytest.raises(DataError, match=r"No mask values are declared for .*a\.png\. Set dataset\.mask_values"):

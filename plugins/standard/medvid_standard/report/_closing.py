@@ -20,6 +20,7 @@ from medvid_standard.analysis.breakdown import Breakdown
 from medvid_standard.render.text import UNDEFINED, joined, number
 from medvid_standard.report.breakdown import in_lines, looked_at
 from medvid_standard.report.evidence import evidence_of
+from medvid_standard.report.html import mark_absent_classes
 from medvid_standard.report.overview import format_result, leave_out_classes, list_titles
 from medvid_standard.report.rundata import RunData, run_data
 from medvid_standard.report.summary import SMALL
@@ -45,9 +46,7 @@ def say_closing(scored: Scored, page: Path, breakdowns: Sequence[Breakdown] = ()
         narrow = [replace(each, metrics=dict(list(each.metrics.items())[:1])) for each in breakdowns]
         for lines in filter(None, (*map(in_lines, narrow), looked_at(breakdowns))):
             progress.say("\n".join(["", *lines]), "closing")
-    if (pixels := evidence_of(run, scored).pixels) is not None and len(run.mask_classes) > 1:
-        run = replace(run, absent=[label for label, row in zip(run.mask_classes, pixels, strict=True) if not row.any()])
-    _say_result(progress, run)
+    _say_result(progress, mark_absent_classes(run, evidence_of(run, scored)))
     progress.say(f"report   {page}", "closing")
     if scored.trained:
         progress.say(f"predict  medvid-run predict {quoted(scored.folder)} VIDEO", "closing")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from time import perf_counter, time
@@ -100,7 +100,7 @@ class LiveReport:
 
     def _draw_curves(self) -> None:
         run, log = self._describe_run(), self.stored.log
-        latest = next((line for line in reversed(log) if line.get("kind") == "evaluation"), {})
+        latest: Mapping[str, object] = next((line for line in reversed(log) if line.get("kind") == "evaluation"), {})
         so_far = {"results": latest, "best": {"step": self.session.state.best_step}}
         run = replace(run, record={**run.record, **so_far}, log=log)
         self.curves = side_by_side(curves.loss_curve(run), curves.validation_curve(run))

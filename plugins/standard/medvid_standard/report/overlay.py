@@ -21,8 +21,7 @@ from medvid_core.io import safe_names, write_json
 from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of
-from medvid_standard.measuring import gate
-from medvid_standard.measuring.beat import beat_obstacle
+from medvid_standard.measuring.beat import beat_obstacle, duration, named_frames
 from medvid_standard.render.captions import lines, write_captioned
 from medvid_standard.render.draw import LARGEST, Bytes, Still, draw, fitted_size, resize_image, resize_mask, strip
 from medvid_standard.render.video import OverlayWriter, read_picture, read_together
@@ -103,13 +102,13 @@ def _frames_of_part(block: FrameBlock, places: range, case: Case, wanted: range)
 
 def name_phases(case: Case, classes: Sequence[str]) -> dict[int, str]:
     """Return the names of the frames at the ends of a beat, if the data or the drawn left ventricle tell them."""
-    ends = gate.named_frames(case)
+    ends = named_frames(case)
     cavities = [value for value, label in foreground(classes).items() if term(label) == term("lv")]
     drawn = [frame for frame in ends or range(case.frames) if case.is_labelled(frame)]
     if len(cavities) == 1 and (len(drawn) == 2 or len(drawn) == case.frames <= FRAMES):
         size = image_size(case.streams["video"])
         areas = np.array([(read_case_masks(case, [frame], size)[0] == cavities[0]).sum() for frame in drawn])
-        if 0 < areas.min() < areas.max() and (len(drawn) == 2 or not beat_obstacle(areas**1.5, gate.duration(case))):
+        if 0 < areas.min() < areas.max() and (len(drawn) == 2 or not beat_obstacle(areas**1.5, duration(case))):
             ends = drawn[areas.argmax()], drawn[areas.argmin()]  # tables mix the two up
     return dict(zip(ends, ("end diastole", "end systole"), strict=False))
 

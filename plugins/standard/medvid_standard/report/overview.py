@@ -40,7 +40,7 @@ def list_titles(run: RunData, absent: Sequence[str]) -> dict[str, str]:
     whose = f"{name_class(run, run.mask_classes[0])}: " if len(run.mask_classes) == 1 and not run.others else ""
     titles = {run.headline: whose + name_number(run, run.headline)}
     metric = next(filter(run.parts, (run.headline, *_OF_CLASSES)), "")
-    what = "Sensitivity" if metric == "recall" else name_number(run, metric)
+    what = "Sensitivity" if metric in ("recall", "balanced-accuracy") else name_number(run, metric)
     labels = [label for label in run.parts(metric) if label not in absent]
     titles |= {f"{metric}/{label}": f"{name_class(run, label)}: {what}" for label in labels[:MOST_ROWS]}
     for column in filter(run.values, _MEASURED):

@@ -1,0 +1,90 @@
+"""Build the session in which a plan is rehearsed."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import torch
+
+from medvid.cohort.index import index_data
+from medvid.cohort.preparation import Preparation
+from medvid.system import devices
+from medvid.training.inputs import epoch_items, plan_reading
+from medvid.training.setup import _build
+from medvid.training.start import Start
+from medvid_core import plugins
+from medvid_core.config.resolved import ResolvedConfig
+from medvid_core.config.settings import RunConfig
+from medvid_core.data.cases import Case
+from medvid_core.data.loader import ClipPlan
+from medvid_core.data.parts import Data
+from medvid_core.errors import DataError
+from medvid_core.models.info import model_info
+from medvid_core.plugins import Observers
+from medvid_core.runs.record import Run
+from medvid_core.runtime.estimate import Clock
+from medvid_core.runtime.progress import Progress
+from medvid_core.training.session import Session
+
+
+def build_trial_session(composed: ResolvedConfig, cases: Sequence[Case]) -> Session:
+    """Return a session of this process alone, on a few cases and with random weights. It shows and records nothing."""
+    config, registry, progress = composed.config, plugins.registry(), Progress(enabled=False)
+    accelerator, index = devices.create_accelerator(config.train.precision), index_data(composed)
+    info = model_info(composed, registry, index.outputs, index.cases)
+    cases = [case.restrict_to(info.outputs) for case in cases]
+    clips, preparation = plan_reading(composed, info, Data(index, {}), registry)
+    prepared: dict[str, float] = {}
+    if preparation is not None:
+        cases, prepared = _prepare_for_trial(preparation, cases, config, accelerator.device)
+    if not (cases := [case for case in cases if _is_readable(case, clips)]):
+        raise DataError("none of the videos that it tried can be used")
+    built = _build(
+        Start(composed=composed, registry=registry, directory=Path()), accelerator, info, clips, (), is_trial=True
+    )
+    built.network.to(accelerator.device)
+    session = Session(
+        **vars(built),
+        composed=composed,
+        registry=registry,
+        accelerator=accelerator,
+        run=Run(Path(), main=False),
+        data=Data(index, {"train": list(cases)}),
+        items=epoch_items(composed, cases, info, {}),
+        observers=Observers(registry, enabled=False),
+        progress=progress,
+        prepared=prepared,
+        notes=[],
+    )
+    if config.train.checkpointing:  # making the strategy turns it on
+        registry.manager.hook.medvid_strategy(session=session)
+    share = int(config.train.batch_size) // accelerator.num_processes
+    session.batches = dataclasses.replace(session.plan_batches(share, 0, 1), last_step=10**9)
+    return session
+
+
+def _prepare_for_trial(
+    preparation: Preparation, cases: Sequence[Case], config: RunConfig, device: torch.device
+) -> tuple[list[Case], dict[str, float]]:
+    """Return the cases that can be prepared, and the pace after the first one, which loads what all of them need."""
+    alone, done = devices.create_local_accelerator(device), list[Case]()
+    seconds = frames = 0.0
+    for case in cases:
+        with suppress(DataError):
+            clock = Clock()
+            done += preparation.prepare([case], config.cache, alone, Progress(enabled=False)).of([case])
+            if len(done) > 1:
+                seconds += clock.seconds()
+                frames += case.frames / getattr(config.preprocess.config, "stride", 1)  # read, but not all kept
+        if seconds > 2:  # long enough to know the pace
+            break
+    return done, {"seconds_per_frame": seconds / frames} if frames else {}
+
+
+def _is_readable(case: Case, clips: ClipPlan) -> bool:
+    with suppress(DataError):  # training names the damaged ones
+        return bool(clips.read(case, *clips.window(case)))
+    return False
