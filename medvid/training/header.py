@@ -27,6 +27,9 @@ def say_header(progress: Progress, record: Mapping[str, Any]) -> None:
     for line in header_lines(record):
         is_detail = line.startswith(tuple(details)) and not line.startswith(("plan     network", "plan     schedule"))
         progress.say(line, "detail" if is_detail or line in _FREE_TERMS else "message")
+        if line.startswith("output "):
+            progress.say(f"watch    {Path(record['directory'], 'report.html')}")
+            progress.say(f"log      {Path(record['directory'], LOG_FILE)}")
 
 
 def header_lines(record: Mapping[str, Any]) -> list[str]:
@@ -49,8 +52,6 @@ def header_lines(record: Mapping[str, Any]) -> list[str]:
         *plan_lines(record.get("plan")),
         *prepare_lines(record.get("preprocess")),
         f"output   {record['directory']}",
-        f"watch    {Path(record['directory'], 'report.html')}",
-        f"log      {Path(record['directory'], LOG_FILE)}",
         *[f"note     {note}" for note in record["notes"]],
     ]
 

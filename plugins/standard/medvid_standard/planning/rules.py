@@ -200,6 +200,8 @@ def _justify_mirroring(data: Survey) -> str:
     masks = masks_of(data.outputs)
     if masks is None or len(data.outputs) > 1 or names_sides(data.outputs) or data.has_sided_masks:
         return ""
+    if data.has_other_streams:  # a covariate may name the side
+        return ""
     if len(task_of(masks).classes(masks)) == 1:
         return "with a single class, left and right cannot be confused"
     if data.patients < _HANDFUL and not data.shows_sectors:

@@ -202,4 +202,4 @@ def _rows_section(title: str, lead: str, key: str, rows: Mapping[str, Sequence[P
         tag("div", tag("h3", esc(name)) + tag("div", "".join(thumbnail(*each) for each in row), class_="frames"))
         for name, row in rows.items()
     )
-    return cells and section(title, key, tag("div", cells, class_="clips"), lead=lead)
+    return cells and section(title, key, tag("div", cells, class_="strips"), lead=lead)
