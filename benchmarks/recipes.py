@@ -1,4 +1,4 @@
-"""The networks that plans choose for real data (results/plans.md), each with a batch, its loss and its optimiser."""
+"""The networks that plans choose for real data, each with a batch, its loss and its optimiser."""
 
 from __future__ import annotations
 

@@ -168,7 +168,7 @@ def _outside(raw: Array, bad: Array, source: Source, name: str) -> DataError:
     ignored = f" ({source.ignore} is unlabelled)" if source.ignore >= 0 else ""
     if found[-1] >= LEAST_WHITE and (len(found) > 8 or np.diff(found).min(initial=9) < 4):
         remedy = "Such greys come from smoothing, or a lossy format such as JPEG: export the masks again as PNG"
-    elif source.configured and found[0] <= len(source.values):  # they count on from the allowed ones
+    elif source.configured and found[0] <= len(source.values) <= found[-1]:  # they look like numbers of classes
         remedy = "Set dataset.classes=[background,…] with a name for each number from 0, or dataset.mask_values=[…]"
     elif source.configured:
         remedy = "Set dataset.mask_values=[…], one value for each class in order"
