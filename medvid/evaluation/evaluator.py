@@ -177,9 +177,8 @@ def _score(plan: EvaluationPlan, predictor: Predictor, folder: Path) -> Scored:
     before = f"; {len(cache)} of them were scored before this command was stopped" if cache else ""
     total = len(plan.studies(plan.index.cases)) + (0 if plan.own else len(plan.index.skipped))
     progress.say(f"scoring  {len(cases)} of {counted(total, 'case')}, split {plan.part}{before}")
-    for line in (weights_lines(loaded.initial_weights)[0], *scan_lines(scan)):
-        progress.say(line, "detail")
-    header = (*card_lines(accelerator.device), *prepare_lines(prepared.record))
+    progress.say(weights_lines(loaded.initial_weights)[0], "detail")
+    header = (*card_lines(accelerator.device), *scan_lines(scan), *prepare_lines(prepared.record))
     for line in (*header, *(f"note     {note}" for note in notes)):
         progress.say(line)
     planned = requested["mapping"].get("said", [])

@@ -252,10 +252,8 @@ def _read_prompts(videos: Videos, file: Path | str) -> Mapping[str, Prompts]:
 def _say_start(predictor: Predictor, cases: int, left: int) -> None:
     if left < cases:
         predictor.say("kept", [f"{cases - left} of {counted(cases, 'case')}, predicted earlier with this model"])
-    for line in card_lines(predictor.device):
+    for line in (*card_lines(predictor.device), *scan_lines(predictor.scan)):
         predictor.progress.say(line)
-    for line in scan_lines(predictor.scan):
-        predictor.progress.say(line, "detail")
 
 
 def _unlike_earlier(folders: CaseFolders, left: Opened, predictor: Predictor) -> dict[str, str]:

@@ -24,10 +24,12 @@ from medvid_core.runtime.progress import LineKind, Progress
 LOG_FILE = "log.txt"
 
 _LABEL = re.compile(r"[a-z][a-z: ]{7} (?=\S)")
-_VERBATIM = re.compile(r"medvid-run .*|^(watch|report|wrote|list|log)  .*")
+_VERBATIM = re.compile(r"medvid-run .*|^(watch|report|wrote|list|log|page)  .*")
 """Commands and paths, which could not be copied if they held a line break."""
-_SAID_ONCE = ("model ", "weights:", "terms ", "predicts ", "device ", "plan ", "note ")
+_SAID_ONCE = ("model ", "weights:", "terms ", "predicts ", "device ", "scan ", "plan ", "note ")
 """Such lines are not repeated word for word, as they would be for each fold of a cross-validation."""
+_USUAL_SCAN = re.compile(r"scan +\w+: (preferred on this device|asked for by name)")
+"""This line is a detail. Any other reason says why a faster backend is missing, or the chosen one was replaced."""
 
 
 class Printer:
@@ -43,12 +45,12 @@ class Printer:
     @property
     def is_brief(self) -> bool:
         """Whether a person reads all of the output, and has not asked for details."""
-        return not self.verbose and sys.stdout.isatty() and sys.stderr.isatty()
+        return not self.verbose and _is_terminal(sys.stdout) and _is_terminal(sys.stderr)
 
     def __call__(self, console: Console, text: str, kind: LineKind, stdout: bool) -> None:
         """Show a text if it is wanted, and log it in any case."""
         if self.verbose or self._is_wanted(text, kind):
-            is_fitted = kind != "script" and (sys.stdout if stdout else console.file).isatty()
+            is_fitted = kind != "script" and _is_terminal(sys.stdout if stdout else console.file)
             shown = "\n".join(wrap(line, console.width) for line in text.split("\n")) if is_fitted else text
             if stdout:
                 print(shown, flush=kind != "script")  # a reader that stops early must not cost the results' page
@@ -66,7 +68,7 @@ class Printer:
             return not is_one_of_several
         if kind == "script":
             return is_one_of_several or not self.is_brief
-        return kind == "message" and text not in self.said
+        return kind == "message" and text not in self.said and not _USUAL_SCAN.fullmatch(text)
 
     def record(self, text: str) -> None:
         """Add a text to the log. It waits in memory while there is no run, or while the disk fails."""
@@ -76,6 +78,10 @@ class Printer:
                 with open(self.log, "a", encoding="utf-8", errors="backslashreplace") as file:
                     file.write("".join(self.unlogged))
                 self.unlogged.clear()
+
+
+def _is_terminal(stream: object) -> bool:
+    return hasattr(stream, "isatty") and stream.isatty()  # a script's own logger may only write and flush
 
 
 def wrap(line: str, width: int) -> str:

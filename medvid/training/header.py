@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from medvid.settings.launcher import LAUNCHER
 from medvid.system._console import LOG_FILE
@@ -14,22 +14,33 @@ from medvid_core.errors import counted
 from medvid_core.plan import plan_lines
 from medvid_core.runtime.progress import Progress
 
+if TYPE_CHECKING:
+    from medvid_core.weights import ImportReport
+
 _FREE_TERMS = {f"terms    {licence}" for licence in ("Apache-2.0", "MIT", "BSD-3-Clause")}
+_MAIN_CHOICES = tuple(f"plan     {topic}" for topic in ("network", "walker", "schedule"))
 
 
 def say_header(progress: Progress, record: Mapping[str, Any]) -> None:
     """Show what a person needs in order to decide whether to wait. The rest of the header is detail."""
-    details = ["scan ", "plan "]
+    details = ["plan "]
     if record.get("plan"):  # it describes the network in words
         details.append("model ")
     if sys.stderr.isatty():  # a script reads the folder from this line
         details.append("output ")
     for line in header_lines(record):
-        is_detail = line.startswith(tuple(details)) and not line.startswith(("plan     network", "plan     schedule"))
+        is_detail = line.startswith(tuple(details)) and not line.startswith(_MAIN_CHOICES)
         progress.say(line, "detail" if is_detail or line in _FREE_TERMS else "message")
         if line.startswith("output "):
             progress.say(f"watch    {Path(record['directory'], 'report.html')}")
             progress.say(f"log      {Path(record['directory'], LOG_FILE)}")
+
+
+def say_import(progress: Progress, report: ImportReport, is_published: bool) -> None:
+    """Say which weights a run has loaded. Of published ones, the counts and the indented lists of keys are detail."""
+    for number, line in enumerate(report.text().splitlines()):
+        is_detail = is_published and (number == 0 or line.startswith(" ")) and line not in report.problems()
+        progress.say(line, "detail" if is_detail else "message")
 
 
 def header_lines(record: Mapping[str, Any]) -> list[str]:

@@ -28,7 +28,7 @@ from medvid.training._dividing import BatchDivider
 from medvid.training._pace import PaceWatcher
 from medvid.training._trial import try_own_code
 from medvid.training.advice import on_data, on_training
-from medvid.training.header import say_header
+from medvid.training.header import say_header, say_import
 from medvid.training.inputs import epoch_items, plan_model, plan_reading
 from medvid.training.optimizer import build_optimizer, freeze
 from medvid.training.pretrained import OWN_WEIGHTS, base_of, fits_anew, initial_network
@@ -102,7 +102,7 @@ def open_session(start: Start) -> Session:
         _load_state(session)
     _write_start(session, new=start.past is None)
     if session.begun is not None:
-        session.progress.say(session.begun.text(), "detail" if start.source else "message")
+        say_import(session.progress, session.begun, is_published=bool(start.source))
     if fits_anew(start.composed, session.begun):
         session.run.update(fits_anew=True)
     if session.base is not None:

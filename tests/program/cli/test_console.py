@@ -6,14 +6,19 @@ import signal
 import subprocess
 import sys
 import warnings
+from types import SimpleNamespace
 
 import pytest
+from PIL import Image
 
+from medvid import OutputSpec, create_model, evaluate, predict
 from medvid.system._console import keep_log, open_console, wrap
-from medvid.training.header import say_header
+from medvid.training.header import say_header, say_import
 from medvid_core.plan import Choice, Plan
 from medvid_core.runs import StoredRun
 from medvid_core.runtime import Progress
+from medvid_medivista_sam.importer import SamReport
+from medvid_scan import backends
 
 DATA = ("dataset.cases=7", "dataset.frames=4", "dataset.size=[32,32]")
 QUICK = ("--model", "unet", "preset=tiny", *DATA, "train.max_steps=2", "evaluate.overlays=0")
@@ -144,6 +149,46 @@ def test_the_header_keeps_time_notes_and_restrictions(tiny_run, capsys, terms, i
     assert ("terms  " in text) == is_shown
 
 
+@pytest.mark.parametrize("fault", [None, "install a compiler"])
+def test_the_header_says_if_the_scan_is_slow_or_no_walker_is_found(tiny_run, capsys, monkeypatch, fault):
+    monkeypatch.setattr(backends, "absence", {"triton": fault}.get)
+    scan, plan = backends.choose_backend("auto", "cuda"), Plan((Choice("walker", "whole frames"),))
+    record = {"scan": {"backend": scan.name, "reason": scan.reason}, "plan": plan.to_dict()}
+    capsys.readouterr()
+    with open_console("train"):
+        say_header(Progress(), StoredRun(tiny_run).record | record)
+    text = capsys.readouterr().err
+    assert (fault in text) if fault else ("scan  " not in text)
+    assert "whole frames" in text
+
+
+def test_an_import_shows_only_its_caveat(capsys):
+    with open_console("train"):
+        say_import(Progress(), SamReport(source="meta", initialised=("head",), caveat="SAM is unused."), True)
+    assert capsys.readouterr().err == "Note: SAM is unused.\n"
+
+
+def test_predict_takes_a_progress_whose_say_has_one_argument():
+    said = []
+
+    class Own(Progress):
+        def say(self, line):
+            said.append(line)
+
+    Image.new("RGB", (32, 32), "grey").save("a.gif")
+    label = OutputSpec(name="label", task="classification", classes=("a", "b"))
+    predict(create_model("cnn-mamba", outputs=[label], preset="tiny"), "a.gif", "out", video=False, progress=Own())
+    assert any(line.startswith("scan ") for line in said)
+
+
+def test_standard_output_need_only_write_and_flush(tiny_run, monkeypatch):
+    written = []
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "stdout", SimpleNamespace(write=written.append, flush=lambda: None))
+        evaluate(tiny_run, settings=["evaluate.overlays=0"], out="scores", verbose=True)
+    assert "dice/lv " in "".join(written)
+
+
 @pytest.mark.parametrize(("value", "shown"), [("1", "a detail\n"), ("0", ""), ("", "")])
 def test_the_environment_can_ask_for_details(monkeypatch, capsys, value, shown):
     monkeypatch.setenv("MEDVID_VERBOSE", value)
@@ -170,5 +215,9 @@ def test_the_log_outlasts_a_failing_disk_and_keeps_warnings_and_errors(tmp_path,
 def test_prose_is_wrapped_but_commands_and_paths_are_not():
     assert wrap("note     one two three four", 22) == "note     one two three\n         four"
     assert wrap("  one two three", 10) == "  one two\n    three"
-    for line in ('predict  medvid-run predict "my long run" VIDEO', "watch    my long run/report.html"):
+    for line in (
+        'predict  medvid-run predict "my long run" VIDEO',
+        "watch    my long run/report.html",
+        "page     a b/c d/e.html",
+    ):
         assert wrap(line, 22) == line

@@ -123,7 +123,7 @@ def test_predict_cautions_in_console_and_table(sectors, tmp_path, capsys):
     said = capsys.readouterr().err
     assert (said.count(SYNTHETIC), said.count("unlike the"), "(1 case: red)" in said) == (1, 1, True)
     predict(network, tmp_path / "in", tmp_path / "out", video=False)
-    assert capsys.readouterr().err.splitlines()[-1] == said.splitlines()[-1]  # for the cases that are kept, too
+    assert capsys.readouterr().err.splitlines()[-2:] == said.splitlines()[-2:]  # for the cases that are kept, too
 
 
 def test_a_run_names_its_calibrated_file(tmp_path):

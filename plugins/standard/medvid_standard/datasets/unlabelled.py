@@ -51,7 +51,7 @@ def is_loose(path: Path, settings: Sequence[str]) -> bool:
 
 def find_loose(path: Path) -> Index:
     """List the videos at a path. Those in subfolders count if there are no others; else a note says so."""
-    inside = [] if _is_disc(path) or not path.is_dir() else list_folders(path)
+    inside = [] if _is_disc(path) or not path.is_dir() else _list_input_folders(path)
     suffixes = format_spec("video").suffixes + format_spec("nifti").suffixes
     inside = [folder for folder in inside if any(file.name.lower().endswith(suffixes) for file in folder.glob("*"))]
     try:
@@ -179,7 +179,7 @@ def _videos(folder: Path, nested: bool, volumes: bool = False, above: tuple[Path
     here = folder.resolve()
     if here in above:
         return
-    folders, files = list_folders(folder), list_clips(folder, volumes)
+    folders, files = _list_input_folders(folder), list_clips(folder, volumes)
     of_frames: dict[Path, list[Media]] = {}
     for inside in folders:
         if not list_files(inside, frames.SUFFIXES):
@@ -197,6 +197,11 @@ def _videos(folder: Path, nested: bool, volumes: bool = False, above: tuple[Path
         if inside not in masks and (inside not in of_frames or of_frames[inside][0].reader != "frames"):
             found = _videos(inside, nested, volumes, (*above, here))
             yield from (media for media in found if inside not in of_frames or media.paths[0].parent != inside)
+
+
+def _list_input_folders(folder: Path) -> list[Path]:
+    """List the subfolders, except those of earlier predictions, whose overlays would pass for videos."""
+    return [inside for inside in list_folders(folder) if not (inside / "made.json").is_file()]
 
 
 def _dicom_in(folder: Path) -> list[Media]:

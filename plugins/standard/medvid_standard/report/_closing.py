@@ -42,7 +42,7 @@ def say_table(progress: Progress, title: str, rows: Sequence[Sequence[str]]) -> 
 def say_closing(scored: Scored, page: Path, breakdowns: Sequence[Breakdown] = ()) -> None:
     """Show the result, where its page is and, after training, how to use the model."""
     progress, run = scored.progress, run_data(scored)
-    if sys.stdout.isatty():  # all metrics side by side would be too wide
+    if hasattr(sys.stdout, "isatty") and sys.stdout.isatty():  # all metrics side by side would be too wide
         narrow = [replace(each, metrics=dict(list(each.metrics.items())[:1])) for each in breakdowns]
         for lines in filter(None, (*map(in_lines, narrow), looked_at(breakdowns))):
             progress.say("\n".join(["", *lines]), "closing")

@@ -58,6 +58,13 @@ def predicted(medvid, model, tmp_path):
     return run
 
 
+def test_predictions_beside_their_videos_are_not_taken_for_frames(medvid, model, tmp_path):
+    for name in "ab":
+        write_video(tmp_path / f"{name}.mp4", 2)
+        medvid("predict", model, tmp_path, "--out", tmp_path)
+    assert sorted(folder.name for folder in tmp_path.glob("*/")) == ["a", "b"]
+
+
 @pytest.mark.slow
 def test_frames_and_masks_in_one_folder(predicted, tmp_path):
     """With masks, without any, and one case by itself."""
