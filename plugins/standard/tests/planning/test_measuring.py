@@ -223,7 +223,7 @@ class ScaledLoss(torch.nn.Module):
 
 @pytest.mark.slow
 def test_timing_changes_neither_the_users_network_nor_their_loss(vtus, tmp_path):
-    network, data, weights = torch.nn.Conv2d(3, 1, 1), vtus(), []
+    network, data, weights = package.FrameByFrame(torch.nn.Conv2d(3, 1, 1)), vtus(), []
     for measure in (True, False):
         settings = {"train.measure": measure, "train.max_steps": 3, "train.epochs": 3, "cache": str(tmp_path)}
         package.train(network, data=data, loss=ScaledLoss(), settings=settings, out=tmp_path / str(measure))
