@@ -80,6 +80,9 @@ _LIBRARIES_GB = 1.0
 _BOOKKEEPING_S = 0.002
 """The seconds in which one core logs a step."""
 
+_SUSTAINED = 1.1
+"""A step of a run takes about so many times as long as one of a rehearsal, which neither logs nor changes its batch."""
+
 AMPLE = 3
 """Larger frames are worth their cost once training has this many times the candidate's ``least_steps``."""
 
@@ -335,7 +338,7 @@ class Schedule:
             loading += self._costs["reading_s"] + in_vain * self._decoded_frame_s * machine.slowness
         parts = self._costs["training_s"] / machine.processes, loading / self._loaders
         clip_s = sum(parts) if machine.device == "cpu" or self.frozen else max(parts)
-        return self.batch_size * clip_s + _BOOKKEEPING_S * machine.slowness
+        return self.batch_size * clip_s * (_SUSTAINED if machine.timings else 1) + _BOOKKEEPING_S * machine.slowness
 
     @property
     def rehearsal_s(self) -> float:

@@ -65,7 +65,8 @@ def test_a_plan_fits_the_time_and_the_memory_of_any_card(speed, memory_gb):
     plan = card.plan()
     costs, clips, chosen = card.describe(plan)
     assert 1 + clips * costs["clip_gb"] < memory_gb
-    assert plan.timings["expected"]["step_s"] == pytest.approx(chosen["train.batch_size"] * costs["training_s"], 0.1)
+    rehearsed_s = chosen["train.batch_size"] * costs["training_s"]
+    assert plan.timings["expected"]["step_s"] == pytest.approx(1.1 * rehearsed_s, 0.1)
     assert plan.timings["expected"]["run_s"] <= 120 * 60
     assert card.tried[0] == min(card.tried)
 
