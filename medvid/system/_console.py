@@ -28,8 +28,8 @@ _VERBATIM = re.compile(r"medvid-run .*|^(watch|report|wrote|list|log|page)  .*")
 """Commands and paths, which could not be copied if they held a line break."""
 _SAID_ONCE = ("model ", "weights:", "terms ", "predicts ", "device ", "scan ", "plan ", "note ")
 """Such lines are not repeated word for word, as they would be for each fold of a cross-validation."""
-_USUAL_SCAN = re.compile(r"scan +\w+: (preferred on this device|asked for by name)")
-"""This line is a detail. Any other reason says why a faster backend is missing, or the chosen one was replaced."""
+_ROUTINE = re.compile(r"scan +\w+: (preferred on this device|asked for by name)|frames +are kept .*\(train.cache_gb\)")
+"""These lines are details. With any other reason, they say why a backend or the cache is not as the user wanted."""
 
 
 class Printer:
@@ -68,7 +68,7 @@ class Printer:
             return not is_one_of_several
         if kind == "script":
             return is_one_of_several or not self.is_brief
-        return kind == "message" and text not in self.said and not _USUAL_SCAN.fullmatch(text)
+        return kind == "message" and text not in self.said and not _ROUTINE.fullmatch(text)
 
     def record(self, text: str) -> None:
         """Add a text to the log. It waits in memory while there is no run, or while the disk fails."""

@@ -106,6 +106,7 @@ def test_cross_validation_has_a_line_for_each_fold_and_one_table(on_terminal, tm
     text = on_terminal("cv", *QUICK, "--folds", "2", "--resamples", "100", "--out", "cv")
     assert [text.count(part) for part in ("test dice", "watch  ", "device  ", "medvid-run predict")] == [2, 2, 1, 1]
     assert re.search(r"7 cases of 7 patients, 2 folds +result +95 % interval +baseline\nDice .*\n.*lv", text)
+    assert text.count("caution  the model does not beat this baseline") == 1
     assert "| ---" not in text
     assert "device  " in (tmp_path / "cv" / "fold1" / "log.txt").read_text("utf-8")
 
@@ -123,6 +124,13 @@ def test_evaluate_lists_all_metrics_for_scripts_and_on_request(medvid, on_termin
     assert line not in text
     assert "(lv): Dice" in text
     assert text.endswith("evaluation.html\n")
+
+
+@pytest.mark.parametrize(("why", "is_shown"), [("train.cache_gb", False), ("no room for train.cache_gb=9", True)])
+def test_the_cache_of_frames_is_mentioned_if_it_is_smaller_than_asked(why, is_shown, capsys):
+    with open_console("train"):
+        Progress().say(f"frames   are kept in cache until training ends, up to 5 GB ({why})")
+    assert ("5 GB" in capsys.readouterr().err) == is_shown
 
 
 def test_the_list_of_plugins_and_the_check_of_data_fit_a_terminal(on_terminal):

@@ -41,16 +41,14 @@ def measurement_warnings(measurements: Sequence[Measurement]) -> list[str]:
     """Return a warning for each number whose extremes are pulled to the mean."""
     lines = []
     for each in (each for each in measurements if each.pulled_to_mean and not _is_volume(each)):
-        line = (
-            f"{_title(each)}: extremes are pulled to the mean. The slope of predicted on true is {_slope(each)}, not 1."
-        )
+        evidence = f"The slope of predicted on true is {_slope(each)}, not 1."
         if each.ranges:
             low, high = each.ranges[0], each.ranges[-1]
-            line += (
-                f" From the lowest to the highest range, true values go from {low.true:.3g} to {high.true:.3g}, "
-                f"predicted ones from {low.predicted:.3g} to {high.predicted:.3g}."
+            evidence = (
+                f"True values around {low.true:.3g} are predicted as {low.predicted:.3g}, "
+                f"and those around {high.true:.3g} as {high.predicted:.3g}."
             )
-        lines.append(line)
+        lines.append(f"{_title(each)}: extremes are pulled to the mean. {evidence}")
     return lines
 
 

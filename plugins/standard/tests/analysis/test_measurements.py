@@ -21,7 +21,7 @@ def test_a_flat_model_without_bias_is_exposed():
     assert [part.bias for part in found.ranges] == pytest.approx([22.5, 15, 0, -15, -22.5])
     (warning,) = measurement_warnings([found])
     assert "pulled to the mean" in warning
-    assert "true values go from 5.5 to 95.5, predicted ones from 28 to 73." in warning
+    assert "True values around 5.5 are predicted as 28, and those around 95.5 as 73." in warning
     assert measurement_tables([found])[1].rows[0][-1] == "22.50"
 
 

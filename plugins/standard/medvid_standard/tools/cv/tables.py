@@ -42,16 +42,23 @@ def say_pooled_result(progress: Progress, found: CrossValidation) -> None:
         [name for label in labels if (name := f"{metric}/{label}") in found.pooled] for metric in (first, *OF_CLASSES)
     )
     for name in (first, *next(filter(None, by_class), [])[:MOST_ROWS]):
-        value, constant = found.pooled[name], mean([fold.constant.get(name, math.nan) for fold in found.folds])
+        value, constant = found.pooled[name], _average_baseline(found, name)
         interval = UNDEFINED if math.isnan(value.low) else f"{number(value.low)} to {number(value.high)}"
         rows.append([metric_name(name), number(value.value), interval, number(constant)])
     cases, patients = counted(found.data["cases"], "case"), counted(found.data["patients"], "patient")
     say_table(progress, f"{cases} of {patients}, {counted(len(found.folds), 'fold')}", rows)
     progress.say("baseline constant prediction, mean over folds")
+    lead = found.pooled[first].value - _average_baseline(found, first)
+    if (lead if found.metrics[first] else -lead) <= 0:
+        progress.say("caution  the model does not beat this baseline")
     for note in filter(None, (found.pooled[first].note, *found.notes)):
         progress.say(f"note     {note}")
     for warning in filter(None, (*warnings_of(found), _rivals(found).after)):
         progress.say(f"warning  {warning}")
+
+
+def _average_baseline(found: CrossValidation, name: str) -> float:
+    return mean([fold.constant.get(name, math.nan) for fold in found.folds])
 
 
 def warnings_of(found: CrossValidation) -> list[str]:
@@ -180,8 +187,7 @@ def _result_row(found: CrossValidation, name: str) -> list[str]:
     row = [arrow(name, found.metrics), with_interval(found.pooled[name])]
     if found.per_patient:
         row.append(with_interval(found.per_patient[name]) if name in found.per_patient else UNDEFINED)
-    constant = mean([fold.constant.get(name, math.nan) for fold in found.folds])
-    return [*row, with_deviation(*over_folds(found, name)), number(constant)]
+    return [*row, with_deviation(*over_folds(found, name)), number(_average_baseline(found, name))]
 
 
 def _remarks(values: Mapping[str, Value], where: str) -> list[str]:
