@@ -11,6 +11,8 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 
 from medvid_core.specs import Candidate, Settings
+from medvid_standard._adapting.fitting import CHANGED_CLIPS, TURNED_CLIPS
+from medvid_standard._adapting.matching import TURNS
 from medvid_standard.planning._timing import correct_cost
 from medvid_standard.planning.detail import SCALES
 from medvid_standard.planning.rules import (
@@ -61,9 +63,6 @@ ALONE, FRAMES_ALONE = 0.1, 8
 
 _CHANGES, _MOST_CHANGED, _SCORINGS = 0.06, 24, 11
 """For scoring under changes: the share of the budget, the most cases, and how often each is scored."""
-
-_FITTING_CLIPS = 54
-"""About so many changed clips are segmented to fit the estimate of quality, if there are validation cases."""
 
 _VARIANTS, _MOST_VARIANTS = 0.5, 8
 """Augmented variants are added to the cache of features until that takes this share of the budget, up to so many."""
@@ -396,17 +395,24 @@ class Schedule:
         return min(affordable, _MOST_CHANGED, math.ceil(self.data.test * self.data.videos))
 
     @property
+    def _fitting_s(self) -> float:
+        """The seconds to segment turned and changed clips after training. No cache holds their features."""
+        if self.data.level != "pixel":
+            return 0.0
+        clip_s = self._costs["forward_s"] + self._encoder_s
+        turned = min(TURNED_CLIPS, self.training_videos) * (1 if self.data.shows_sectors else len(TURNS))
+        return turned * clip_s + (min(CHANGED_CLIPS * clip_s, self.budget_s / 20) if self.val else 0.0)
+
+    @property
     def _robustness_s(self) -> float:
         """The seconds for augmented variants, for fitting the estimate of quality, and for scoring under changes."""
-        clips = _FITTING_CLIPS if self.val and self.data.level == "pixel" else 0
-        fitting = clips * (self._costs["forward_s"] + self._encoder_s)
-        return self.variants * self._variant_s + min(fitting, self.budget_s / 20) + self.changed_cases * self._changed_s
+        return self.variants * self._variant_s + self._fitting_s + self.changed_cases * self._changed_s
 
     @property
     def _alone_s(self) -> float:
         """The seconds to score one video with each frame shown alone."""
         if self.data.level != "clip":
-            return self._scoring_s(1 / self.data.videos) + FRAME_S * self.data.mean_length
+            return self._scoring_s(1 / self.data.videos) + self._encoder_s + FRAME_S * self.data.mean_length
         network = self._costs["forward_s"] / self.frames + self._costs["encoding_s"]
         return FRAMES_ALONE * (network + FRAME_S) + self.windows * self._costs["reading_s"]
 

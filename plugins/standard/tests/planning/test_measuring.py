@@ -20,7 +20,9 @@ from medvid.training.start import Start
 from medvid_core import OutputSpec, plugins
 from medvid_core.data import Source
 from medvid_core.plan import Plan, PlanRequest
+from medvid_core.specs import Candidate
 from medvid_standard.planning import _measuring
+from medvid_standard.planning.budget import Schedule
 from medvid_standard.planning.planner import draft_plan, plan_for
 from medvid_standard.planning.suitable import list_suitable
 from medvid_standard.planning.survey import Machine, Survey, survey
@@ -270,6 +272,15 @@ def test_the_pace_of_a_resumed_fold_is_not_judged(monkeypatch, past):
     with pytest.raises(InterruptedError):
         setup.build_session(Start(composed=composed, registry=plugins.registry(), directory=Path(), past=past))
     assert watcher.called == (past is None)
+
+
+def test_the_clips_that_a_frozen_encoder_sees_after_training_are_paid_for():
+    data = replace(HEARTS, length=2, mean_length=2, labelled=2, size=(250, 200), test=0.0)
+    candidate = Candidate(summary="frozen", frames=2, cost=0.0, encoder_cost=20.0)  # two seconds for each clip
+    machine, fixed = Machine(device="cpu", processes=1, cores=1, minutes=4), {"augment.variants": 0}
+    schedule = Schedule(data=data, machine=machine, candidate=candidate, fixed=fixed, val=0.0, size=data.size)
+    only_mirrored = replace(schedule, data=replace(data, shows_sectors=True))
+    assert schedule.other_s - only_mirrored.other_s == pytest.approx(24)  # six clips in two more orientations
 
 
 def test_advice_about_more_time_names_one_figure_that_is_enough():
