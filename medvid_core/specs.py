@@ -315,6 +315,7 @@ class ModelSpec:
         clip: the input that the model is made for.
         streams: ``(config) -> tuple[str, ...]``, for a model whose settings decide which streams it reads. Without it,
             ``clip.streams`` says.
+        channels: ``(config) -> int``, for a model whose settings decide between grey (1) and RGB (3) frames.
         framing: ``(config) -> Framing``, for a model that crops and resizes frames in its own way; see
             `medvid_core.data.loader.Framing`.
         implies: ``(settings) -> settings`` returns defaults that follow from other settings, such as the clip size of
@@ -350,6 +351,7 @@ class ModelSpec:
     candidates: tuple[Candidate, ...] = ()
     clip: ClipSpec = ClipSpec()
     streams: str = ""
+    channels: str = ""
     framing: str = ""
     implies: str = ""
     recipe: Settings = field(default_factory=dict)

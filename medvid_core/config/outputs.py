@@ -45,7 +45,7 @@ def usable_outputs(
 
 
 def input_of(spec: ModelSpec, config: Any, mean: Sequence[float] = (), std: Sequence[float] = ()) -> ClipSpec:
-    """Return the input of a model with this configuration: its ``clip``, with the streams that it then reads.
+    """Return the input of a model with this configuration: its ``clip``, with the channels and streams that it reads.
 
     Args:
         spec: the model.
@@ -56,7 +56,7 @@ def input_of(spec: ModelSpec, config: Any, mean: Sequence[float] = (), std: Sequ
     Raises:
         ConfigError: another number of channels than the model's.
     """
-    found = spec.clip
+    found = dataclasses.replace(spec.clip, channels=resolve(spec.channels)(config)) if spec.channels else spec.clip
     if mean:
         if len(mean) not in (1, found.channels):
             raise ConfigError(f"clip.mean={list(mean)} must be one number, or {found.channels}: one per channel.")

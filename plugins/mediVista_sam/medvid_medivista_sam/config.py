@@ -93,6 +93,7 @@ class MediViSTAConfig:
             are four times coarser than the frames, which loses thin structures (``sam`` only).
         pixel_attention: in the path of ``full_resolution``, each pixel attends to the same pixel in all frames of the
             clip. This suits structures that stand still. It has no effect without ``temporal``.
+        colour: read RGB frames instead of grey ones (``sam`` only).
     """
 
     wiring: str = "paper"
@@ -112,6 +113,7 @@ class MediViSTAConfig:
     jitter: float = 0.0
     full_resolution: bool = False
     pixel_attention: bool = False
+    colour: bool = False
 
     def __post_init__(self) -> None:
         for name, known in (("wiring", WIRINGS), ("variant", tuple(VARIANTS)), ("up_path", UP_PATHS)):
@@ -172,12 +174,18 @@ SWITCHES: Mapping[str, tuple[str, ...]] = MappingProxyType(
         "jitter": ("sam",),
         "full_resolution": ("sam",),
         "pixel_attention": ("sam",),
+        "colour": ("sam",),
     }
 )
 """Ablation switches and the wirings that have them."""
 
 SAM_SOURCES = ("meta", "hf", "timm")
 """The importers of SAM's own weights."""
+
+
+def count_channels(config: MediViSTAConfig) -> int:
+    """Return the channels of the frames that the network reads."""
+    return 3 if config.colour else 1
 
 
 def implies(settings: Settings) -> Settings:

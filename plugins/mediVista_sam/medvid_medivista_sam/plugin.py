@@ -7,7 +7,7 @@ from dataclasses import replace
 from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import Candidate, Card, ClipSpec, ModelSpec, Settings, Weights
 
-MEDVID_PLUGIN_API = (2, 4)
+MEDVID_PLUGIN_API = (2, 5)
 
 _SAM = "Kirillov et al., Segment Anything, ICCV 2023"
 
@@ -86,6 +86,8 @@ _BRANCH_PATIENTS = 10
 """The convolutional branch starts from random weights: from a few patients it learns their looks, not the classes."""
 
 _DETAIL: Settings = {"model.full_resolution": True, "model.cross_branch": False, "optimizer.lr": 3e-3}
+
+_INSPECT = "medvid_medivista_sam._choices:choose_colour"
 
 _FINE = Candidate(
     summary="SAM ViT-B, its encoder frozen, with a path at full resolution",
@@ -362,10 +364,11 @@ def medvid_models() -> list[ModelSpec]:
             tasks=("segmentation",),
             build="medvid_medivista_sam.network:build",
             config="medvid_medivista_sam.config:MediViSTAConfig",
-            # grey in 0..1: the network normalises frames itself
+            # frames in 0..1: the network normalises them itself
             clip=ClipSpec(frames=10, size=(256, 256), multiple=16, channels=1, mean=(0.0,), std=(1.0,)),
+            channels="medvid_medivista_sam.config:count_channels",
             presets={"tiny": _TINY, "small": _SMALL, "full": _FULL},
-            candidates=_CANDIDATES,
+            candidates=tuple(replace(each, inspect=_INSPECT) for each in _CANDIDATES),
             implies="medvid_medivista_sam.config:implies",
             recipe=_RECIPE,
             importers={

@@ -5,9 +5,11 @@ import importlib.util
 import json
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
+from PIL import Image
 from safetensors.torch import load_file, save_file
 from torch import nn
 
@@ -226,3 +228,22 @@ def test_the_path_at_full_resolution_starts_silent_and_reads_other_frames_only_b
     for frame, matters in ((2, False), (1, attends)):
         batch["video"][0, frame] = torch.rand(32, 32)
         assert torch.allclose(model(batch)["mask"][0, 0], first, atol=1e-5) != matters
+
+
+@pytest.mark.slow
+def test_a_planned_run_tells_structures_apart_by_colour_alone(tmp_path):
+    rng, equally_bright = np.random.default_rng(0), np.uint8([[60, 131, 60], [200, 60, 60]])
+    for case in range(8):
+        mask = np.zeros((64, 64), np.uint8)
+        top, left = rng.integers(0, 32, 2)
+        mask[top : top + 32, left : left + 32] = 1
+        for kind, picture in {"frames": equally_bright[mask], "masks": 255 * mask}.items():
+            (folder := tmp_path / "data" / kind / f"case{case}").mkdir(parents=True)
+            for frame in range(2):
+                Image.fromarray(picture).save(folder / f"{frame}.png")
+    rows = [f"frames/case{case},masks/case{case}" for case in range(8)]
+    (tmp_path / "data" / "manifest.csv").write_text("\n".join(["file,mask", *rows]), encoding="utf-8")
+    words = ["preset=auto", "model.variant=tiny", "train.epochs=25", "train.measure=false", "evaluate.overlays=0"]
+    main(["--model", "medivista-sam", "--data", str(tmp_path / "data"), *words, "--out", str(tmp_path / "run")])
+    assert load_model(tmp_path / "run").medvid.clip.channels == 3
+    assert json.loads((tmp_path / "run" / "run.json").read_text(encoding="utf-8"))["results"]["dice"] > 0.85

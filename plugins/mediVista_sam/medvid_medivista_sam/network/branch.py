@@ -43,14 +43,15 @@ class PixelBranch(nn.Module):
         dim: channels of SAM's tokens.
         embedding: channels of SAM's embedding.
         temporal: whether each place of the coarsest level attends to itself in the clip's other frames.
+        channels: channels C of a frame.
     """
 
-    def __init__(self, dim: int, embedding: int, temporal: bool) -> None:
+    def __init__(self, dim: int, embedding: int, temporal: bool, channels: int = 1) -> None:
         super().__init__()
         half, quarter, eighth, deepest = WIDTHS
         self.levels = nn.ModuleList(
             [
-                nn.Sequential(*conv_block(1, half, 2)),
+                nn.Sequential(*conv_block(channels, half, 2)),
                 nn.Sequential(*conv_block(half, quarter, 2)),
                 nn.Sequential(*conv_block(quarter, eighth, 2), *conv_block(eighth, eighth)),
                 nn.Sequential(*conv_block(eighth, deepest, 2)),
@@ -63,8 +64,8 @@ class PixelBranch(nn.Module):
         self.up = nn.Conv2d(deepest, eighth, 1, bias=False)
 
     def forward(self, frames: Tensor, tokens: Tensor, clip: Clip) -> tuple[Tensor, Skips]:
-        """Grey frames [M,1,H,W] and tokens [M,dim,h,w] -> the term [M,embedding,h,w] and the finer features."""
-        x = F.group_norm(frames, 1)
+        """Frames [M,C,H,W] and tokens [M,dim,h,w] -> the term [M,embedding,h,w] and the finer features."""
+        x = F.group_norm(frames, frames.shape[1])
         levels = []
         for level in self.levels:
             x = level(x).contiguous(memory_format=torch.channels_last)  # the faster layout, and that of SAM's decoder

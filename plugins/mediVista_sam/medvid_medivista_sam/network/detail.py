@@ -47,11 +47,12 @@ class DetailPath(nn.Module):
     Args:
         classes: K.
         across_frames: whether it has `PixelAttention`.
+        channels: channels C of a frame.
     """
 
-    def __init__(self, classes: int, across_frames: bool) -> None:
+    def __init__(self, classes: int, across_frames: bool, channels: int = 1) -> None:
         super().__init__()
-        self.full = nn.Sequential(*conv_block(1, FULL))
+        self.full = nn.Sequential(*conv_block(channels, FULL))
         self.half_size = nn.Sequential(*conv_block(FULL, HALF, 2), *conv_block(HALF, HALF))
         self.context = nn.Conv2d(classes, HALF, 1)
         self.attention = nn.ModuleList([PixelAttention(FULL), PixelAttention(HALF)]) if across_frames else None
@@ -59,7 +60,7 @@ class DetailPath(nn.Module):
         self.merge = nn.Sequential(*conv_block(FULL, FULL), silent(FULL, classes))
 
     def forward(self, frames: Tensor, logits: Tensor, clip: Clip) -> Tensor:
-        """Grey frames [M,1,H,W] and logits [M,K,H,W] -> logits [M,K,H,W]."""
+        """Frames [M,C,H,W] and logits [M,K,H,W] -> logits [M,K,H,W]."""
         surroundings = _resize(F.avg_pool2d(frames, NEIGHBOURHOOD), frames)
         full = self.full(frames - surroundings).contiguous(memory_format=torch.channels_last)
         half = self.half_size(full)

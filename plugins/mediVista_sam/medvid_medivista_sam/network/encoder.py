@@ -35,7 +35,7 @@ def patch_embedding(channels: int, dim: int, grid: int, patch: int) -> nn.Module
 
 
 def normalised(frames: Tensor) -> Tensor:
-    """Grey frames [M,1,H,W] in 0..1 -> images [M,3,H,W] as SAM expects them."""
+    """Grey or RGB frames [M,C,H,W] in 0..1 -> images [M,3,H,W] as SAM expects them."""
     mean, std = (send(values, frames.device, frames.dtype)[:, None, None] for values in (SAM_MEAN, SAM_STD))
     return (255 * frames - mean) / std
 

@@ -12,7 +12,7 @@ from torch.utils.checkpoint import checkpoint
 
 from medvid_core import send
 from medvid_core.specs import OutputSpec
-from medvid_medivista_sam.config import PATCH, MediViSTAConfig
+from medvid_medivista_sam.config import PATCH, MediViSTAConfig, count_channels
 from medvid_medivista_sam.network.attention import Clip
 from medvid_medivista_sam.network.branch import PixelBranch, Refinement
 from medvid_medivista_sam.network.decoder import MaskDecoder
@@ -107,9 +107,12 @@ class IntactSam(MediViSTA):
         ).requires_grad_(adapted)
         decoder = IntactDecoder(len(output.classes), config.shape.decoder_mlp, config.cross_branch)
         super().__init__(config, output, encoder, PromptEncoder(EMBEDDING), decoder)
-        self.pixel_branch = PixelBranch(config.shape.dim, EMBEDDING, config.temporal) if config.cross_branch else None
+        channels = count_channels(config)
+        self.pixel_branch = (
+            PixelBranch(config.shape.dim, EMBEDDING, config.temporal, channels) if config.cross_branch else None
+        )
         self.detail = (
-            DetailPath(len(output.classes), config.pixel_attention and config.temporal)
+            DetailPath(len(output.classes), config.pixel_attention and config.temporal, channels)
             if config.full_resolution
             else None
         )
@@ -145,7 +148,7 @@ class IntactSam(MediViSTA):
         return {self.output_name: logits}
 
     def embed(self, video: Tensor, real: Tensor | None = None) -> Tensor:
-        """Run SAM's encoder on frames [B,T,1,H,W] in 0..1, of which `real` [B,T] are no padding.
+        """Run SAM's encoder on frames [B,T,C,H,W] in 0..1, of which `real` [B,T] are no padding.
 
         Returns:
             [B,T,256+D,H/16,W/16]: the embedding, then the normalised tokens from halfway through the encoder.
@@ -162,6 +165,8 @@ class IntactSam(MediViSTA):
         if not self.config.frozen or any(parameter.requires_grad for parameter in encoder.parameters()):
             return clips
         settings = {"encoder": "sam, embedding and halfway", "variant": self.config.variant}
+        if self.config.colour:
+            settings["frames"] = "RGB"
         return CachedFeatures(encoder, self.embed, clips, settings, dtype="float16").plan(pixels=True)
 
     def _classes(self, features: Features) -> Tensor:

@@ -59,7 +59,7 @@ class Jitter(NamedTuple):
         return cls(matrix, (GAMMA * gamma).exp()[:, None, None, None])
 
     def frames(self, frames: Tensor) -> Tensor:
-        """Move grey frames [M,1,H,W] in 0..1, and change their brightness."""
+        """Move frames [M,C,H,W] in 0..1, and change their brightness."""
         return _sampled(frames, _grid(self.matrix, frames.shape[2:])).clamp(min=0) ** self.gamma
 
     def features(self, features: Tensor) -> Tensor:

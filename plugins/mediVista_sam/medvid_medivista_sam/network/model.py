@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from medvid_core import on_host, send
 from medvid_core.errors import ConfigError
 from medvid_core.specs import OutputSpec
-from medvid_medivista_sam.config import PATCH, MediViSTAConfig
+from medvid_medivista_sam.config import PATCH, MediViSTAConfig, count_channels
 from medvid_medivista_sam.network.attention import Clip
 from medvid_medivista_sam.network.decoder import MaskDecoder
 from medvid_medivista_sam.network.encoder import SamEncoder, VideoEncoder
@@ -90,7 +90,7 @@ class MediViSTA(nn.Module):
         """Segment clips.
 
         Args:
-            batch: ``video`` [B,T,1,H,W], grey in 0..1, H and W multiples of 16; ``frame_real`` [B,T], False for
+            batch: ``video`` [B,T,C,H,W] in 0..1, H and W multiples of 16; ``frame_real`` [B,T], False for
                 padding; ``prompts``, for each clip a list of `Prompt`. In training with ``model.prompt_rate`` also
                 ``mask`` [B,T,H,W] and ``mask_labelled`` [B,T].
 
@@ -153,8 +153,9 @@ class MediViSTA(nn.Module):
 
     def _check_video(self, video: Tensor) -> None:
         channels, height, width = video.shape[2:]
-        if channels != 1:
-            raise ConfigError(f"The video has {channels} channels; MediViSTA-SAM takes grey frames, of one.")
+        if channels != count_channels(self.config):
+            wanted = "RGB frames with model.colour=true" if self.config.colour else "grey frames, of one"
+            raise ConfigError(f"The video has {channels} channels; MediViSTA-SAM takes {wanted}.")
         if height % PATCH or width % PATCH:
             raise ConfigError(
                 f"Frames of {height}x{width} pixels do not fit: height and width must be multiples of {PATCH} "

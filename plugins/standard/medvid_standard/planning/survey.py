@@ -20,7 +20,7 @@ from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of
 from medvid_standard._adapting.anatomy import survey_anatomy
-from medvid_standard._adapting.appearance import measure_video
+from medvid_standard._adapting.appearance import Appearance, measure_video
 from medvid_standard._adapting.form import find_sector_direction
 from medvid_standard.planning._inspection import inspects_videos
 from medvid_standard.planning._timing import Timing
@@ -74,6 +74,7 @@ class Survey:
         lengths: frames of some videos, spread from the shortest to the longest; empty if all have the mean length.
         training: the cases at which a plan may look; empty if it has no need to.
         shows_sectors: whether the videos are ultrasound sectors.
+        has_colour: whether most videos are in colour.
         has_sided_masks: whether the masks look like those of paired organs, or of one such organ.
         has_other_streams: whether flow, points or other streams must be augmented together with the video.
         typical: a few cases of about the median length, on which the machine is timed.
@@ -103,6 +104,7 @@ class Survey:
     lengths: tuple[int, ...] = ()
     training: Sequence[Case] = field(default=(), repr=False, compare=False)
     shows_sectors: bool = False
+    has_colour: bool = False
     has_sided_masks: bool = False
     has_other_streams: bool = False
     typical: Sequence[Case] = field(default=(), repr=False, compare=False)
@@ -207,6 +209,7 @@ def survey(draft: ResolvedConfig, folds: int = 0) -> Survey:
     step = getattr(config.preprocess.config, "stride", 1)  # a preprocessor may keep only every n-th frame
     lengths = sorted(math.ceil(case.frames / step) for case in seen)
     masks, some = masks_of(outputs), (training or seen)[:: math.ceil(2 * len(training or seen) / MEASURED)]
+    appearances = [] if config.prepares_videos else _measure_appearances(some, config.clip)
     return Survey(
         outputs=outputs,
         level=level,
@@ -233,7 +236,8 @@ def survey(draft: ResolvedConfig, folds: int = 0) -> Survey:
         long_length=lengths[math.ceil(0.9 * len(lengths)) - 1],
         lengths=tuple(lengths[len(lengths) * (2 * number + 1) // (2 * MEASURED)] for number in range(MEASURED)),
         training=training,
-        shows_sectors=not config.prepares_videos and _show_sectors(some, config.clip),
+        shows_sectors=find_sector_direction(appearances) is not None,
+        has_colour=sum(not each.is_grey for each in appearances) > len(appearances) / 2,
         has_sided_masks=masks is not None and survey_anatomy(some, masks).is_sided,
         has_other_streams=config.prepares_videos
         or any(case.points or case.streams.keys() - {"video", "mask", "fan"} for case in seen),
@@ -249,12 +253,12 @@ def _select_typical(cases: Sequence[Case], draft: ResolvedConfig, step: int) -> 
     return [replace(c, frames=most, times_s=c.times_s[:most]) if 0 < most < c.frames else c for c in typical]
 
 
-def _show_sectors(cases: Sequence[Case], clip: ClipConfig) -> bool:
+def _measure_appearances(cases: Sequence[Case], clip: ClipConfig) -> list[Appearance]:
     looks = []
     for case in cases:
         with contextlib.suppress(DataError):  # training names the damaged ones
             looks.append(measure_video(case, range(0, min(4, case.frames), 3), clip))
-    return find_sector_direction(looks) is not None
+    return looks
 
 
 def _select_training_cases(draft: ResolvedConfig, index: Index, cases: Sequence[Case], folds: int) -> Sequence[Case]:

@@ -421,6 +421,20 @@ def test_few_patients_train_sams_decoder_alone(patients, branch):
     assert (plan.weights, config.model.config.cross_branch) == ("sam-vit-base", branch)
 
 
+@pytest.mark.parametrize(
+    ("has_colour", "shows_sectors", "words", "expected"),
+    [
+        (True, False, (), True),
+        (False, False, (), False),
+        (True, True, (), False),
+        (True, False, ("model.colour=false",), False),
+    ],
+)
+def test_sam_reads_colour_but_not_the_tint_of_a_sector(has_colour, shows_sectors, words, expected):
+    data = replace(MASKS, has_colour=has_colour, shows_sectors=shows_sectors)
+    assert planned(data, "preset=auto", *words, model="medivista-sam")[1].model.config.colour is expected
+
+
 WITH_CANDIDATES = [spec for spec in plugins.registry().specs(ModelSpec) if spec.candidates]
 
 

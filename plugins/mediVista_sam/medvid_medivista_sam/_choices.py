@@ -1,0 +1,14 @@
+"""What MediViSTA-SAM chooses from the data; see `Candidate.inspect`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from medvid_core.plan import Choice
+from medvid_standard.planning import Outline
+
+
+def choose_colour(outline: Outline) -> Iterator[Choice]:
+    """Keep the videos' colour, except in ultrasound sectors, whose tint is a setting of the scanner."""
+    if outline.data.has_colour and not outline.data.shows_sectors and outline.settings["model.wiring"] == "sam":
+        yield Choice("colour", "the network reads RGB frames, since the videos are in colour", {"model.colour": True})
