@@ -61,8 +61,8 @@ def stopped(command, run):
     """Give a command, and stop it as Ctrl-C does when ``run`` has saved its second step."""
     save = training_checkpoint.save_training
 
-    def stopping(path, model, optimizer, average, state):
-        save(path, model, optimizer, average, state)
+    def stopping(path, model, optimizer, average, state, loss):
+        save(path, model, optimizer, average, state, loss)
         if path.parents[1].resolve() == Path(run).resolve() and state["step"] == 2:
             raise KeyboardInterrupt
 
