@@ -7,7 +7,7 @@ from dataclasses import replace
 from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import Candidate, Card, ClipSpec, ModelSpec, Settings, Weights
 
-MEDVID_PLUGIN_API = (2, 5)
+MEDVID_PLUGIN_API = (2, 6)
 
 _SAM = "Kirillov et al., Segment Anything, ICCV 2023"
 

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from medvid_core.runs import Run
     from medvid_core.training import Session, Strategy
 
-MEDVID_PLUGIN_API = (2, 5)
+MEDVID_PLUGIN_API = (2, 6)
 MEDVID_FORMERLY = ("medvid-core",)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import Card, ClipSpec, LossSpec, ModelSpec
 
-MEDVID_PLUGIN_API = (2, 4)
+MEDVID_PLUGIN_API = (2, 6)
 
 _PAPER = "Yang et al., Vivim: a Video Vision Mamba for Medical Video Segmentation, IEEE TCSVT 2025"
 
