@@ -12,6 +12,7 @@ import torch
 from medvid.cohort.index import index_data
 from medvid.cohort.preparation import Preparation
 from medvid.system import devices
+from medvid.training._description import model_info
 from medvid.training.inputs import epoch_items, plan_reading
 from medvid.training.setup import _build
 from medvid.training.start import Start
@@ -22,7 +23,6 @@ from medvid_core.data.cases import Case
 from medvid_core.data.loader import ClipPlan
 from medvid_core.data.parts import Data
 from medvid_core.errors import DataError
-from medvid_core.models.info import model_info
 from medvid_core.plugins import Observers
 from medvid_core.runs.record import Run
 from medvid_core.runtime.estimate import Clock

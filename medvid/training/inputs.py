@@ -9,6 +9,7 @@ from medvid.cohort.preparation import Preparation
 from medvid.media.fan import check_fans
 from medvid.prediction.clips import plan_clips
 from medvid.prediction.studies import choose_pooling
+from medvid.training._description import model_info
 from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.data.cases import Case
 from medvid_core.data.loader import ClipPlan
@@ -17,7 +18,7 @@ from medvid_core.data.sampling import ClipItem, training_items
 from medvid_core.data.sharing import collector_paused
 from medvid_core.errors import ConfigError
 from medvid_core.inference.pooling import DEFAULT_POOLING, get_pooling_spec, merge_into_studies
-from medvid_core.models.info import ModelInfo, model_info
+from medvid_core.models.info import ModelInfo
 from medvid_core.plugins import Registry
 from medvid_core.tasks import without_masks
 

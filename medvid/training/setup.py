@@ -24,6 +24,8 @@ from medvid.own.functions import FunctionLoss
 from medvid.system import devices
 from medvid.system.environment import describe_environment, get_command_line, now
 from medvid.system.nvidia import card_lines
+from medvid.training._checkpoint import load_training
+from medvid.training._description import model_info
 from medvid.training._dividing import BatchDivider
 from medvid.training._pace import PaceWatcher
 from medvid.training._trial import try_own_code
@@ -46,14 +48,13 @@ from medvid_core.io import checkpoint
 from medvid_core.io.json import restored
 from medvid_core.losses.base import Loss, build_loss
 from medvid_core.models.build import Base, build_model
-from medvid_core.models.info import ModelInfo, model_info
+from medvid_core.models.info import ModelInfo
 from medvid_core.plugins import Observers, Registry
 from medvid_core.runs.record import Run
 from medvid_core.runs.stored import FORMAT, StoredRun, initial_weights
 from medvid_core.runtime.processes import Accelerator
 from medvid_core.runtime.progress import Progress
 from medvid_core.specs import TrackerSpec, check_tasks, resolve
-from medvid_core.training.checkpoint import load_training
 from medvid_core.training.session import Session, State, Strategy
 from medvid_core.weights import ImportReport
 
