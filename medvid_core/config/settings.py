@@ -74,6 +74,9 @@ class ClipConfig:
         adapt: whether a video is brought into the form of the training videos before the network sees it. null: yes,
             if the model records that form. ``true`` also adapts videos for a model of 0.3.0 or earlier. In training,
             ``false`` gives a model that records no form, and does not estimate the quality of its masks.
+        balance_positions: if only some frames of a video have labels, whether training shows these at every position
+            of a clip. Beyond its ends, the video is then mirrored in time. This applies to ``sampling`` ``random`` and
+            ``all``, with ``blend=mean``. Commands turn it on, unless you name a fixed preset or a run's configuration.
     """
 
     frames: int = 5
@@ -93,6 +96,7 @@ class ClipConfig:
     windows: int = 0
     patch: tuple[int, ...] = ()
     adapt: bool | None = None
+    balance_positions: bool = False
 
     def __post_init__(self) -> None:
         check_setting(len(self.mean) == len(self.std), "clip.mean", self.mean, "as many numbers as clip.std")
@@ -418,6 +422,9 @@ class TrainConfig:
             the answer. These cases can then no longer be used to calibrate or evaluate the model.
         motion_share: the weight, from 0 to 1, of the motion network in the answer; the linear probe gets the rest.
             null: the validation cases decide.
+        temporal_steps: the steps for which ``model.temporal_stage`` is trained, after the rest of the network; null:
+            as many as the rest has had, up to 600.
+        temporal_clips: the largest number of clips, of 16 consecutive frames each, from which that stage learns.
     """
 
     epochs: int = 100
@@ -444,21 +451,23 @@ class TrainConfig:
     refit_probe: bool = field(default=False, kw_only=True)
     motion_share: float | None = field(default=None, kw_only=True)
     cache_gb: float | None = None
+    temporal_steps: int | None = None
+    temporal_clips: int = 32
 
     def __post_init__(self) -> None:
         check_setting(self.minutes is None or 0 < self.minutes < math.inf, "train.minutes", self.minutes, "above 0")
         counted = isinstance(self.batch_size, int) and self.batch_size >= 1
         check_setting(counted or self.batch_size == "auto", "train.batch_size", self.batch_size, "at least 1, or auto")
-        for name in ("epochs", "accumulate", "evaluate_every"):
+        for name in ("epochs", "accumulate", "evaluate_every", "temporal_clips"):
             check_setting(getattr(self, name) >= 1, f"train.{name}", getattr(self, name), "at least 1")
-        check_setting(self.max_steps is None or self.max_steps >= 0, "train.max_steps", self.max_steps, "0 or more")
+        for name in ("max_steps", "temporal_steps", "workers"):
+            check_setting((getattr(self, name) or 0) >= 0, f"train.{name}", getattr(self, name), "0 or more")
         require_choice("train.save", self.save, ("all", "trained"))
         require_choice("train.precision", self.precision, ("no", "bf16", "fp16"))
         check_setting(0 <= self.ema < 1, "train.ema", self.ema, "from 0 to below 1")
         check_setting(0 <= (self.motion_share or 0) <= 1, "train.motion_share", self.motion_share, "from 0 to 1")
         check_setting(self.patience >= 0, "train.patience", self.patience, "0 or more")
         check_setting(self.save_every_s >= 0, "train.save_every_s", self.save_every_s, "0 or more")
-        check_setting(self.workers is None or self.workers >= 0, "train.workers", self.workers, "0 or more")
         finite = self.cache_gb is None or 0 <= self.cache_gb < math.inf
         check_setting(finite, "train.cache_gb", self.cache_gb, "0 or more")
 

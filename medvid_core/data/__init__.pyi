@@ -47,6 +47,7 @@ from .readers.info import check_range as check_range
 from .readers.info import signature as signature
 from .readers.info import spread as spread
 from .sampling import ClipKey as ClipKey
+from .sampling import list_labelled_frames as list_labelled_frames
 from .sampling import spread_starts as spread_starts
 from .streams import plan_steps as plan_steps
 from .transforms import fractions as fractions

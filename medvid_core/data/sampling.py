@@ -27,10 +27,17 @@ _NUMEROSITY = 1
 
 @dataclass(frozen=True)
 class ClipItem:
-    """One clip of an epoch: a case and the first frame, which may lie before the video; None: drawn at random."""
+    """One clip of an epoch.
+
+    Attributes:
+        case: the number of its case.
+        start: its first frame, which may lie before the video; None if that is drawn at random.
+        is_balanced: whether ``clip.balance_positions`` applies to it.
+    """
 
     case: int
     start: int | None
+    is_balanced: bool = False
 
 
 @dataclass(frozen=True)
@@ -70,6 +77,28 @@ def random_start(case: Case, clip: ClipConfig, rng: np.random.Generator) -> int:
     if not len(starts):  # a short video, or an annotated frame near its end that only an overhanging window holds
         return int(rng.choice(annotated))
     return int(rng.choice(starts))
+
+
+def list_labelled_frames(case: Case) -> IntArray:
+    """Return the frames that have a mask, points or a value of their own, in rising order."""
+    known = [np.flatnonzero(~np.isnan(values)) for values in case.frame_targets.values()]
+    drawn = range(case.mask_count) if case.annotated is None else case.annotated
+    return np.unique(np.concatenate([np.array(drawn, np.int64), *known]))
+
+
+def draw_balanced_start(case: Case, clip: ClipConfig, rng: np.random.Generator) -> int:
+    """Draw a labelled frame and a position for it, and return the first frame of that window."""
+    return int(rng.choice(list_labelled_frames(case)) - clip.stride * rng.integers(clip.frames))
+
+
+def mirror_window(start: int, frames: int, clip: ClipConfig) -> IntArray:
+    """Return the source frames [T] of a window that turns back at the ends of the video.
+
+    If it repeated the end frame instead, a network could learn to read that frame's answer from its neighbours.
+    """
+    first, phase = divmod(start, clip.stride)
+    last = (frames - 1 - phase) // clip.stride
+    return phase + clip.stride * (last - abs((first + np.arange(clip.frames)) % max(1, 2 * last) - last))
 
 
 def covering_starts(frames: int, clip: ClipConfig, overlap: int = 0) -> list[int]:
@@ -128,11 +157,16 @@ def training_items(
         DataError: no clip results.
     """
     items: list[ClipItem] = []
-    spread = clip.windows > 0 and all(task_of(output).belongs_to == "clip" for output in outputs)
+    of_whole_clips = all(task_of(output).belongs_to == "clip" for output in outputs)
+    spread = clip.windows > 0 and of_whole_clips
+    balances = clip.balance_positions and clip.frames > 1 and clip.blend == "mean" and not of_whole_clips
     for number, (case, known) in enumerate(zip(cases, have_targets(cases, outputs), strict=True)):
         if case.case_id in absent:
             items += [ClipItem(number, 0)] * absent[case.case_id]
         if not unlabelled and not known:
+            continue
+        if balances and (balanced := _list_balanced_items(number, case, clip)):
+            items += balanced
             continue
         if clip.sampling == "random":
             items += [ClipItem(number, None)] * clip.per_case
@@ -151,6 +185,18 @@ def training_items(
             "to be predicted."
         )
     return items
+
+
+def _list_balanced_items(number: int, case: Case, clip: ClipConfig) -> list[ClipItem]:
+    """Return clips that bring the labels of a case to all positions; none if the usual clips do that."""
+    labelled = list_labelled_frames(case)
+    is_sparse = 0 < len(labelled) < case.frames
+    if clip.sampling == "random" and (is_sparse or len(labelled) == 2):  # two frames are the ends of a longer video
+        return [ClipItem(number, None, is_balanced=True)] * clip.per_case
+    if clip.sampling != "all" or not is_sparse:
+        return []
+    positions = (labelled // clip.stride + number) % clip.frames  # each case is cut at other places
+    return [ClipItem(number, int(start), is_balanced=True) for start in np.unique(labelled - clip.stride * positions)]
 
 
 @functools.lru_cache(maxsize=4096)

@@ -24,6 +24,7 @@ import torch
 from torch.utils.data import DataLoader, Dataset
 
 from medvid_core.config.settings import AugmentConfig
+from medvid_core.data import sampling
 from medvid_core.data.batches import collate
 from medvid_core.data.cases import Batch, Case, Sample
 from medvid_core.data.handover import collate_in_worker
@@ -86,13 +87,18 @@ class TrainingClips(Dataset[Sample]):
         item = self.items[key.item]
         case = self.cases[item.case]
         rng = sample_rng(self.seed, key)
-        start = random_start(case, self.clips.config, rng) if item.start is None else item.start
-        indices, real = window(start, case.frames, self.clips.config)  # `real` is false past the video's ends
+        draw_start = sampling.draw_balanced_start if item.is_balanced else random_start
+        start = draw_start(case, self.clips.config, rng) if item.start is None else item.start
+        indices, inside = window(start, case.frames, self.clips.config)  # `inside` is false past the video's ends
+        if item.is_balanced:
+            indices = sampling.mirror_window(start, case.frames, self.clips.config)
         skips_encoder = self.skip_encoder > 0 and rng.random() < self.skip_encoder
         clips = replace(self.clips, augmented_features=None) if skips_encoder else self.clips
         augment = self._draw_augmentation(key.item, rng, skips_encoder)
         try:
-            sample = load_sample(case, indices, real, clips, augment, compact=self.compact)
+            sample = load_sample(case, indices, inside | item.is_balanced, clips, augment, compact=self.compact)
+            if item.is_balanced and not inside.all():
+                _turn_into_context(sample, torch.from_numpy(~inside))
             return sample | {"features": torch.zeros_like(sample["features"])} if skips_encoder else sample
         except MedvidError:
             raise
@@ -118,6 +124,14 @@ class TrainingClips(Dataset[Sample]):
                 with contextlib.suppress(DataError):
                     return self.load(replace(key, item=int(item)))
         return None
+
+
+def _turn_into_context(sample: Sample, mirrored: torch.Tensor) -> None:
+    """Let time run forwards in the mirrored frames [T], and drop their targets, which may depend on its direction."""
+    times = sample["time_s"]
+    sample["time_s"] = times[0] + times.diff(prepend=times[:1]).abs().cumsum(0)
+    for is_present in sample["frame_targets_present"].values():
+        is_present[mirrored] = False
 
 
 def choose_worker_count(device: torch.device, batch_pixels: int = 0, batches: float = math.inf) -> int:

@@ -32,10 +32,10 @@ class CachedFeatures:
     A network returns ``CachedFeatures(...).plan()`` from its method ``cached_clips(clips)``. Its batches then hold
     ``features``, unless clips are augmented or come from a stream: without them, it runs its encoder itself.
 
-    An entry holds one window of a video encoder. For an image encoder it holds one of the windows of ``clip.windows``,
-    or else a block of frames at a fixed place in the video. Each is computed by itself in float32, so it does not
-    depend on the batch that first needed it. The key covers the weights' values, the encoder's settings, the
-    preprocessing, the file's content and the frame numbers.
+    An entry holds one window of a video encoder. For an image encoder it holds a clip of a single frame, one of the
+    windows of ``clip.windows``, or else a block of frames at a fixed place in the video. Each is computed by itself in
+    float32, so it does not depend on the batch that first needed it. The key covers the weights' values, the encoder's
+    settings, the preprocessing, the file's content and the frame numbers.
 
     Args:
         encoder: the frozen module, in evaluation mode. Its weights may change only through ``load_state_dict``.
@@ -89,13 +89,14 @@ class CachedFeatures:
         if (window := self.window) > 1:
             return self._joined(case, list(zip(indices.reshape(-1, window), real.reshape(-1, window), strict=True)))
         stride, shown = self.clips.config.stride, indices[real]
-        if indices[0] in spread_starts(case.frames, self.clips.config):  # most of the video may never be read
-            return self._joined(case, [(indices, real)])
-        frames = np.arange(shown[0] % stride, case.frames, stride)
-        first = shown[0] // stride // BLOCK * BLOCK
-        blocks = [frames[start : start + BLOCK] for start in range(first, shown[-1] // stride + 1, BLOCK)]
+        if len(indices) == 1 or indices[0] in spread_starts(case.frames, self.clips.config):
+            return self._joined(case, [(indices, real)])  # most of the video may never be read
+        low, high = shown.min(), shown.max()  # a mirrored clip does not begin or end with them
+        frames = np.arange(low % stride, case.frames, stride)
+        first = low // stride // BLOCK * BLOCK
+        blocks = [frames[start : start + BLOCK] for start in range(first, high // stride + 1, BLOCK)]
         found = self._joined(case, [(block, np.ones(len(block), bool)) for block in blocks])
-        places = torch.from_numpy(indices.clip(shown[0], shown[-1]) // stride - first)
+        places = torch.from_numpy(indices.clip(low, high) // stride - first)
         return {"features": found["features"][places], "frame_real": found["frame_real"][places] & torch.tensor(real)}
 
     def read_augmented(self, sample: Sample) -> Sample:
