@@ -294,6 +294,8 @@ class ModelSpec:
     - a method ``after_step(step: int)``, which is called after each optimiser step;
     - a method ``cached_clips``, to get cached features instead of frames (`medvid_core.data.loader.ClipPlan.adapt_to`);
     - a method ``training_clips(plan)``, which returns another `ClipPlan` for training alone, or None;
+    - a layer ``temporal_stage``, such as the ``TemporalStage`` of medvid-standard. Videos are then segmented frame by
+      frame, and its method ``follow_video(batches, output)`` yields these `WindowBatch` objects with corrected logits;
     - layers with a method ``place``, to choose their kernels for a device (`medvid.system.devices.Placeable`).
 
     Training sees random clips of each video. To score a video, medvid runs the network over windows that cover it, and
@@ -337,8 +339,9 @@ class ModelSpec:
             of their names; the others are frozen.
         shard_units: the class names of its repeated blocks. ``train.shard`` and ``train.checkpointing`` work on these.
         unused_parameters: glob patterns of the parameters that receive no gradient.
-        streaming: whether the network can run on live video, through the methods ``initial_state(batch)`` and
-            ``step(frames, state) -> outputs, state``.
+        streaming: whether the network can run on live video, through the methods ``initial_state(clips: int)`` and
+            ``step(batch, state) -> outputs, state``. Scoring and prediction then keep the state through a video too,
+            unless the initial state is None.
         prompts: the module that reads the points, boxes and masks with which users mark an object; see
             `medvid_core.inference.prompted.Pointing`. It is empty if the model takes no prompts.
     """

@@ -1,6 +1,7 @@
 """What other packages may import. Each name is loaded when it is first used."""
 
 from ._rehearsal import TrialStep as TrialStep
+from .muon import Muon as Muon
 from .optimizer import build_optimizer as build_optimizer
 from .optimizer import freeze as freeze
 from .request import Outset as Outset

@@ -8,6 +8,7 @@ from dataclasses import replace
 from medvid_core.data.cases import Case
 from medvid_core.errors import MedvidError
 from medvid_core.evaluation.scoring import CaseRow, score_cases, without_further_metrics
+from medvid_core.inference.windows import get_temporal_stage
 from medvid_core.training.session import Session
 
 FRAMES_PER_VIDEO = 8
@@ -18,9 +19,10 @@ def score_frames_alone(session: Session, cases: Sequence[Case]) -> list[CaseRow]
     """Return the rows of as many cases as ``evaluate.frames_alone`` asks for. All processes call it together."""
     scorer, most = without_further_metrics(session.scorer, session.config.metrics), session.config.evaluate.frames_alone
     clip = scorer.clips.config
-    if not most or clip.frames == 1 or scorer.pointing or session.reported_split == "train":
+    sees_other_frames = clip.frames > 1 or get_temporal_stage(session.network, scorer.windows) is not None
+    if not most or not sees_other_frames or scorer.pointing or session.reported_split == "train":
         return []
-    # With `blend=centre`, every frame has its own window, and a causal model carries no state from one to the next.
+    # With `blend=centre`, every frame has its own window, and nothing is carried from one to the next.
     alone = replace(clip, frames=1, overlap=0, blend="centre", windows=FRAMES_PER_VIDEO)
     scorer = replace(
         scorer,

@@ -86,9 +86,12 @@ class Windows:
         """
         return self._ahead(case, self._batch_reads)
 
-    def stretches(self, case: Case) -> Iterator[Chunk]:
-        """Yield single windows without overlap or padding, as a stream needs them; with a stride, phase after phase."""
-        return self._ahead(case, self._stretch_reads)
+    def stretches(self, case: Case, rising: bool = False) -> Iterator[Chunk]:
+        """Yield single windows without overlap or padding, as a stream needs them.
+
+        With a stride, they come phase after phase, which decodes fastest, or else with ``rising`` first frames.
+        """
+        return self._ahead(case, self._rising_reads if rising else self._stretch_reads)
 
     def _ahead(self, case: Case, reads: Reads[Chunk]) -> Iterator[Chunk]:
         if self.clips.adaptation:  # as another case, it keeps the next video from being read ahead in the same way
@@ -115,7 +118,10 @@ class Windows:
         for first in range(0, len(starts), self.batch_size):
             yield partial(read, starts[first : first + self.batch_size])
 
-    def _stretch_reads(self, case: Case) -> Iterator[Callable[[], Chunk]]:
+    def _rising_reads(self, case: Case) -> Iterator[Callable[[], Chunk]]:
+        return iter(sorted(self._stretch_reads(case), key=lambda read: read.args))
+
+    def _stretch_reads(self, case: Case) -> Iterator[partial[Chunk]]:
         def read(start: int) -> Chunk:
             return [start], [self.read(case, start, real_only=True)]
 

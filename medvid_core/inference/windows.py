@@ -83,6 +83,7 @@ def segment_case(
 ) -> Iterator[FrameBlock]:
     """Yield the class probabilities of every frame of a case, in order; for an `Ensemble`, the mean over its models.
 
+    A streaming model keeps its state from window to window, and a temporal stage follows the whole video.
     Memory does not grow with the length of the video. Only if prompts are carried from window to window, it grows with
     the part before the first prompt; a `Tracking` network needs no windows.
 
@@ -92,11 +93,19 @@ def segment_case(
     """
     if task_of(output).belongs_to != "pixel":
         raise ConfigError(f"Output {output.name!r} is a {output.task}; this is for segmentation.")
+    if prompts is None and get_temporal_stage(model, windows):  # the network itself sees each frame alone
+        windows = replace(windows, clips=replace(windows.clips, config=replace(windows.clip, frames=1, overlap=0)))
     preview = Preview(partial(_segment_by_all, model, output, case, prompts), case, windows)
     needs_all_windows = prompts is not None or tracks(model[0] if isinstance(model, Ensemble) else model, None)
     adaptation = choose_adaptation(model, case, windows, None if needs_all_windows else preview)
     for block in judge_blocks(model, case, windows, preview.segment_all(adaptation)):
         yield restore_block(block, adaptation)
+
+
+def get_temporal_stage(model: nn.Module, windows: Windows) -> Any:
+    """Return the network's ``temporal_stage`` (see `ModelSpec`) if it is to follow the whole video; otherwise None."""
+    stage = getattr(model[0] if isinstance(model, Ensemble) else model, "temporal_stage", None)
+    return stage if hasattr(stage, "follow_video") and windows.clip.blend == "mean" and not windows.only else None
 
 
 def _segment_by_all(
@@ -107,6 +116,7 @@ def _segment_by_all(
         yield from _segment(model, output, case, windows, prompts)
         return
     alike = prompts is None and all(windows.clips.adapt_to(one) == windows.clips for one in model)
+    alike &= get_temporal_stage(model, windows) is not None or not keeps_state(model[0], windows)
     reads = _shared(windows.batches(case), len(model)) if alike else [None] * len(model)
     each = (_segment(one, output, case, windows, prompts, chunks) for one, chunks in zip(model, reads, strict=True))
     for blocks in zip(*each, strict=True):
@@ -151,11 +161,17 @@ def _segment(
     def activated(raw: Mapping[str, Tensor]) -> dict[str, Tensor]:
         return {output.name: task_of(output).activate(raw[output.name][:, used].float())}
 
-    if prompts is None or not prompts.frames:
-        batches = _batches(model, case, windows, activated, chunks)
+    def activate_all(raw: Iterable[WindowBatch]) -> Iterator[WindowBatch]:
+        return (_on_host(replace(batch, outputs=activated(batch.outputs))) for batch in raw)
+
+    if prompts is not None and prompts.frames:
+        batches = activate_all(prompts.batches(model, output, case, windows))
+    elif windows.clip.frames == 1 and (stage := get_temporal_stage(model, windows)):
+        batches = activate_all(stage.follow_video(_batches(model, case, windows, dict, chunks), output.name))
+    elif keeps_state(model, windows):
+        batches = activate_all(_step_through(model, case, windows, rising=True))
     else:
-        followed = prompts.batches(model, output, case, windows)
-        batches = (_on_host(replace(batch, outputs=activated(batch.outputs))) for batch in followed)
+        batches = _batches(model, case, windows, activated, chunks)
     for batch in batches:
         for start, value in zip(batch.starts, batch.outputs[output.name], strict=True):
             blend.add_window(start + used.start * stride, value, weights[used], case.frames, stride)
@@ -193,26 +209,26 @@ def predict_case(model: nn.Module, outputs: Sequence[OutputSpec], case: Case, wi
         pool = describe(model).pooling["pool"] if hasattr(model, "medvid") else DEFAULT_POOLING  # a baseline has none
         return dict(resolve(get_pooling_spec(pool).predict)(model, outputs, case, windows))
     of_frames = [output for output in outputs if task_of(output).belongs_to == "frame"]
-    windowed = windows.clip.overlap > 0 or windows.clip.blend == "centre"
-    state = _initial_state(model) if of_frames and not windowed else None
-    if state is None and not windows.clip.windows:
+    is_streamed = bool(of_frames) and keeps_state(model, windows)
+    if not is_streamed and not windows.clip.windows:
         return _windowed(model, outputs, case, windows)
     rest = [output for output in outputs if output not in of_frames]
     found = _windowed(model, rest, case, replace(windows, whole_clip=True)) if rest else {}
     if of_frames:
-        found |= (_windowed if state is None else _streamed)(model, of_frames, case, windows)
+        found |= (_streamed if is_streamed else _windowed)(model, of_frames, case, windows)
     return found
 
 
-def _initial_state(model: nn.Module) -> Any:
-    """Return the initial state of a stream; None for a model that needs whole clips."""
+def keeps_state(model: nn.Module, windows: Windows) -> bool:
+    """Whether a model carries a state from window to window. It cannot if windows overlap, or some are left out."""
     info = getattr(model, "medvid", None)  # the constant predictor has none
-    if not isinstance(info, ModelInfo) or not info.spec.streaming:
-        return None
+    are_consecutive = not windows.clip.overlap and windows.clip.blend == "mean" and not windows.only
+    if not (are_consecutive and isinstance(info, ModelInfo) and info.spec.streaming and hasattr(model, "step")):
+        return False
     try:
-        return cast(Any, model).initial_state(1)
+        return cast(Any, model).initial_state(1) is not None
     except ConfigError:  # configured to look ahead
-        return None
+        return False
 
 
 def stream_step(model: nn.Module, batch: Batch, state: Any) -> tuple[dict[str, Tensor], Any]:
@@ -247,22 +263,31 @@ def _windowed(model: nn.Module, outputs: Sequence[OutputSpec], case: Case, windo
 
 
 def _streamed(model: nn.Module, outputs: Sequence[OutputSpec], case: Case, windows: Windows) -> dict[str, Tensor]:
-    """Return the frame values of one causal pass, window after window; with a stride, of one pass for each phase."""
-    clip, windows = windows.clip, replace(windows, clips=replace(windows.clips.adapt_to(model), pixels=True))
+    """Return the frame values of one causal pass through the video."""
     found: dict[str, Tensor] = {}
-    state = None
-    for (start,), (sample,) in windows.stretches(case):
-        if start < clip.stride:
-            state = _initial_state(model)
-        with torch.inference_mode():
-            raw, state = stream_step(model, to_device(collate([sample]), windows.device), state)
-        for output in outputs:
-            values = task_of(output).to_recording(task_of(output).activate(raw[output.name].float()).cpu()[0], sample)
+    for batch in _step_through(model, case, windows):
+        indices, real = window(batch.starts[0], case.frames, windows.clip)
+        for output, values in zip(outputs, _activated(outputs, batch.outputs).values(), strict=True):
+            values = task_of(output).to_recording(values.cpu()[0], batch.samples[0])
             if output.name not in found:
                 found[output.name] = values.new_zeros(case.frames, *values.shape[1:])
-            indices, real = window(start, case.frames, clip)
             found[output.name][torch.from_numpy(indices[real])] = values
     return found
+
+
+def _step_through(model: nn.Module, case: Case, windows: Windows, rising: bool = False) -> Iterator[WindowBatch]:
+    """Run a streaming model over `Windows.stretches`. With a stride, each phase has a state of its own.
+
+    Only with ``rising`` are frames finished in order, as `WindowBatch.following` says.
+    """
+    clip, windows = windows.clip, replace(windows, clips=replace(windows.clips.adapt_to(model), pixels=True))
+    states = [cast(Any, model).initial_state(1) for _ in range(min(clip.stride, case.frames))]
+    for (start,), samples in windows.stretches(case, rising):
+        phase = start % clip.stride
+        with torch.inference_mode():
+            raw, states[phase] = stream_step(model, to_device(collate(samples), windows.device), states[phase])
+        following = start + 1 if phase + 1 < clip.stride else start - phase + clip.stride * clip.frames
+        yield WindowBatch([start], samples, raw, min(following, case.frames))
 
 
 def _activated(outputs: Sequence[OutputSpec], raw: Mapping[str, Tensor]) -> dict[str, Tensor]:

@@ -5,7 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from medvid_core.plan import Choice
-from medvid_standard.planning import Outline
+from medvid_standard.planning import Outline, choose_temporal_stage
+
+
+def choose_settings(outline: Outline) -> Iterator[Choice]:
+    """Choose between grey and colour, and whether a temporal stage follows the network."""
+    yield from choose_colour(outline)
+    if outline.settings["model.wiring"] == "sam" and outline.settings["model.temporal"]:
+        yield from choose_temporal_stage(outline)
 
 
 def choose_colour(outline: Outline) -> Iterator[Choice]:

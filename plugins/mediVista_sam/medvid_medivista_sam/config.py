@@ -94,6 +94,9 @@ class MediViSTAConfig:
         pixel_attention: in the path of ``full_resolution``, each pixel attends to the same pixel in all frames of the
             clip. This suits structures that stand still. It has no effect without ``temporal``.
         colour: read RGB frames instead of grey ones (``sam`` only).
+        temporal_stage: SAM reads each frame alone, and the attention over frames lies in a small stage that follows all
+            frames of the video. It steadies the masks, and carries them through brief disturbances. It is trained last,
+            for ``train.temporal_steps``, and takes no part if there are prompts (``sam`` only).
     """
 
     wiring: str = "paper"
@@ -114,6 +117,7 @@ class MediViSTAConfig:
     full_resolution: bool = False
     pixel_attention: bool = False
     colour: bool = False
+    temporal_stage: bool = False
 
     def __post_init__(self) -> None:
         for name, known in (("wiring", WIRINGS), ("variant", tuple(VARIANTS)), ("up_path", UP_PATHS)):
@@ -137,6 +141,8 @@ class MediViSTAConfig:
             )
         if self.pixel_attention and not self.full_resolution:
             raise ConfigError("model.pixel_attention=true needs model.full_resolution=true.")
+        if self.temporal_stage and not self.temporal:
+            raise ConfigError("model.temporal_stage=true needs model.temporal=true.")
         self._check_switches()
 
     def _check_switches(self) -> None:
@@ -175,6 +181,7 @@ SWITCHES: Mapping[str, tuple[str, ...]] = MappingProxyType(
         "full_resolution": ("sam",),
         "pixel_attention": ("sam",),
         "colour": ("sam",),
+        "temporal_stage": ("sam",),
     }
 )
 """Ablation switches and the wirings that have them."""

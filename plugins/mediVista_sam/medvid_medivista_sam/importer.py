@@ -60,6 +60,7 @@ ADDED_TO_SAM = (
     "image_encoder.blocks.*.cores.*",
     "pixel_branch.*",
     "detail.*",
+    "temporal_stage.*",
     "mask_decoder.class_*",
     "mask_decoder.refine.*",
 )

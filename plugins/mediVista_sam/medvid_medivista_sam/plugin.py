@@ -87,7 +87,7 @@ _BRANCH_PATIENTS = 10
 
 _DETAIL: Settings = {"model.full_resolution": True, "model.cross_branch": False, "optimizer.lr": 3e-3}
 
-_INSPECT = "medvid_medivista_sam._choices:choose_colour"
+_INSPECT = "medvid_medivista_sam._choices:choose_settings"
 
 _FINE = Candidate(
     summary="SAM ViT-B, its encoder frozen, with a path at full resolution",
@@ -185,6 +185,7 @@ _ADDED = (
     "mask_decoder",
     "pixel_branch",
     "detail",
+    "temporal_stage",
 )
 
 TRAINABLE = {
@@ -193,6 +194,7 @@ TRAINABLE = {
     "branches": (
         "pixel_branch",
         "detail",
+        "temporal_stage",
         "mask_decoder.class_*",
         "mask_decoder.refine",
         "mask_decoder.output_upscaling",
@@ -379,7 +381,7 @@ def medvid_models() -> list[ModelSpec]:
                 "upstream-v2": f"{importer}:import_v2",
             },
             trainable=TRAINABLE,
-            unused_parameters=PROMPT_ONLY,
+            unused_parameters=(*PROMPT_ONLY, "temporal_stage.*"),  # the stage is trained last
             shard_units=("SpatioTemporalBlock", "FusionBlock"),
             prompts="medvid_standard.prompts.follow",
             card=Card(

@@ -32,7 +32,7 @@ WEIGHTS = (
 _LIGHT: Settings = {"model.mamba_depths": (0, 0, 1, 1), "model.state_size": 8, "model.expansion": 1}
 
 _SPAN_S = 0.8
-"""A clip of whole frames spans about a heartbeat. Closer frames are so alike that they tell each other little."""
+"""If the user asks for clips, one spans about a heartbeat. Closer frames are too alike to tell each other much."""
 
 
 def _with_mamba(base: Candidate, layers: Settings, frames: int, cost: float) -> Candidate:
@@ -56,8 +56,8 @@ def _extend_unet(base: Candidate) -> Candidate:
         layers = {**_LIGHT, "model.mamba_depths": (0, 0, 0, 1), "model.mamba_start": "identity"}
         return replace(_with_mamba(base, layers, frames=8, cost=0.7), if_still={"model.clip_maximum": True})
     if "model.coarsest" in base.settings:
-        return _with_mamba(base, _LIGHT, frames=4, cost=0.5)
-    return _with_mamba(base, {"model.mamba_depths": (1, 1, 1, 1)}, frames=5, cost=1.8)
+        return _with_mamba(base, _LIGHT, frames=1, cost=0.5)
+    return _with_mamba(base, {"model.mamba_depths": (1, 1, 1, 1)}, frames=1, cost=1.8)
 
 
 CANDIDATES = tuple(map(_extend_unet, UNET_CANDIDATES))

@@ -96,6 +96,11 @@ class VivimConfig:
         clip_statistics: give each frame the mean and standard deviation, over the clip, of the features from the finer
             levels of ``encoder`` and from the decoder. These statistics help in frames that show little, and reveal
             what moves.
+        temporal_stage: the network on ``encoder`` reads each frame alone, and a small Mamba stage then follows all
+            frames of the video. It steadies the masks, and carries them through brief disturbances. It is trained last,
+            for ``train.temporal_steps``.
+        causal: that stage uses only earlier frames, so that the model can run on a live stream. With ``preset=auto``,
+            this is the only setting that you need.
     """
 
     variant: str = "mit_b3"
@@ -129,6 +134,8 @@ class VivimConfig:
     mamba_start: str = "published"
     shuffle_frames: bool = False
     clip_statistics: bool = False
+    temporal_stage: bool = False
+    causal: bool = False
 
     def __post_init__(self) -> None:
         if self.coarsest not in (8, 16, 32):

@@ -115,7 +115,7 @@ _OVARIAN = {
     "augment.preset": "medium",
 }
 
-_HEADS = ("encoder.narrow.", "decoder.", "details.", "outlines.", "out.", "edgeocr_cls_head.")
+_HEADS = ("encoder.narrow.", "decoder.", "details.", "outlines.", "out.", "edgeocr_cls_head.", "temporal_stage.")
 
 
 @hookimpl
@@ -153,7 +153,9 @@ def medvid_models() -> list[ModelSpec]:
                 "decoder": _HEADS,
                 "temporal": ("encoder.stages.", "stages.", *_HEADS),
             },
-            unused_parameters=("edgeocr_cls_head.*",),  # loss.edge=none does not read it
+            # loss.edge=none does not read the edges, and the stage is trained last
+            unused_parameters=("edgeocr_cls_head.*", "temporal_stage.*"),
+            streaming=True,
             shard_units=("SegformerLayer", "MambaLayer", "BasicBlock", "Bottleneck"),
             card=Card(
                 summary=(

@@ -16,6 +16,9 @@ Change = Callable[[Tensor], tuple[Tensor, Tensor]]
 FEW_TOKENS = 256
 """Up to this many tokens, a matrix of relative positions is small, and faster unless it needs a gradient."""
 
+_FARTHEST = 6
+"""`NearbyAttention` reaches so many frames to either side."""
+
 
 class Clip(NamedTuple):
     """How M = B*T frames form clips.
@@ -70,6 +73,27 @@ class TemporalAttention(nn.Module):
         mask = None if seen is None else seen.repeat_interleave(x.shape[1], 0)[:, None, None]
         y = self.proj(joined(F.scaled_dot_product_attention(q, k, v, attn_mask=mask)))
         return torch.unflatten(y, 0, (clip.clips, -1)).transpose(1, 2).flatten(0, 1)
+
+
+class NearbyAttention(nn.Module):
+    """Attention over time that fades with the distance, so that it works on videos of any length.
+
+    Two of its heads look back and two look ahead: a disturbed frame differs from both sides, and a new scene from one.
+    """
+
+    def __init__(self, dim: int) -> None:
+        super().__init__()
+        self.qkv, self.proj, self.gate = nn.Linear(dim, 3 * dim), nn.Linear(dim, dim), nn.Linear(dim, dim)
+
+    def forward(self, tokens: Tensor, real: Tensor) -> Tensor:
+        """Tokens [B,T,D], and which of them are no padding [B,T] -> [B,T,D]."""
+        q, k, v = (by_head(part, 4) for part in self.qkv(tokens).chunk(3, -1))
+        times = torch.arange(tokens.shape[1], device=tokens.device)
+        ahead = (times - times[:, None]).to(q.dtype)
+        distances = torch.stack([ahead, -ahead, ahead / 3, -ahead / 3])
+        is_hidden = (distances < 0) | (ahead.abs() > _FARTHEST) | ~real[:, None, None]
+        mixed = F.scaled_dot_product_attention(q, k, v, attn_mask=torch.where(is_hidden, -1e4, -distances))
+        return cast(Tensor, self.proj(joined(mixed) * F.silu(self.gate(tokens))))
 
 
 class CrossFrameAttention(nn.Module):

@@ -13,7 +13,7 @@ from torch.utils.checkpoint import checkpoint
 from medvid_core import send
 from medvid_core.specs import OutputSpec
 from medvid_medivista_sam.config import PATCH, MediViSTAConfig, count_channels
-from medvid_medivista_sam.network.attention import Clip
+from medvid_medivista_sam.network.attention import Clip, NearbyAttention
 from medvid_medivista_sam.network.branch import PixelBranch, Refinement
 from medvid_medivista_sam.network.decoder import MaskDecoder
 from medvid_medivista_sam.network.detail import DetailPath
@@ -25,6 +25,7 @@ from medvid_medivista_sam.network.prompt_encoder import PromptEncoder
 from medvid_medivista_sam.network.prompting import Prompt, carried_prompt
 from medvid_medivista_sam.network.stem import Skips
 from medvid_medivista_sam.network.up_path import transposed_convs
+from medvid_standard.layers import TemporalStage
 from medvid_standard.prepare import CachedFeatures, ClipPlan
 
 SAM_MASKS = 4
@@ -98,24 +99,25 @@ class IntactSam(MediViSTA):
     mask_decoder: IntactDecoder
 
     def __init__(self, config: MediViSTAConfig, output: OutputSpec) -> None:
-        adapted = not config.frozen
+        adapted, across_clips = not config.frozen, config.temporal and not config.temporal_stage
         encoder = SamEncoder(
             config.shape,
             config.stored_grid,
-            temporal=config.temporal and adapted,
+            temporal=across_clips and adapted,
             low_rank=config.low_rank if adapted else 0,
         ).requires_grad_(adapted)
         decoder = IntactDecoder(len(output.classes), config.shape.decoder_mlp, config.cross_branch)
         super().__init__(config, output, encoder, PromptEncoder(EMBEDDING), decoder)
         channels = count_channels(config)
         self.pixel_branch = (
-            PixelBranch(config.shape.dim, EMBEDDING, config.temporal, channels) if config.cross_branch else None
+            PixelBranch(config.shape.dim, EMBEDDING, across_clips, channels) if config.cross_branch else None
         )
         self.detail = (
-            DetailPath(len(output.classes), config.pixel_attention and config.temporal, channels)
+            DetailPath(len(output.classes), config.pixel_attention and across_clips, channels)
             if config.full_resolution
             else None
         )
+        self.temporal_stage = TemporalStage(NearbyAttention(TemporalStage.WIDTH)) if config.temporal_stage else None
 
     def forward(self, batch: Mapping[str, Any]) -> dict[str, Tensor]:
         """Segment clips, as `MediViSTA.forward`; cached ``features`` stand in for `embed`."""
@@ -145,6 +147,8 @@ class IntactSam(MediViSTA):
         logits = torch.unflatten(fine, 0, video.shape[:2])
         if any(prompts):
             logits = self._follow(logits, features, prompts, clip)
+        elif self.temporal_stage is not None:
+            logits = self.temporal_stage(video, logits, clip.real)
         return {self.output_name: logits}
 
     def embed(self, video: Tensor, real: Tensor | None = None) -> Tensor:

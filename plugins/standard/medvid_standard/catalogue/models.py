@@ -44,6 +44,7 @@ def _unet() -> ModelSpec:
         importers={"timm": IMPORTER},
         recognises=TIMM,
         inherits_clips=False,
+        streaming=True,
         shard_units=("ResidualUnit", "BasicBlock", "Bottleneck"),
         presets={
             "tiny": {"model.channels": (4, 8), "clip.frames": 3, "clip.size": (32, 32), "train.batch_size": 2},

@@ -17,8 +17,10 @@ class Outline:
         patients: the number of training patients.
         settings: all settings by dotted key, with those of the candidate and the user, and with the planned
             ``clip.size``, ``clip.frames``, ``clip.stride`` and ``clip.patch``.
+        fixed: the keys that the user, the initial weights or the candidate have set, and that no choice can change.
     """
 
     data: Survey
     patients: int
     settings: Settings
+    fixed: frozenset[str] = frozenset()

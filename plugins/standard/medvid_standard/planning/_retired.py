@@ -1,8 +1,9 @@
-"""Released rules that plans no longer use, since the models make these choices. ``rules`` forwards to them."""
+"""Released rules that plans no longer use. ``rules`` forwards to them."""
 
 from __future__ import annotations
 
 from medvid_core.plan import Choice
+from medvid_core.specs import Candidate
 from medvid_standard.planning.rules import FEW_PATIENTS, LEAST_VALIDATION, STILL, choose_validation, has_dense_masks
 from medvid_standard.planning.survey import Survey
 
@@ -33,3 +34,8 @@ def hide_frame_order(data: Survey) -> Choice | None:
     stillness = data.detail.stillness if data.detail else None
     choice = Choice("order", "training shuffles the frames of a clip", {"model.shuffle_frames": True})
     return choice if round(data.labelled) <= 2 and stillness is not None and stillness < STILL else None
+
+
+def learns_single_frames(data: Survey, candidate: Candidate) -> bool:
+    """Whether so few videos have masks that a batch of unrelated frames teaches more than a batch of clips."""
+    return data.patients < 8 and has_dense_masks(data) and candidate.span_s > 0 and len(data.outputs) == 1

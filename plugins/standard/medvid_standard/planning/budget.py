@@ -13,6 +13,7 @@ from functools import cached_property
 from medvid_core.specs import Candidate, Settings
 from medvid_standard._adapting.fitting import CHANGED_CLIPS, TURNED_CLIPS
 from medvid_standard._adapting.matching import TURNS
+from medvid_standard.planning._temporal import StageBudget, budget_stage
 from medvid_standard.planning._timing import correct_cost
 from medvid_standard.planning.detail import SCALES
 from medvid_standard.planning.rules import (
@@ -20,7 +21,6 @@ from medvid_standard.planning.rules import (
     fit_whole_videos,
     frame_shape,
     is_for_detail,
-    learns_single_frames,
 )
 from medvid_standard.planning.survey import MOST_PREPARED, SCALING, Machine, Survey
 
@@ -219,8 +219,7 @@ class Schedule:
         elif self.patch:
             clips = PATCHES_PER_BATCH["cpu" if on_cpu else "gpu"]
         else:
-            is_slow = self.machine.speed < 4 and not learns_single_frames(self.data, self.candidate)
-            clips = max(2, round((4 if is_slow else 8 if on_cpu else 32) / self.frames))
+            clips = max(2, round((4 if self.machine.speed < 4 else 8 if on_cpu else 32) / self.frames))
         parts = self.machine.processes * self._given("train.accumulate", 1)
         at_once = max(self._fewest_clips, math.ceil(clips / parts))
         if self._estimate_gb_for_clips(at_once) > USABLE_MEMORY * self.machine.memory_gb:
@@ -409,6 +408,22 @@ class Schedule:
         return self.variants * self._variant_s + self._fitting_s + self.changed_cases * self._changed_s
 
     @property
+    def stage(self) -> StageBudget | None:
+        """The training of the network's temporal stage, if it has one. Only labelled frames are encoded already."""
+        encoding_s = self._encoder_s * max(0.0, 1 - self.data.labelled / self.data.mean_length)
+        frame_s = (self._costs["forward_s"] + self._costs["reading_s"] + encoding_s) / self.frames
+        return budget_stage(self.fixed, self.budget_s, frame_s, self.machine.slowness)
+
+    @property
+    def _stage_s(self) -> float:
+        return self.stage.seconds if self.stage else 0.0
+
+    @property
+    def sees_other_frames(self) -> bool:
+        """Whether the answer for a frame may depend on other frames."""
+        return self.frames > 1 or self.stage is not None
+
+    @property
     def _alone_s(self) -> float:
         """The seconds to score one video with each frame shown alone."""
         if self.data.level != "clip":
@@ -420,7 +435,7 @@ class Schedule:
     def cases_alone(self) -> int:
         """How many test cases are also scored with each frame alone: all, as far as their share of the budget goes."""
         affordable = int(ALONE * self.budget_s / self._alone_s)
-        return affordable if self.frames > 1 and self.data.test and affordable > 1 else 0
+        return affordable if self.sees_other_frames and self.data.test and affordable > 1 else 0
 
     @property
     def budget_s(self) -> float:
@@ -448,7 +463,7 @@ class Schedule:
         preparing = self._costs["preparing_s"] * self.data.videos * self.data.mean_length / preparers
         alone = min(self.cases_alone, self.data.test * self.data.videos) * self._alone_s
         start = machine.planning_s + START_S * machine.slowness
-        return start + preparing + self._decoding_s + self.windows_s + alone + self._robustness_s
+        return start + preparing + self._decoding_s + self.windows_s + alone + self._robustness_s + self._stage_s
 
     @property
     def can_keep_budget(self) -> bool:
@@ -518,7 +533,7 @@ class Schedule:
             "run_s": round(60 * self.minutes),
             "steps": self.steps,
             "step_s": self.step_s,
-            "ending_s": round(report_s + self._scoring_s(2.5 * self.data.test)),
+            "ending_s": round(self._stage_s + report_s + self._scoring_s(2.5 * self.data.test)),
             "around_s": round(self.machine.planning_s + report_s),
             "warm_up_s": 0 if self.machine.device == "cpu" else round(2 * (START_S + self._decoding_s)),
         }

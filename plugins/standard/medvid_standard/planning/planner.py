@@ -99,6 +99,7 @@ def _write_down(request: PlanRequest, chosen: _Option, coarse: Schedule, outlook
         rules.augmentation(data, candidate, chosen.patients, schedule.variants),
         rules.class_weights(data) if _weighs_classes(request, candidate) else None,
         _steps(schedule, patient=request.draft.config.train.patience > 0),
+        _describe_stage(schedule),
         _describe_memory(schedule),
         _describe_frames_alone(schedule),
         _describe_changes(schedule),
@@ -187,7 +188,8 @@ def _make_outline(request: PlanRequest, option: _Option) -> Outline:
     schedule = option.schedule
     fixed = {key: value for key, value in schedule.fixed.items() if key not in request.given}  # the draft has those
     clips = {f"clip.{name}": getattr(schedule, name) for name in ("size", "frames", "stride", "patch")}
-    return Outline(data=schedule.data, patients=option.patients, settings=request.draft.settings | fixed | clips)
+    settings = request.draft.settings | fixed | clips
+    return Outline(data=schedule.data, patients=option.patients, settings=settings, fixed=frozenset(schedule.fixed))
 
 
 def _prefers_detail(request: PlanRequest, schedule: Schedule, on_frames: Schedule) -> bool:
@@ -394,6 +396,16 @@ def _describe_windows(schedule: Schedule) -> Choice:
     return Choice("scoring", reason, {"clip.windows": most})
 
 
+def _describe_stage(schedule: Schedule) -> Choice | None:
+    if (stage := schedule.stage) is None:
+        return None
+    reason = (
+        f"the temporal stage learns last, in {counted(stage.steps, 'step')} on up to {counted(stage.clips, 'clip')} "
+        f"with random disturbances: that takes about {stage.seconds:.0f} s"
+    )
+    return Choice("stage", reason, {"train.temporal_steps": stage.steps, "train.temporal_clips": stage.clips})
+
+
 def _describe_memory(schedule: Schedule) -> Choice | None:
     """Divide the batch if it would not fit into the device's memory."""
     if schedule.accumulate == 1 or not schedule.steps:
@@ -407,7 +419,7 @@ def _describe_memory(schedule: Schedule) -> Choice | None:
 
 def _describe_frames_alone(schedule: Schedule) -> Choice | None:
     """Score test cases with each frame alone too, as far as a tenth of the budget goes."""
-    if schedule.frames == 1 or not schedule.data.test:
+    if not schedule.sees_other_frames or not schedule.data.test:
         return None
     count = schedule.cases_alone
     which = "the test cases" if count >= schedule.data.test * schedule.data.videos else f"{count} test cases"

@@ -94,11 +94,6 @@ def has_dense_masks(data: Survey) -> bool:
     return masks_of(data.outputs) is not None and data.labelled >= max(3, SPARSE * data.mean_length)
 
 
-def learns_single_frames(data: Survey, candidate: Candidate) -> bool:
-    """Whether so few videos have masks that a batch of unrelated frames teaches more than a batch of clips."""
-    return data.patients < _HANDFUL and has_dense_masks(data) and candidate.span_s > 0 and len(data.outputs) == 1
-
-
 def has_long_videos(data: Survey) -> bool:
     """Whether videos are labelled as a whole, and at least a tenth of them are long."""
     return data.level == "clip" and data.even and max(data.length, data.long_length) > LONG_S * (data.fps or USUAL_FPS)
@@ -125,8 +120,6 @@ def clip_shape(data: Survey, candidate: Candidate) -> tuple[int, int, str]:
     videos = f"videos have {counted(data.length, 'frame')}" + (f" at {data.fps:.3g} fps" if data.fps else "")
     videos += " after preprocessing" if data.prepared else ""
     stillness = (data.detail.stillness or 0.0) if data.detail else 0.0
-    if learns_single_frames(data, candidate):
-        return 1, 1, f"{videos}, but {counted(data.patients, 'patient')} cannot teach how structures move"
     if data.level == "clip" or (candidate.span_s and has_dense_masks(data)):
         span_s = candidate.span_s or SPAN_S
         wanted, aim = round(span_s * fps / frames), f"a clip should span {span_s:g} s"

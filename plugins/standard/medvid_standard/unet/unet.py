@@ -17,7 +17,24 @@ from medvid_standard.layers.pyramid import Pyramid, UpPath, resized
 from medvid_standard.unet.config import UNetConfig
 
 
-class FrameUNet(nn.Module):
+class _StreamingUNet(nn.Module):
+    """A U-Net that sees each frame alone can run on a stream, and needs no state for that."""
+
+    sees_other_frames = False
+
+    def initial_state(self, clips: int) -> None:
+        """Return no state. ConfigError: the network looks at later frames."""
+        if self.sees_other_frames:
+            raise ConfigError(
+                "This U-Net needs whole clips and cannot stream. Use medvid-run predict, or train with model.time=none."
+            )
+
+    def step(self, batch: Batch, state: None) -> tuple[dict[str, Tensor], None]:
+        """Segment the next frames of a stream."""
+        return self.forward(batch), None
+
+
+class FrameUNet(_StreamingUNet):
     """Segments every frame, by default without seeing the others: ``video`` [B,T,C,H,W] → logits [B,T,K,H,W].
 
     With residual units, MONAI's decoder normalises its final channels. Therefore they are used as features here, and a
@@ -29,6 +46,7 @@ class FrameUNet(nn.Module):
         super().__init__()
         self.output_name = output.name
         self.spans, self.neighbours = config.time == "convolutions", config.neighbours * (config.time == "channels")
+        self.sees_other_frames = self.spans or self.neighbours > 0
         width = config.channels[0]
         self.net = UNet(
             spatial_dims=3 if self.spans else 2,
@@ -61,7 +79,7 @@ class FrameUNet(nn.Module):
         return super().load_state_dict(state_dict, strict, assign)
 
 
-class PyramidUNet(nn.Module):
+class PyramidUNet(_StreamingUNet):
     """A U-Net whose way down is a timm network, for pretrained weights: ``video`` [B,T,C,H,W] → logits [B,T,K,H,W]."""
 
     def __init__(self, config: UNetConfig, output: OutputSpec) -> None:

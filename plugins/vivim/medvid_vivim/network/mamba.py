@@ -10,7 +10,8 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from medvid_core.errors import ConfigError
-from medvid_scan import SpatioTemporalMixer, depthwise_conv
+from medvid_scan import BidirectionalMixer, MambaMixer, SpatioTemporalMixer, depthwise_conv
+from medvid_standard.layers import TemporalStage
 from medvid_vivim.config import VivimConfig
 from medvid_vivim.network.segformer import EPS, DropPath, drop_path_rate, on_grid
 
@@ -102,6 +103,14 @@ def over_clips(layers: nn.Module, maps: Tensor, frames: int) -> Tensor:
     """Apply the Mamba layers of a stage to the maps of all frames, [B*T,C,h,w] -> [B*T,C,h,w]."""
     mixed: Tensor = layers(maps.view(-1, frames, *maps.shape[1:]).transpose(1, 2))
     return mixed.transpose(1, 2).flatten(0, 1)
+
+
+def build_temporal_stage(config: VivimConfig) -> TemporalStage:
+    """Return the stage whose scan follows each place through the video. The scan chooses its own backend."""
+    mixer = (MambaMixer if config.causal else BidirectionalMixer)(TemporalStage.WIDTH, d_state=8, expand=1)
+    for branch in mixer.branches:  # with Mamba's own small steps, the state would grow for hundreds of frames
+        nn.init.constant_(mixer.get_parameter(f"dt_proj{branch}.bias"), -1.0)
+    return TemporalStage(mixer, config.causal)
 
 
 def _rate_at(config: VivimConfig, stage: int, layer: int) -> int:

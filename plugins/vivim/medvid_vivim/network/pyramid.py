@@ -8,11 +8,17 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from medvid_core.errors import ConfigError
 from medvid_core.specs import OutputSpec
-from medvid_standard.layers import Pyramid, UpPath, resized
+from medvid_standard.layers import Pyramid, StageState, UpPath, resized
 from medvid_vivim.config import VivimConfig
 from medvid_vivim.network.details import Motion, add_to_frames, over_time
-from medvid_vivim.network.mamba import MambaLayer, mamba_stages, over_clips
+from medvid_vivim.network.mamba import MambaLayer, build_temporal_stage, mamba_stages, over_clips
+
+NOT_CAUSAL = (
+    "This Vivim needs whole clips and cannot stream. Use medvid-run predict, or train it with preset=auto "
+    "model.causal=true."
+)
 
 
 class ClipMaximum(nn.Module):
@@ -48,7 +54,7 @@ class PyramidVivim(nn.Module):
     """An image encoder, Vivim's Mamba layers over the clip at its four coarsest levels, and U-Net's decoder.
 
     The Mamba layers lie between encoder and decoder, not within the encoder: its pretrained stages get the input that
-    they were trained on.
+    they were trained on. With a `TemporalStage`, they scan each frame by itself, and the stage scans along time.
     """
 
     def __init__(self, config: VivimConfig, output: OutputSpec) -> None:
@@ -74,16 +80,37 @@ class PyramidVivim(nn.Module):
         self.out = nn.Conv2d(self.encoder.widths[0], len(output.classes), 1)
         self.statistics = nn.ModuleList(map(ClipStatistics, self.encoder.widths[:-1] if config.clip_statistics else ()))
         self.motion = Motion(self.encoder.widths[0], self.encoder.widths[0]) if config.clip_statistics else None
+        self.temporal_stage = build_temporal_stage(config) if config.temporal_stage else None
 
     def forward(self, batch: Mapping[str, Any]) -> dict[str, Tensor]:
         """``video`` [B,T,C,H,W] -> logits [B,T,K,H,W]."""
         video: Tensor = batch["video"]
         real = batch.get("frame_real", torch.ones(video.shape[:2], dtype=torch.bool, device=video.device))
+        if self.temporal_stage is not None:
+            return {self.output_name: self.temporal_stage(video, self._segment_each_frame(video), real)}
         if not (self.training and self.shuffle_frames):
             return {self.output_name: self._segment(video, real)}
         order = torch.rand(video.shape[1], device=video.device).argsort()
         logits = self._segment(video.index_select(1, order), real.index_select(1, order))
         return {self.output_name: logits.index_select(1, order.argsort())}
+
+    def initial_state(self, clips: int) -> StageState:
+        """Return the state before the first frame of a stream. ConfigError: the network is not causal."""
+        if self.temporal_stage is None or not self.temporal_stage.causal:
+            raise ConfigError(NOT_CAUSAL)
+        return {}
+
+    def step(self, batch: Mapping[str, Any], state: StageState) -> tuple[dict[str, Tensor], StageState]:
+        """Segment the next frames of a stream, and return the state after them."""
+        assert self.temporal_stage is not None  # otherwise there is no state
+        video, state = batch["video"], dict(state)
+        logits = self.temporal_stage(video, self._segment_each_frame(video), batch.get("frame_real"), state)
+        return {self.output_name: logits}, state
+
+    def _segment_each_frame(self, video: Tensor) -> Tensor:
+        frames = video.flatten(0, 1)[:, None]
+        logits = self._segment(frames, frames.new_ones(frames.shape[:2], dtype=torch.bool))
+        return torch.unflatten(logits[:, 0], 0, video.shape[:2])
 
     def _segment(self, video: Tensor, real: Tensor) -> Tensor:
         levels = self.encoder(video.flatten(0, 1))

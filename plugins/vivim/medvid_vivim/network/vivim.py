@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 import torch.nn.functional as F
@@ -15,7 +15,7 @@ from medvid_vivim.config import VivimConfig
 from medvid_vivim.network.decoder import Decoder
 from medvid_vivim.network.details import Details, Outlines
 from medvid_vivim.network.mamba import mamba_stages, over_clips
-from medvid_vivim.network.pyramid import PyramidVivim
+from medvid_vivim.network.pyramid import NOT_CAUSAL, PyramidVivim
 from medvid_vivim.network.segformer import MixTransformer
 
 EDGE_OUTPUT = "edge"
@@ -69,6 +69,10 @@ class Vivim(nn.Module):
     def edge_channels(self) -> int:
         """Channels of the edge output; 0 without one."""
         return 0 if not self.config.edge else 2 if self.config.edge_head == "paper" else 1
+
+    def initial_state(self, clips: int) -> NoReturn:
+        """Refuse to stream, with a `ConfigError`."""
+        raise ConfigError(NOT_CAUSAL)
 
     def start_as_published(self) -> None:
         """Let the details add nothing at first, so that published weights start with what they were trained to do."""
@@ -134,7 +138,8 @@ def build(config: VivimConfig, outputs: tuple[OutputSpec, ...]) -> Vivim | Pyram
     """Make the network for one segmentation output.
 
     Raises:
-        ConfigError: other tasks, several outputs, or an output with the name of the edge output.
+        ConfigError: other tasks, several outputs, an output with the name of the edge output, or a temporal stage
+            without an encoder.
     """
     if len(outputs) != 1 or outputs[0].task != "segmentation":
         asked = ", ".join(f"{output.name} ({output.task})" for output in outputs) or "none"
@@ -142,5 +147,10 @@ def build(config: VivimConfig, outputs: tuple[OutputSpec, ...]) -> Vivim | Pyram
     if config.edge and outputs[0].name == EDGE_OUTPUT:
         raise ConfigError(
             f"With model.edge, the output {EDGE_OUTPUT!r} is Vivim's own; name the segmentation otherwise."
+        )
+    if (config.causal or config.temporal_stage) and not (config.temporal_stage and config.encoder):
+        raise ConfigError(
+            "Add preset=auto, or set both model.encoder and model.temporal_stage=true: the published Vivim has no "
+            "temporal stage, and cannot be causal without one."
         )
     return (PyramidVivim if config.encoder else Vivim)(config, outputs[0])

@@ -1,0 +1,118 @@
+"""Train the temporal stage to give back, for a disturbed clip, the masks that the network draws without disturbance.
+
+No label is a target, so the stage learns the same from one mask a video as from a mask on every frame. The result
+follows from the network's weights and the seed: a run that is stopped here resumes bit for bit.
+"""
+
+from __future__ import annotations
+
+import copy
+import itertools
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+from medvid_core.data import Case, collate, list_labelled_frames, to_device
+from medvid_core.errors import DataError
+from medvid_core.runtime import Progress
+from medvid_core.training import Session
+from medvid_standard.layers._temporal_stage import CLIP_FRAMES, LEAST_FRAMES, cues
+from medvid_standard.layers._temporal_stage.examples import Random, SegmentedClip, draw_example
+
+_USUAL_STEPS, _WARM_UP_STEPS, _LEARNING_RATE = 600, 20, 6e-3
+
+_DOUBT_WEIGHT, _AREA_WEIGHT, _JITTER_WEIGHT = 0.3, 0.3, 0.3
+
+_LEAST_AREA = 5.0
+"""So many pixels are added to each area, so that a class that is absent or tiny does not rule the loss."""
+
+
+def fit_after_training(stage: Any, session: Session) -> None:
+    """Train a network's `TemporalStage`. All processes call this, and get the weights of the main one."""
+    steps = session.config.train.temporal_steps
+    steps = min(_USUAL_STEPS, session.state.step) if steps is None else steps
+    if not steps or not stage.strength.requires_grad:
+        return
+    fitted = copy.deepcopy(stage).cpu().float()  # it is too small to keep a GPU busy
+    if session.run.main:
+        spec, random = session.info.clip, np.random.default_rng(session.config.seed)
+        fitted.normalisation.copy_(torch.tensor([spec.mean, spec.std]).mean(1))
+        if clips := list(_segment_clips(fitted, session, min(steps, session.config.train.temporal_clips), random)):
+            fit_stage(fitted, clips, steps, random, session.progress)
+        else:
+            session.note(f"the temporal stage is not trained: that needs videos of at least {LEAST_FRAMES} frames")
+    with session.stop.waiting():
+        stage.load_state_dict(session.accelerator.gather_objects(fitted.state_dict())[0])
+
+
+def _choose_clips(videos: Sequence[Case], count: int, random: Random) -> list[tuple[Case, range]]:
+    """Choose different clips from the videos in turn. Each holds a labelled frame, and so probably a structure."""
+    of_videos = []
+    for video in (videos[number] for number in random.permutation(len(videos))[:count]):
+        length = min(CLIP_FRAMES, video.frames)
+        starts = np.unique((list_labelled_frames(video) // length * length).clip(max=video.frames - length))
+        of_videos.append([(video, range(start, start + length)) for start in random.permutation(starts)[:count]])
+    return [clip for turn in itertools.zip_longest(*of_videos) for clip in turn if clip][:count]
+
+
+@torch.no_grad()
+def _segment_clips(stage: Any, session: Session, count: int, random: Random) -> Iterator[SegmentedClip]:
+    """Yield clips of the training videos with the network's masks for each frame alone."""
+    videos = [session.training_cases[number] for number in sorted({item.case for item in session.items})]
+    videos = [video for video in videos if video.frames >= LEAST_FRAMES and video.mask_count]
+    network, windows, output = session.network, session.scorer.windows, session.scorer.masks
+    assert output is not None
+    plan = replace(windows.clips, config=replace(windows.clip, frames=1, overlap=0)).adapt_to(network)
+    for video, frames in session.progress.track(_choose_clips(videos, count, random), "clips for the temporal stage"):
+        pictures, logits = [], []
+        with suppress(DataError):  # the other clips are enough
+            for _, samples in replace(windows, clips=plan, only=tuple(frames)).batches(video):
+                batch = collate(samples)
+                answer = network(to_device(batch, windows.device))[output.name][:, 0].float().cpu()
+                pictures.append(stage.extract_pictures(batch["video"][:, 0]))
+                logits.append(cues.resize(cues.add_background(answer), cues.MASK_SIDE))
+            yield SegmentedClip(torch.cat(pictures), torch.cat(logits))
+
+
+@torch.enable_grad()  # type: ignore[no-untyped-call]
+def fit_stage(stage: Any, clips: Sequence[SegmentedClip], steps: int, random: Random, progress: Progress) -> None:
+    """Train a `TemporalStage` on the CPU, with one example in each step."""
+    from medvid.training import Muon  # predicting needs nothing of the program
+
+    optimizer = Muon([{"params": list(stage.parameters()), "weight_decay": 0.0}], _LEARNING_RATE, (0.9, 0.99), 0.9)
+    for step in progress.track(range(steps), "temporal stage"):
+        optimizer.param_groups[0]["lr"] = _LEARNING_RATE * min((step + 1) / _WARM_UP_STEPS, 1 - step / steps)
+        clean, disturbed = draw_example(clips, random)
+        logits, doubt = stage.correct(*disturbed, torch.ones(1, len(clean.logits), dtype=torch.bool))
+        loss = _compare_masks(logits, clean.logits.softmax(1), stage.causal)
+        is_disturbed = _measure_disturbance(clean, disturbed).expand_as(doubt)
+        torch.autograd.backward(loss + _DOUBT_WEIGHT * F.binary_cross_entropy_with_logits(doubt, is_disturbed))
+        nn.utils.clip_grad_norm_(stage.parameters(), 1.0)
+        optimizer.step()
+        optimizer.zero_grad()
+    nn.init.ones_(stage.strength)
+
+
+def _measure_disturbance(clean: SegmentedClip, disturbed: SegmentedClip) -> Tensor:
+    """Return how much the picture of the structures has changed in each frame, [T,1,1] from 0 to 1."""
+    change = (cues.describe_pictures(disturbed.pictures) - cues.describe_pictures(clean.pictures)).abs().sum(1)
+    return (4 * cues.average_over(change, 1 - cues.describe_masks(clean.logits)[:, 0])).clamp(max=1)
+
+
+def _compare_masks(logits: Tensor, wanted: Tensor, is_causal: bool) -> Tensor:
+    """Return the loss of logits [T,K,h,w]: they should give the wanted probabilities, with steadier areas."""
+    found = logits.softmax(1)
+    area, wanted_area = (each[:, 1:].sum((2, 3)) + _LEAST_AREA for each in (found, wanted))
+    pixel_error = ((found - wanted)[:, 1:].square().sum((2, 3)) / wanted_area.mean(0)).mean()
+    area_error = (area / wanted_area).log().abs().mean()  # it is relative, so the smallest area counts fully
+    loss = F.cross_entropy(logits, wanted) + pixel_error + _AREA_WEIGHT * area_error
+    if is_causal:  # without later frames, a steadier curve would be a late one
+        return loss
+    jitter = (area.diff(2, 0).abs() / wanted_area.mean(0)).clamp(max=0.3)  # a larger jump is an event
+    return loss + _JITTER_WEIGHT * jitter.mean()

@@ -1,0 +1,211 @@
+"""The network of the temporal stage."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+from medvid_standard.layers._temporal_stage import cues
+from medvid_standard.layers._temporal_stage.fitting import fit_after_training
+
+if TYPE_CHECKING:
+    from medvid_core.inference import WindowBatch
+    from medvid_core.training import Session
+
+DISTANCES = (1, 2, 3, 4, 6)
+"""A mask is corrected with those that lie so many frames away. No structure can be kept for longer."""
+
+REACH = max(DISTANCES)
+
+CHUNK, MARGIN = 64, 3 * REACH
+"""A long video is corrected in chunks of about so many frames, with a margin that holds all that still affects them."""
+
+_SUREST = 10.0
+"""A neighbour's logits count only down to this distance from its likeliest class, so that it can be outvoted."""
+
+_RIDGE = 0.1
+"""The penalty on the slope and the curvature in `fit_parabolas`, which limits how far they are extrapolated."""
+
+_HIDDEN = 12
+
+StageState = dict[str, Any]
+"""What a causal stage keeps of the past. A stream begins with an empty dict."""
+
+
+class Correction(NamedTuple):
+    """The stage's answer for N frames.
+
+    Attributes:
+        logits: the corrected masks, [N,K,H,W].
+        doubt: the logit of the structures being disturbed, as each place sees it, [N,12,12].
+    """
+
+    logits: Tensor
+    doubt: Tensor
+
+
+class TemporalStage(nn.Module):
+    """Corrects the masks that a network has drawn frame by frame. It starts as the identity, and suits any classes.
+
+    A mixer follows each place of the pictures through time. From its features, the stage decides which frames are
+    disturbed, and how much each neighbour of a frame counts. A parabola through the neighbours' logits, fitted with
+    these weights, gives the frame's new logits. Unlike an average, it does not flatten the extremes of a movement.
+
+    Make it the attribute ``temporal_stage`` of a network, and list ``temporal_stage.*`` under the model's
+    ``unused_parameters``. It trains itself once the rest of the network is trained.
+
+    Args:
+        mixer: maps tokens [B,T,`WIDTH`], and which of them are no padding [B,T], to tokens. It should forget within
+            about a dozen frames. A causal mixer has ``initial_state`` and ``step`` instead, as ``MambaMixer`` does.
+        causal: whether only earlier frames are used.
+    """
+
+    WIDTH = 24
+    normalisation: Tensor
+    times: Tensor
+
+    def __init__(self, mixer: nn.Module, causal: bool = False) -> None:
+        super().__init__()
+        self.mixer, self.causal = mixer, causal
+        self.offsets = (0, *(-each for each in DISTANCES), *(() if causal else DISTANCES))
+        width, count = self.WIDTH, len(self.offsets)
+        self.register_buffer("normalisation", torch.tensor([0.45, 0.225]))  # the video's mean and std; fitting sets it
+        self.register_buffer("times", torch.tensor(self.offsets).float().view(-1, 1, 1), persistent=False)
+        self.embed_picture = nn.Conv2d(2, 16, 4, stride=2, padding=1)
+        self.embed_changes = nn.Conv2d(4 * count, 16, 1)
+        self.merge = nn.Conv2d(32, width, 3, padding=1)
+        self.summarise = nn.Conv2d(width, width, 1)
+        self.norm = nn.LayerNorm(width)
+        self.spread = nn.Conv2d(width, width, 3, padding=1)
+        self.project = nn.Linear(width, 2 * _HIDDEN + 1)
+        self.embed_pair = nn.Linear(6, _HIDDEN)
+        self.embed_offset = nn.Parameter(torch.zeros(count, 1, 1, _HIDDEN))
+        self.score = nn.Linear(_HIDDEN, 1, bias=False)
+        self.nearness = nn.Parameter(-(self.times.abs() + 0.5 * (self.times != 0)) / 3)
+        self.strength = nn.Parameter(torch.zeros(1))  # fitting sets it to 1
+        nn.init.zeros_(self.score.weight)
+
+    def forward(
+        self, video: Tensor, logits: Tensor, real: Tensor | None = None, state: StageState | None = None
+    ) -> Tensor:
+        """Return the corrected logits of consecutive frames.
+
+        Args:
+            video: the frames as the network gets them, [B,T,C,H,W].
+            logits: its answer for each frame alone, [B,T,K,H,W].
+            real: false for padding, [B,T].
+            state: in a stream, what is known of the earlier frames. Its entries are replaced.
+        """
+        if state is None and video.shape[1] == 1:
+            return logits
+        real = torch.ones(video.shape[:2], dtype=torch.bool, device=video.device) if real is None else real
+        pictures, single = self.extract_pictures(video.flatten(0, 1)), cues.add_background(logits.flatten(0, 1))
+        change = self.correct(pictures, single, real, state).logits - single
+        change = change[:, 1:] - change[:, :1] if logits.shape[2] == 1 else change
+        return logits + self.strength * change.reshape(logits.shape)
+
+    def extract_pictures(self, frames: Tensor) -> Tensor:
+        """Return normalised frames [N,C,H,W] as grey pictures [N,1,96,96] from 0 to 1."""
+        grey = cues.resize(frames.mean(1, keepdim=True), cues.PICTURE_SIDE)
+        return (grey * self.normalisation[1] + self.normalisation[0]).clamp(0, 1)
+
+    def correct(self, pictures: Tensor, logits: Tensor, real: Tensor, state: StageState | None = None) -> Correction:
+        """Correct logits [B*T,K,H,W] that include the background, given `extract_pictures`; see `forward`."""
+        past = {} if state is None else state
+
+        def list_neighbours(name: str, values: Tensor) -> list[Tensor]:
+            """For values [B*T,...], return those at each offset. Beyond the ends of the video, they are zero."""
+            values = torch.unflatten(values, 0, real.shape)
+            zeros = values.new_zeros(values.shape[0], REACH, *values.shape[2:])
+            padded = torch.cat([past.get(name, zeros), values, zeros], 1)
+            past[name] = padded[:, -2 * REACH : -REACH]
+            return [padded.narrow(1, REACH + offset, real.shape[1]).flatten(0, 1) for offset in self.offsets]
+
+        is_real, looks = real.reshape(-1, 1, 1, 1).to(logits), cues.describe_pictures(pictures)
+        exists = torch.stack(list_neighbours("real", is_real), 1)
+        described = torch.cat([looks, cues.describe_masks(logits)], 1) * is_real
+        differences, foreground = cues.compare_frames(torch.stack(list_neighbours("cues", described), 1))
+        # Doubt must come from the pictures. A mask that changes fast may be right, as at the end of a systole.
+        features = self._encode(looks, (differences[:, :, :4] * exists).flatten(1, 2), foreground)
+        features = features + self._mix_along_time(features, real, past)
+        features = self.project((features + self.spread(features).relu()).permute(0, 2, 3, 1))
+        query, key, doubt = features[..., :_HIDDEN], features[..., _HIDDEN:-1], 3 * features[..., -1] - 2
+
+        pairs = query[:, None] + torch.stack(list_neighbours("keys", key), 1) + self.embed_offset
+        affinity = self.score((pairs + self.embed_pair(differences.permute(0, 1, 3, 4, 2))).relu())[..., 0]
+        distrust = torch.stack(list_neighbours("distrust", F.softplus(doubt)), 1)
+        scores = (affinity + 3 * (self.nearness - distrust)).masked_fill(exists[:, :, 0] == 0, -1e4)
+        shares = fit_parabolas(scores.softmax(1), self.times)
+
+        own = logits - logits.amax(1, keepdim=True)
+        for number, neighbour in enumerate(list_neighbours("logits", own.clamp(min=-_SUREST))[1:], 1):
+            share = F.interpolate(shares[:, number, None], logits.shape[2:], mode="bilinear", align_corners=False)
+            logits = torch.addcmul(logits, share, neighbour - own)
+        return Correction(logits, doubt)
+
+    def _encode(self, looks: Tensor, changes: Tensor, foreground: Tensor) -> Tensor:
+        """Return features [N,WIDTH,12,12] of each place, which also hold their mean over the structures."""
+        features = self.merge(torch.cat([self.embed_picture(looks), self.embed_changes(changes)], 1).relu()).relu()
+        return cast(Tensor, features + self.summarise(cues.average_over(features, foreground)))
+
+    def _mix_along_time(self, features: Tensor, real: Tensor, past: StageState) -> Tensor:
+        """Run the mixer over the frames of each place, [B*T,WIDTH,12,12] -> [B*T,WIDTH,12,12]."""
+        places = cues.GRID_SIDE**2
+        tokens = self.norm(torch.unflatten(features.flatten(2), 0, real.shape).permute(0, 3, 1, 2).flatten(0, 1))
+        if self.causal:
+            mixer: Any = self.mixer
+            tokens, past["mixer"] = mixer.step(tokens, past.get("mixer") or mixer.initial_state(tokens.shape[0]))
+        else:
+            tokens = self.mixer(tokens, real[:, None].expand(-1, places, -1).flatten(0, 1))
+        return torch.unflatten(tokens, 0, (-1, places)).permute(0, 2, 3, 1).reshape(features.shape)
+
+    def follow_video(self, batches: Iterable[WindowBatch], output: str) -> Iterator[WindowBatch]:
+        """Take all frames of a video in order, as windows of one frame, and yield them with corrected logits."""
+        if not self.strength:  # it is not trained yet
+            yield from batches
+            return
+        state: StageState | None = {} if self.causal else None
+        margin, held, finished = 0 if self.causal else MARGIN, list["WindowBatch"](), 0
+        for batch in batches:
+            held.append(batch)
+            if batch.following >= finished + CHUNK + margin:
+                for corrected in self._correct_batches(held, output, state):
+                    if finished < corrected.following <= batch.following - margin:
+                        finished = corrected.following
+                        yield corrected
+                held = [each for each in held if each.following > finished - margin]
+        if held:
+            yield from (each for each in self._correct_batches(held, output, state) if each.following > finished)
+
+    @torch.inference_mode()
+    def _correct_batches(self, batches: list[WindowBatch], output: str, state: StageState | None) -> list[WindowBatch]:
+        video = torch.cat([sample["video"] for batch in batches for sample in batch.samples]).to(self.times)
+        logits = torch.cat([batch.outputs[output][:, 0] for batch in batches]).to(self.times)
+        parts = self(video[None], logits[None], state=state)[0].split([len(batch.starts) for batch in batches])
+        return [replace(batch, outputs={output: part[:, None]}) for batch, part in zip(batches, parts, strict=True)]
+
+    def after_training(self, session: Session) -> None:
+        """Train the stage on the masks that the finished network gives for the training videos."""
+        fit_after_training(self, session)
+
+
+def fit_parabolas(weights: Tensor, times: Tensor) -> Tensor:
+    """Return each neighbour's share in the value, at time 0, of a parabola that is fitted by weighted least squares.
+
+    Args:
+        weights: of the D neighbours, [N,D,h,w]. They add up to 1, as do the shares, some of which are negative.
+        times: the neighbours' distances in frames, [D,1,1].
+    """
+    first, second, third, fourth = ((weights * times**power).sum(1, keepdim=True) for power in (1, 2, 3, 4))
+    linear_variance = (1 + _RIDGE) * second - first**2 + 0.01
+    square_variance = (1 + _RIDGE) * fourth - second**2 + 0.01
+    covariance = third - first * second
+    determinant = linear_variance * square_variance - covariance**2
+    slope = (square_variance * first - covariance * second) / determinant
+    curvature = (linear_variance * second - covariance * first) / determinant
+    return cast(Tensor, weights * (1 - slope * (times - first) - curvature * (times**2 - second)))
