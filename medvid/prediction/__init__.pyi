@@ -1,5 +1,6 @@
 """What other packages may import. Each name is loaded when it is first used."""
 
+from ._positions import depends_on_position as depends_on_position
 from .cautions import note_adapted as note_adapted
 from .cautions import unlike_in as unlike_in
 from .cautions import unlike_training as unlike_training
@@ -10,3 +11,4 @@ from .colours import to_hex as to_hex
 from .loading import combine_initial_weights as combine_initial_weights
 from .predictor import Predictor as Predictor
 from .writing import predict as predict
+from .writing import save_mask as save_mask

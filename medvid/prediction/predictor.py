@@ -46,7 +46,7 @@ from medvid_core.inference.windows import FrameBlock, Windows, predict_case, seg
 from medvid_core.io.files import safe_names, scratch
 from medvid_core.metrics.base import Integers
 from medvid_core.models.build import describe
-from medvid_core.models.info import SYNTHETIC, ModelInfo, answers_for
+from medvid_core.models.info import POSITION_CAUTION, SYNTHETIC, ModelInfo, answers_for
 from medvid_core.runs.stored import StoredRun
 from medvid_core.runtime.progress import Progress
 from medvid_core.specs import OutputSpec, load_module
@@ -241,7 +241,7 @@ class Predictor:
 
     def cautions(self, answers: str = "", *, decides: bool = True) -> tuple[str, ...]:
         """Return why any answer of the model may be wrong; the arguments are those of `notes`."""
-        return tuple(line for line in self.info.cautions(answers) if decides or line == SYNTHETIC)
+        return tuple(line for line in self.info.cautions(answers) if decides or line in (SYNTHETIC, POSITION_CAUTION))
 
     def unlike(self, case: Case) -> str:
         """Return the caution for a video that is unlike the model's training pictures; empty for any other."""

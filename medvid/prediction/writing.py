@@ -17,6 +17,7 @@ from PIL import Image, PngImagePlugin
 
 from medvid.cohort.notes import case_notes
 from medvid.own.network import Network
+from medvid.prediction._positions import depends_on_position
 from medvid.prediction.case_folders import MADE, CaseFolders
 from medvid.prediction.cautions import group_remarks, unlike_lines
 from medvid.prediction.colours import palette
@@ -43,7 +44,7 @@ from medvid_core.io.tables import read_rows, write_rows
 from medvid_core.metrics.base import Integers
 from medvid_core.metrics.pixels import count_values
 from medvid_core.models.build import sha256
-from medvid_core.models.info import answers_for
+from medvid_core.models.info import POSITION_CAUTION, answers_for
 from medvid_core.plugins import Observers, registry
 from medvid_core.runs.stored import StoredRun
 from medvid_core.runtime.processes import create_waiting_group, gather_results
@@ -128,6 +129,8 @@ def predict(
     writer = _build_writer(spec, folders, predictor) if spec else None
     _say_start(predictor, len(videos.found), len(left.cases))
     ready = videos.prepare(left)
+    if not pointed:
+        _check_positions(predictor, [case for case, _ in ready.cases], videos.windows)
     windows = replace(videos.windows, watch=predictor.progress.frames)
     job = _Job(predictor, windows, pointed, writer, video, _unlike_earlier(folders, left, predictor))
     _, unread = folders.write(ready, predictor.accelerator, predictor.progress, job.write)
@@ -249,6 +252,13 @@ def _read_prompts(videos: Videos, file: Path | str) -> Mapping[str, Prompts]:
     return pointed
 
 
+def _check_positions(predictor: Predictor, cases: Sequence[Case], windows: Windows) -> None:
+    """Make up for the check with shifted windows if the model's training has not made it."""
+    if predictor.info.depends_on_position is None and depends_on_position(predictor.model, cases, windows):
+        predictor.model.medvid = replace(predictor.info, depends_on_position=True)  # type: ignore[assignment]
+        predictor.say("caution", [POSITION_CAUTION])
+
+
 def _say_start(predictor: Predictor, cases: int, left: int) -> None:
     if left < cases:
         predictor.say("kept", [f"{cases - left} of {counted(cases, 'case')}, predicted earlier with this model"])
@@ -327,17 +337,12 @@ def write_masks(
         The files, in the order of frames; and how many pixels of each frame belong to which class, [T,K].
     """
     folder.mkdir(parents=True, exist_ok=True)
-    colours, mark, checksums = palette(classes).tobytes(), PngImagePlugin.PngInfo(), dict.fromkeys(names, 0)
-    if class_names:
-        mark.add(b"mdVD", json.dumps(list(class_names)).encode())
+    checksums = dict.fromkeys(names, 0)
 
     def write(block: FrameBlock) -> list[tuple[Path, Integers]]:
         written = []
         for frame, mask in while_wanted(block.masks()):
-            image, file = Image.fromarray(mask), folder / f"{names[frame]}.png"
-            image.putpalette(colours)  # mode L becomes P, its values unchanged
-            # masks are runs: faster than the default, and no larger
-            image.save(file, compress_type=zlib.Z_RLE, pnginfo=mark)
+            save_mask(mask, file := folder / f"{names[frame]}.png", classes, class_names)
             checksums[names[frame]] = zlib.crc32(np.ascontiguousarray(mask).data)
             written.append((file, count_values(mask, max(2, classes))))
         return written
@@ -346,3 +351,12 @@ def write_masks(
     if class_names:
         write_json(folder.with_name(f"{folder.name}.json"), {"classes": list(class_names), "crc32": checksums})
     return [file for file, _ in frames], np.array([pixels for _, pixels in frames])
+
+
+def save_mask(mask: Array, file: Path, classes: int, class_names: Sequence[str] = ()) -> None:
+    """Write the classes of one frame, uint8 [H,W], as `write_masks` describes."""
+    image, mark = Image.fromarray(mask), PngImagePlugin.PngInfo()
+    image.putpalette(palette(classes).tobytes())  # mode L becomes P, its values unchanged
+    if class_names:
+        mark.add(b"mdVD", json.dumps(list(class_names)).encode())
+    image.save(file, compress_type=zlib.Z_RLE, pnginfo=mark)  # masks are runs: faster than the default, and no larger

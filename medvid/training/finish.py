@@ -13,6 +13,7 @@ from torch import nn
 
 from medvid.evaluation.baselines import score_baselines
 from medvid.evaluation.tables import write_tables
+from medvid.prediction._positions import depends_on_position
 from medvid.prediction.clips import plan_clips
 from medvid.prediction.studies import choose_pooling, describe_pooling, set_pooling
 from medvid.system.devices import choose_backends
@@ -39,6 +40,7 @@ def finish(session: Session) -> None:
     cases = session.list_cases_to_score(part)
     pooling = _fit_pooling(session)
     _calibrate(session)
+    _check_positions(session, cases)
     alarms = _alarms(session, network, "alarm thresholds")
     rows, summary = score(session, network, cases, f"{part} cases", alarms, final=True)
     if remark := own_alarms(session.scorer.metrics, session.scorer.others, alarms, part):
@@ -133,6 +135,19 @@ def _calibrate(session: Session) -> None:
     if fits := tuple(session.registry.manager.hook.medvid_calibration(session=session, cases=scored) or ()):
         network.medvid = replace(describe(network), calibration=fits)  # type: ignore[assignment]
         session.run.update(calibration={fit.output: [list(fit.slope), list(fit.intercept)] for fit in fits})
+        _save_model(session)
+
+
+def _check_positions(session: Session, cases: Sequence[Case]) -> None:
+    """Save with the model whether shifted windows give other answers. If so, every use of it gets a caution."""
+    network, scorer = session.network, session.scorer
+    if scorer.pointing:
+        return
+    with session.stop.waiting():
+        is_faulty = depends_on_position(network, cases, scorer.windows) if session.run.main else None
+        is_faulty = session.accelerator.gather_objects(is_faulty)[0]
+    if is_faulty is not None:
+        network.medvid = replace(describe(network), depends_on_position=is_faulty)  # type: ignore[assignment]
         _save_model(session)
 
 

@@ -15,5 +15,6 @@ from .results import Request as Request
 from .windows import Answers as Answers
 from .windows import Blend as Blend
 from .windows import FrameBlock as FrameBlock
+from .windows import get_temporal_stage as get_temporal_stage
 from .windows import predict_case as predict_case
 from .windows import segment_case as segment_case

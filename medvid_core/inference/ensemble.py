@@ -37,6 +37,8 @@ class Ensemble(nn.ModuleList):
         pictures = next((each.pictures for each in (first, *others) if each.pictures), {})  # folds share most cases
         form = next((each.form for each in (first, *others) if each.form), {})
         first = dataclasses.replace(first, weights=named, synthetic=synthetic, pictures=pictures, form=form)
+        if any(each.depends_on_position for each in others):
+            first = dataclasses.replace(first, depends_on_position=True)
         for other in others:
             mine, theirs = _shape(first), _shape(dataclasses.replace(other, weights=_filled(other.weights, named)))
             if mine != theirs:

@@ -6,6 +6,7 @@ import functools
 import gc
 import json
 import math
+import types
 import typing
 from collections.abc import Mapping
 from pathlib import Path
@@ -80,6 +81,8 @@ def _is(value: Any, kind: Any) -> bool:
     if kind is float:
         return type(value) in (int, float)
     outer, inner = typing.get_origin(kind), typing.get_args(kind)
+    if outer is types.UnionType:
+        return any(_is(value, each) for each in inner)
     if outer is tuple and isinstance(value, tuple):
         each = inner[:1] * len(value) if inner[1:] == (...,) else inner
         return len(each) == len(value) and all(map(_is, value, each))

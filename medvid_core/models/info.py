@@ -23,10 +23,15 @@ if TYPE_CHECKING:
 OF_CLIPS = ("frames", "size", "stride", "padding", "fan_crop", "blend", "black_out", "windows")
 """Clip settings that a model is trained with and keeps (`ModelInfo`, `ClipConfig`)."""
 
-OF_TRAINING = ("synthetic", "pictures", "form")
+OF_TRAINING = ("synthetic", "pictures", "form", "depends_on_position")
 """Fields of `ModelInfo` about its training data. A file has them under ``training``, which older versions ignore."""
 
 SYNTHETIC = "The model was trained on synthetic clips: expect it to fail on real ones."
+
+POSITION_CAUTION = (
+    "The model's answer for a frame changes when its window is shifted, so many frames may be wrong, whatever the "
+    "score on labelled ones. Train it again with clip.balance_positions=true clip.sampling=random, or clip.frames=1."
+)
 
 
 def answers_for(pooling: Mapping[str, Any]) -> str:
@@ -102,6 +107,7 @@ class ModelInfo:
         synthetic: whether it was trained on generated clips, see `medvid_core.data.cases.Index`.
         pictures: a summary of its training pictures, as plain data from a plugin; empty if there is none.
         form: the form of its training videos, and how the quality of its masks is estimated, likewise.
+        depends_on_position: whether shifted windows give other answers for the same frames; None if not checked.
     """
 
     name: str
@@ -125,6 +131,7 @@ class ModelInfo:
     synthetic: bool = field(default=False, kw_only=True)
     pictures: Mapping[str, Any] = field(default_factory=dict, kw_only=True, repr=False)
     form: Mapping[str, Any] = field(default_factory=dict, kw_only=True, repr=False)
+    depends_on_position: bool | None = field(default=None, kw_only=True)
 
     @property
     def spec(self) -> ModelSpec:
@@ -146,7 +153,7 @@ class ModelInfo:
         now = answers or answers_for(self.pooling)
         others = dict.fromkeys(fit.answers for fit in self.calibration if fit.thresholds and fit.answers != now)
         moved = [f"The thresholds were chosen for {then}: for {now}, they may not hold." for then in others]
-        return (SYNTHETIC, *moved) if self.synthetic else tuple(moved)
+        return (*[POSITION_CAUTION] * bool(self.depends_on_position), *[SYNTHETIC] * self.synthetic, *moved)
 
     def thresholds(self, output: OutputSpec) -> dict[str, Mapping[str, float]]:
         """Return an output's thresholds by label and rule; of two classes, one such as ``normal`` is no finding."""
@@ -189,6 +196,7 @@ class ModelInfo:
     def to_header(self) -> dict[str, Any]:
         """Return the entries of a model file's header that describe the model."""
         training = {name: value for name in OF_TRAINING if (value := getattr(self, name))}
+        training |= {"depends_on_position": False} if self.depends_on_position is False else {}
         return {"model": self.to_dict()} | ({"training": training} if training else {})
 
     @staticmethod

@@ -13,12 +13,16 @@ from medvid_core.errors import ConfigError
 from medvid_core.models import ModelInfo, answers_for, describe
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import Task, masks_of, task_of
-from medvid_deploy.export.golden import golden_case, on_cpu
+from medvid_deploy.export.golden import golden_case, has_stage, on_cpu
+from medvid_deploy.export.graph import ExportError
 from medvid_deploy.publish.header import origin_of, public
 from medvid_standard.analysis import STATISTICS
 
 FORMAT = 1
 """Version of the metadata. The script, which imports nothing of medvid, has the same number."""
+
+_STAGE_WINDOWS = {"frames": 32, "overlap": 12, "stride": 1}
+"""The windows in which the script shows a video to a model with a temporal stage."""
 
 
 def shareable(model: nn.Module) -> ModelInfo:
@@ -46,7 +50,15 @@ def metadata(model: nn.Module, most_frames: int | None) -> dict[str, Any]:
     if clip["own_framing"]:  # the script gets cropped frames, and the summary is of whole ones
         pictures = {aspect: known for aspect, known in pictures.items() if aspect == "colour"}
     notes = _notes(info)
-    if windowed:
+    if has_stage(model):
+        if most_frames is not None and most_frames < _STAGE_WINDOWS["frames"]:
+            raise ExportError("its temporal stage needs a graph that takes clips of any length")
+        clip |= _STAGE_WINDOWS
+        notes.append(
+            "medvid's temporal stage follows the whole video. The script blends overlapping windows of "
+            f"{clip['frames']} frames, so the masks of longer videos differ slightly."
+        )
+    elif windowed:
         notes.append(
             "medvid carries this model's state through the whole video. The graph cannot, so the script blends "
             "windows, as medvid-run predict --overlap 1 does."
@@ -73,16 +85,15 @@ def metadata(model: nn.Module, most_frames: int | None) -> dict[str, Any]:
 
 
 def _is_causal(model: nn.Module) -> bool:
-    """Whether medvid computes values of frames in one pass through the whole video, rather than in windows."""
+    """Whether medvid computes masks or values of frames in one pass through the whole video, rather than in windows."""
     info = describe(model)
-    of_frames = any(task_of(output).belongs_to == "frame" for output in info.outputs)
-    if not of_frames or info.blend == "centre" or not info.spec.streaming:
+    of_frames = any(task_of(output).belongs_to != "clip" for output in info.outputs)
+    if not of_frames or info.blend == "centre" or not info.spec.streaming or has_stage(model):
         return False
     try:
-        cast(Any, on_cpu(model).members[0]).initial_state(1)
+        return cast(Any, on_cpu(model).members[0]).initial_state(1) is not None
     except ConfigError:  # configured to look ahead
         return False
-    return True
 
 
 def _output(output: OutputSpec, info: ModelInfo, causal: bool) -> dict[str, Any]:
@@ -96,7 +107,7 @@ def _output(output: OutputSpec, info: ModelInfo, causal: bool) -> dict[str, Any]
         "of": task.belongs_to,
         "activation": _activation(output),
         "positions": type(task).to_recording is not Task.to_recording,
-        "one_pass": causal and task.belongs_to == "frame",
+        "one_pass": causal and task.belongs_to != "clip",
         "calibration": fit and {key: getattr(fit, key) for key in ("slope", "intercept", "prior", "thresholds")},
         "decisions": info.thresholds(output),
     }

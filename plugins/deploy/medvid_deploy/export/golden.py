@@ -14,7 +14,7 @@ from medvid.prediction import Predictor
 from medvid.testing import samples
 from medvid_core.arrays import Array
 from medvid_core.data import Case, ClipPlan, Source, collate, read_images, read_stream
-from medvid_core.inference import Windows
+from medvid_core.inference import Windows, get_temporal_stage
 from medvid_core.models import ModelInfo
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of
@@ -30,6 +30,13 @@ class _Uncached(ClipPlan):
 def on_cpu(model: nn.Module) -> Predictor:
     """Set a model up as it is exported: on the CPU, in evaluation mode."""
     return Predictor.load(model, device="cpu", trained=True)
+
+
+def has_stage(model: nn.Module) -> bool:
+    """Whether a temporal stage follows the model's videos, in place of windows."""
+    predictor = on_cpu(model)
+    windows = Windows(ClipPlan(predictor.info.clip_config(), predictor.info.clip), 1, predictor.device)
+    return get_temporal_stage(model, windows) is not None
 
 
 def read_coloured(source: Source, frames: Sequence[int]) -> Array:
@@ -76,7 +83,7 @@ def answers(model: nn.Module, case: Case, overlap: int) -> dict[str, Array]:
     """Return what ``predict clip.adapt=false`` computes without any crop; masks as probabilities [N,K,h,w]."""
     predictor = on_cpu(model)
     info = predictor.info
-    clip = info.clip_config(fan_crop="none", overlap=overlap, adapt=False)
+    clip = info.clip_config(fan_crop="none", overlap=0 if has_stage(model) else overlap, adapt=False)
     windows = Windows(_Uncached(clip, info.clip), 1, predictor.device)
     found = predictor.answers(case, windows)
     if (masks := masks_of(info.outputs)) is not None:

@@ -4,13 +4,12 @@
   ensemble are a mean, so this includes the disagreement between its folds.
 - *Fragments* is the share of a mask that lies outside its largest piece. A class that should be there and is missing
   counts as all fragments, and as wholly uncertain.
-- *Flicker* is the share of the masks' pixels whose class differs from the one on which both neighbouring frames agree.
+- *Flicker* is the share of the masks' pixels that change their class and then change it back, see ``flicker.py``.
 """
 
 from __future__ import annotations
 
 import math
-from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
@@ -23,6 +22,7 @@ from medvid_core.inference import FrameBlock, Quality
 from medvid_core.metrics import likeliest
 from medvid_core.models import ModelInfo
 from medvid_standard._adapting.appearance import measure_video, spread_frames
+from medvid_standard._adapting.flicker import Flicker
 from medvid_standard._adapting.form import QualityFit, read_form
 from medvid_standard._adapting.levels import scale_video
 
@@ -33,14 +33,17 @@ _DOUBTS = (
 )
 _BLANK, _FROZEN = "the video shows nothing", "the video is frozen"
 
+_MOST_USUAL_FLICKER = 0.1
+"""More flicker than this lowers the estimate even if the model has flickered as much on its own data."""
+
 
 class Symptoms:
     """Sums the symptoms over frames; ``always`` are the classes that should be in each."""
 
     def __init__(self, always: Sequence[int]) -> None:
         self._always = always
-        self._sums, self._counts = np.zeros(len(_DOUBTS)), np.zeros(len(_DOUBTS))
-        self._recent = deque[tuple[int, Array]](maxlen=3)
+        self._sums, self._masks = np.zeros(2), 0
+        self._flicker = Flicker()
 
     def add(self, block: FrameBlock) -> None:
         """Take in some frames, which follow the earlier ones."""
@@ -48,25 +51,21 @@ class Symptoms:
             classes = likeliest(maps)
             for label, probabilities in enumerate(maps[1:] if len(maps) > 1 else maps, 1):
                 self._add_mask(probabilities, classes == label, label in self._always)
-            self._recent.append((frame, classes))
-            if len(self._recent) == 3 and self._recent[0][0] == frame - 2:
-                before, middle, after = (each for _, each in self._recent)
-                self._sums[2] += np.count_nonzero((before == after) & (middle != after))
-                self._counts[2] += np.count_nonzero(middle | after)
+            self._flicker.add(frame, classes)
 
     def _add_mask(self, probabilities: Array, mask: Array, is_expected: bool) -> None:
-        self._counts[:2] += 1
+        self._masks += 1
         if not (area := np.count_nonzero(mask)):
-            self._sums[:2] += (1, 1) if is_expected else (probabilities.max(), 0)
+            self._sums += (1, 1) if is_expected else (probabilities.max(), 0)
             return
         count, pieces = cv2.connectedComponents(mask.view(np.uint8))
         largest = area if count == 2 else np.bincount(pieces[mask]).max()
-        self._sums[:2] += 1 - 2 * probabilities[mask].sum() / (probabilities.sum() + area), 1 - largest / area
+        self._sums += 1 - 2 * probabilities[mask].sum() / (probabilities.sum() + area), 1 - largest / area
 
     @property
     def means(self) -> Floats:
         """The three symptoms; flicker is NaN without three frames in a row."""
-        return np.asarray(self._sums / np.where(self._counts, self._counts, np.nan))
+        return np.append(self._sums / (self._masks or np.nan), self._flicker.share)
 
 
 class MaskJudge(Symptoms):
@@ -130,4 +129,5 @@ def estimate_dice(symptoms: Floats, fit: QualityFit) -> float:
 
 
 def _weigh(symptoms: Floats, fit: QualityFit) -> Floats:
-    return np.asarray(np.nan_to_num(symptoms - fit.usual) * fit.weights)
+    usual = np.minimum(fit.usual, (1, 1, _MOST_USUAL_FLICKER))
+    return np.asarray(np.nan_to_num(symptoms - usual) * fit.weights)

@@ -15,6 +15,7 @@ from rich.text import Text
 
 from medvid_core.errors import counted, printable, quoted
 from medvid_core.evaluation import Scored
+from medvid_core.models import POSITION_CAUTION
 from medvid_core.runtime import Progress
 from medvid_standard.analysis.breakdown import Breakdown
 from medvid_standard.render.text import UNDEFINED, joined, number
@@ -42,6 +43,8 @@ def say_table(progress: Progress, title: str, rows: Sequence[Sequence[str]]) -> 
 def say_closing(scored: Scored, page: Path, breakdowns: Sequence[Breakdown] = ()) -> None:
     """Show the result, where its page is and, after training, how to use the model."""
     progress, run = scored.progress, run_data(scored)
+    if POSITION_CAUTION in (scored.record.get("warnings") or ()):
+        progress.say(f"\ncaution  {POSITION_CAUTION}", "closing")
     if hasattr(sys.stdout, "isatty") and sys.stdout.isatty():  # all metrics side by side would be too wide
         narrow = [replace(each, metrics=dict(list(each.metrics.items())[:1])) for each in breakdowns]
         for lines in filter(None, (*map(in_lines, narrow), looked_at(breakdowns))):

@@ -6,10 +6,12 @@ from collections.abc import Sequence
 from dataclasses import asdict, replace
 from typing import Any
 
+from medvid.prediction import depends_on_position
 from medvid_core.config import ClipConfig
 from medvid_core.data import Case
 from medvid_core.evaluation import Scored
 from medvid_core.inference import Predicted
+from medvid_core.models import POSITION_CAUTION, describe
 from medvid_core.runs import Run
 from medvid_core.runtime import Progress
 from medvid_standard.analysis._changed import score_changed_cases
@@ -99,6 +101,8 @@ def _cautions(scored: Scored) -> dict[str, Any]:
         scored.progress.say(line, "detail")
     for warning in warnings:
         scored.progress.say(f"warning  {warning}")
+    if _depends_on_position(scored):  # the console has it above the result
+        warnings.insert(0, POSITION_CAUTION)
     return {
         "measurements": [asdict(each) for each in measurements],
         "shortcuts": [asdict(each) for each in shortcuts],
@@ -107,6 +111,14 @@ def _cautions(scored: Scored) -> dict[str, Any]:
         **({"frames_alone": alone} if alone else {}),
         **({"baselines": {**scored.record.get("baselines", {}), **baselines}} if baselines else {}),
     }
+
+
+def _depends_on_position(scored: Scored) -> bool | None:
+    """Return what training has found. If it has made no check, an evaluation makes up for that."""
+    found = describe(scored.model).depends_on_position
+    if found is not None or scored.trained or scored.scorer.pointing:
+        return found
+    return depends_on_position(scored.model, scored.cases, scored.scorer.windows)
 
 
 def _assess_robustness(scored: Scored) -> dict[str, Any]:

@@ -23,6 +23,9 @@ Random = np.random.Generator
 _DISTURBED, _HURRIED, _CUT, _LEAVING = 0.8, 0.2, 0.1, 0.15
 """The shares of the examples with a disturbance, at twice the speed, with a cut, and with structures that leave."""
 
+_SHAKY = 0.3
+"""The share with unsteady masks. A network is steadier on its training videos than it will be on others."""
+
 _LONGEST_DISTURBANCE = 5
 
 
@@ -45,7 +48,8 @@ def draw_example(clips: Sequence[SegmentedClip], random: Random) -> tuple[Segmen
         clean = _remove_structures(clean, moment, random)
     if random.random() < 0.5:
         clean = SegmentedClip(*(each.flip(0) for each in clean))
-    return clean, _disturb(clean, random) if random.random() < _DISTURBED else clean
+    shown = _shake_masks(clean, random) if random.random() < _SHAKY else clean
+    return clean, _disturb(shown, random) if random.random() < _DISTURBED else shown
 
 
 def _vary(clip: SegmentedClip, random: Random) -> SegmentedClip:
@@ -68,6 +72,13 @@ def _remove_structures(clip: SegmentedClip, moment: int, random: Random) -> Segm
         return maps.lerp(maps.roll((shift * side // MASK_SIDE).tolist(), (2, 3)), resize(cover, side))
 
     return SegmentedClip(*map(paste, clip))
+
+
+def _shake_masks(clip: SegmentedClip, random: Random) -> SegmentedClip:
+    """Add other errors to the mask of each frame, and leave the pictures as they are."""
+    frames, classes = clip.logits.shape[:2]
+    noise = _draw_field(frames, classes, int(random.integers(3, 10)), MASK_SIDE, random)
+    return clip._replace(logits=random.uniform(0.5, 1) * (clip.logits + random.uniform(0.5, 3) * noise))
 
 
 def _disturb(clip: SegmentedClip, random: Random) -> SegmentedClip:

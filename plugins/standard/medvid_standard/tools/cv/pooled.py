@@ -22,6 +22,7 @@ from medvid_core.arrays import Integers
 from medvid_core.evaluation import own_alarms
 from medvid_core.inference import merge_into_studies
 from medvid_core.metrics import CaseMetric, Metric, ScoredCase, confusion, mean
+from medvid_core.models import POSITION_CAUTION
 from medvid_core.runs import StoredRun
 from medvid_core.specs import RANDOM, OutputSpec
 from medvid_core.tasks import task_of, without_masks
@@ -375,6 +376,8 @@ def _notes(
 ) -> list[str]:
     """Return notes for the reader."""
     notes, folds = [], divided.folds
+    if any(POSITION_CAUTION in (run.record.get("warnings") or ()) for run in runs):
+        notes.append(POSITION_CAUTION)
     if len(runs) < len(folds.test):
         notes.append(f"{len(runs)} of {len(folds.test)} folds were trained: the cases of the others have no result.")
     if folds.held_out:

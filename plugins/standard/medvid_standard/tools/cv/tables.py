@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from medvid_core.errors import counted
 from medvid_core.io import safe_names
 from medvid_core.metrics import mean
+from medvid_core.models import POSITION_CAUTION
 from medvid_core.runtime import Progress
 from medvid_core.tasks import task_of
 from medvid_standard.analysis.contrast import with_interval
@@ -46,12 +47,14 @@ def say_pooled_result(progress: Progress, found: CrossValidation) -> None:
         interval = UNDEFINED if math.isnan(value.low) else f"{number(value.low)} to {number(value.high)}"
         rows.append([metric_name(name), number(value.value), interval, number(constant)])
     cases, patients = counted(found.data["cases"], "case"), counted(found.data["patients"], "patient")
+    if POSITION_CAUTION in found.notes:
+        progress.say(f"caution  {POSITION_CAUTION}")
     say_table(progress, f"{cases} of {patients}, {counted(len(found.folds), 'fold')}", rows)
     progress.say("baseline constant prediction, mean over folds")
     lead = found.pooled[first].value - _average_baseline(found, first)
     if (lead if found.metrics[first] else -lead) <= 0:
         progress.say("caution  the model does not beat this baseline")
-    for note in filter(None, (found.pooled[first].note, *found.notes)):
+    for note in filter(None, (found.pooled[first].note, *(each for each in found.notes if each != POSITION_CAUTION))):
         progress.say(f"note     {note}")
     for warning in filter(None, (*warnings_of(found), _rivals(found).after)):
         progress.say(f"warning  {warning}")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 import torch
@@ -14,6 +14,7 @@ from medvid.prediction import note_adapted
 from medvid_core.arrays import Array
 from medvid_core.data import Adaptation, Case, Source, read_images, resize_affine, resize_frames
 from medvid_core.errors import DataError
+from medvid_core.inference import FrameBlock, restore_block
 from medvid_core.models import ModelInfo
 from medvid_core.plugins import registry
 from medvid_standard.tools.stream.live import LiveFrame
@@ -79,6 +80,16 @@ class StreamAdapter:
         self.redrawn = seen = read_images(adaptation.streams["video"], [0])[0]
         matrix = torch.tensor([*adaptation.matrix, (0, 0, 1)]).float() if adaptation.matrix else torch.eye(3)
         return seen, matrix @ resize_affine(image.shape[:2], buffer.size)
+
+    def restore_mask(self, probabilities: Tensor, affine: Tensor, size: tuple[int, int]) -> Array:
+        """Return the classes [H,W] of a frame, from probabilities [1,K,h,w] and the map to their pixels."""
+        block = FrameBlock([0], probabilities, affine, size)
+        if self._chosen is not None and self.redrawn is not None:
+            adaptation, buffer = self._chosen
+            across, down = size[1] / buffer.size[1], size[0] / buffer.size[0]
+            outline = tuple((x * across, y * down) for x, y in adaptation.outline)
+            block = restore_block(block, replace(adaptation, outline=outline))
+        return next(block.masks())[1]
 
     def follow(self, arrivals: Iterator[Arrival], say: Callable[[str], object]) -> Iterator[Arrival]:
         """Pass frames on, and choose from the first ones after any blank start."""

@@ -1,4 +1,4 @@
-"""Predict frame by frame as frames arrive, with a causal model, and write a table.
+"""Predict frame by frame as frames arrive, with a causal model, and write a table and any masks.
 
 Frames come from a file, from a folder that is being written, or from a camera or frame grabber
 (--device-format v4l2 /dev/video0).

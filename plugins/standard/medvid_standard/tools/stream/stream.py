@@ -20,21 +20,22 @@ from pathlib import Path
 from typing import IO, Any
 
 import numpy as np
-import torch
 from torch import Tensor, nn
 
 from medvid.prediction import Predictor
-from medvid_core.data import Batch, Case, normalise, resize_affine, resize_frames
+from medvid_core.data import Case
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.inference import Decision
 from medvid_core.io import write_json
-from medvid_core.models import describe
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import task_of
+from medvid_core.tasks import masks_of, task_of
 from medvid_standard._adapting.levels import scale_video
 from medvid_standard._adapting.reading import READING, Reading, harmonise_video
 from medvid_standard._adapting.unusable import list_cautions
 from medvid_standard.tools.stream._adapter import Arrival, StreamAdapter
+from medvid_standard.tools.stream._masks import MASKS, OVERLAY, record_masks
+from medvid_standard.tools.stream._streamer import Streamer as Streamer
+from medvid_standard.tools.stream._streamer import count_areas
 from medvid_standard.tools.stream.live import LiveFrame, live_frames, open_cine, play_cine
 from medvid_standard.tools.stream.watch import SO_FAR, Watch
 
@@ -133,87 +134,13 @@ class StreamResult:
         return found
 
 
-class Streamer:
-    """A causal model and the state of one stream.
-
-    Args:
-        model: made by medvid, in evaluation mode.
-        device: where it runs.
-        trained: whether the model may change its scan backend if that is missing here; see `Predictor.load`.
-        adapt: ``clip.adapt``. `push` chooses the adaptation from the first frame that is not blank.
-
-    Raises:
-        ConfigError: the model cannot stream: its architecture does not support it, it looks ahead, or it needs streams
-            that are computed from several frames. Or its scan backend cannot be used here.
-    """
-
-    def __init__(
-        self, model: nn.Module, device: torch.device, *, trained: bool = False, adapt: bool | None = None
-    ) -> None:
-        self.info = describe(model)
-        spec = self.info.spec
-        if self.info.preprocess:
-            raise ConfigError(
-                f"Model {spec.name!r} was trained on videos prepared by {self.info.preprocess['name']}, which looks at "
-                "whole videos: frames that are still to come cannot be prepared. Use medvid-run predict."
-            )
-        if not spec.streaming:
-            raise ConfigError(f"Model {spec.name!r} needs whole clips and cannot stream. Use medvid-run predict.")
-        if self.info.fan_crop != "none":
-            raise ConfigError(
-                f"Model {spec.name!r} was trained on clips cropped to their sector, which is found by looking at whole "
-                "videos (or at a mask beside them). Use medvid-run predict."
-            )
-        if self.info.clip.streams != ("video",):
-            raise ConfigError(f"Model {spec.name!r} needs {', '.join(self.info.clip.streams)}; only video can stream.")
-        self.predictor = Predictor.load(model, device=device, trained=trained)
-        self.model: Any = model
-        self.device = device
-        self.clip = self.info.clip_config(adapt=adapt)
-        self.reset()
-
-    def reset(self) -> None:
-        """Forget all frames: the next one starts a new video."""
-        self.state = self.model.initial_state(1)
-        self._adapter = StreamAdapter(self.info, self.clip.adapt)
-
-    def warm_up(self) -> None:
-        """Predict on one black frame and forget it, so that the first real one need not wait for kernel compilation."""
-        black = np.zeros((*self.clip.size, 3), np.uint8)
-        self._adapter.choose([black])
-        self.push(black, 0.0)
-        self.reset()
-
-    def push(self, image: np.ndarray[Any, Any], time_s: float | None = None) -> dict[str, Tensor]:
-        """Take one frame and return the prediction.
-
-        Args:
-            image: uint8 [H,W,3].
-            time_s: when it was taken, in seconds.
-
-        Returns:
-            By output, on the CPU: for outputs with a value per frame, that of this frame; for the others, that of all
-            frames so far. Probabilities, numbers and scores as in `ScoredCase.predicted`, without the frame axis.
-        """
-        image, to_adapted = self._adapter.redraw(image)
-        video = resize_frames(image[None], self.clip.size)
-        taken = torch.tensor([[math.nan if time_s is None else time_s]], dtype=torch.float64)
-        pixels = normalise(video, self.info.clip)
-        affine = resize_affine(image.shape[:2], self.clip.size) @ to_adapted
-        frames: Batch = {"video": pixels[None], "time_s": taken}
-        outputs, self.state = self.predictor.step(frames, self.state)
-        found = {}
-        for output in self.info.outputs:
-            value = task_of(output).activate(outputs[output.name].float()).cpu()[0]
-            value = task_of(output).to_recording(value, {"video": pixels, "affine": affine})
-            found[output.name] = value[0] if task_of(output).belongs_to == "frame" else value
-        return self.predictor.calibrated(found)
-
-
 def values(outputs: Iterable[OutputSpec], found: Mapping[str, Tensor]) -> dict[str, float]:
-    """Return predictions as columns: ``<output>/<class>``, or ``<output>`` if there is one number."""
+    """Return predictions as columns: ``<output>/<class>``, ``<output>`` for one number, or ``area_pixels/<class>``."""
     columns: dict[str, float] = {}
     for output in outputs:
+        if task_of(output).belongs_to == "pixel":
+            columns |= {f"area_pixels/{name}": area for name, area in count_areas(output, found[output.name]).items()}
+            continue
         numbers = found[output.name].reshape(-1).tolist()
         if len(numbers) == 1:
             columns[output.name] = numbers[0]
@@ -283,7 +210,8 @@ def stream(
 ) -> StreamResult:
     """Predict frame by frame, and write a line of CSV as soon as each is done.
 
-    The table is created with the first line: a source without frames leaves nothing behind.
+    The table is created with the first line: a source without frames leaves nothing behind. Masks go into the folder
+    ``masks`` beside it, and their overlay into ``overlay.webm``.
 
     Args:
         streamer: the model.
@@ -309,8 +237,9 @@ def stream(
     adapter = getattr(streamer, "_adapter", None) or StreamAdapter(streamer.info, False)  # a stand-in has none
     intake = _Intake(adapter.follow(((frame, time.perf_counter()) for frame in frames), note), line, drop, adapter)
     watch = watch or Watch(streamer.info)
-    if path.exists():
-        raise _taken(path)
+    masks = masks_of(streamer.info.outputs)
+    for taken in filter(Path.exists, [path, *map(path.with_name, (MASKS, OVERLAY) if masks else ())]):
+        raise _taken(taken)
     if path.parent.exists() and not path.parent.is_dir():
         raise DataError(f"Choose another --out: {path.parent} is a file; it must be a folder.")
     with contextlib.ExitStack() as opened:
@@ -343,6 +272,9 @@ def stream(
                     file = opened.enter_context(_new_file(path))
                     writer = csv.DictWriter(file, list(row))
                     writer.writeheader()
+                    record = opened.enter_context(record_masks(path.parent, masks)) if masks else None
+                if masks and record:
+                    record(frame, found[masks.name].numpy())
                 writer.writerow(row)
                 file.flush()  # other readers see it at once, and a kill loses nothing
                 result.work.add(now - begun)
@@ -377,15 +309,15 @@ def _read_as_in_training(streamer: Streamer, cine: Case, predictor: Predictor) -
     """Return a cine with the model's scale and orientation, and keep the streamer from scaling it again."""
     info = streamer.info
     adapts = bool(info.form) if streamer.clip.adapt is None else streamer.clip.adapt
-    has_points = any(output.task == "points" for output in info.outputs)  # they must stay in the file's own pixels
+    keeps_pixels = any(output.task in ("points", "segmentation") for output in info.outputs)  # those of the file
     with suppress(DataError):  # the frames before a damaged one are still predicted
-        predictor.say("caution", list(list_cautions(info, cine, adapts and not has_points)))
+        predictor.say("caution", list(list_cautions(info, cine, adapts and not keeps_pixels)))
     if not adapts:
         return cine
     if READING in info.form:
         streamer.info = replace(info, form={**info.form, READING: {}})
         streamer.reset()
-    return scale_video(cine, Reading.from_model(info).stretches) if has_points else harmonise_video(info, cine)[0]
+    return scale_video(cine, Reading.from_model(info).stretches) if keeps_pixels else harmonise_video(info, cine)[0]
 
 
 def predict_stream(
@@ -405,7 +337,7 @@ def predict_stream(
     Args:
         model_or_run: a model made by medvid, a run directory, or a model file; causal.
         path: see `live_frames`.
-        out: folder for ``stream.csv`` (one line per frame) and ``latency.json``.
+        out: folder for ``stream.csv`` (one line per frame), ``latency.json``, and any masks with their overlay.
         device_format: see `live_frames`.
         drop: see `stream`.
         waiting: see `stream`.
@@ -455,7 +387,8 @@ def predict_stream(
             write_json(folder / "latency.json", result.summary())
             for text in _words(result):
                 progress.say(text)
-            progress.say(f"wrote    {folder / 'stream.csv'}")
+            beside = f", with {MASKS} and {OVERLAY} beside it" if masks_of(streamer.info.outputs) else ""
+            progress.say(f"wrote    {folder / 'stream.csv'}{beside}")
     return result
 
 

@@ -1,0 +1,45 @@
+"""Write the masks of a stream as they come, and a video with their overlay."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from medvid.prediction import save_mask
+from medvid_core.arrays import Array
+from medvid_core.specs import OutputSpec
+from medvid_standard.render.draw import resize_image
+from medvid_standard.render.video import OverlayWriter, shown_fps
+from medvid_standard.tools.stream.live import LiveFrame
+
+MASKS, OVERLAY = "masks", "overlay.webm"
+
+_LONGEST_SIDE = 640
+"""A larger overlay would take longer to encode than a network takes to segment the frame."""
+
+
+@contextmanager
+def record_masks(folder: Path, output: OutputSpec) -> Iterator[Callable[[LiveFrame, Array], None]]:
+    """Yield a function that writes a frame's mask at once. The overlay is complete when the block ends."""
+    (folder / MASKS).mkdir(parents=True)
+    first: list[tuple[LiveFrame, Array]] = []  # it waits for the second frame, which tells the frame rate
+
+    def record(frame: LiveFrame, mask: Array) -> None:
+        unfinished = folder / MASKS / ".next.png"  # a program that watches the folder never reads half a file
+        save_mask(mask, unfinished, len(output.classes), output.classes)
+        unfinished.replace(folder / MASKS / f"{frame.number:06}.png")
+        if not first:
+            first.append((frame, mask))
+            return
+        first_frame, first_mask = first[0]
+        if not overlay.frames:
+            step_s = (frame.time_s or 0.0) - (first_frame.time_s or 0.0)
+            overlay.fps = shown_fps(1 / step_s if step_s else None)
+            overlay.write(first_frame.image, first_mask)
+        overlay.write(resize_image(frame.image, first_frame.image.shape[:2]), mask)
+
+    with OverlayWriter(folder / OVERLAY, len(output.classes), longest=_LONGEST_SIDE) as overlay:
+        yield record
+        if first and not overlay.frames:
+            overlay.write(first[0][0].image, first[0][1])

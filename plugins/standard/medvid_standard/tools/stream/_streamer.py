@@ -1,0 +1,123 @@
+"""Run a causal model on one frame after another."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from medvid.prediction import Predictor
+from medvid_core.arrays import Array
+from medvid_core.data import Batch, normalise, resize_affine, resize_frames
+from medvid_core.errors import ConfigError
+from medvid_core.models import describe
+from medvid_core.specs import OutputSpec
+from medvid_core.tasks import masks_of, task_of
+from medvid_standard.render.draw import with_prediction
+from medvid_standard.tools.stream._adapter import StreamAdapter
+
+
+class Streamer:
+    """A causal model and the state of one stream.
+
+    Args:
+        model: made by medvid, in evaluation mode.
+        device: where it runs.
+        trained: whether the model may change its scan backend if that is missing here; see `Predictor.load`.
+        adapt: ``clip.adapt``. `push` chooses the adaptation from the first frame that is not blank.
+
+    Raises:
+        ConfigError: the model cannot stream: its architecture does not support it, it looks ahead, or it needs streams
+            that are computed from several frames. Or its scan backend cannot be used here.
+    """
+
+    def __init__(
+        self, model: nn.Module, device: torch.device, *, trained: bool = False, adapt: bool | None = None
+    ) -> None:
+        self.info = describe(model)
+        spec = self.info.spec
+        if self.info.preprocess:
+            raise ConfigError(
+                f"Model {spec.name!r} was trained on videos prepared by {self.info.preprocess['name']}, which looks at "
+                "whole videos: frames that are still to come cannot be prepared. Use medvid-run predict."
+            )
+        if not spec.streaming:
+            raise ConfigError(f"Model {spec.name!r} needs whole clips and cannot stream. Use medvid-run predict.")
+        if self.info.fan_crop != "none":
+            raise ConfigError(
+                f"Model {spec.name!r} was trained on clips cropped to their sector, which is found by looking at whole "
+                "videos (or at a mask beside them). Use medvid-run predict."
+            )
+        if self.info.clip.streams != ("video",):
+            raise ConfigError(f"Model {spec.name!r} needs {', '.join(self.info.clip.streams)}; only video can stream.")
+        self.predictor = Predictor.load(model, device=device, trained=trained)
+        self.model: Any = model
+        self.device = device
+        self.clip = self.info.clip_config(adapt=adapt)
+        self.reset()
+
+    def reset(self) -> None:
+        """Forget all frames: the next one starts a new video."""
+        self.state = self.model.initial_state(1)
+        self._adapter = StreamAdapter(self.info, self.clip.adapt)
+
+    def warm_up(self) -> None:
+        """Predict on one black frame and forget it, so that the first real one need not wait for kernel compilation."""
+        black = np.zeros((*self.clip.size, 3), np.uint8)
+        self._adapter.choose([black])
+        self.push(black, 0.0)
+        self.reset()
+
+    def push(self, image: np.ndarray[Any, Any], time_s: float | None = None) -> dict[str, Tensor]:
+        """Take one frame and return the prediction.
+
+        Args:
+            image: uint8 [H,W,3].
+            time_s: when it was taken, in seconds.
+
+        Returns:
+            By output, on the CPU: for outputs with a value per frame, that of this frame; for the others, that of all
+            frames so far. Probabilities, numbers and scores as in `ScoredCase.predicted`, without the frame axis.
+            A mask is the class of each pixel of the image, uint8 [H,W].
+        """
+        size = image.shape[:2]
+        image, to_adapted = self._adapter.redraw(image)
+        video = resize_frames(image[None], self.clip.size)
+        taken = torch.tensor([[math.nan if time_s is None else time_s]], dtype=torch.float64)
+        pixels = normalise(video, self.info.clip)
+        affine = resize_affine(image.shape[:2], self.clip.size) @ to_adapted
+        frames: Batch = {"video": pixels[None], "time_s": taken, "frame_real": torch.ones(1, 1, dtype=torch.bool)}
+        outputs, self.state = self.predictor.step(frames, self.state)
+        found = {}
+        for output in self.info.outputs:
+            value = task_of(output).activate(outputs[output.name].float()).cpu()[0]
+            if task_of(output).belongs_to == "pixel":
+                found[output.name] = torch.from_numpy(self._adapter.restore_mask(value, affine, size))
+                continue
+            value = task_of(output).to_recording(value, {"video": pixels, "affine": affine})
+            found[output.name] = value[0] if task_of(output).belongs_to == "frame" else value
+        return self.predictor.calibrated(found)
+
+    def measure_areas(self, found: Mapping[str, Tensor]) -> dict[str, float]:
+        """Return the area of each class in pixels, given the result of `push`. ConfigError: it has no mask."""
+        return count_areas(self._masks, found[self._masks.name])
+
+    def draw_overlay(self, image: Array, found: Mapping[str, Tensor]) -> Array:
+        """Return a frame with its mask drawn over it, given the result of `push`. ConfigError: it has no mask."""
+        return with_prediction(image, found[self._masks.name].numpy(), len(self._masks.classes))
+
+    @property
+    def _masks(self) -> OutputSpec:
+        if (output := masks_of(self.info.outputs)) is None:
+            raise ConfigError(f"Model {self.info.spec.name!r} predicts no masks. Use the values that push returns.")
+        return output
+
+
+def count_areas(output: OutputSpec, mask: Tensor) -> dict[str, float]:
+    """Return the pixels of each class but the background in a mask, uint8 [H,W]."""
+    pixels = mask.flatten().bincount(minlength=len(output.mask_classes))
+    return dict(zip(output.mask_classes[1:], map(float, pixels[1:]), strict=True))
