@@ -48,6 +48,7 @@ nav:
       - File formats: reference/file-formats.md
   - Training:
       - Train a model: how-to/train.md
+      - Outline whole videos: how-to/whole-videos.md
       - Planning: reference/planning.md
       - Tasks: how-to/tasks.md
       - Fine-tuning and pretrained weights: how-to/pretrained.md

@@ -58,7 +58,7 @@ def make_case(video, kind, labelled):
     streams, sides = {"video": Source(reader=f"{__name__}:read_frames", options=video)}, list_sides(video)
     case = Case(case_id=f"v{video}", group_id=f"p{video}", frames=FRAMES, fps=10.0, streams=streams)
     if kind == "masks":
-        mask = Source(reader=f"{__name__}:read_masks", kind="mask", options=video)
+        mask = Source(reader=f"{__name__}:read_masks", kind="mask", values=(0, 1), options=video)
         return replace(case, streams=streams | {"mask": mask}, labelled=labelled)
     if kind == "points":
         return replace(case, points={"centre": {frame: ((3.5 + 8 * sides[frame], 7.5),) for frame in labelled}})
@@ -94,8 +94,8 @@ def train(kind, labelled, **settings):
     """Return the share of the frames of new videos that a trained network gets right, and its disagreement."""
     outputs, batch = (OUTPUTS[kind],), load_clips(kind, labelled, **settings)
     network, loss = Positional(outputs), api.create_loss("dice-ce" if kind == "masks" else "by-task", outputs=outputs)
-    optimizer, counts = torch.optim.SGD(network.parameters(), 2.0), loss.counts(batch)
-    for _ in range(25):
+    optimizer, counts = torch.optim.SGD(network.parameters(), 0.3, momentum=0.8), loss.counts(batch)
+    for _ in range(40):
         sum(value / counts[part] for part, value in loss(network(batch), batch).items()).backward()
         optimizer.step()
         optimizer.zero_grad()

@@ -13,7 +13,7 @@ _LONGEST_PERIOD = 128
 """So many masks are remembered, which is more than any window has."""
 
 _JUMP = 0.2
-"""Masks jump if this share of their pixels changes at once. Movements that return, such as a heartbeat, are slower."""
+"""Masks jump if this share of their largest area changes at once. Movements such as a heartbeat are slower."""
 
 _SIDE = 128
 """Larger masks are remembered at about this size."""
@@ -23,7 +23,7 @@ class Flicker:
     """Counts the pixels that flicker in consecutive masks, in memory that does not grow with their number."""
 
     def __init__(self) -> None:
-        self._next_frame, self._flickering, self._area = 0, 0.0, 0
+        self._next_frame, self._flickering, self._area, self._largest = 0, 0.0, 0, 0
         self._latest = deque[Array](maxlen=2)
         self._earlier = deque[Array](maxlen=_LONGEST_PERIOD)
         self._counted = deque[float](maxlen=_LONGEST_PERIOD)  # the flickering pixels of each earlier mask
@@ -40,6 +40,7 @@ class Flicker:
                 memory.clear()
         step = math.ceil(max(mask.shape) / _SIDE)
         small = mask[::step, ::step].copy()
+        self._largest = max(self._largest, np.count_nonzero(small))
         if len(self._latest) == 2:
             before, middle = self._latest
             self._area += np.count_nonzero(middle | mask)
@@ -53,7 +54,7 @@ class Flicker:
 
     def _find_excursion(self, mask: Array) -> tuple[int, float]:
         """If a mask jumps back to an earlier one, return the number of masks between, and their least difference."""
-        least, jump = math.inf, _JUMP * np.count_nonzero(mask | self._earlier[-1])
+        least, jump = math.inf, _JUMP * self._largest
         for between, earlier in enumerate(reversed(self._earlier)):
             difference = np.count_nonzero(earlier != mask)
             if between and least - 2 * difference > jump:

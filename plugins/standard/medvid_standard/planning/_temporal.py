@@ -13,7 +13,7 @@ from medvid_standard.planning._outline import Outline
 _STEP_S = 0.05
 """The seconds in which a core trains the stage for one step. More cores hardly help."""
 
-_STEPS_SHARE, _LEAST_STEPS, _MOST_STEPS = 0.07, 200, 1500
+_STEPS_SHARE, _LEAST_STEPS, _MOST_STEPS = 0.07, 300, 1500
 _CLIPS_SHARE, _LEAST_CLIPS, _MOST_CLIPS = 0.02, 6, 96
 
 

@@ -20,7 +20,7 @@ from medvid_standard.layers._temporal_stage.cues import MASK_SIDE, PICTURE_SIDE,
 
 Random = np.random.Generator
 
-_DISTURBED, _HURRIED, _CUT, _LEAVING = 0.8, 0.2, 0.1, 0.15
+_DISTURBED, _HURRIED, _CUT, _LEAVING = 0.8, 0.2, 0.1, 0.25
 """The shares of the examples with a disturbance, at twice the speed, with a cut, and with structures that leave."""
 
 _SHAKY = 0.3

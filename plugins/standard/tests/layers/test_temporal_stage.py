@@ -1,0 +1,150 @@
+"""The temporal stage, with the mixers of Vivim and of MediViSTA-SAM."""
+
+import functools
+import weakref
+
+import numpy as np
+import pytest
+import torch
+
+from medvid_core.inference import WindowBatch
+from medvid_core.runtime import Progress
+from medvid_medivista_sam.network.attention import NearbyAttention
+from medvid_standard.layers import TemporalStage
+from medvid_standard.layers._temporal_stage import cues
+from medvid_standard.layers._temporal_stage.examples import SegmentedClip, draw_example
+from medvid_standard.layers._temporal_stage.fitting import fit_stage
+from medvid_standard.layers._temporal_stage.stage import CHUNK, MARGIN, fit_parabolas
+from medvid_vivim.config import VivimConfig
+from medvid_vivim.network.mamba import build_temporal_stage
+
+KINDS = ("mamba", "causal", "attention")
+
+
+def build(kind, strength=1.0):
+    torch.manual_seed(0)
+    if kind == "attention":
+        stage = TemporalStage(NearbyAttention(TemporalStage.WIDTH))
+    else:
+        stage = build_temporal_stage(VivimConfig(causal=kind == "causal"))
+    stage.strength.data.fill_(strength)
+    stage.normalisation.copy_(torch.tensor([0.0, 1.0]))
+    return stage
+
+
+def draw_beat(seed, frames=16):
+    """Return a pulsing disc in noise and its logits, both [1,T,1,48,48]."""
+    random = np.random.default_rng(seed)
+    rows, columns = np.indices((48, 48)) - random.uniform(18, 30, (2, 1, 1))
+    radius = 8 + 2 * np.sin(np.arange(frames) / 3 + seed)[:, None, None]
+    logits = 3 * (radius - np.hypot(rows, columns))
+    video = random.normal(0.2, 0.03, (48, 48)) + random.normal(0, 0.01, logits.shape) + 0.4 * (logits > 0)
+    return [torch.from_numpy(each).float()[None, :, None] for each in (video, logits.clip(-10, 10))]
+
+
+def make_clip(seed, frames=16):
+    video, logits = draw_beat(seed, frames)
+    return SegmentedClip(cues.resize(video[0], 96), cues.add_background(logits[0]))
+
+
+@functools.cache
+def train(kind):
+    stage = build(kind, strength=0.0)
+    fit_stage(stage, [make_clip(seed) for seed in range(8)], 300, np.random.default_rng(0), Progress(enabled=False))
+    return stage.requires_grad_(False)
+
+
+def dice(one, other):
+    return float(2 * ((one > 0) & (other > 0)).sum() / ((one > 0).sum() + (other > 0).sum()))
+
+
+def cut(video, logits, size):
+    for first in range(0, length := video.shape[1], size):
+        frames = list(range(first, min(first + size, length)))
+        samples = [{"video": video[0, frame, None]} for frame in frames]
+        yield WindowBatch(frames, samples, {"mask": logits[0, frames, None]}, frames[-1] + 1)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_new_stage_changes_nothing(kind):
+    video, logits = draw_beat(0, 5)
+    assert torch.equal(build(kind, strength=0.0)(video, logits), logits)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@torch.no_grad()
+def test_neither_padding_nor_other_clips_change_a_clip(kind):
+    stage, (video, logits) = build(kind), map(torch.cat, zip(draw_beat(0, 8), draw_beat(1, 8), strict=True))
+    together = stage(video, logits, torch.arange(8) < torch.tensor([[5], [8]]))
+    assert torch.allclose(together[:1, :5], stage(video[:1, :5], logits[:1, :5]), atol=1e-4)
+    assert not torch.allclose(together[1], logits[1], atol=1e-2)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(("frames", "size"), [(1, 4), (CHUNK + MARGIN, 1), (170, 7), (110, 100)])
+@torch.no_grad()
+def test_chunks_leave_no_seams(kind, frames, size):
+    stage, (video, logits) = build(kind), draw_beat(0, frames)
+    batches = list(stage.follow_video(cut(video, logits, size), "mask"))
+    assert [frame for batch in batches for frame in batch.starts] == list(range(frames))
+    found = torch.cat([batch.outputs["mask"][:, 0] for batch in batches])
+    assert torch.allclose(found, stage(video, logits)[0], atol=1e-3)
+
+
+def test_a_long_video_is_not_held():
+    held = []
+
+    def watch(batch):
+        held.append(weakref.ref(batch))
+        assert sum(each() is not None for each in held) <= (CHUNK + 2 * MARGIN) / 4 + 3
+        return batch
+
+    assert len(list(build("attention").follow_video(map(watch, cut(*draw_beat(0, 240), 4)), "mask"))) == 60
+
+
+@torch.no_grad()
+def test_a_stream_gives_the_masks_of_the_whole_video_with_a_state_of_one_size():
+    stage, (video, logits), state, sizes = build("causal"), draw_beat(0), {}, set()
+    whole = stage(video, logits)
+    for frame in range(16):
+        found = stage(video[:, [frame]], logits[:, [frame]], state=state)
+        assert torch.allclose(found[0, 0], whole[0, frame], atol=1e-4)
+        sizes.add(sum(part.untyped_storage().nbytes() for entry in state.values() for part in entry))
+    assert len(sizes) == 1
+
+
+def test_a_parabola_keeps_a_peak_that_an_average_flattens():
+    times = torch.arange(-3.0, 4).view(-1, 1, 1)
+    weights, peak = torch.full((1, 7, 1, 1), 1 / 7), 9 - times**2
+    shares = fit_parabolas(weights, times)
+    assert float(shares.sum()) == pytest.approx(1)
+    assert float((weights * peak).sum()) == pytest.approx(5)
+    assert 8 < (shares * peak).sum() <= 9
+
+
+@pytest.mark.parametrize("frames", [4, 5, 16])
+def test_examples_leave_their_clips_alone_and_keep_half_of_the_frames_clean(frames):
+    clips, random = [make_clip(0, frames), make_clip(1, 4)], np.random.default_rng(0)
+    for _ in range(25):
+        clean, shown = draw_example(clips, random)
+        assert len(clean.logits) >= 3
+        assert shown.logits.isfinite().all()
+        assert (clean.pictures != shown.pictures).flatten(1).any(1).float().mean() <= 0.5
+    assert all(map(torch.equal, clips[0], make_clip(0, frames)))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_trained_stage_bridges_an_unknown_disturbance_and_keeps_nothing_that_has_left(kind):
+    stage, (video, true) = train(kind), draw_beat(100)
+    assert dice(stage(video, true), true) > 0.98
+
+    striped, failed = video.clone(), true.clone()
+    striped[:, 6:8, :, ::3], failed[:, 6:8] = 0, -10
+    assert dice(stage(striped, failed)[:, 6:8], true[:, 6:8]) > 0.8
+
+    emptied, gone = video.clone(), true.clone()
+    emptied[:, 8:], gone[:, 8:] = video[:, 8:] - 0.4 * (true[:, 8:] > 0), -10
+    found = stage(emptied, gone)
+    assert (found[:, 8:] < 0).all()
+    assert dice(found[:, :8], true[:, :8]) > 0.95

@@ -1,0 +1,71 @@
+"""Networks with a temporal stage, from training to export."""
+
+import runpy
+from dataclasses import replace
+from unittest import mock
+
+import numpy as np
+import pytest
+import torch
+
+import medvid as api
+from medvid_core.errors import StoppedError
+from medvid_core.io import checkpoint
+from medvid_core.specs import OutputSpec
+from medvid_deploy.export.golden import answers, arrays, golden_case
+from medvid_deploy.export.write import export
+from medvid_standard.layers._temporal_stage import fitting
+
+pytestmark = pytest.mark.slow
+
+SHORT = "preset=tiny clip.frames=1 model.temporal_stage=true train.max_steps=3 evaluate.overlays=0 split.val=0"
+NETWORKS = {
+    "vivim": "model.encoder=test_resnet model.coarsest=8",
+    "medivista-sam": "model.wiring=sam train.trainable=branches",
+}
+
+
+@pytest.mark.parametrize("model", NETWORKS)
+def test_a_run_that_is_stopped_in_its_stage_resumes_to_the_bit(model, vtus, tmp_path):
+    data, settings = vtus(), f"{SHORT} {NETWORKS[model]} evaluate.frames_alone=1".split()
+    whole = api.train(model, data, settings, out=tmp_path / "whole")
+    with (
+        mock.patch.object(fitting, "draw_example", side_effect=KeyboardInterrupt),
+        pytest.raises((StoppedError, KeyboardInterrupt)),
+    ):
+        api.train(model, data, settings, out=tmp_path / "stopped")
+    resumed = api.train(resume=tmp_path / "stopped")
+    wanted, found = (checkpoint.read(run.model_file)[0] for run in (whole, resumed))
+    assert wanted["temporal_stage.strength"] == 1
+    assert all(torch.equal(wanted[name], found[name]) for name in wanted)
+    assert whole.record["frames_alone"]["cases"] == 1
+
+
+@pytest.mark.parametrize("shard", [False, True])
+def test_two_processes_train_the_stage(shard, forked, vtus, tmp_path):
+    settings = f"{SHORT} {NETWORKS['vivim']} train.shard={shard} train.ema=0.5".split()
+    forked.run_two("-m", "medvid", "--model", "vivim", "--data", vtus(), "--out", tmp_path / "run", *settings)
+    assert api.load_model(tmp_path / "run").temporal_stage.strength == 1
+
+
+@pytest.mark.parametrize(
+    ("name", "settings"),
+    [
+        ("vivim", {"encoder": "test_resnet", "mamba_depths": (0, 0, 0, 0)}),
+        pytest.param("vivim", {"encoder": "test_resnet", "causal": True}, marks=pytest.mark.exhaustive),
+        pytest.param("medivista-sam", {"wiring": "sam"}, marks=pytest.mark.exhaustive),
+    ],
+)
+def test_the_exported_script_follows_a_long_video(name, settings, tmp_path):
+    torch.manual_seed(0)
+    outputs = [OutputSpec(name="mask", task="segmentation", classes=("disc",))]
+    model = api.create_model(name, outputs=outputs, preset="tiny", temporal_stage=True, **settings)
+    model.medvid = replace(model.medvid, frames=1)
+    (model.out.weight if name == "vivim" else model.mask_decoder.class_bias).data.normal_()
+    case = golden_case(model.medvid, 40)
+    alone = answers(model, case, 0)["mask"]
+    model.temporal_stage.strength.data.fill_(1)
+    export(model, tmp_path)
+    script = runpy.run_path(str(tmp_path / "predict.py"))["Model"](tmp_path / "model.onnx")
+    wanted, found = answers(model, case, 0)["mask"], script.predict(arrays(case))["mask"]
+    assert np.abs(found - wanted).mean() < 0.1 * np.abs(alone - wanted).mean()
