@@ -35,8 +35,8 @@ _PLACES = 6
 _FAR = 0.2
 """Two points disagree wholly if they lie this share of the frame apart."""
 
-_SPECK = 0.002
-"""Masks count as if they covered at least this share of the frame, so that a few stray pixels decide nothing."""
+_SPECK = 0.004
+"""A class counts as if it covered at least this share of the frame, so that a few stray pixels decide nothing."""
 
 
 def depends_on_position(model: nn.Module, cases: Sequence[Case], windows: Windows) -> bool | None:
@@ -65,7 +65,7 @@ def measure_disagreement(model: nn.Module, cases: Sequence[Case], windows: Windo
             for key, pair in _pair_answers(model, outputs, video, windows, (place + 0.5) / _PLACES):
                 pairs[key].append(_compare_answers(key[0], *pair))
     totals = (torch.stack(each).sum(0) for each in pairs.values())
-    return max((float(difference / weight) for difference, weight in totals), default=None)
+    return max((float((difference / weight).max()) for difference, weight in totals), default=None)
 
 
 def _can_be_compared(output: OutputSpec) -> bool:
@@ -102,7 +102,8 @@ def _compare_answers(output: OutputSpec, one: Tensor, other: Tensor) -> Tensor:
     """Return the difference between two answers for a frame, and the largest value that it could have."""
     if task_of(output).belongs_to == "pixel":
         masks = F.one_hot(to_classes(torch.stack([one, other])).long(), len(output.mask_classes))[..., 1:]
-        return torch.stack([(masks[0] != masks[1]).sum(), masks.sum().clamp(min=_SPECK * one[0].numel())])
+        areas = masks.sum((0, 1, 2))  # of each class, so that a large one does not hide the failure of a small one
+        return torch.stack([(masks[0] != masks[1]).sum((0, 1)), areas.clamp(min=_SPECK * one[0].numel())])
     if task_of(output).located:
         return torch.tensor([((one - other).norm(dim=-1) / _FAR).clamp(max=1).mean(), 1])
     return torch.tensor([(one - other).abs().sum() / 2, 1])

@@ -78,9 +78,7 @@ def open_videos(
         DataError: nothing is there. ConfigError: the overlap does not fit the model's clips, or nothing provides a
             stream that the model reads; or as in `find_videos`.
     """
-    if info.frames == 1 and hasattr(overlap, "__index__"):  # single frames have no seams that an overlap could hide
-        overlap = min(overlap, 0)
-    if not hasattr(overlap, "__index__") or not 0 <= overlap < info.frames:
+    if not hasattr(overlap, "__index__") or overlap < 0 or overlap >= info.frames > 1:
         raise ConfigError(f"overlap={overlap} cannot be used: it must be from 0 to {info.frames - 1}.")
     config = info.clip_config(overlap=overlap)  # before a long search
     if isinstance(path, os.PathLike | str):

@@ -93,6 +93,7 @@ def start_from(model: nn.Module, weights: Path, source: str | None) -> ImportRep
         normalised_as(model, theirs.clip.mean, theirs.clip.std)
         if theirs.spec is ours.spec and not are_alike(ours.outputs, theirs.outputs):
             trained = build_for(ours, theirs.outputs)
+    tensors = _renew_other_stage(tensors, trained)
     try:
         trained.load_state_dict(tensors)
     except RuntimeError as error:
@@ -101,6 +102,13 @@ def start_from(model: nn.Module, weights: Path, source: str | None) -> ImportRep
     if trained is model:
         return Transfer(source="", loaded=tuple(tensors), summary=f"all weights of {weights.name}", is_whole=True)
     return transfer_weights(trained, model)
+
+
+def _renew_other_stage(tensors: dict[str, torch.Tensor], model: nn.Module) -> dict[str, torch.Tensor]:
+    """Return the weights with the model's untrained temporal stage, if they have none or one of another kind."""
+    ours = {name: tensor for name, tensor in model.state_dict().items() if name.startswith("temporal_stage.")}
+    rest = {name: tensor for name, tensor in tensors.items() if not name.startswith("temporal_stage.")}
+    return tensors if tensors.keys() - rest.keys() == ours.keys() else rest | ours
 
 
 def _load_plain_state(model: nn.Module, weights: Path) -> ImportReport:

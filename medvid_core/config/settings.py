@@ -53,7 +53,7 @@ class ClipConfig:
             weight near the ends of a window. ``centre`` gives each frame its own window, in which it has position ``(T
             - 1) // 2`` counted from zero. ``centre`` is for models trained on the middle frame only, and takes
             ``frames`` times as long.
-        overlap: frames that neighbouring windows share with ``blend: mean``.
+        overlap: frames that neighbouring windows share with ``blend: mean``. Windows of one frame share none.
         padding: what fills a clip if the video is too short: ``repeat`` repeats the nearest frame; ``zero`` adds grey
             frames, which are 0 after normalisation.
         mean: mean subtracted from images scaled to [0, 1], one number or one per channel; empty: that of the model,
@@ -110,6 +110,8 @@ class ClipConfig:
         check_setting(pixels <= MOST_PIXELS, "clip.frames · clip.size", pixels, f"at most {MOST_PIXELS} pixels")
         check_setting(self.stride >= 1, "clip.stride", self.stride, "at least 1")
         check_setting(self.per_case >= 1, "clip.per_case", self.per_case, "at least 1")
+        if self.frames == 1:  # single frames have no seams that an overlap could hide
+            self.overlap = min(self.overlap, 0)
         check_setting(0 <= self.overlap < self.frames, "clip.overlap", self.overlap, "from 0 to clip.frames - 1")
         require_choice("clip.blend", self.blend, ("mean", "centre"))
         alone = "0 with clip.blend=centre, where every frame has a window of its own"
@@ -424,7 +426,7 @@ class TrainConfig:
             null: the validation cases decide.
         temporal_steps: the steps for which ``model.temporal_stage`` is trained, after the rest of the network; null:
             as many as the rest has had, up to 600.
-        temporal_clips: the largest number of clips, of 16 consecutive frames each, from which that stage learns.
+        temporal_clips: the largest number of clips, of 16 frames each, from which the temporal stage learns.
     """
 
     epochs: int = 100

@@ -80,9 +80,9 @@ def random_start(case: Case, clip: ClipConfig, rng: np.random.Generator) -> int:
 
 
 def list_labelled_frames(case: Case) -> IntArray:
-    """Return the frames that have a mask, points or a value of their own, in rising order."""
-    known = [np.flatnonzero(~np.isnan(values)) for values in case.frame_targets.values()]
+    """Return the frames with a mask or points or, if there are none, those with a value of their own; rising."""
     drawn = range(case.mask_count) if case.annotated is None else case.annotated
+    known = [] if drawn else [np.flatnonzero(~np.isnan(values)) for values in case.frame_targets.values()]
     return np.unique(np.concatenate([np.array(drawn, np.int64), *known]))
 
 

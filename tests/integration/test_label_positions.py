@@ -83,7 +83,7 @@ class Positional(nn.Module):
 
 
 def load_clips(kind, labelled, videos=48, **settings):
-    clip = ClipConfig(frames=WINDOW, size=(SIDE, SIDE), per_case=2, **settings)
+    clip = ClipConfig(frames=WINDOW, size=(SIDE, SIDE), per_case=4, **settings)
     cases = [make_case(video, kind, labelled) for video in range(videos)]
     items = training_items(cases, clip, [OUTPUTS[kind]])
     clips = TrainingClips(cases, items, ClipPlan(clip, ClipSpec()), AugmentConfig(), seed=0)
@@ -94,7 +94,7 @@ def train(kind, labelled, **settings):
     """Return the share of the frames of new videos that a trained network gets right, and its disagreement."""
     outputs, batch = (OUTPUTS[kind],), load_clips(kind, labelled, **settings)
     network, loss = Positional(outputs), api.create_loss("dice-ce" if kind == "masks" else "by-task", outputs=outputs)
-    optimizer, counts = torch.optim.SGD(network.parameters(), 0.3, momentum=0.8), loss.counts(batch)
+    optimizer, counts = torch.optim.SGD(network.parameters(), 0.3), loss.counts(batch)
     for _ in range(40):
         sum(value / counts[part] for part, value in loss(network(batch), batch).items()).backward()
         optimizer.step()
@@ -157,6 +157,12 @@ def test_a_window_turns_back_at_the_ends(start, frames, stride, wanted):
 def test_videos_with_a_label_on_every_frame_keep_their_clips(kind):
     usual, balanced = (load_clips(kind, tuple(range(FRAMES)), 4, balance_positions=on) for on in (False, True))
     assert torch.equal(usual["frame_index"], balanced["frame_index"])
+
+
+def test_a_class_for_every_frame_does_not_hide_that_masks_are_few():
+    case = replace(make_case(0, "masks", (0,)), frame_targets={"half": tuple(list_sides(0))})
+    (item,) = training_items([case], ClipConfig(balance_positions=True), [OUTPUTS["masks"], OUTPUTS["classes"]])
+    assert item.is_balanced
 
 
 def test_only_named_presets_and_stored_configurations_keep_their_clips(tmp_path):

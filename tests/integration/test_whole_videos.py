@@ -14,6 +14,7 @@ from medvid_core.io import checkpoint
 from medvid_core.specs import OutputSpec
 from medvid_deploy.export.golden import answers, arrays, golden_case
 from medvid_deploy.export.write import export
+from medvid_deploy.publish import pack
 from medvid_standard.layers._temporal_stage import fitting
 
 pytestmark = pytest.mark.slow
@@ -39,6 +40,20 @@ def test_a_run_that_is_stopped_in_its_stage_resumes_to_the_bit(model, vtus, tmp_
     assert wanted["temporal_stage.strength"] == 1
     assert all(torch.equal(wanted[name], found[name]) for name in wanted)
     assert whole.record["frames_alone"]["cases"] == 1
+    assert pack._record(whole, wanted)["results"] == whole.record["results"]
+
+
+def test_a_trained_network_gets_a_causal_stage_and_streams(medvid, vtus, tmp_path):
+    data = vtus()
+    first = api.train("vivim", data, f"{SHORT} {NETWORKS['vivim']}".split(), out=tmp_path / "first")
+    more = "model.causal=true train.max_steps=0 train.temporal_steps=2 evaluate.overlays=0 evaluate.changed_cases=0"
+    causal = api.train(settings=more.split(), weights=first, out=tmp_path / "causal")
+    before, after = (checkpoint.read(run.model_file)[0] for run in (first, causal))
+    assert torch.equal(before["out.weight"], after["out.weight"])
+    assert after["temporal_stage.strength"] == 1
+    medvid("stream", causal.path, data / "Test/d", "--idle", "0.1", "--out", tmp_path / "live")
+    assert len(list((tmp_path / "live/masks").iterdir())) == 5
+    assert api.evaluate(first, settings=["clip.overlap=2"]).summary["dice"] == pytest.approx(first.summary["dice"])
 
 
 @pytest.mark.parametrize("shard", [False, True])

@@ -99,8 +99,9 @@ class VivimConfig:
         temporal_stage: the network on ``encoder`` reads each frame alone, and a small Mamba stage then follows all
             frames of the video. It steadies the masks, and carries them through brief disturbances. It is trained last,
             for ``train.temporal_steps``.
-        causal: that stage uses only earlier frames, so that the model can run on a live stream. With ``preset=auto``,
-            this is the only setting that you need.
+        causal: the temporal stage uses only earlier frames, so that the model can run on a live stream. With
+            ``preset=auto``, this is the only setting that you need.
+        keep_colour: ``standardise`` scales all channels together, so that a frame keeps its overall colour.
     """
 
     variant: str = "mit_b3"
@@ -136,6 +137,7 @@ class VivimConfig:
     clip_statistics: bool = False
     temporal_stage: bool = False
     causal: bool = False
+    keep_colour: bool = False
 
     def __post_init__(self) -> None:
         if self.coarsest not in (8, 16, 32):

@@ -101,6 +101,9 @@ def _record(run: StoredRun, tensors: Mapping[str, Tensor]) -> dict[str, Any]:
     best = run / run.BEST
     file = best if best.is_file() else run.model_file
     final = checkpoint.read(file)[0] if checkpoint.peek(file) else {}
+    if added := [name for name in final if name.startswith("temporal_stage.")]:  # it is trained after that checkpoint
+        finished = checkpoint.read(run.model_file)[0] if checkpoint.peek(run.model_file) else {}
+        final |= {name: finished.get(name, final[name]) for name in added}
     if final.keys() != tensors.keys() or not all(torch.equal(final[name], tensors[name]) for name in final):
         return {}
     return run.training_record | ({} if file == best else {"results": {}})

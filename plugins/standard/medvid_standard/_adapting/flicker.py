@@ -5,48 +5,51 @@ from __future__ import annotations
 import math
 from collections import deque
 
+import cv2
 import numpy as np
 
 from medvid_core.arrays import Array
 
-_LONGEST_PERIOD = 128
-"""So many masks are remembered, which is more than any window has."""
+_REMEMBERED = 128
+"""So many masks are remembered, which is twice as many as a long window has."""
 
 _JUMP = 0.2
-"""Masks jump if this share of their largest area changes at once. Movements such as a heartbeat are slower."""
+"""Masks jump if this share of their largest area changes at once."""
 
-_SIDE = 128
-"""Larger masks are remembered at about this size."""
+_PLATEAU = 1.5
+"""Masks that go on to differ by this many times their jump are moving, as in a fast heartbeat."""
+
+_SIDE = 24
+"""Masks are remembered at this size, and blurred, so that a thin structure that moves a little does not jump."""
 
 
 class Flicker:
     """Counts the pixels that flicker in consecutive masks, in memory that does not grow with their number."""
 
     def __init__(self) -> None:
-        self._next_frame, self._flickering, self._area, self._largest = 0, 0.0, 0, 0
+        self._next_frame, self._flickering, self._area, self._largest = 0, 0.0, 0, 0.0
         self._latest = deque[Array](maxlen=2)
-        self._earlier = deque[Array](maxlen=_LONGEST_PERIOD)
-        self._counted = deque[float](maxlen=_LONGEST_PERIOD)  # the flickering pixels of each earlier mask
+        self._earlier = deque[Array](maxlen=_REMEMBERED)
+        self._counted = deque[float](maxlen=_REMEMBERED)  # the flickering pixels of each earlier mask
+        self._latest_excursions: dict[int, tuple[int, float]] = {}  # by their length: the next frame, and the pixels
 
     @property
     def share(self) -> float:
         """The share of the masks' pixels that flicker; NaN without three masks in a row."""
         return min(1.0, self._flickering / self._area) if self._area else math.nan
 
-    def add(self, frame: int, mask: Array) -> None:
-        """Take in the classes [H,W] of a frame."""
+    def add(self, frame: int, mask: Array, classes: int) -> None:
+        """Take in the mask [H,W] of a frame, which has so many classes besides the background."""
         if frame != self._next_frame:
-            for memory in (self._latest, self._earlier, self._counted):
+            for memory in (self._latest, self._earlier, self._counted, self._latest_excursions):
                 memory.clear()
-        step = math.ceil(max(mask.shape) / _SIDE)
-        small = mask[::step, ::step].copy()
-        self._largest = max(self._largest, np.count_nonzero(small))
+        small = np.stack([_shrink(mask == label) for label in range(1, classes + 1)])
+        self._largest = max(self._largest, float(small.sum()))
         if len(self._latest) == 2:
             before, middle = self._latest
-            self._area += np.count_nonzero(middle | mask)
-            self._count(1, np.count_nonzero((before == mask) & (middle != mask)))
-            frames, pixels = self._find_excursion(small)
-            self._count(frames, pixels * step**2)
+            self._area += int(np.count_nonzero(middle | mask))
+            self._count(range(-1, 0), int(np.count_nonzero((before == mask) & (middle != mask))))
+            self._count_if_repeated(frame, *self._find_excursion(small))
         self._latest.append(mask)
         self._earlier.append(small)
         self._counted.append(0.0)
@@ -54,17 +57,32 @@ class Flicker:
 
     def _find_excursion(self, mask: Array) -> tuple[int, float]:
         """If a mask jumps back to an earlier one, return the number of masks between, and their least difference."""
-        least, jump = math.inf, _JUMP * self._largest
+        least, most, jump = math.inf, 0.0, _JUMP * self._largest
         for between, earlier in enumerate(reversed(self._earlier)):
-            difference = np.count_nonzero(earlier != mask)
+            difference = float(np.abs(earlier - mask).sum())
             if between and least - 2 * difference > jump:
                 return between, least - 2 * difference
-            if (least := min(least, difference)) <= jump:
+            least, most = min(least, difference), max(most, difference)
+            if least <= jump or most > _PLATEAU * least:
                 break
         return 0, 0.0
 
-    def _count(self, frames: int, pixels: float) -> None:
-        """Count at least so many pixels in each of the latest masks."""
-        for place in range(-frames, 0):
+    def _count_if_repeated(self, frame: int, length: int, pixels: float) -> None:
+        """Count an excursion together with the previous one of its length. A single one may be a real visit."""
+        previous, previous_pixels = self._latest_excursions.get(length, (-_REMEMBERED, 0.0))
+        self._latest_excursions[length] = frame, pixels
+        if (gap := frame - previous) + length <= len(self._counted):
+            self._count(range(-length, 0), pixels)
+            self._count(range(-gap - length, -gap), previous_pixels)
+
+    def _count(self, places: range, pixels: float) -> None:
+        """Count at least so many pixels in some of the earlier masks."""
+        for place in places:
             self._flickering += max(0.0, pixels - self._counted[place])
             self._counted[place] = max(pixels, self._counted[place])
+
+
+def _shrink(mask: Array) -> Array:
+    """Return about how many pixels of a binary mask lie in each cell of a small grid."""
+    shares = cv2.resize(mask.astype(np.float32), (_SIDE, _SIDE), interpolation=cv2.INTER_AREA)
+    return cv2.GaussianBlur(shares * (mask.size / _SIDE**2), (5, 5), 1)

@@ -51,7 +51,7 @@ class Symptoms:
             classes = likeliest(maps)
             for label, probabilities in enumerate(maps[1:] if len(maps) > 1 else maps, 1):
                 self._add_mask(probabilities, classes == label, label in self._always)
-            self._flicker.add(frame, classes)
+            self._flicker.add(frame, classes, max(1, len(maps) - 1))
 
     def _add_mask(self, probabilities: Array, mask: Array, is_expected: bool) -> None:
         self._masks += 1

@@ -5,6 +5,7 @@ import pytest
 import torch
 
 from medvid_core.inference import FrameBlock
+from medvid_standard._adapting.flicker import Flicker
 from medvid_standard._adapting.form import QualityFit
 from medvid_standard._adapting.quality import estimate_dice, measure_symptoms
 
@@ -41,8 +42,17 @@ def test_a_model_that_always_flickers_is_not_excused():
         np.repeat(0.25 + 0.06 * np.sin(np.arange(60) * np.pi / 10), 2),
         np.maximum(0, 0.3 * np.sin(np.arange(120) / 10)),
         [0.3] * 10 + [0.1] * 10,
+        [0.0] * 10 + [0.3] * 80 + [0.0] * 10,
     ],
-    ids=["heartbeat", "repeated frames", "in and out of view", "a cut"],
+    ids=["heartbeat", "repeated frames", "in and out of view", "a cut", "a visit"],
 )
 def test_movement_is_no_flicker(radii):
     assert estimate(radii) == pytest.approx(FIT.dice, abs=0.015)
+
+
+@pytest.mark.parametrize("period", [12, 20, 30])
+def test_a_thin_wall_that_beats_brings_no_doubt(period):
+    distance, flicker = np.hypot(*(np.indices((96, 96)) - 48)), Flicker()
+    for frame in range(4 * period):
+        flicker.add(frame, (abs(distance - 27 - 5 * np.cos(2 * np.pi * frame / period)) < 2.5).astype(np.uint8), 1)
+    assert flicker.share < 0.1

@@ -29,7 +29,7 @@ def build(kind, strength=1.0):
         stage = build_temporal_stage(VivimConfig(causal=kind == "causal"))
     stage.strength.data.fill_(strength)
     stage.normalisation.copy_(torch.tensor([0.0, 1.0]))
-    return stage
+    return stage.eval()
 
 
 def draw_beat(seed, frames=16):

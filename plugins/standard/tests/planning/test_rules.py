@@ -65,14 +65,14 @@ def reason(plan, topic):
 
 
 def test_a_clip_is_no_longer_than_the_videos():
-    plan, config = planned(replace(MASKS, length=2, mean_length=2, labelled=2))
+    plan, config = planned(replace(MASKS, length=2, mean_length=2, labelled=2), model="medivista-sam")
     assert (config.preset, config.clip.frames, config.clip.stride) == ("auto", 2, 1)
     assert reason(plan, "clips").endswith(" stride 1: videos have 2 frames at 30 fps, so one clip holds a whole video")
 
 
 @pytest.mark.parametrize(("fps", "stride"), [(1.0, 1), (30.0, 6), (60.0, 12)])
 def test_the_stride_follows_the_frame_rate(fps, stride):
-    assert planned(replace(MASKS, fps=fps))[1].clip.stride == stride
+    assert planned(replace(MASKS, fps=fps), "clip.frames=4")[1].clip.stride == stride
 
 
 @pytest.mark.parametrize(("val", "said"), [(0.15, "15 % of the data"), (0.0, "none")])
@@ -155,16 +155,6 @@ def test_a_clip_spans_the_video_if_thin_structures_stand_still():
 
 
 @pytest.mark.parametrize(
-    ("length", "labelled", "shuffles", "gathers"),
-    [(2, 2, True, False), (40, 2, True, False), (40, 6, False, False), (40, 40, False, True)],
-)
-def test_vivim_learns_nothing_from_clips_that_holds_only_at_the_labelled_moments(length, labelled, shuffles, gathers):
-    data = replace(measured(0.01, stillness=0.6), length=length, mean_length=length, labelled=labelled)
-    model = planned(data)[1].model.config
-    assert (model.shuffle_frames, model.clip_statistics) == (shuffles, gathers)
-
-
-@pytest.mark.parametrize(
     ("patients", "words", "refits"),
     [(26, (), True), (100, (), False), (26, ("split.val=0.2",), False), (26, ("train.calibrate=true",), False)],
 )
@@ -212,7 +202,7 @@ def go_on_from(trained, data):
 
 
 def test_a_trained_model_keeps_its_layers_and_its_recipe():
-    before = planned(replace(MASKS, labelled=2))[1]
+    before = planned(MASKS, "clip.frames=4", "model.clip_statistics=true")[1]
     config = go_on_from(before.model.config, MASKS)[1]
     assert config.model.config == before.model.config != planned(MASKS)[1].model.config
     assert config.optimizer == before.optimizer
@@ -344,7 +334,7 @@ def test_fixed_clips_are_counted_for_each_video():
 def test_a_batch_that_would_not_fit_is_accumulated():
     roomy = replace(SERVER, processes=1, memory_gb=80)
     plan, config = planned(MASKS, machine=replace(roomy, memory_gb=4))
-    assert (config.train.batch_size, config.train.accumulate) == (8, 2)
+    assert (config.train.batch_size, config.train.accumulate) == (32, 8)
     assert "of the 4.0 GB" in reason(plan, "memory")
     assert planned(MASKS, machine=roomy)[1].train.accumulate == 1
     assert planned(MASKS, "train.accumulate=2", machine=replace(roomy, memory_gb=4))[1].train.accumulate == 2
@@ -358,7 +348,9 @@ def test_a_micro_batch_keeps_two_clips(processes, gigabytes):
 
 
 def test_an_odd_batch_grows_so_that_it_can_be_divided():
-    plan, config = planned(replace(MASKS, labelled=2), machine=replace(SERVER, processes=1, memory_gb=8))
+    plan, config = planned(
+        replace(MASKS, labelled=2), "clip.frames=3", machine=replace(SERVER, processes=1, memory_gb=8)
+    )
     assert (plan.weights, config.train.batch_size, config.train.accumulate) == ("resnet50", 12, 3)
 
 
@@ -543,6 +535,47 @@ def test_sides_are_never_trained_away():
     assert flips == [0.5, 0, 0]
 
 
-def test_a_handful_of_videos_is_learnt_frame_by_frame():
-    config = planned(replace(MASKS, videos=5, patients=5))[1]
-    assert (config.clip.frames, config.train.batch_size) == (1, 8)
+@pytest.mark.parametrize("model", ["vivim", "medivista-sam"])
+@pytest.mark.parametrize(("patients", "labelled"), [(3, 60), (20, 1), (20, 2), (300, 60)])
+def test_one_recipe_serves_any_number_of_patients_and_masks(model, patients, labelled):
+    config = planned(replace(MASKS, videos=patients, patients=patients, labelled=labelled), model=model)[1]
+    assert (config.clip.frames, config.model.config.temporal_stage) == (1, True)
+    assert config.train.temporal_steps >= 300
+
+
+@pytest.mark.parametrize(
+    ("model", "length", "word"),
+    [
+        ("vivim", 2, "seed=0"),
+        ("vivim", 60, "clip.frames=1"),
+        ("vivim", 60, "model.temporal_stage=false"),
+        ("medivista-sam", 60, "clip.frames=4"),
+        ("medivista-sam", 60, "model.temporal=false"),
+    ],
+)
+def test_short_videos_and_the_users_own_clips_get_no_stage(model, length, word):
+    config = planned(replace(MASKS, length=length, mean_length=length, labelled=length), word, model=model)[1]
+    assert (config.model.config.temporal_stage, config.train.temporal_steps) == (False, None)
+
+
+def test_a_causal_vivim_always_gets_its_stage():
+    config = planned(replace(MASKS, length=2, mean_length=2, labelled=2), "model.causal=true")[1]
+    assert (config.model.config.temporal_stage, config.model.config.causal) == (True, True)
+
+
+def test_the_stage_is_paid_from_the_budget():
+    short, long = (planned(MASKS, "clip.size=[96,96]", f"train.temporal_steps={n}")[1].train for n in (0, 4000))
+    assert long.max_steps < 0.8 * short.max_steps
+
+
+def test_settings_for_clips_get_clips():
+    config = planned(MASKS, "model.clip_statistics=true")[1]
+    assert (config.clip.frames, config.clip.stride, config.model.config.temporal_stage) == (4, 6, False)
+
+
+@pytest.mark.parametrize(
+    ("colour", "sectors", "keeps"), [(True, False, True), (True, True, False), (False, False, False)]
+)
+def test_standardising_keeps_a_colour_that_is_no_tint(colour, sectors, keeps):
+    config = planned(replace(MASKS, patients=5, has_colour=colour, shows_sectors=sectors))[1]
+    assert config.model.config.keep_colour is keeps

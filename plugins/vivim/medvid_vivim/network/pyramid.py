@@ -16,7 +16,7 @@ from medvid_vivim.network.details import Motion, add_to_frames, over_time
 from medvid_vivim.network.mamba import MambaLayer, build_temporal_stage, mamba_stages, over_clips
 
 NOT_CAUSAL = (
-    "This Vivim needs whole clips and cannot stream. Use medvid-run predict, or train it with preset=auto "
+    "This Vivim is not causal and cannot stream. Use medvid-run predict, or train it with preset=auto "
     "model.causal=true."
 )
 
@@ -68,6 +68,7 @@ class PyramidVivim(nn.Module):
             config.standardise,
             config.full_resolution,
             config.local_contrast,
+            config.keep_colour,
         )
         self.stages = mamba_stages(config, self.encoder.widths[-len(config.mamba_depths) :])
         if config.mamba_start == "identity":

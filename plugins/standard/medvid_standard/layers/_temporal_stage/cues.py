@@ -36,8 +36,8 @@ def describe_pictures(pictures: Tensor) -> Tensor:
 
 
 def describe_masks(logits: Tensor) -> Tensor:
-    """Return the probabilities [N,K,24,24] for logits [N,K,H,W] that include the background."""
-    return F.avg_pool2d(resize(logits, MASK_SIDE).softmax(1), MASK_SIDE // CUE_SIDE)
+    """Return the probabilities [N,K,24,24] for logits [N,K,H,W], with the background even if K is 1."""
+    return F.avg_pool2d(add_background(resize(logits, MASK_SIDE)).softmax(1), MASK_SIDE // CUE_SIDE)
 
 
 def average_over(maps: Tensor, foreground: Tensor) -> Tensor:

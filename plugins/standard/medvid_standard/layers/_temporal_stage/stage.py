@@ -4,18 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import Any, NamedTuple, cast
 
+import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from medvid_core.inference import WindowBatch
+from medvid_core.training import Session
 from medvid_standard.layers._temporal_stage import cues
 from medvid_standard.layers._temporal_stage.fitting import fit_after_training
-
-if TYPE_CHECKING:
-    from medvid_core.inference import WindowBatch
-    from medvid_core.training import Session
 
 DISTANCES = (1, 2, 3, 4, 6)
 """A mask is corrected with those that lie so many frames away. No structure can be kept for longer."""
@@ -32,6 +31,8 @@ _RIDGE = 0.1
 """The penalty on the slope and the curvature in `fit_parabolas`, which limits how far they are extrapolated."""
 
 _HIDDEN = 12
+
+_Batches = list[WindowBatch]
 
 StageState = dict[str, Any]
 """What a causal stage keeps of the past. A stream begins with an empty dict."""
@@ -93,7 +94,7 @@ class TemporalStage(nn.Module):
     def forward(
         self, video: Tensor, logits: Tensor, real: Tensor | None = None, state: StageState | None = None
     ) -> Tensor:
-        """Return the corrected logits of consecutive frames.
+        """Return the corrected logits of consecutive frames. While the network trains, they stay as they are.
 
         Args:
             video: the frames as the network gets them, [B,T,C,H,W].
@@ -101,12 +102,11 @@ class TemporalStage(nn.Module):
             real: false for padding, [B,T].
             state: in a stream, what is known of the earlier frames. Its entries are replaced.
         """
-        if state is None and video.shape[1] == 1:
+        if state is None and (self.training or video.shape[1] == 1):
             return logits
         real = torch.ones(video.shape[:2], dtype=torch.bool, device=video.device) if real is None else real
-        pictures, single = self.extract_pictures(video.flatten(0, 1)), cues.add_background(logits.flatten(0, 1))
+        pictures, single = self.extract_pictures(video.flatten(0, 1)), logits.flatten(0, 1)
         change = self.correct(pictures, single, real, state).logits - single
-        change = change[:, 1:] - change[:, :1] if logits.shape[2] == 1 else change
         return logits + self.strength * change.reshape(logits.shape)
 
     def extract_pictures(self, frames: Tensor) -> Tensor:
@@ -115,38 +115,41 @@ class TemporalStage(nn.Module):
         return (grey * self.normalisation[1] + self.normalisation[0]).clamp(0, 1)
 
     def correct(self, pictures: Tensor, logits: Tensor, real: Tensor, state: StageState | None = None) -> Correction:
-        """Correct logits [B*T,K,H,W] that include the background, given `extract_pictures`; see `forward`."""
+        """Correct logits [B*T,K,H,W], given `extract_pictures`; see `forward`."""
         past = {} if state is None else state
+        shares, doubt = self._weigh(pictures, logits, real, past)
+        neighbours = self._list_neighbours(real, past, "logits", _limit_certainty(logits))
+        return Correction(_blend(logits, neighbours, shares), doubt)
 
-        def list_neighbours(name: str, values: Tensor) -> list[Tensor]:
-            """For values [B*T,...], return those at each offset. Beyond the ends of the video, they are zero."""
-            values = torch.unflatten(values, 0, real.shape)
-            zeros = values.new_zeros(values.shape[0], REACH, *values.shape[2:])
-            padded = torch.cat([past.get(name, zeros), values, zeros], 1)
-            past[name] = padded[:, -2 * REACH : -REACH]
-            return [padded.narrow(1, REACH + offset, real.shape[1]).flatten(0, 1) for offset in self.offsets]
+    def _list_neighbours(self, real: Tensor, past: StageState, name: str, values: Tensor) -> list[Tensor]:
+        """For values [B*T,...], return those at each offset, or zeros. The latest are kept in ``past[name]``."""
+        values = torch.unflatten(values, 0, real.shape)
+        zeros = values.new_zeros(values.shape[0], REACH, *values.shape[2:])
+        padded = torch.cat([past.get(name, zeros), values, zeros], 1)
+        past[name] = padded[:, -2 * REACH : -REACH]
+        return [padded.narrow(1, REACH + offset, real.shape[1]).flatten(0, 1) for offset in self.offsets]
+
+    def _weigh(self, pictures: Tensor, logits: Tensor, real: Tensor, past: StageState) -> tuple[Tensor, Tensor]:
+        """Return the share of each of its D neighbours in a frame's new mask, [B*T,D,12,12], and the doubt."""
+
+        def gather(name: str, values: Tensor) -> Tensor:
+            return torch.stack(self._list_neighbours(real, past, name, values), 1)
 
         is_real, looks = real.reshape(-1, 1, 1, 1).to(logits), cues.describe_pictures(pictures)
-        exists = torch.stack(list_neighbours("real", is_real), 1)
+        exists = gather("real", is_real)
         described = torch.cat([looks, cues.describe_masks(logits)], 1) * is_real
-        differences, foreground = cues.compare_frames(torch.stack(list_neighbours("cues", described), 1))
+        differences, foreground = cues.compare_frames(gather("cues", described))
         # Doubt must come from the pictures. A mask that changes fast may be right, as at the end of a systole.
         features = self._encode(looks, (differences[:, :, :4] * exists).flatten(1, 2), foreground)
         features = features + self._mix_along_time(features, real, past)
         features = self.project((features + self.spread(features).relu()).permute(0, 2, 3, 1))
         query, key, doubt = features[..., :_HIDDEN], features[..., _HIDDEN:-1], 3 * features[..., -1] - 2
 
-        pairs = query[:, None] + torch.stack(list_neighbours("keys", key), 1) + self.embed_offset
+        pairs = query[:, None] + gather("keys", key) + self.embed_offset
         affinity = self.score((pairs + self.embed_pair(differences.permute(0, 1, 3, 4, 2))).relu())[..., 0]
-        distrust = torch.stack(list_neighbours("distrust", F.softplus(doubt)), 1)
+        distrust = gather("distrust", F.softplus(doubt))
         scores = (affinity + 3 * (self.nearness - distrust)).masked_fill(exists[:, :, 0] == 0, -1e4)
-        shares = fit_parabolas(scores.softmax(1), self.times)
-
-        own = logits - logits.amax(1, keepdim=True)
-        for number, neighbour in enumerate(list_neighbours("logits", own.clamp(min=-_SUREST))[1:], 1):
-            share = F.interpolate(shares[:, number, None], logits.shape[2:], mode="bilinear", align_corners=False)
-            logits = torch.addcmul(logits, share, neighbour - own)
-        return Correction(logits, doubt)
+        return fit_parabolas(scores.softmax(1), self.times), doubt
 
     def _encode(self, looks: Tensor, changes: Tensor, foreground: Tensor) -> Tensor:
         """Return features [N,WIDTH,12,12] of each place, which also hold their mean over the structures."""
@@ -164,34 +167,77 @@ class TemporalStage(nn.Module):
             tokens = self.mixer(tokens, real[:, None].expand(-1, places, -1).flatten(0, 1))
         return torch.unflatten(tokens, 0, (-1, places)).permute(0, 2, 3, 1).reshape(features.shape)
 
+    @torch.no_grad()
     def follow_video(self, batches: Iterable[WindowBatch], output: str) -> Iterator[WindowBatch]:
         """Take all frames of a video in order, as windows of one frame, and yield them with corrected logits."""
         if not self.strength:  # it is not trained yet
             yield from batches
-            return
-        state: StageState | None = {} if self.causal else None
-        margin, held, finished = 0 if self.causal else MARGIN, list["WindowBatch"](), 0
-        for batch in batches:
-            held.append(batch)
-            if batch.following >= finished + CHUNK + margin:
-                for corrected in self._correct_batches(held, output, state):
-                    if finished < corrected.following <= batch.following - margin:
-                        finished = corrected.following
-                        yield corrected
-                held = [each for each in held if each.following > finished - margin]
-        if held:
-            yield from (each for each in self._correct_batches(held, output, state) if each.following > finished)
+        elif self.causal:
+            state: StageState = {}
+            for batch in batches:
+                video, logits = self._unpack(batch, output)
+                yield replace(batch, outputs={output: self(video[None], logits[None], state=state).transpose(0, 1)})
+        else:
+            for chunk, with_margins in _cut_into_chunks(batches):
+                yield from self._correct_chunk(chunk, with_margins, output)
 
-    @torch.inference_mode()
-    def _correct_batches(self, batches: list[WindowBatch], output: str, state: StageState | None) -> list[WindowBatch]:
-        video = torch.cat([sample["video"] for batch in batches for sample in batch.samples]).to(self.times)
-        logits = torch.cat([batch.outputs[output][:, 0] for batch in batches]).to(self.times)
-        parts = self(video[None], logits[None], state=state)[0].split([len(batch.starts) for batch in batches])
-        return [replace(batch, outputs={output: part[:, None]}) for batch, part in zip(batches, parts, strict=True)]
+    def _unpack(self, batch: WindowBatch, output: str) -> tuple[Tensor, Tensor]:
+        """Return frames [N,C,H,W] and logits [N,K,H,W] on the stage's device."""
+        video = torch.cat([sample["video"] for sample in batch.samples])
+        return video.to(self.times), batch.outputs[output][:, 0].to(self.times)
+
+    def _correct_chunk(self, chunk: _Batches, with_margins: _Batches, output: str) -> Iterator[WindowBatch]:
+        """Weigh all frames together at a small size. At their full size, only a few are on the device at a time."""
+        unpacked = (self._unpack(batch, output) for batch in with_margins)
+        small = [(self.extract_pictures(video), cues.resize(logits, cues.MASK_SIDE)) for video, logits in unpacked]
+        pictures, masks = map(torch.cat, zip(*small, strict=True))
+        shares, _ = self._weigh(pictures, masks, pictures.new_ones(1, len(masks), dtype=torch.bool), {})
+        frames = [logits for batch in with_margins for logits in batch.outputs[output][:, 0]]
+        for batch in chunk:
+            first, count = batch.starts[0] - with_margins[0].starts[0], len(batch.starts)
+            around = np.arange(first - REACH, first + count + REACH).clip(0, len(frames) - 1)
+            logits = torch.stack([frames[number] for number in around]).to(self.times)
+            limited = _limit_certainty(logits)
+            neighbours = [limited.narrow(0, REACH + offset, count) for offset in self.offsets]
+            blended = _blend(logits[REACH:-REACH], neighbours, shares[first : first + count])
+            yield replace(batch, outputs={output: blended[:, None]})
 
     def after_training(self, session: Session) -> None:
         """Train the stage on the masks that the finished network gives for the training videos."""
         fit_after_training(self, session)
+
+
+def _cut_into_chunks(batches: Iterable[WindowBatch]) -> Iterator[tuple[_Batches, _Batches]]:
+    """Yield the batches of each chunk, without and with its margins."""
+    held: _Batches = []
+    finished = 0
+    for batch in batches:
+        held.append(batch)
+        chunk = [each for each in held if finished < each.following <= batch.following - MARGIN]
+        if chunk and chunk[-1].following >= finished + CHUNK:
+            yield chunk, held
+            finished = chunk[-1].following
+            chunk.clear()  # in place, since the caller still holds both lists
+            held[:] = [each for each in held if each.following > finished - MARGIN]
+    yield [each for each in held if each.following > finished], held
+
+
+def _centre(logits: Tensor) -> Tensor:
+    """Shift logits [N,K,H,W] so that the likeliest class has zero. Those of a single class cannot be shifted."""
+    return logits if logits.shape[1] == 1 else logits - logits.amax(1, keepdim=True)
+
+
+def _limit_certainty(logits: Tensor) -> Tensor:
+    return _centre(logits).clamp(-_SUREST, _SUREST)
+
+
+def _blend(logits: Tensor, neighbours: list[Tensor], shares: Tensor) -> Tensor:
+    """Move logits [N,K,H,W] towards each of D neighbours by its share, [N,D,12,12]. The first is the frame itself."""
+    shares = F.interpolate(shares[:, 1:].contiguous(), logits.shape[2:], mode="bilinear", align_corners=False)
+    logits = logits - shares.sum(1, keepdim=True) * _centre(logits)
+    for share, neighbour in zip(shares.unbind(1), neighbours[1:], strict=True):
+        logits = torch.addcmul(logits, share[:, None], neighbour)
+    return logits
 
 
 def fit_parabolas(weights: Tensor, times: Tensor) -> Tensor:
