@@ -51,7 +51,7 @@ MODELS = {
 }
 RIVAL = "varied_unet.py"
 DISTURBANCES = ("shadow", "glare", "smear", "instrument", "stripes")
-"""Training has blots that are dark, bright, flat, noisy or out of focus. It has nothing like the last three kinds."""
+"""Training has blots that are dark, bright, flat, noisy or out of focus. It has no smear, rod or stripes."""
 
 
 def disturb(frames: Array, kind: str, x: int, y: int) -> Array:
@@ -100,7 +100,9 @@ def score_heartbeat(found: Array, true: Array) -> dict[str, float]:
     }
 
 
-def score_video(predictor: medvid.Predictor, name: str, frames: Array, true: Array) -> dict[str, float]:
+def score_video(
+    predictor: medvid.Predictor, name: str, frames: Array, true: Array, all_kinds: bool = True
+) -> dict[str, float]:
     """Score one video of a data set. A disturbance gets the change in the Dice of its three frames."""
     found = predictor(frames).masks
     if name not in YORK_TABLES:
@@ -108,7 +110,7 @@ def score_video(predictor: medvid.Predictor, name: str, frames: Array, true: Arr
     else:
         scores = score_heartbeat(found, true)
     trials = {"shadow": ("shadow", 2 * len(frames) // 3)}
-    if name == "york":
+    if all_kinds and name in YORK_TABLES:
         trials |= {kind: (kind, 2 * len(frames) // 3) for kind in DISTURBANCES}
         trials["shadow in systole"] = "shadow", len(frames) // 4
     for title, (kind, first) in trials.items():
@@ -117,6 +119,20 @@ def score_video(predictor: medvid.Predictor, name: str, frames: Array, true: Arr
         changed[run] = disturb(frames[run], kind, x, y)
         scores[title] = pool_dice(predictor(changed).masks[run], true[run]) - pool_dice(found[run], true[run])
     return scores
+
+
+def remember_embeddings(model: torch.nn.Module) -> None:
+    """Let SAM's encoder see each frame only once, though a video is scored under many disturbances."""
+    if (embed := getattr(model, "embed", None)) is None:
+        return
+    known: dict[int, torch.Tensor] = {}
+
+    def embed_once(video: torch.Tensor, *real: torch.Tensor) -> torch.Tensor:
+        if (key := hash(video.numpy().tobytes())) not in known:
+            known[key] = embed(video, *real)
+        return known[key]
+
+    model.embed = embed_once
 
 
 def prepare_data(name: str, arguments: argparse.Namespace) -> Path:
@@ -162,7 +178,13 @@ def run_model(name: str, model: str, seed: int, arguments: argparse.Namespace) -
         cost_file.write_text(json.dumps(cost))
     predictor = medvid.Predictor.load(folder / "run")
     test = prepare_data("york" if name in YORK_TABLES else name, arguments) / "test" / "manifest.csv"
+    remember_embeddings(predictor.model)
     rows = [score_video(predictor, name, *video) for video in read_videos(test)]
+    if getattr(predictor.model, "temporal_stage", None):
+        predictor.model.temporal_stage = None
+        for row, video in zip(rows, read_videos(test), strict=True):
+            alone = score_video(predictor, name, *video, all_kinds=False)
+            row |= {f"{title}, without the stage": value for title, value in alone.items()}
     scores = {title: np.mean([row[title] for row in rows]) for title in rows[0]}
     scores_file.write_text(json.dumps(scores | {"CPU minutes": json.loads(cost_file.read_text())["cpu_s"] / 60}))
 

@@ -55,4 +55,4 @@ def test_a_thin_wall_that_beats_brings_no_doubt(period):
     distance, flicker = np.hypot(*(np.indices((96, 96)) - 48)), Flicker()
     for frame in range(4 * period):
         flicker.add(frame, (abs(distance - 27 - 5 * np.cos(2 * np.pi * frame / period)) < 2.5).astype(np.uint8), 1)
-    assert flicker.share < 0.1
+    assert estimate_dice(np.array([0, 0, flicker.share]), FIT) > FIT.limit

@@ -23,7 +23,7 @@ Random = np.random.Generator
 _DISTURBED, _HURRIED, _CUT, _LEAVING = 0.8, 0.2, 0.1, 0.25
 """The shares of the examples with a disturbance, at twice the speed, with a cut, and with structures that leave."""
 
-_SHAKY = 0.3
+_SHAKY = 0.1
 """The share with unsteady masks. A network is steadier on its training videos than it will be on others."""
 
 _LONGEST_DISTURBANCE = 5
@@ -109,7 +109,7 @@ def _draw_blot(foreground: Tensor, frames: int, random: Random) -> Tensor:
 
 def _spoil_pictures(pictures: Tensor, random: Random) -> Tensor:
     """Return pictures that are dark, bright, out of focus, covered or noisy."""
-    match random.choice(["dark", "bright", "blurred", "covered", "noisy"]):
+    match random.choice(["dark", "bright", "blurred", "covered", "noisy"], p=[0.2, 0.15, 0.3, 0.2, 0.15]):
         case "dark":
             return pictures * random.uniform(0, 0.35)
         case "bright":

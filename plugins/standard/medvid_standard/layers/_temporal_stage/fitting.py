@@ -27,7 +27,7 @@ from medvid_standard.layers._temporal_stage.examples import Random, SegmentedCli
 
 _USUAL_STEPS, _WARM_UP_STEPS, _LEARNING_RATE = 600, 20, 6e-3
 
-_DOUBT_WEIGHT, _AREA_WEIGHT, _JITTER_WEIGHT = 0.3, 0.3, 0.3
+_DOUBT_WEIGHT, _AREA_WEIGHT = 0.3, 0.3
 
 _LEAST_AREA = 5.0
 """So many pixels are added to each area, so that a class that is absent or tiny does not rule the loss."""
@@ -90,7 +90,7 @@ def fit_stage(stage: Any, clips: Sequence[SegmentedClip], steps: int, random: Ra
         optimizer.param_groups[0]["lr"] = _LEARNING_RATE * min((step + 1) / _WARM_UP_STEPS, 1 - step / steps)
         clean, disturbed = draw_example(clips, random)
         logits, doubt = stage.correct(*disturbed, torch.ones(1, len(clean.logits), dtype=torch.bool))
-        loss = _compare_masks(logits, clean.logits.softmax(1), stage.causal)
+        loss = _compare_masks(logits, clean.logits.softmax(1))
         is_disturbed = _measure_disturbance(clean, disturbed).expand_as(doubt)
         torch.autograd.backward(loss + _DOUBT_WEIGHT * F.binary_cross_entropy_with_logits(doubt, is_disturbed))
         nn.utils.clip_grad_norm_(stage.parameters(), 1.0)
@@ -105,14 +105,10 @@ def _measure_disturbance(clean: SegmentedClip, disturbed: SegmentedClip) -> Tens
     return (4 * cues.average_over(change, 1 - cues.describe_masks(clean.logits)[:, 0])).clamp(max=1)
 
 
-def _compare_masks(logits: Tensor, wanted: Tensor, is_causal: bool) -> Tensor:
-    """Return the loss of logits [T,K,h,w]: they should give the wanted probabilities, with steadier areas."""
+def _compare_masks(logits: Tensor, wanted: Tensor) -> Tensor:
+    """Return the loss of logits [T,K,h,w] that should give the wanted probabilities, and so the wanted areas."""
     found = logits.softmax(1)
     area, wanted_area = (each[:, 1:].sum((2, 3)) + _LEAST_AREA for each in (found, wanted))
     pixel_error = ((found - wanted)[:, 1:].square().sum((2, 3)) / wanted_area.mean(0)).mean()
     area_error = (area / wanted_area).log().abs().mean()  # it is relative, so the smallest area counts fully
-    loss = F.cross_entropy(logits, wanted) + pixel_error + _AREA_WEIGHT * area_error
-    if is_causal:  # without later frames, a steadier curve would be a late one
-        return loss
-    jitter = (area.diff(2, 0).abs() / wanted_area.mean(0)).clamp(max=0.3)  # a larger jump is an event
-    return loss + _JITTER_WEIGHT * jitter.mean()
+    return F.cross_entropy(logits, wanted) + pixel_error + _AREA_WEIGHT * area_error

@@ -27,7 +27,7 @@ CHUNK, MARGIN = 64, 3 * REACH
 _SUREST = 10.0
 """A neighbour's logits count only down to this distance from its likeliest class, so that it can be outvoted."""
 
-_RIDGE = 0.1
+_RIDGE = 0.02
 """The penalty on the slope and the curvature in `fit_parabolas`, which limits how far they are extrapolated."""
 
 _HIDDEN = 12
@@ -148,7 +148,8 @@ class TemporalStage(nn.Module):
         pairs = query[:, None] + gather("keys", key) + self.embed_offset
         affinity = self.score((pairs + self.embed_pair(differences.permute(0, 1, 3, 4, 2))).relu())[..., 0]
         distrust = gather("distrust", F.softplus(doubt))
-        scores = (affinity + 3 * (self.nearness - distrust)).masked_fill(exists[:, :, 0] == 0, -1e4)
+        # The factors let nearness and distrust reach their range within a few hundred steps.
+        scores = (affinity + 4.5 * self.nearness - 4 * distrust).masked_fill(exists[:, :, 0] == 0, -1e4)
         return fit_parabolas(scores.softmax(1), self.times), doubt
 
     def _encode(self, looks: Tensor, changes: Tensor, foreground: Tensor) -> Tensor:
