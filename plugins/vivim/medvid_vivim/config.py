@@ -101,7 +101,6 @@ class VivimConfig:
             for ``train.temporal_steps``.
         causal: the temporal stage uses only earlier frames, so that the model can run on a live stream. With
             ``preset=auto``, this is the only setting that you need.
-        keep_colour: ``standardise`` scales all channels together, so that a frame keeps its overall colour.
     """
 
     variant: str = "mit_b3"
@@ -137,7 +136,6 @@ class VivimConfig:
     clip_statistics: bool = False
     temporal_stage: bool = False
     causal: bool = False
-    keep_colour: bool = False
 
     def __post_init__(self) -> None:
         if self.coarsest not in (8, 16, 32):

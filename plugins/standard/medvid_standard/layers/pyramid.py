@@ -34,7 +34,6 @@ class Pyramid(nn.Module):
         standardise: whether each channel of each frame is first scaled to mean 0 and variance 1.
         full_resolution: whether to add a finest level with the size of the frames, which timm's networks lack.
         local_contrast: whether the frames first pass through `LocalContrast`.
-        keep_colour: whether ``standardise`` scales all channels together instead.
 
     Attributes:
         net: timm's network, under timm's parameter names.
@@ -53,7 +52,6 @@ class Pyramid(nn.Module):
         standardise: bool = False,
         full_resolution: bool = False,
         local_contrast: bool = False,
-        keep_colour: bool = False,
     ) -> None:
         import timm  # takes seconds, and networks without such an encoder do not need it
 
@@ -62,8 +60,7 @@ class Pyramid(nn.Module):
             raise ConfigError(
                 f"model.encoder={name!r}: timm has no such model.{did_you_mean(name, timm.list_models())}"
             )
-        norm = nn.GroupNorm(1, channels, FLAT, affine=False) if keep_colour else nn.InstanceNorm2d(channels, eps=FLAT)
-        self.standardise = norm if standardise else nn.Identity()
+        self.standardise = nn.InstanceNorm2d(channels, eps=FLAT) if standardise else nn.Identity()
         self.local_contrast = LocalContrast() if local_contrast else nn.Identity()
         self.net = timm.create_model(name, pretrained=False, in_chans=channels)
         whole = set(self.net.state_dict())

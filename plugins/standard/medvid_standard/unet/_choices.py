@@ -16,7 +16,4 @@ def choose_exposure(outline: Outline) -> Iterator[Choice]:
     is_able = "model.standardise" in settings and settings.get("model.encoder")  # other models reuse these candidates
     if is_able and not settings["clip.patch"] and patients < FEW_PATIENTS:
         reason = f"each frame is standardised: the brightness varies more than {counted(patients, 'patient')} can show"
-        chosen = {"model.standardise": True}
-        if "model.keep_colour" in settings and outline.data.has_colour and not outline.data.shows_sectors:
-            chosen["model.keep_colour"] = True  # the tint of a sector is only a setting of the scanner
-        yield Choice("exposure", reason, chosen)
+        yield Choice("exposure", reason, {"model.standardise": True})

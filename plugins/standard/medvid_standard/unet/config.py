@@ -33,7 +33,6 @@ class UNetConfig:
         local_contrast: before ``encoder``, subtract from each pixel the mean of the 15 x 15 pixels around it. Like
             ``standardise``, this evens out the exposure, but it suits thin structures and also works with
             ``clip.patch``.
-        keep_colour: ``standardise`` scales all channels together, so that a frame keeps its overall colour.
     """
 
     in_channels: int = 3
@@ -47,7 +46,6 @@ class UNetConfig:
     standardise: bool = False
     full_resolution: bool = False
     local_contrast: bool = False
-    keep_colour: bool = False
 
     def __post_init__(self) -> None:
         check_setting(self.coarsest in (8, 16, 32), "model.coarsest", self.coarsest, "8, 16 or 32")

@@ -93,7 +93,6 @@ class PyramidUNet(_StreamingUNet):
             config.standardise,
             config.full_resolution,
             config.local_contrast,
-            config.keep_colour,
         )
         self.decoder = UpPath(self.encoder.widths)
         self.head = nn.Conv2d(self.encoder.widths[0], len(output.classes), 1)

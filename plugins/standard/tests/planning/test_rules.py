@@ -202,7 +202,7 @@ def go_on_from(trained, data):
 
 
 def test_a_trained_model_keeps_its_layers_and_its_recipe():
-    before = planned(MASKS, "clip.frames=4", "model.clip_statistics=true")[1]
+    before = planned(MASKS, "clip.frames=4", "model.encoder=resnet18", "model.clip_statistics=true")[1]
     config = go_on_from(before.model.config, MASKS)[1]
     assert config.model.config == before.model.config != planned(MASKS)[1].model.config
     assert config.optimizer == before.optimizer
@@ -569,13 +569,5 @@ def test_the_stage_is_paid_from_the_budget():
 
 
 def test_settings_for_clips_get_clips():
-    config = planned(MASKS, "model.clip_statistics=true")[1]
+    config = planned(MASKS, "model.encoder=resnet18", "model.clip_statistics=true")[1]
     assert (config.clip.frames, config.clip.stride, config.model.config.temporal_stage) == (4, 6, False)
-
-
-@pytest.mark.parametrize(
-    ("colour", "sectors", "keeps"), [(True, False, True), (True, True, False), (False, False, False)]
-)
-def test_standardising_keeps_a_colour_that_is_no_tint(colour, sectors, keeps):
-    config = planned(replace(MASKS, patients=5, has_colour=colour, shows_sectors=sectors))[1]
-    assert config.model.config.keep_colour is keeps

@@ -68,7 +68,6 @@ class PyramidVivim(nn.Module):
             config.standardise,
             config.full_resolution,
             config.local_contrast,
-            config.keep_colour,
         )
         self.stages = mamba_stages(config, self.encoder.widths[-len(config.mamba_depths) :])
         if config.mamba_start == "identity":
