@@ -38,11 +38,11 @@ class SegmentedClip(NamedTuple):
 
 def draw_example(clips: Sequence[SegmentedClip], random: Random) -> tuple[SegmentedClip, SegmentedClip]:
     """Return a random clip as it should be segmented, and the same clip as the stage gets it."""
-    clean = _vary(clips[random.integers(len(clips))], random)
+    clean = _vary(clips[int(random.integers(len(clips)))], random)
     length, chance = len(clean.pictures), random.random()
     moment = int(random.integers(1, length))
     if chance < _CUT:
-        other = _vary(clips[random.integers(len(clips))], random)
+        other = _vary(clips[int(random.integers(len(clips)))], random)
         clean = SegmentedClip(*(torch.cat([a[:moment], b])[:length] for a, b in zip(clean, other, strict=True)))
     elif chance < _CUT + _LEAVING:
         clean = _remove_structures(clean, moment, random)

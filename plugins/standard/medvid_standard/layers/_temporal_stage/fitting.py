@@ -80,7 +80,7 @@ def _segment_clips(stage: Any, session: Session, count: int, random: Random) -> 
             yield SegmentedClip(torch.cat(pictures), torch.cat(logits))
 
 
-@torch.enable_grad()  # type: ignore[no-untyped-call]
+@torch.enable_grad()
 def fit_stage(stage: Any, clips: Sequence[SegmentedClip], steps: int, random: Random, progress: Progress) -> None:
     """Train a `TemporalStage` on the CPU, with one example in each step."""
     from medvid.training import Muon  # predicting needs nothing of the program

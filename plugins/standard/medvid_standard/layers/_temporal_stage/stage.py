@@ -255,4 +255,4 @@ def fit_parabolas(weights: Tensor, times: Tensor) -> Tensor:
     determinant = linear_variance * square_variance - covariance**2
     slope = (square_variance * first - covariance * second) / determinant
     curvature = (linear_variance * second - covariance * first) / determinant
-    return cast(Tensor, weights * (1 - slope * (times - first) - curvature * (times**2 - second)))
+    return weights * (1 - slope * (times - first) - curvature * (times**2 - second))
