@@ -45,10 +45,11 @@ DATA = {
 MODELS = {
     "unet": ("unet",),
     "vivim": ("vivim",),
-    "causal-vivim": ("vivim", "model.causal=true"),
+    "causal-vivim": ("vivim", "model.causal=true", "train.max_steps=0", "train.temporal_steps=500"),
     "medivista-sam": ("medivista-sam",),
-    "single-frame-sam": ("medivista-sam", "clip.frames=1"),
 }
+"""The causal Vivim takes the network of the finished run of ``vivim``, and trains only its stage."""
+
 RIVAL = "varied_unet.py"
 DISTURBANCES = ("shadow", "glare", "smear", "instrument", "stripes")
 """Training has blots that are dark, bright, flat, noisy or out of focus. It has no smear, rod or stripes."""
@@ -162,19 +163,21 @@ def run_model(name: str, model: str, seed: int, arguments: argparse.Namespace) -
     """Train and score one model, unless that has been done. Runs on few masks are scored on all masks."""
     data, folder = prepare_data(name, arguments), arguments.out / name / model / str(seed)
     cost_file, scores_file = folder / "cost.json", folder / "scores.json"
+    of_vivim = arguments.out / name / "vivim" / str(seed)
     if scores_file.exists() or (model == RIVAL and (seed or name in YORK_TABLES)):
         return
     if model == RIVAL:
         folder.mkdir(parents=True, exist_ok=True)
-        scores = {"Dice": run_rival(data, 60 * arguments.minutes), "CPU minutes": arguments.minutes}
-        scores_file.write_text(json.dumps(scores))
+        seconds = json.loads((of_vivim / "cost.json").read_text())["cpu_s"]
+        scores_file.write_text(json.dumps({"Dice": run_rival(data, seconds), "CPU minutes": seconds / 60}))
         return
     if not cost_file.exists():
         shutil.rmtree(folder, ignore_errors=True)
         command = (sys.executable, "-m", "medvid", "--data", data / "manifest.csv", "--yes", "--out", folder / "run")
         plan = ("preset=auto", f"train.minutes={arguments.minutes}", "train.measure=false", f"seed={seed}")
-        settings = (*DATA[name], *plan, f"cache={folder / 'cache'}")
-        cost = measured("env", "OMP_NUM_THREADS=1", *command, "--model", *MODELS[model], *settings)
+        weights = ("--weights", of_vivim / "run") if model == "causal-vivim" else ()
+        settings = (*DATA[name], *plan, f"cache={arguments.cache or folder / 'cache'}")
+        cost = measured("env", "OMP_NUM_THREADS=1", *command, *weights, "--model", *MODELS[model], *settings)
         cost_file.write_text(json.dumps(cost))
     predictor = medvid.Predictor.load(folder / "run")
     test = prepare_data("york" if name in YORK_TABLES else name, arguments) / "test" / "manifest.csv"
@@ -242,6 +245,7 @@ def main() -> None:
     parser.add_argument("--models", nargs="*", choices=(*MODELS, RIVAL), default=("unet", "vivim", RIVAL))
     parser.add_argument("--seeds", nargs="+", type=int, default=(0,))
     parser.add_argument("--minutes", type=float, default=6.0, help="train.minutes of each run")
+    parser.add_argument("--cache", type=Path, help="a cache for all runs, so that SAM encodes each frame only once")
     parser.add_argument("--times", action="store_true", help="also compare the times to predict and to stream")
     arguments = parser.parse_args()
     torch.set_num_threads(1)

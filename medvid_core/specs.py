@@ -295,7 +295,7 @@ class ModelSpec:
     - a method ``cached_clips``, to get cached features instead of frames (`medvid_core.data.loader.ClipPlan.adapt_to`);
     - a method ``training_clips(plan)``, which returns another `ClipPlan` for training alone, or None;
     - a layer ``temporal_stage``, such as the ``TemporalStage`` of medvid-standard. Videos are then segmented frame by
-      frame, and its method ``follow_video(batches, output)`` yields these `WindowBatch` objects with corrected logits;
+      frame, by its method ``follow_video(frames, segment, output)``, which corrects the network's logits;
     - layers with a method ``place``, to choose their kernels for a device (`medvid.system.devices.Placeable`).
 
     Training sees random clips of each video. To score a video, medvid runs the network over windows that cover it, and

@@ -29,35 +29,34 @@ WEIGHTS = (
 )
 """SegFormer-B3 is the start of the published Vivim. Its terms keep it from being a default."""
 
-_LIGHT: Settings = {"model.mamba_depths": (0, 0, 1, 1), "model.state_size": 8, "model.expansion": 1}
+_LIGHT: Settings = {"model.state_size": 8, "model.expansion": 1}
 
 _SPAN_S = 0.8
 """If the user asks for clips, one spans about a heartbeat. Closer frames are too alike to tell each other much."""
 
 
-def _with_mamba(base: Candidate, layers: Settings, frames: int, cost: float) -> Candidate:
-    summary = f"Mamba layers on {base.summary}"
-    settings = {**base.settings, "loss": "dice-ce", **layers}
+def _with_mamba(base: Candidate, layers: Settings, memory: float) -> Candidate:
     return replace(
         base,
-        summary=summary,
-        settings=settings,
-        frames=frames,
-        span_s=0.0 if base.patches else _SPAN_S,
-        cost=base.cost + cost,
-        memory=base.memory + 1.4 * cost,  # with the scan in plain PyTorch, which keeps the most
+        summary=f"Mamba layers on {base.summary}",
+        settings={**base.settings, "loss": "dice-ce", **layers},
+        memory=base.memory + memory,  # with the scan in plain PyTorch, which keeps the most
         inspect="medvid_vivim._choices:choose_settings",
     )
 
 
 def _extend_unet(base: Candidate) -> Candidate:
-    """Add Mamba layers to a U-Net: the fewer stages its encoder has, the fewer and lighter they are."""
+    """Add Mamba layers to a U-Net. On whole frames, the data decide where they lie: see ``_choices.py``."""
     if base.patches:
         layers = {**_LIGHT, "model.mamba_depths": (0, 0, 0, 1), "model.mamba_start": "identity"}
-        return replace(_with_mamba(base, layers, frames=8, cost=0.7), if_still={"model.clip_maximum": True})
-    if "model.coarsest" in base.settings:
-        return _with_mamba(base, _LIGHT, frames=1, cost=0.5)
-    return _with_mamba(base, {"model.mamba_depths": (1, 1, 1, 1)}, frames=1, cost=1.8)
+        return replace(
+            _with_mamba(base, layers, memory=0.98),
+            frames=8,
+            cost=base.cost + 0.7,
+            if_still={"model.clip_maximum": True},
+        )
+    layers, memory = (_LIGHT, 0.7) if "model.coarsest" in base.settings else ({}, 2.52)
+    return replace(_with_mamba(base, layers, memory), span_s=_SPAN_S)
 
 
 CANDIDATES = tuple(map(_extend_unet, UNET_CANDIDATES))

@@ -132,6 +132,10 @@ class IntactSam(MediViSTA):
             strength = self.config.jitter * send(moved, video.device)
             jitter = Jitter.draw(strength, clip.frames, video.shape[4] / video.shape[3])
             frames, image = jitter.frames(frames), jitter.features(image)
+        stage = None if any(prompts) else self.temporal_stage
+        if stage is not None:  # the features are bent after the encoder, so that they can come from the cache
+            views = stage.choose_views(batch)
+            frames, image = views.bend(frames), views.bend(image)
         image, halfway = image[:, :EMBEDDING], image[:, EMBEDDING:]
         features = Features(image, None)
         if self.pixel_branch is not None:
@@ -142,13 +146,14 @@ class IntactSam(MediViSTA):
         else:
             coarse = self._classes(features)
         fine = _at_frame_size(coarse) if jitter is None else jitter.undone(coarse, video.shape[3:])
+        fine = fine if stage is None else views.unbend(fine)
         if self.detail is not None:
             fine = run(self.detail, self.config.checkpointing, video.flatten(0, 1), fine, clip)
         logits = torch.unflatten(fine, 0, video.shape[:2])
         if any(prompts):
             logits = self._follow(logits, features, prompts, clip)
-        elif self.temporal_stage is not None:
-            logits = self.temporal_stage(video, logits, clip.real)
+        elif stage is not None:
+            logits = stage(video, logits, clip.real)
         return {self.output_name: logits}
 
     def embed(self, video: Tensor, real: Tensor | None = None) -> Tensor:

@@ -14,7 +14,8 @@ from medvid_standard.layers import TemporalStage
 from medvid_standard.layers._temporal_stage import cues
 from medvid_standard.layers._temporal_stage.examples import SegmentedClip, draw_example
 from medvid_standard.layers._temporal_stage.fitting import fit_stage
-from medvid_standard.layers._temporal_stage.stage import CHUNK, MARGIN, fit_parabolas
+from medvid_standard.layers._temporal_stage.stage import MARGIN, SECTION, fit_parabolas
+from medvid_standard.layers._temporal_stage.views import VIEW, Views, alternate_signs
 from medvid_vivim.config import VivimConfig
 from medvid_vivim.network.mamba import build_temporal_stage
 
@@ -44,7 +45,8 @@ def draw_beat(seed, frames=16):
 
 def make_clip(seed, frames=16):
     video, logits = draw_beat(seed, frames)
-    return SegmentedClip(cues.resize(video[0], 96), cues.add_background(logits[0]))
+    logits = cues.add_background(logits[0])
+    return SegmentedClip(cues.resize(video[0], 96), logits, 0.2 * (logits.roll(1, 3) - logits))
 
 
 @functools.cache
@@ -58,11 +60,18 @@ def dice(one, other):
     return float(2 * ((one > 0) & (other > 0)).sum() / ((one > 0).sum() + (other > 0).sum()))
 
 
-def cut(video, logits, size):
-    for first in range(0, length := video.shape[1], size):
-        frames = list(range(first, min(first + size, length)))
-        samples = [{"video": video[0, frame, None]} for frame in frames]
-        yield WindowBatch(frames, samples, {"mask": logits[0, frames, None]}, frames[-1] + 1)
+def follow(stage, video, logits, size, watch=lambda batch: batch):
+    """Give a video to the stage in batches of a size, with a network that answers with these logits."""
+
+    def segment(windows):
+        for frames, samples in windows:
+            yield watch(WindowBatch(frames, samples, {"mask": logits[0, frames, None]}, frames[-1] + 1))
+
+    windows = (
+        (frames.tolist(), [{"video": video[0, frame, None], "frame_index": frame[None]} for frame in frames])
+        for frames in torch.arange(video.shape[1]).split(size)
+    )
+    return stage.follow_video(windows, segment, "mask")
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -81,11 +90,11 @@ def test_neither_padding_nor_other_clips_change_a_clip(kind):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize(("frames", "size"), [(1, 4), (CHUNK + MARGIN, 1), (170, 7), (110, 100)])
+@pytest.mark.parametrize(("frames", "size"), [(1, 4), (SECTION + MARGIN, 1), (170, 7), (110, 100)])
 @torch.no_grad()
-def test_chunks_leave_no_seams(kind, frames, size):
+def test_sections_leave_no_seams(kind, frames, size):
     stage, (video, logits) = build(kind), draw_beat(0, frames)
-    batches = list(stage.follow_video(cut(video, logits, size), "mask"))
+    batches = list(follow(stage, video, logits, size))
     assert [frame for batch in batches for frame in batch.starts] == list(range(frames))
     found = torch.cat([batch.outputs["mask"][:, 0] for batch in batches])
     assert torch.allclose(found, stage(video, logits)[0], atol=1e-3)
@@ -96,10 +105,10 @@ def test_a_long_video_is_not_held():
 
     def watch(batch):
         held.append(weakref.ref(batch))
-        assert sum(each() is not None for each in held) <= (CHUNK + 2 * MARGIN) / 4 + 3
+        assert sum(each() is not None for each in held) <= (SECTION + 2 * MARGIN) / 4 + 3
         return batch
 
-    assert len(list(build("attention").follow_video(map(watch, cut(*draw_beat(0, 240), 4)), "mask"))) == 60
+    assert len(list(follow(build("attention"), *draw_beat(0, 240), 4, watch))) == 60
 
 
 @torch.no_grad()
@@ -120,6 +129,40 @@ def test_a_parabola_keeps_a_peak_that_an_average_flattens():
     assert float(shares.sum()) == pytest.approx(1)
     assert float((weights * peak).sum()) == pytest.approx(5)
     assert 8 < (shares * peak).sum() <= 9
+
+
+def test_an_overshoot_heightens_a_peak_and_leaves_a_steady_movement():
+    times = torch.arange(-3.0, 4).view(-1, 1, 1)
+    shares = fit_parabolas(torch.full((1, 7, 1, 1), 1 / 7), times, overshoot=0.5)
+    assert (shares * (9 - times**2)).sum() > 9
+    assert float((shares * (9 + times)).sum()) == pytest.approx(9)
+
+
+@pytest.mark.parametrize("size", [(48, 48), (32, 64)])
+def test_a_view_moves_the_centre_keeps_the_border_and_is_undone(size):
+    places = torch.stack(torch.meshgrid(*(torch.arange(float(side)) for side in size), indexing="ij")).expand(
+        3, 2, -1, -1
+    )
+    views = Views(torch.tensor([1.0, -1.0, 0.0]))
+    moves = views.bend(places) - places
+    assert (moves[:2, :, size[0] // 2, size[1] // 2].abs() > 0.5).all()
+    assert moves[2].abs().max() < 1e-4
+    assert moves[:, 0, [0, -1]].abs().max() < 0.2
+    assert moves[:, 1, :, [0, -1]].abs().max() < 0.2
+    assert (views.unbend(views.bend(places)) - places).abs().max() < 0.2
+
+
+@pytest.mark.parametrize(
+    ("kind", "strength", "wanted"), [("mamba", 1, [1, -1] * 3), ("mamba", 0, []), ("causal", 1, [])]
+)
+def test_only_a_trained_stage_that_sees_the_next_frame_alternates_views(kind, strength, wanted):
+    stage, (video, logits) = build(kind, strength), draw_beat(0, 6)
+    samples = [sample for batch in follow(stage, video, logits, 3) for sample in batch.samples]
+    assert [float(sample[VIEW]) for sample in samples if VIEW in sample] == wanted
+    signs = stage.choose_views({"video": video}).signs
+    assert ([] if signs is None else signs[signs != 0].tolist()) == wanted
+    assert stage.choose_views({"video": video[:, :1]}).signs is None
+    assert stage.train().choose_views({"video": video}).signs is None
 
 
 @pytest.mark.parametrize("frames", [4, 5, 16])
@@ -148,3 +191,11 @@ def test_a_trained_stage_bridges_an_unknown_disturbance_and_keeps_nothing_that_h
     found = stage(emptied, gone)
     assert (found[:, 8:] < 0).all()
     assert dice(found[:, :8], true[:, :8]) > 0.95
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["mamba", "attention"])
+def test_a_trained_stage_cancels_the_errors_of_alternating_views(kind):
+    video, true = draw_beat(100)
+    erring = true + 0.4 * alternate_signs(torch.arange(16)).view(-1, 1, 1, 1) * (true.roll(1, 4) - true)
+    assert 1 - dice(train(kind)(video, erring), true) < 0.6 * (1 - dice(erring, true))

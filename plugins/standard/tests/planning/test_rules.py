@@ -544,6 +544,21 @@ def test_one_recipe_serves_any_number_of_patients_and_masks(model, patients, lab
 
 
 @pytest.mark.parametrize(
+    ("length", "machine", "word", "depths"),
+    [
+        (60, LAPTOP, "seed=0", (0, 0, 0, 0)),
+        (60, SERVER, "seed=0", (0, 0, 0, 0)),
+        (60, LAPTOP, "model.mamba_depths=[0,0,0,2]", (0, 0, 0, 2)),
+        (2, LAPTOP, "seed=0", (0, 0, 1, 1)),
+        (60, SERVER, "clip.frames=4", (1, 1, 1, 1)),
+    ],
+)
+def test_vivim_scans_in_its_stage_or_else_before_its_decoder(length, machine, word, depths):
+    data = replace(MASKS, length=length, mean_length=length, labelled=length)
+    assert tuple(planned(data, word, machine=machine)[1].model.config.mamba_depths) == depths
+
+
+@pytest.mark.parametrize(
     ("model", "length", "word"),
     [
         ("vivim", 2, "seed=0"),

@@ -54,7 +54,7 @@ class PyramidVivim(nn.Module):
     """An image encoder, Vivim's Mamba layers over the clip at its four coarsest levels, and U-Net's decoder.
 
     The Mamba layers lie between encoder and decoder, not within the encoder: its pretrained stages get the input that
-    they were trained on. With a `TemporalStage`, they scan each frame by itself, and the stage scans along time.
+    they were trained on. With a `TemporalStage`, any such layers scan each frame alone, and the stage scans time.
     """
 
     def __init__(self, config: VivimConfig, output: OutputSpec) -> None:
@@ -84,10 +84,10 @@ class PyramidVivim(nn.Module):
 
     def forward(self, batch: Mapping[str, Any]) -> dict[str, Tensor]:
         """``video`` [B,T,C,H,W] -> logits [B,T,K,H,W]."""
+        if self.temporal_stage is not None:
+            return {self.output_name: self._segment_and_follow(batch)}
         video: Tensor = batch["video"]
         real = batch.get("frame_real", torch.ones(video.shape[:2], dtype=torch.bool, device=video.device))
-        if self.temporal_stage is not None:
-            return {self.output_name: self.temporal_stage(video, self._segment_each_frame(video), real)}
         if not (self.training and self.shuffle_frames):
             return {self.output_name: self._segment(video, real)}
         order = torch.rand(video.shape[1], device=video.device).argsort()
@@ -102,15 +102,19 @@ class PyramidVivim(nn.Module):
 
     def step(self, batch: Mapping[str, Any], state: StageState) -> tuple[dict[str, Tensor], StageState]:
         """Segment the next frames of a stream, and return the state after them."""
-        assert self.temporal_stage is not None  # otherwise there is no state
-        video, state = batch["video"], dict(state)
-        logits = self.temporal_stage(video, self._segment_each_frame(video), batch.get("frame_real"), state)
-        return {self.output_name: logits}, state
+        state = dict(state)
+        return {self.output_name: self._segment_and_follow(batch, state)}, state
 
-    def _segment_each_frame(self, video: Tensor) -> Tensor:
-        frames = video.flatten(0, 1)[:, None]
-        logits = self._segment(frames, frames.new_ones(frames.shape[:2], dtype=torch.bool))
-        return torch.unflatten(logits[:, 0], 0, video.shape[:2])
+    def _segment_and_follow(self, batch: Mapping[str, Any], state: StageState | None = None) -> Tensor:
+        """Segment each frame alone, and let the temporal stage correct the logits."""
+        assert self.temporal_stage is not None
+        video, views = batch["video"], self.temporal_stage.choose_views(batch)
+        frames = views.bend(video.flatten(0, 1))[:, None]
+        single = views.unbend(self._segment(frames, frames.new_ones(frames.shape[:2], dtype=torch.bool))[:, 0])
+        logits: Tensor = self.temporal_stage(
+            video, torch.unflatten(single, 0, video.shape[:2]), batch.get("frame_real"), state
+        )
+        return logits
 
     def _segment(self, video: Tensor, real: Tensor) -> Tensor:
         levels = self.encoder(video.flatten(0, 1))

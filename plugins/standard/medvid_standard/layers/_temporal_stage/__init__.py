@@ -1,5 +1,6 @@
 """The temporal stage, which corrects the masks of single frames with those of their neighbours.
 
+- ``views`` bends even and odd frames apart, before the network sees them.
 - ``cues`` reduces pictures and masks to what the stage looks at.
 - ``stage`` is the network, for clips, whole videos and streams.
 - ``examples`` makes disturbed clips, and ``fitting`` trains the stage on them.

@@ -17,6 +17,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from medvid_standard.layers._temporal_stage.cues import MASK_SIDE, PICTURE_SIDE, resize
+from medvid_standard.layers._temporal_stage.views import alternate_signs
 
 Random = np.random.Generator
 
@@ -26,14 +27,24 @@ _DISTURBED, _HURRIED, _CUT, _LEAVING = 0.8, 0.2, 0.1, 0.25
 _SHAKY = 0.1
 """The share with unsteady masks. A network is steadier on its training videos than it will be on others."""
 
+_UNFAMILIAR = 1.5
+"""For the same reason, the difference between the views is enlarged by this factor."""
+
 _LONGEST_DISTURBANCE = 5
 
 
 class SegmentedClip(NamedTuple):
-    """Consecutive grey pictures [T,1,96,96] from 0 to 1, and the network's logits for each alone, [T,K,48,48]."""
+    """Consecutive frames, and what the network makes of each alone.
+
+    Attributes:
+        pictures: grey, from 0 to 1, [T,1,96,96].
+        logits: the mean over the two views, [T,K,48,48].
+        view_error: what the first view adds to these logits, and the second takes away.
+    """
 
     pictures: Tensor
     logits: Tensor
+    view_error: Tensor
 
 
 def draw_example(clips: Sequence[SegmentedClip], random: Random) -> tuple[SegmentedClip, SegmentedClip]:
@@ -48,7 +59,9 @@ def draw_example(clips: Sequence[SegmentedClip], random: Random) -> tuple[Segmen
         clean = _remove_structures(clean, moment, random)
     if random.random() < 0.5:
         clean = SegmentedClip(*(each.flip(0) for each in clean))
-    shown = _shake_masks(clean, random) if random.random() < _SHAKY else clean
+    signs = alternate_signs(torch.arange(len(clean.logits)) + int(random.integers(2))).view(-1, 1, 1, 1)
+    shown = clean._replace(logits=clean.logits + _UNFAMILIAR * signs * clean.view_error)
+    shown = _shake_masks(shown, random) if random.random() < _SHAKY else shown
     return clean, _disturb(shown, random) if random.random() < _DISTURBED else shown
 
 
@@ -56,9 +69,9 @@ def _vary(clip: SegmentedClip, random: Random) -> SegmentedClip:
     """Change the speed, the orientation and the exposure of a clip."""
     stride = 2 if random.random() < _HURRIED and len(clip.pictures) > 4 else 1
     turns, flips = int(random.integers(4)), [3] * int(random.integers(2))
-    pictures, logits = (each[::stride].rot90(turns, (2, 3)).flip(flips).contiguous() for each in clip)
+    pictures, *masks = (each[::stride].rot90(turns, (2, 3)).flip(flips).contiguous() for each in clip)
     gamma, gain = np.exp(random.uniform((-0.4, -1.0), (0.4, 0.4))).tolist()
-    return SegmentedClip((gain * pictures**gamma).clamp(max=1), logits)
+    return SegmentedClip((gain * pictures**gamma).clamp(max=1), *masks)
 
 
 def _remove_structures(clip: SegmentedClip, moment: int, random: Random) -> SegmentedClip:
@@ -83,7 +96,7 @@ def _shake_masks(clip: SegmentedClip, random: Random) -> SegmentedClip:
 
 def _disturb(clip: SegmentedClip, random: Random) -> SegmentedClip:
     """Lay a blot over a run of frames, and damage their masks beneath it or everywhere."""
-    pictures, logits = (each.clone() for each in clip)
+    pictures, logits = clip.pictures.clone(), clip.logits.clone()
     count = int(random.integers(1, 1 + min(_LONGEST_DISTURBANCE, len(pictures) // 2)))
     first = int(random.integers(len(pictures) - count + 1))
     run = slice(first, first + count)
@@ -91,8 +104,8 @@ def _disturb(clip: SegmentedClip, random: Random) -> SegmentedClip:
     blot = _draw_blot(foreground, count, random)
     pictures[run] = pictures[run].lerp(_spoil_pictures(pictures[run], random), blot).clamp(0, 1)
     damaged = _damage_masks(logits[run], float(foreground.mean()), random)
-    logits[run] = logits[run].lerp(damaged, resize(blot, MASK_SIDE)) if random.random() < 0.7 else damaged
-    return SegmentedClip(pictures, logits)
+    logits[run] = logits[run].lerp(damaged, resize(blot, MASK_SIDE)) if random.random() < 0.4 else damaged
+    return clip._replace(pictures=pictures, logits=logits)
 
 
 def _draw_blot(foreground: Tensor, frames: int, random: Random) -> Tensor:

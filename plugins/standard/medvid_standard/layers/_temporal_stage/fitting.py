@@ -18,16 +18,17 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from medvid_core.data import Case, collate, list_labelled_frames, to_device
+from medvid_core.data import Batch, Case, collate, list_labelled_frames, to_device
 from medvid_core.errors import DataError
 from medvid_core.runtime import Progress
 from medvid_core.training import Session
 from medvid_standard.layers._temporal_stage import CLIP_FRAMES, LEAST_FRAMES, cues
 from medvid_standard.layers._temporal_stage.examples import Random, SegmentedClip, draw_example
+from medvid_standard.layers._temporal_stage.views import VIEW
 
 _USUAL_STEPS, _WARM_UP_STEPS, _LEARNING_RATE = 600, 20, 6e-3
 
-_DOUBT_WEIGHT, _AREA_WEIGHT = 0.3, 0.3
+_AREA_WEIGHT = 0.3
 
 _LEAST_AREA = 5.0
 """So many pixels are added to each area, so that a class that is absent or tiny does not rule the loss."""
@@ -63,21 +64,26 @@ def _choose_clips(videos: Sequence[Case], count: int, random: Random) -> list[tu
 
 @torch.no_grad()
 def _segment_clips(stage: Any, session: Session, count: int, random: Random) -> Iterator[SegmentedClip]:
-    """Yield clips of the training videos with the network's masks for each frame alone."""
+    """Yield clips of the training videos with the network's masks for each frame alone, in the stage's views."""
     videos = [session.training_cases[number] for number in sorted({item.case for item in session.items})]
     videos = [video for video in videos if video.frames >= LEAST_FRAMES and video.mask_count]
     network, windows, output = session.network, session.scorer.windows, session.scorer.masks
     assert output is not None
     plan = replace(windows.clips, config=replace(windows.clip, frames=1, overlap=0)).adapt_to(network)
+
+    def segment(batch: Batch, sign: float) -> Tensor:
+        shown = to_device({**batch, VIEW: torch.full(batch["frame_real"].shape, float(sign))}, windows.device)
+        return cues.resize(cues.add_background(network(shown)[output.name][:, 0].float().cpu()), cues.MASK_SIDE)
+
     for video, frames in session.progress.track(_choose_clips(videos, count, random), "clips for the temporal stage"):
         pictures, logits = [], []
         with suppress(DataError):  # the other clips are enough
             for _, samples in replace(windows, clips=plan, only=tuple(frames)).batches(video):
                 batch = collate(samples)
-                answer = network(to_device(batch, windows.device))[output.name][:, 0].float().cpu()
                 pictures.append(stage.extract_pictures(batch["video"][:, 0]))
-                logits.append(cues.resize(cues.add_background(answer), cues.MASK_SIDE))
-            yield SegmentedClip(torch.cat(pictures), torch.cat(logits))
+                logits.append(torch.stack([segment(batch, sign) for sign in ((0,) if stage.causal else (1, -1))]))
+            in_views = torch.cat(logits, 1)
+            yield SegmentedClip(torch.cat(pictures), in_views.mean(0), in_views[0] - in_views.mean(0))
 
 
 @torch.enable_grad()
@@ -85,14 +91,16 @@ def fit_stage(stage: Any, clips: Sequence[SegmentedClip], steps: int, random: Ra
     """Train a `TemporalStage` on the CPU, with one example in each step."""
     from medvid.training import Muon  # predicting needs nothing of the program
 
+    nn.init.zeros_(stage.strength)
     optimizer = Muon([{"params": list(stage.parameters()), "weight_decay": 0.0}], _LEARNING_RATE, (0.9, 0.99), 0.9)
     for step in progress.track(range(steps), "temporal stage"):
         optimizer.param_groups[0]["lr"] = _LEARNING_RATE * min((step + 1) / _WARM_UP_STEPS, 1 - step / steps)
         clean, disturbed = draw_example(clips, random)
-        logits, doubt = stage.correct(*disturbed, torch.ones(1, len(clean.logits), dtype=torch.bool))
+        real = torch.ones(1, len(clean.logits), dtype=torch.bool)
+        logits, doubt = stage.correct(disturbed.pictures, disturbed.logits, real)
         loss = _compare_masks(logits, clean.logits.softmax(1))
         is_disturbed = _measure_disturbance(clean, disturbed).expand_as(doubt)
-        torch.autograd.backward(loss + _DOUBT_WEIGHT * F.binary_cross_entropy_with_logits(doubt, is_disturbed))
+        torch.autograd.backward(loss + F.binary_cross_entropy_with_logits(doubt, is_disturbed))
         nn.utils.clip_grad_norm_(stage.parameters(), 1.0)
         optimizer.step()
         optimizer.zero_grad()

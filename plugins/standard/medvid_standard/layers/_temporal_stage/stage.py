@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple, cast
 
@@ -15,14 +15,15 @@ from medvid_core.inference import WindowBatch
 from medvid_core.training import Session
 from medvid_standard.layers._temporal_stage import cues
 from medvid_standard.layers._temporal_stage.fitting import fit_after_training
+from medvid_standard.layers._temporal_stage.views import VIEW, Views, alternate_signs
 
 DISTANCES = (1, 2, 3, 4, 6)
 """A mask is corrected with those that lie so many frames away. No structure can be kept for longer."""
 
 REACH = max(DISTANCES)
 
-CHUNK, MARGIN = 64, 3 * REACH
-"""A long video is corrected in chunks of about so many frames, with a margin that holds all that still affects them."""
+SECTION, MARGIN = 64, 3 * REACH
+"""A long video is corrected in sections of about so many frames, with margins that hold all that affects them."""
 
 _SUREST = 10.0
 """A neighbour's logits count only down to this distance from its likeliest class, so that it can be outvoted."""
@@ -30,9 +31,14 @@ _SUREST = 10.0
 _RIDGE = 0.02
 """The penalty on the slope and the curvature in `fit_parabolas`, which limits how far they are extrapolated."""
 
+_OVERSHOOT = 0.8
+"""In a new video, a network is least sure at the extremes of a movement, and other frames would outvote them."""
+
 _HIDDEN = 12
 
 _Batches = list[WindowBatch]
+_Frames = tuple[list[int], list[dict[str, Any]]]  # their numbers and their samples
+_Segment = Callable[[Iterable[_Frames]], Iterator[WindowBatch]]
 
 StageState = dict[str, Any]
 """What a causal stage keeps of the past. A stream begins with an empty dict."""
@@ -58,7 +64,8 @@ class TemporalStage(nn.Module):
     these weights, gives the frame's new logits. Unlike an average, it does not flatten the extremes of a movement.
 
     Make it the attribute ``temporal_stage`` of a network, and list ``temporal_stage.*`` under the model's
-    ``unused_parameters``. It trains itself once the rest of the network is trained.
+    ``unused_parameters``. It trains itself once the rest of the network is trained. For better masks at no cost, let
+    the network bend its input into the views of `choose_views`, and unbend its logits.
 
     Args:
         mixer: maps tokens [B,T,`WIDTH`], and which of them are no padding [B,T], to tokens. It should forget within
@@ -90,6 +97,19 @@ class TemporalStage(nn.Module):
         self.nearness = nn.Parameter(-(self.times.abs() + 0.5 * (self.times != 0)) / 3)
         self.strength = nn.Parameter(torch.zeros(1))  # fitting sets it to 1
         nn.init.zeros_(self.score.weight)
+
+    def choose_views(self, batch: Mapping[str, Any]) -> Views:
+        """Return the views in which the network should segment the B*T frames of a batch.
+
+        Frames are bent only if the stage blends them, and not for a causal stage: it takes the next frame to cancel
+        the difference between the views.
+        """
+        clips, frames = batch["video"].shape[:2]
+        if VIEW in batch:
+            return Views(batch[VIEW].flatten())
+        if self.training or self.causal or frames == 1:
+            return Views()
+        return Views(self.strength * alternate_signs(torch.arange(frames, device=self.strength.device)).repeat(clips))
 
     def forward(
         self, video: Tensor, logits: Tensor, real: Tensor | None = None, state: StageState | None = None
@@ -150,7 +170,8 @@ class TemporalStage(nn.Module):
         distrust = gather("distrust", F.softplus(doubt))
         # The factors let nearness and distrust reach their range within a few hundred steps.
         scores = (affinity + 4.5 * self.nearness - 4 * distrust).masked_fill(exists[:, :, 0] == 0, -1e4)
-        return fit_parabolas(scores.softmax(1), self.times), doubt
+        overshoot = 0.0 if self.causal else _OVERSHOOT * self.strength  # none in fitting, which would learn to undo it
+        return fit_parabolas(scores.softmax(1), self.times, overshoot), doubt
 
     def _encode(self, looks: Tensor, changes: Tensor, foreground: Tensor) -> Tensor:
         """Return features [N,WIDTH,12,12] of each place, which also hold their mean over the structures."""
@@ -169,32 +190,38 @@ class TemporalStage(nn.Module):
         return torch.unflatten(tokens, 0, (-1, places)).permute(0, 2, 3, 1).reshape(features.shape)
 
     @torch.no_grad()
-    def follow_video(self, batches: Iterable[WindowBatch], output: str) -> Iterator[WindowBatch]:
-        """Take all frames of a video in order, as windows of one frame, and yield them with corrected logits."""
+    def follow_video(self, frames: Iterable[_Frames], segment: _Segment, output: str) -> Iterator[WindowBatch]:
+        """Yield all frames of a video with corrected logits.
+
+        Args:
+            frames: all of them in order, as windows of one frame.
+            segment: runs the network over such windows.
+            output: the name of its masks.
+        """
         if not self.strength:  # it is not trained yet
-            yield from batches
+            yield from segment(frames)
         elif self.causal:
             state: StageState = {}
-            for batch in batches:
+            for batch in segment(frames):
                 video, logits = self._unpack(batch, output)
                 yield replace(batch, outputs={output: self(video[None], logits[None], state=state).transpose(0, 1)})
         else:
-            for chunk, with_margins in _cut_into_chunks(batches):
-                yield from self._correct_chunk(chunk, with_margins, output)
+            for section, with_margins in _cut_into_sections(segment(map(_assign_views, frames))):
+                yield from self._correct_section(section, with_margins, output)
 
     def _unpack(self, batch: WindowBatch, output: str) -> tuple[Tensor, Tensor]:
         """Return frames [N,C,H,W] and logits [N,K,H,W] on the stage's device."""
         video = torch.cat([sample["video"] for sample in batch.samples])
         return video.to(self.times), batch.outputs[output][:, 0].to(self.times)
 
-    def _correct_chunk(self, chunk: _Batches, with_margins: _Batches, output: str) -> Iterator[WindowBatch]:
+    def _correct_section(self, section: _Batches, with_margins: _Batches, output: str) -> Iterator[WindowBatch]:
         """Weigh all frames together at a small size. At their full size, only a few are on the device at a time."""
         unpacked = (self._unpack(batch, output) for batch in with_margins)
         small = [(self.extract_pictures(video), cues.resize(logits, cues.MASK_SIDE)) for video, logits in unpacked]
         pictures, masks = map(torch.cat, zip(*small, strict=True))
         shares, _ = self._weigh(pictures, masks, pictures.new_ones(1, len(masks), dtype=torch.bool), {})
         frames = [logits for batch in with_margins for logits in batch.outputs[output][:, 0]]
-        for batch in chunk:
+        for batch in section:
             first, count = batch.starts[0] - with_margins[0].starts[0], len(batch.starts)
             around = np.arange(first - REACH, first + count + REACH).clip(0, len(frames) - 1)
             logits = torch.stack([frames[number] for number in around]).to(self.times)
@@ -208,17 +235,22 @@ class TemporalStage(nn.Module):
         fit_after_training(self, session)
 
 
-def _cut_into_chunks(batches: Iterable[WindowBatch]) -> Iterator[tuple[_Batches, _Batches]]:
-    """Yield the batches of each chunk, without and with its margins."""
+def _assign_views(frames: _Frames) -> _Frames:
+    numbers, samples = frames
+    return numbers, [{**each, VIEW: alternate_signs(each["frame_index"])} for each in samples]
+
+
+def _cut_into_sections(batches: Iterable[WindowBatch]) -> Iterator[tuple[_Batches, _Batches]]:
+    """Yield the batches of each section, without and with its margins."""
     held: _Batches = []
     finished = 0
     for batch in batches:
         held.append(batch)
-        chunk = [each for each in held if finished < each.following <= batch.following - MARGIN]
-        if chunk and chunk[-1].following >= finished + CHUNK:
-            yield chunk, held
-            finished = chunk[-1].following
-            chunk.clear()  # in place, since the caller still holds both lists
+        section = [each for each in held if finished < each.following <= batch.following - MARGIN]
+        if section and section[-1].following >= finished + SECTION:
+            yield section, held
+            finished = section[-1].following
+            section.clear()  # in place, since the caller still holds both lists
             held[:] = [each for each in held if each.following > finished - MARGIN]
     yield [each for each in held if each.following > finished], held
 
@@ -241,18 +273,19 @@ def _blend(logits: Tensor, neighbours: list[Tensor], shares: Tensor) -> Tensor:
     return logits
 
 
-def fit_parabolas(weights: Tensor, times: Tensor) -> Tensor:
+def fit_parabolas(weights: Tensor, times: Tensor, overshoot: Tensor | float = 0.0) -> Tensor:
     """Return each neighbour's share in the value, at time 0, of a parabola that is fitted by weighted least squares.
 
     Args:
         weights: of the D neighbours, [N,D,h,w]. They add up to 1, as do the shares, some of which are negative.
         times: the neighbours' distances in frames, [D,1,1].
+        overshoot: the fit goes this much farther beyond the weighted mean, as far as that is due to its curvature.
     """
     first, second, third, fourth = ((weights * times**power).sum(1, keepdim=True) for power in (1, 2, 3, 4))
     linear_variance = (1 + _RIDGE) * second - first**2 + 0.01
     square_variance = (1 + _RIDGE) * fourth - second**2 + 0.01
     covariance = third - first * second
     determinant = linear_variance * square_variance - covariance**2
-    slope = (square_variance * first - covariance * second) / determinant
-    curvature = (linear_variance * second - covariance * first) / determinant
+    slope = (square_variance * first - covariance * (1 + overshoot) * second) / determinant
+    curvature = (linear_variance * (1 + overshoot) * second - covariance * first) / determinant
     return weights * (1 - slope * (times - first) - curvature * (times**2 - second))

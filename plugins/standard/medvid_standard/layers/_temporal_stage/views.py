@@ -1,0 +1,60 @@
+"""Show the network even and odd frames in two views, which are bent in opposite directions.
+
+The network errs differently in each view. When the stage then blends neighbouring frames, it gains what test-time
+augmentation would, although each frame is segmented only once.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+
+VIEW = "view"
+"""The key under which a batch may give `Views.signs`, [B,T]."""
+
+_SHIFT, _TURN = 0.07, 0.25
+"""How far the centre of a frame moves, as a share of half its side, and by how many radians it turns."""
+
+
+class Views(NamedTuple):
+    """How N frames are bent. Their border stays in its place, so nothing leaves the picture.
+
+    Attributes:
+        signs: 1 and -1 for the two views, and 0 for a frame as it is, [N]. None leaves all frames as they are.
+    """
+
+    signs: Tensor | None = None
+
+    def bend(self, maps: Tensor) -> Tensor:
+        """Return frames or their features [N,C,H,W] in these views."""
+        return maps if self.signs is None else _warp(maps, self.signs)
+
+    def unbend(self, maps: Tensor) -> Tensor:
+        """Undo `bend`."""
+        return maps if self.signs is None else _warp(maps, -self.signs)
+
+
+def alternate_signs(frames: Tensor) -> Tensor:
+    """Return `Views.signs` for these frame numbers."""
+    return 1.0 - 2 * (frames % 2)
+
+
+def _warp(maps: Tensor, signs: Tensor) -> Tensor:
+    """Shift, turn and shift again. Since this is symmetric, the opposite signs undo it."""
+    device = torch.device("cpu") if maps.device.type == "mps" else maps.device  # older PyTorch lacks the padding there
+    signs = signs.to(device, torch.float32).view(-1, 1, 1)
+    rows, columns = ((torch.arange(side, device=device) + 0.5) * 2 / side - 1 for side in maps.shape[2:])
+    shift = _SHIFT / 2 * signs
+    x, y = _shift_inside(columns, shift), _shift_inside(rows[:, None], -shift)
+    angle = _TURN * signs * (1 - x * x - y * y).clamp(min=0)
+    x, y = x * angle.cos() - y * angle.sin(), x * angle.sin() + y * angle.cos()
+    grid = torch.stack([_shift_inside(x, shift), _shift_inside(y, -shift)], -1)
+    return F.grid_sample(maps.to(grid), grid, padding_mode="border", align_corners=False).to(maps)
+
+
+def _shift_inside(places: Tensor, shift: Tensor) -> Tensor:
+    """Move the places between -1 and 1, but not these two ends. The opposite shift moves them back."""
+    return (places + shift) / (1 + shift * places)
