@@ -31,7 +31,7 @@ _SUREST = 10.0
 _RIDGE = 0.02
 """The penalty on the slope and the curvature in `fit_parabolas`, which limits how far they are extrapolated."""
 
-_OVERSHOOT = 0.8
+_OVERSHOOT = 0.5
 """In a new video, a network is least sure at the extremes of a movement, and other frames would outvote them."""
 
 _HIDDEN = 12
