@@ -14,7 +14,7 @@ _STEP_S = 0.05
 """The seconds in which a core trains the stage for one step. More cores hardly help."""
 
 _STEPS_SHARE, _LEAST_STEPS, _MOST_STEPS = 0.07, 300, 1500
-_CLIPS_SHARE, _LEAST_CLIPS, _MOST_CLIPS = 0.02, 6, 96
+_CLIPS_SHARE, _LEAST_CLIPS, _MOST_CLIPS = 0.035, 6, 96
 
 
 def choose_temporal_stage(outline: Outline, is_required: bool = False) -> Iterator[Choice]:
@@ -44,7 +44,7 @@ def budget_stage(fixed: Settings, budget_s: float, frame_s: float, slowness: flo
     Args:
         fixed: the settings that are already chosen.
         budget_s: the seconds for the whole run.
-        frame_s: the seconds to read and segment a frame.
+        frame_s: the seconds to read a frame, and to segment it in both views.
         slowness: see `Machine`.
     """
     if not fixed.get("model.temporal_stage"):

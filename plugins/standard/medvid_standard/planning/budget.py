@@ -411,7 +411,7 @@ class Schedule:
     def stage(self) -> StageBudget | None:
         """The training of the network's temporal stage, if it has one. Only labelled frames are encoded already."""
         encoding_s = self._encoder_s * max(0.0, 1 - self.data.labelled / self.data.mean_length)
-        frame_s = (self._costs["forward_s"] + self._costs["reading_s"] + encoding_s) / self.frames
+        frame_s = (2 * self._costs["forward_s"] + self._costs["reading_s"] + encoding_s) / self.frames
         return budget_stage(self.fixed, self.budget_s, frame_s, self.machine.slowness)
 
     @property
