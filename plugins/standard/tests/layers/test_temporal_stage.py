@@ -136,6 +136,8 @@ def test_an_overshoot_heightens_a_peak_and_leaves_a_steady_movement():
     shares = fit_parabolas(torch.full((1, 7, 1, 1), 1 / 7), times, overshoot=0.5)
     assert (shares * (9 - times**2)).sum() > 9
     assert float((shares * (9 + times)).sum()) == pytest.approx(9)
+    at_the_end = torch.full((1, 4, 1, 1), 1 / 4), times[:4]
+    assert torch.equal(fit_parabolas(*at_the_end, overshoot=0.5), fit_parabolas(*at_the_end))
 
 
 @pytest.mark.parametrize("size", [(48, 48), (32, 64)])

@@ -170,7 +170,7 @@ class TemporalStage(nn.Module):
         distrust = gather("distrust", F.softplus(doubt))
         # The factors let nearness and distrust reach their range within a few hundred steps.
         scores = (affinity + 4.5 * self.nearness - 4 * distrust).masked_fill(exists[:, :, 0] == 0, -1e4)
-        overshoot = 0.0 if self.causal else _OVERSHOOT * self.strength  # none in fitting, which would learn to undo it
+        overshoot = _OVERSHOOT * self.strength  # there is none in fitting, which would learn to undo it
         return fit_parabolas(scores.softmax(1), self.times, overshoot), doubt
 
     def _encode(self, looks: Tensor, changes: Tensor, foreground: Tensor) -> Tensor:
@@ -279,13 +279,16 @@ def fit_parabolas(weights: Tensor, times: Tensor, overshoot: Tensor | float = 0.
     Args:
         weights: of the D neighbours, [N,D,h,w]. They add up to 1, as do the shares, some of which are negative.
         times: the neighbours' distances in frames, [D,1,1].
-        overshoot: the fit goes this much farther beyond the weighted mean, as far as that is due to its curvature.
+        overshoot: the share by which a peak is raised further above the weighted mean. It has no effect unless there
+            are neighbours on both sides.
     """
     first, second, third, fourth = ((weights * times**power).sum(1, keepdim=True) for power in (1, 2, 3, 4))
     linear_variance = (1 + _RIDGE) * second - first**2 + 0.01
     square_variance = (1 + _RIDGE) * fourth - second**2 + 0.01
     covariance = third - first * second
     determinant = linear_variance * square_variance - covariance**2
-    slope = (square_variance * first - covariance * (1 + overshoot) * second) / determinant
-    curvature = (linear_variance * (1 + overshoot) * second - covariance * first) / determinant
+    before, after = ((weights * each.relu() ** 2).sum(1, keepdim=True) for each in (-times, times))
+    reach = second + 2 * overshoot * torch.minimum(before, after)
+    slope = (square_variance * first - covariance * reach) / determinant
+    curvature = (linear_variance * reach - covariance * first) / determinant
     return weights * (1 - slope * (times - first) - curvature * (times**2 - second))
