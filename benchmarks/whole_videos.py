@@ -111,7 +111,7 @@ def score_video(
     else:
         scores = score_heartbeat(found, true)
     trials = {"shadow": ("shadow", 2 * len(frames) // 3)}
-    if all_kinds and name in YORK_TABLES:
+    if all_kinds and name == "york":
         trials |= {kind: (kind, 2 * len(frames) // 3) for kind in DISTURBANCES}
         trials["shadow in systole"] = "shadow", len(frames) // 4
     for title, (kind, first) in trials.items():
