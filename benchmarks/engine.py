@@ -57,6 +57,8 @@ def planned_session(model: str, folder: Path) -> Session:
     candidate = next(each for each in spec.candidates if summary in each.summary)
     weights = next(each for each in spec.card.weights if each.name == candidate.weights)
     shape = {"train.batch_size": clips, "clip.frames": frames, "clip.size": size, "train.epochs": 10_000}
+    if model == "vivim":  # on clips, the plan gives it these layers
+        shape["model.mamba_depths"] = (0, 0, 1, 1)
     plan = Plan((Choice("network", "", {**weights.settings, **candidate.settings, **shape}),))
     composed = compose(registry, model, None, [*DATA[model].split(), f"cache={folder / 'cache'}"], plan=plan)
     return open_session(Start(composed=composed, registry=registry, directory=folder))

@@ -53,6 +53,8 @@ class Recipe:
         candidate = next(each for each in spec.candidates if each.summary.startswith(self.summary))
         settings = {**next((each.settings for each in spec.card.weights if each.name == candidate.weights), {})}
         settings |= {**candidate.settings, "clip.size": self.size}
+        if self.model == "vivim":  # on clips, the plan gives it these layers
+            settings["model.mamba_depths"] = (0, 0, 1, 1) if "model.coarsest" in settings else (1, 1, 1, 1)
         # The rivals of CNN-Mamba have no network for motion.
         for key, value in (("model.prompt_rate", 0), ("model.encoder_size", self.size[0]), ("model.motion_size", 0)):
             if key in settings:

@@ -166,7 +166,7 @@ def _segment(
 
     if prompts is not None and prompts.frames:
         batches = activate_all(prompts.batches(model, output, case, windows))
-    elif windows.clip.frames == 1 and (stage := get_temporal_stage(model, windows)):
+    elif windows.clip.frames == 1 and case.frames > 1 and (stage := get_temporal_stage(model, windows)):
         chunks = chunks or replace(windows, clips=windows.clips.adapt_to(model)).batches(case)
         batches = activate_all(stage.follow_video(chunks, partial(_batches, model, case, windows, dict), output.name))
     elif keeps_state(model, windows):

@@ -80,6 +80,7 @@ def test_the_exported_script_follows_a_long_video(name, settings, tmp_path):
     case = golden_case(model.medvid, 40)
     alone = answers(model, case, 0)["mask"]
     model.temporal_stage.strength.data.fill_(1)
+    model.temporal_stage.bending.fill_(not model.temporal_stage.causal)
     export(model, tmp_path)
     script = runpy.run_path(str(tmp_path / "predict.py"))["Model"](tmp_path / "model.onnx")
     wanted, found = answers(model, case, 0)["mask"], script.predict(arrays(case))["mask"]

@@ -8,8 +8,8 @@ from medvid_core.plan import Choice
 from medvid_standard.planning import Outline, choose_temporal_stage
 from medvid_standard.unet import choose_exposure
 
-_OF_CLIPS, _CLIP_FRAMES = ("model.clip_statistics", "model.clip_maximum", "model.shuffle_frames"), 4
-"""The settings that have no meaning for single frames, and the length of the clips that they get."""
+_OF_CLIPS = ("model.clip_statistics", "model.clip_maximum", "model.shuffle_frames")
+"""The settings that have no meaning for single frames."""
 
 
 def choose_settings(outline: Outline) -> Iterator[Choice]:
@@ -19,17 +19,16 @@ def choose_settings(outline: Outline) -> Iterator[Choice]:
     if not settings["model.encoder"]:
         return
     is_required = settings["model.causal"] or settings["model.temporal_stage"]
-    reads_clips = not is_required and any(settings[key] for key in _OF_CLIPS)
-    stage = [] if reads_clips else list(choose_temporal_stage(outline, is_required))
+    needs_clips = not is_required and any(settings[key] for key in _OF_CLIPS)
+    stage = [] if needs_clips else list(choose_temporal_stage(outline, is_required))
     yield from stage
     if settings["clip.patch"]:  # these candidates have their own clips and layers
         return
-    if reads_clips:
-        frames = min(_CLIP_FRAMES, outline.data.length)
-        yield Choice("motion", "your settings or weights are for a network that reads clips", {"clip.frames": frames})
     if stage:
-        reason = "Mamba scans only in the temporal stage: within a frame, it would gain less than more steps do"
+        reason = "Mamba scans only in the temporal stage, which leaves time for more training steps"
         yield Choice("layers", reason, {"model.mamba_depths": (0, 0, 0, 0)})
-    else:
-        depths = (1, 1, 1, 1) if settings["model.coarsest"] == 32 else (0, 0, 1, 1)
-        yield Choice("layers", "Mamba scans the encoder's features, before the decoder", {"model.mamba_depths": depths})
+        return
+    depths = (1, 1, 1, 1) if settings["model.coarsest"] == 32 else (0, 0, 1, 1)
+    yield Choice("layers", "Mamba scans the encoder's features, before the decoder", {"model.mamba_depths": depths})
+    if not needs_clips and outline.data.length <= 2:
+        yield Choice("motion", "the network learns from single frames: two cannot show a movement", {"clip.frames": 1})

@@ -32,14 +32,16 @@ WEIGHTS = (
 _LIGHT: Settings = {"model.state_size": 8, "model.expansion": 1}
 
 _SPAN_S = 0.8
-"""If the user asks for clips, one spans about a heartbeat. Closer frames are too alike to tell each other much."""
+"""Without a temporal stage, a clip spans about a heartbeat. Closer frames tell each other little."""
 
 
-def _with_mamba(base: Candidate, layers: Settings, memory: float) -> Candidate:
+def _with_mamba(base: Candidate, layers: Settings, frames: int, memory: float) -> Candidate:
     return replace(
         base,
         summary=f"Mamba layers on {base.summary}",
         settings={**base.settings, "loss": "dice-ce", **layers},
+        frames=frames,
+        span_s=0.0 if base.patches else _SPAN_S,
         memory=base.memory + memory,  # with the scan in plain PyTorch, which keeps the most
         inspect="medvid_vivim._choices:choose_settings",
     )
@@ -49,14 +51,11 @@ def _extend_unet(base: Candidate) -> Candidate:
     """Add Mamba layers to a U-Net. On whole frames, the data decide where they lie: see ``_choices.py``."""
     if base.patches:
         layers = {**_LIGHT, "model.mamba_depths": (0, 0, 0, 1), "model.mamba_start": "identity"}
-        return replace(
-            _with_mamba(base, layers, memory=0.98),
-            frames=8,
-            cost=base.cost + 0.7,
-            if_still={"model.clip_maximum": True},
-        )
-    layers, memory = (_LIGHT, 0.7) if "model.coarsest" in base.settings else ({}, 2.52)
-    return replace(_with_mamba(base, layers, memory), span_s=_SPAN_S)
+        on_patches = _with_mamba(base, layers, frames=8, memory=0.98)
+        return replace(on_patches, cost=base.cost + 0.7, if_still={"model.clip_maximum": True})
+    if "model.coarsest" in base.settings:
+        return _with_mamba(base, _LIGHT, frames=4, memory=0.7)
+    return _with_mamba(base, {}, frames=5, memory=2.52)
 
 
 CANDIDATES = tuple(map(_extend_unet, UNET_CANDIDATES))

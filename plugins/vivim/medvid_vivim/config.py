@@ -100,7 +100,7 @@ class VivimConfig:
             frames of the video. It steadies the masks, and carries them through brief disturbances. It is trained last,
             for ``train.temporal_steps``.
         causal: the temporal stage uses only earlier frames, so that the model can run on a live stream. With
-            ``preset=auto``, this is the only setting that you need.
+            ``preset=auto``, it turns ``temporal_stage`` on, unless you start from a trained model that has none.
     """
 
     variant: str = "mit_b3"

@@ -29,6 +29,7 @@ def build(kind, strength=1.0):
     else:
         stage = build_temporal_stage(VivimConfig(causal=kind == "causal"))
     stage.strength.data.fill_(strength)
+    stage.bending.fill_(strength * (kind != "causal"))
     stage.normalisation.copy_(torch.tensor([0.0, 1.0]))
     return stage.eval()
 
@@ -68,7 +69,7 @@ def follow(stage, video, logits, size, watch=lambda batch: batch):
             yield watch(WindowBatch(frames, samples, {"mask": logits[0, frames, None]}, frames[-1] + 1))
 
     windows = (
-        (frames.tolist(), [{"video": video[0, frame, None], "frame_index": frame[None]} for frame in frames])
+        (frames.tolist(), [{"video": video[0, frame, None]} for frame in frames])
         for frames in torch.arange(video.shape[1]).split(size)
     )
     return stage.follow_video(windows, segment, "mask")
@@ -201,3 +202,12 @@ def test_a_trained_stage_cancels_the_errors_of_alternating_views(kind):
     video, true = draw_beat(100)
     erring = true + 0.4 * alternate_signs(torch.arange(16)).view(-1, 1, 1, 1) * (true.roll(1, 4) - true)
     assert 1 - dice(train(kind)(video, erring), true) < 0.6 * (1 - dice(erring, true))
+
+
+@pytest.mark.slow
+def test_views_alternate_only_if_the_stage_has_learnt_to_blend_frames():
+    assert [float(train(kind).bending) for kind in KINDS] == [1, 0, 1]
+    stills = [make_clip(seed, 1) for seed in range(64)]
+    jumping = [SegmentedClip(*map(torch.cat, zip(*stills[first::8], strict=True))) for first in range(8)]
+    fit_stage(stage := build("mamba"), jumping, 300, np.random.default_rng(0), Progress(enabled=False))
+    assert not stage.bending

@@ -84,7 +84,7 @@ def test_a_planned_run_starts_from_its_weights_and_can_be_repeated(medvid, refus
     assert "plan     validation: none, and the last weights are kept" in shown
     record = json.loads((run / "run.json").read_text("utf-8"))
     assert (record["preset"], record["weights"]["name"], record["plan"]["weights"]) == ("auto", "resnet18", "resnet18")
-    assert record["origins"]["clip.frames"] == "plan: clips"
+    assert record["origins"]["clip.frames"] == "plan: motion"
     trained = load_model(run).state_dict()
     torch.testing.assert_close(trained["encoder.net.conv1.weight"], served["conv1.weight"])
     medvid("--config", run / "config.yaml", "--out", again)

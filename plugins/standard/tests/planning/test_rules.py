@@ -583,6 +583,20 @@ def test_the_stage_is_paid_from_the_budget():
     assert long.max_steps < 0.8 * short.max_steps
 
 
+@pytest.mark.parametrize("word", ["model.temporal_stage=false", "model.encoder=''"])
+def test_a_vivim_without_a_stage_reads_clips(word):
+    assert planned(MASKS, word)[1].clip.frames >= 4
+
+
+def test_a_trained_vivim_without_a_stage_goes_on_with_clips():
+    config = go_on_from(planned(MASKS, "clip.frames=4")[1].model.config, MASKS)[1]
+    assert (config.clip.frames, config.model.config.temporal_stage) == (4, False)
+
+
+def test_vivim_learns_two_drawn_moments_as_single_frames():
+    assert planned(replace(MASKS, length=2, mean_length=2, labelled=2))[1].clip.frames == 1
+
+
 def test_settings_for_clips_get_clips():
     config = planned(MASKS, "model.encoder=resnet18", "model.clip_statistics=true")[1]
     assert (config.clip.frames, config.clip.stride, config.model.config.temporal_stage) == (4, 6, False)

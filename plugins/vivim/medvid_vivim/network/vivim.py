@@ -150,7 +150,7 @@ def build(config: VivimConfig, outputs: tuple[OutputSpec, ...]) -> Vivim | Pyram
         )
     if (config.causal or config.temporal_stage) and not (config.temporal_stage and config.encoder):
         raise ConfigError(
-            "Add preset=auto, or set both model.encoder and model.temporal_stage=true: the published Vivim has no "
-            "temporal stage, and cannot be causal without one."
+            "Add preset=auto model.temporal_stage=true. Only a Vivim with model.encoder can have a temporal stage, "
+            "and only one with that stage can be causal."
         )
     return (PyramidVivim if config.encoder else Vivim)(config, outputs[0])

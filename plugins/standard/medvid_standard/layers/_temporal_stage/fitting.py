@@ -30,6 +30,9 @@ _USUAL_STEPS, _WARM_UP_STEPS, _LEARNING_RATE = 600, 20, 6e-3
 
 _AREA_WEIGHT = 0.3
 
+_MOST_OWN_SHARE = 0.75
+"""A frame that keeps this share of its own mask keeps half of the error of its view."""
+
 _LEAST_AREA = 5.0
 """So many pixels are added to each area, so that a class that is absent or tiny does not rule the loss."""
 
@@ -38,6 +41,8 @@ def fit_after_training(stage: Any, session: Session) -> None:
     """Train a network's `TemporalStage`. All processes call this, and get the weights of the main one."""
     steps = session.config.train.temporal_steps
     steps = min(_USUAL_STEPS, session.state.step) if steps is None else steps
+    if not steps and not stage.strength:
+        session.note("the temporal stage has had no steps and changes nothing: set train.temporal_steps to train it")
     if not steps or not stage.strength.requires_grad:
         return
     fitted = copy.deepcopy(stage).cpu().float()  # it is too small to keep a GPU busy
@@ -96,8 +101,7 @@ def fit_stage(stage: Any, clips: Sequence[SegmentedClip], steps: int, random: Ra
     for step in progress.track(range(steps), "temporal stage"):
         optimizer.param_groups[0]["lr"] = _LEARNING_RATE * min((step + 1) / _WARM_UP_STEPS, 1 - step / steps)
         clean, disturbed = draw_example(clips, random)
-        real = torch.ones(1, len(clean.logits), dtype=torch.bool)
-        logits, doubt = stage.correct(disturbed.pictures, disturbed.logits, real)
+        logits, _, doubt = _correct(stage, disturbed)
         loss = _compare_masks(logits, clean.logits.softmax(1))
         is_disturbed = _measure_disturbance(clean, disturbed).expand_as(doubt)
         torch.autograd.backward(loss + F.binary_cross_entropy_with_logits(doubt, is_disturbed))
@@ -105,6 +109,22 @@ def fit_stage(stage: Any, clips: Sequence[SegmentedClip], steps: int, random: Ra
         optimizer.step()
         optimizer.zero_grad()
     nn.init.ones_(stage.strength)
+    stage.bending.fill_(_gains_from_views(stage, clips))
+
+
+def _correct(stage: Any, clip: SegmentedClip) -> Any:
+    return stage.correct(clip.pictures, clip.logits, torch.ones(1, len(clip.logits), dtype=torch.bool))
+
+
+@torch.no_grad()
+def _gains_from_views(stage: Any, clips: Sequence[SegmentedClip]) -> bool:
+    """Whether the stage blends enough to cancel the errors of the views, which would otherwise only do harm.
+
+    It does not if it lacks the next frame, or if the structures jump from frame to frame.
+    """
+    if stage.causal:
+        return False
+    return float(torch.cat([_correct(stage, clip).own_share for clip in clips]).mean()) < _MOST_OWN_SHARE
 
 
 def _measure_disturbance(clean: SegmentedClip, disturbed: SegmentedClip) -> Tensor:

@@ -32,7 +32,7 @@ _RIDGE = 0.02
 """The penalty on the slope and the curvature in `fit_parabolas`, which limits how far they are extrapolated."""
 
 _OVERSHOOT = 0.5
-"""In a new video, a network is least sure at the extremes of a movement, and other frames would outvote them."""
+"""The overshoot of `fit_parabolas`. A network is least sure at the extremes of a movement, so these get outvoted."""
 
 _HIDDEN = 12
 
@@ -49,10 +49,12 @@ class Correction(NamedTuple):
 
     Attributes:
         logits: the corrected masks, [N,K,H,W].
+        own_share: how much of its new mask a frame has contributed itself, [N,12,12].
         doubt: the logit of the structures being disturbed, as each place sees it, [N,12,12].
     """
 
     logits: Tensor
+    own_share: Tensor
     doubt: Tensor
 
 
@@ -75,6 +77,7 @@ class TemporalStage(nn.Module):
 
     WIDTH = 24
     normalisation: Tensor
+    bending: Tensor
     times: Tensor
 
     def __init__(self, mixer: nn.Module, causal: bool = False) -> None:
@@ -83,6 +86,7 @@ class TemporalStage(nn.Module):
         self.offsets = (0, *(-each for each in DISTANCES), *(() if causal else DISTANCES))
         width, count = self.WIDTH, len(self.offsets)
         self.register_buffer("normalisation", torch.tensor([0.45, 0.225]))  # the video's mean and std; fitting sets it
+        self.register_buffer("bending", torch.zeros(1))  # fitting sets it to 1 if frames should alternate views
         self.register_buffer("times", torch.tensor(self.offsets).float().view(-1, 1, 1), persistent=False)
         self.embed_picture = nn.Conv2d(2, 16, 4, stride=2, padding=1)
         self.embed_changes = nn.Conv2d(4 * count, 16, 1)
@@ -99,17 +103,13 @@ class TemporalStage(nn.Module):
         nn.init.zeros_(self.score.weight)
 
     def choose_views(self, batch: Mapping[str, Any]) -> Views:
-        """Return the views in which the network should segment the B*T frames of a batch.
-
-        Frames are bent only if the stage blends them, and not for a causal stage: it takes the next frame to cancel
-        the difference between the views.
-        """
+        """Return the views in which the network should segment the B*T frames of a batch."""
         clips, frames = batch["video"].shape[:2]
         if VIEW in batch:
             return Views(batch[VIEW].flatten())
         if self.training or self.causal or frames == 1:
             return Views()
-        return Views(self.strength * alternate_signs(torch.arange(frames, device=self.strength.device)).repeat(clips))
+        return Views(self.bending * alternate_signs(torch.arange(frames, device=self.bending.device)).repeat(clips))
 
     def forward(
         self, video: Tensor, logits: Tensor, real: Tensor | None = None, state: StageState | None = None
@@ -139,7 +139,7 @@ class TemporalStage(nn.Module):
         past = {} if state is None else state
         shares, doubt = self._weigh(pictures, logits, real, past)
         neighbours = self._list_neighbours(real, past, "logits", _limit_certainty(logits))
-        return Correction(_blend(logits, neighbours, shares), doubt)
+        return Correction(_blend(logits, neighbours, shares), shares[:, 0], doubt)
 
     def _list_neighbours(self, real: Tensor, past: StageState, name: str, values: Tensor) -> list[Tensor]:
         """For values [B*T,...], return those at each offset, or zeros. The latest are kept in ``past[name]``."""
@@ -170,7 +170,7 @@ class TemporalStage(nn.Module):
         distrust = gather("distrust", F.softplus(doubt))
         # The factors let nearness and distrust reach their range within a few hundred steps.
         scores = (affinity + 4.5 * self.nearness - 4 * distrust).masked_fill(exists[:, :, 0] == 0, -1e4)
-        overshoot = _OVERSHOOT * self.strength  # there is none in fitting, which would learn to undo it
+        overshoot = _OVERSHOOT * self.strength.detach()  # there is none in fitting, which would learn to undo it
         return fit_parabolas(scores.softmax(1), self.times, overshoot), doubt
 
     def _encode(self, looks: Tensor, changes: Tensor, foreground: Tensor) -> Tensor:
@@ -206,7 +206,8 @@ class TemporalStage(nn.Module):
                 video, logits = self._unpack(batch, output)
                 yield replace(batch, outputs={output: self(video[None], logits[None], state=state).transpose(0, 1)})
         else:
-            for section, with_margins in _cut_into_sections(segment(map(_assign_views, frames))):
+            batches = segment(map(_assign_views, frames) if self.bending else frames)
+            for section, with_margins in _cut_into_sections(batches):
                 yield from self._correct_section(section, with_margins, output)
 
     def _unpack(self, batch: WindowBatch, output: str) -> tuple[Tensor, Tensor]:
@@ -237,7 +238,8 @@ class TemporalStage(nn.Module):
 
 def _assign_views(frames: _Frames) -> _Frames:
     numbers, samples = frames
-    return numbers, [{**each, VIEW: alternate_signs(each["frame_index"])} for each in samples]
+    signs = alternate_signs(torch.tensor(numbers)[:, None])
+    return numbers, [{**sample, VIEW: sign} for sample, sign in zip(samples, signs, strict=True)]
 
 
 def _cut_into_sections(batches: Iterable[WindowBatch]) -> Iterator[tuple[_Batches, _Batches]]:

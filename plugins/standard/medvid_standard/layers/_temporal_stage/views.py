@@ -30,11 +30,11 @@ class Views(NamedTuple):
 
     def bend(self, maps: Tensor) -> Tensor:
         """Return frames or their features [N,C,H,W] in these views."""
-        return maps if self.signs is None else _warp(maps, self.signs)
+        return maps if self.signs is None else _warp(maps, self.signs, "bicubic")  # which keeps fine textures
 
     def unbend(self, maps: Tensor) -> Tensor:
-        """Undo `bend`."""
-        return maps if self.signs is None else _warp(maps, -self.signs)
+        """Undo `bend` for logits [N,K,H,W]."""
+        return maps if self.signs is None else _warp(maps, -self.signs, "bilinear")
 
 
 def alternate_signs(frames: Tensor) -> Tensor:
@@ -42,7 +42,7 @@ def alternate_signs(frames: Tensor) -> Tensor:
     return 1.0 - 2 * (frames % 2)
 
 
-def _warp(maps: Tensor, signs: Tensor) -> Tensor:
+def _warp(maps: Tensor, signs: Tensor, mode: str) -> Tensor:
     """Shift, turn and shift again. Since this is symmetric, the opposite signs undo it."""
     device = torch.device("cpu") if maps.device.type == "mps" else maps.device  # older PyTorch lacks the padding there
     signs = signs.to(device, torch.float32).view(-1, 1, 1)
@@ -52,7 +52,7 @@ def _warp(maps: Tensor, signs: Tensor) -> Tensor:
     angle = _TURN * signs * (1 - x * x - y * y).clamp(min=0)
     x, y = x * angle.cos() - y * angle.sin(), x * angle.sin() + y * angle.cos()
     grid = torch.stack([_shift_inside(x, shift), _shift_inside(y, -shift)], -1)
-    return F.grid_sample(maps.to(grid), grid, padding_mode="border", align_corners=False).to(maps)
+    return F.grid_sample(maps.to(grid), grid, mode, padding_mode="border", align_corners=False).to(maps)
 
 
 def _shift_inside(places: Tensor, shift: Tensor) -> Tensor:
