@@ -224,8 +224,7 @@ def push_all(streamer: Streamer, video: Array) -> None:
 
 def list_times(out: Path) -> Iterator[tuple[str, str]]:
     """Yield Vivim's times on York relative to those of the U-Net, as far as the runs exist."""
-    runs = {model: out / "york" / model / "0" / "run" for model in MODELS}
-    runs = {model: run for model, run in runs.items() if run.with_name("scores.json").exists()}
+    runs = {file.parents[1].name: file.with_name("run") for file in sorted(out.glob("york/*/*/scores.json"))}
     videos = [frames for frames, _ in read_videos(out / "york/data/test/manifest.csv")] if runs else []
     if runs.keys() >= {"vivim", "unet"}:
         both = [medvid.Predictor.load(runs[model]) for model in ("vivim", "unet")]

@@ -53,7 +53,8 @@ def test_a_trained_network_gets_a_causal_stage_and_streams(medvid, vtus, tmp_pat
     assert after["temporal_stage.strength"] == 1
     medvid("stream", causal.path, data / "Test/d", "--idle", "0.1", "--out", tmp_path / "live")
     assert len(list((tmp_path / "live/masks").iterdir())) == 5
-    assert api.evaluate(first, settings=["clip.overlap=2"]).summary["dice"] == pytest.approx(first.summary["dice"])
+    overlapping = api.evaluate(first, settings=["clip.overlap=2"])
+    assert overlapping.summary[0]["value"] == pytest.approx(first.summary[0]["value"])
 
 
 @pytest.mark.parametrize("shard", [False, True])
