@@ -57,6 +57,13 @@ def test_a_trained_network_gets_a_causal_stage_and_streams(medvid, vtus, tmp_pat
     assert overlapping.summary[0]["value"] == pytest.approx(first.summary[0]["value"])
 
 
+def test_the_stage_stays_off_if_the_structures_jump(vtus, tmp_path):
+    with mock.patch.object(fitting, "measure_overlap", return_value=0.5):
+        run = api.train("vivim", vtus(), f"{SHORT} {NETWORKS['vivim']}".split(), out=tmp_path / "run")
+    assert "the temporal stage stays off" in run.printed
+    assert api.load_model(run).temporal_stage.strength == 0
+
+
 @pytest.mark.parametrize("shard", [False, True])
 def test_two_processes_train_the_stage(shard, forked, vtus, tmp_path):
     settings = f"{SHORT} {NETWORKS['vivim']} train.shard={shard} train.ema=0.5".split()
@@ -81,7 +88,6 @@ def test_the_exported_script_follows_a_long_video(name, settings, tmp_path):
     case = golden_case(model.medvid, 40)
     alone = answers(model, case, 0)["mask"]
     model.temporal_stage.strength.data.fill_(1)
-    model.temporal_stage.bending.fill_(not model.temporal_stage.causal)
     export(model, tmp_path)
     script = runpy.run_path(str(tmp_path / "predict.py"))["Model"](tmp_path / "model.onnx")
     wanted, found = answers(model, case, 0)["mask"], script.predict(arrays(case))["mask"]

@@ -13,7 +13,7 @@ from medvid_medivista_sam.network.attention import NearbyAttention
 from medvid_standard.layers import TemporalStage
 from medvid_standard.layers._temporal_stage import cues
 from medvid_standard.layers._temporal_stage.examples import SegmentedClip, draw_example
-from medvid_standard.layers._temporal_stage.fitting import fit_stage
+from medvid_standard.layers._temporal_stage.fitting import fit_stage, measure_overlap
 from medvid_standard.layers._temporal_stage.stage import MARGIN, SECTION, fit_parabolas
 from medvid_standard.layers._temporal_stage.views import VIEW, Views, alternate_signs
 from medvid_vivim.config import VivimConfig
@@ -29,7 +29,6 @@ def build(kind, strength=1.0):
     else:
         stage = build_temporal_stage(VivimConfig(causal=kind == "causal"))
     stage.strength.data.fill_(strength)
-    stage.bending.fill_(strength * (kind != "causal"))
     stage.normalisation.copy_(torch.tensor([0.0, 1.0]))
     return stage.eval()
 
@@ -204,10 +203,10 @@ def test_a_trained_stage_cancels_the_errors_of_alternating_views(kind):
     assert 1 - dice(train(kind)(video, erring), true) < 0.6 * (1 - dice(erring, true))
 
 
-@pytest.mark.slow
-def test_views_alternate_only_if_the_stage_has_learnt_to_blend_frames():
-    assert [float(train(kind).bending) for kind in KINDS] == [1, 0, 1]
-    stills = [make_clip(seed, 1) for seed in range(64)]
-    jumping = [SegmentedClip(*map(torch.cat, zip(*stills[first::8], strict=True))) for first in range(8)]
-    fit_stage(stage := build("mamba"), jumping, 300, np.random.default_rng(0), Progress(enabled=False))
-    assert not stage.bending
+@pytest.mark.parametrize(("shift", "wanted"), [(0, 1), (1, 0.9), (5, 0.5), (10, 0)])
+def test_the_overlap_is_the_dice_between_neighbouring_frames(shift, wanted):
+    logits = torch.full((4, 1, 48, 48), -30.0)
+    for frame in range(4):
+        logits[frame, :, :10, frame * shift : frame * shift + 10] = 30
+    clip = make_clip(0, 4)._replace(logits=cues.add_background(logits))
+    assert measure_overlap([clip]) == pytest.approx(wanted, abs=1e-4)

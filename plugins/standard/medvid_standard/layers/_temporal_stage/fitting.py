@@ -30,8 +30,8 @@ _USUAL_STEPS, _WARM_UP_STEPS, _LEARNING_RATE = 600, 20, 6e-3
 
 _AREA_WEIGHT = 0.3
 
-_MOST_OWN_SHARE = 0.75
-"""A frame that keeps this share of its own mask keeps half of the error of its view."""
+LEAST_OVERLAP = 0.8
+"""If the masks of neighbouring frames have a lower Dice, they are too far apart to stand in for each other."""
 
 _LEAST_AREA = 5.0
 """So many pixels are added to each area, so that a class that is absent or tiny does not rule the loss."""
@@ -49,10 +49,17 @@ def fit_after_training(stage: Any, session: Session) -> None:
     if session.run.main:
         spec, random = session.info.clip, np.random.default_rng(session.config.seed)
         fitted.normalisation.copy_(torch.tensor([spec.mean, spec.std]).mean(1))
-        if clips := list(_segment_clips(fitted, session, min(steps, session.config.train.temporal_clips), random)):
-            fit_stage(fitted, clips, steps, random, session.progress)
-        else:
+        clips = list(_segment_clips(fitted, session, min(steps, session.config.train.temporal_clips), random))
+        if not clips:
             session.note(f"the temporal stage is not trained: that needs videos of at least {LEAST_FRAMES} frames")
+        elif (overlap := measure_overlap(clips)) < LEAST_OVERLAP:
+            nn.init.zeros_(fitted.strength)
+            session.note(
+                "the temporal stage stays off, because the structures jump: the masks of neighbouring frames have a "
+                f"Dice of only {overlap:.2f}. Each frame is segmented alone"
+            )
+        else:
+            fit_stage(fitted, clips, steps, random, session.progress)
     with session.stop.waiting():
         stage.load_state_dict(session.accelerator.gather_objects(fitted.state_dict())[0])
 
@@ -91,6 +98,13 @@ def _segment_clips(stage: Any, session: Session, count: int, random: Random) -> 
             yield SegmentedClip(torch.cat(pictures), in_views.mean(0), in_views[0] - in_views.mean(0))
 
 
+def measure_overlap(clips: Sequence[SegmentedClip]) -> float:
+    """Return the soft Dice between the masks of neighbouring frames, over all clips and classes."""
+    masks = [clip.logits.softmax(1)[:, 1:] for clip in clips]
+    difference = sum(float(each.diff(dim=0).abs().sum()) for each in masks)
+    return 1 - difference / max(1.0, sum(float((each[1:] + each[:-1]).sum()) for each in masks))
+
+
 @torch.enable_grad()
 def fit_stage(stage: Any, clips: Sequence[SegmentedClip], steps: int, random: Random, progress: Progress) -> None:
     """Train a `TemporalStage` on the CPU, with one example in each step."""
@@ -101,7 +115,8 @@ def fit_stage(stage: Any, clips: Sequence[SegmentedClip], steps: int, random: Ra
     for step in progress.track(range(steps), "temporal stage"):
         optimizer.param_groups[0]["lr"] = _LEARNING_RATE * min((step + 1) / _WARM_UP_STEPS, 1 - step / steps)
         clean, disturbed = draw_example(clips, random)
-        logits, _, doubt = _correct(stage, disturbed)
+        real = torch.ones(1, len(clean.logits), dtype=torch.bool)
+        logits, doubt = stage.correct(disturbed.pictures, disturbed.logits, real)
         loss = _compare_masks(logits, clean.logits.softmax(1))
         is_disturbed = _measure_disturbance(clean, disturbed).expand_as(doubt)
         torch.autograd.backward(loss + F.binary_cross_entropy_with_logits(doubt, is_disturbed))
@@ -109,22 +124,6 @@ def fit_stage(stage: Any, clips: Sequence[SegmentedClip], steps: int, random: Ra
         optimizer.step()
         optimizer.zero_grad()
     nn.init.ones_(stage.strength)
-    stage.bending.fill_(_gains_from_views(stage, clips))
-
-
-def _correct(stage: Any, clip: SegmentedClip) -> Any:
-    return stage.correct(clip.pictures, clip.logits, torch.ones(1, len(clip.logits), dtype=torch.bool))
-
-
-@torch.no_grad()
-def _gains_from_views(stage: Any, clips: Sequence[SegmentedClip]) -> bool:
-    """Whether the stage blends enough to cancel the errors of the views, which would otherwise only do harm.
-
-    It does not if it lacks the next frame, or if the structures jump from frame to frame.
-    """
-    if stage.causal:
-        return False
-    return float(torch.cat([_correct(stage, clip).own_share for clip in clips]).mean()) < _MOST_OWN_SHARE
 
 
 def _measure_disturbance(clean: SegmentedClip, disturbed: SegmentedClip) -> Tensor:

@@ -49,12 +49,10 @@ class Correction(NamedTuple):
 
     Attributes:
         logits: the corrected masks, [N,K,H,W].
-        own_share: how much of its new mask a frame has contributed itself, [N,12,12].
         doubt: the logit of the structures being disturbed, as each place sees it, [N,12,12].
     """
 
     logits: Tensor
-    own_share: Tensor
     doubt: Tensor
 
 
@@ -77,7 +75,6 @@ class TemporalStage(nn.Module):
 
     WIDTH = 24
     normalisation: Tensor
-    bending: Tensor
     times: Tensor
 
     def __init__(self, mixer: nn.Module, causal: bool = False) -> None:
@@ -86,7 +83,6 @@ class TemporalStage(nn.Module):
         self.offsets = (0, *(-each for each in DISTANCES), *(() if causal else DISTANCES))
         width, count = self.WIDTH, len(self.offsets)
         self.register_buffer("normalisation", torch.tensor([0.45, 0.225]))  # the video's mean and std; fitting sets it
-        self.register_buffer("bending", torch.zeros(1))  # fitting sets it to 1 if frames should alternate views
         self.register_buffer("times", torch.tensor(self.offsets).float().view(-1, 1, 1), persistent=False)
         self.embed_picture = nn.Conv2d(2, 16, 4, stride=2, padding=1)
         self.embed_changes = nn.Conv2d(4 * count, 16, 1)
@@ -103,13 +99,16 @@ class TemporalStage(nn.Module):
         nn.init.zeros_(self.score.weight)
 
     def choose_views(self, batch: Mapping[str, Any]) -> Views:
-        """Return the views in which the network should segment the B*T frames of a batch."""
+        """Return the views in which the network should segment the B*T frames of a batch.
+
+        A causal stage leaves frames as they are: without the next frame, it cannot cancel the errors of the views.
+        """
         clips, frames = batch["video"].shape[:2]
         if VIEW in batch:
             return Views(batch[VIEW].flatten())
         if self.training or self.causal or frames == 1:
             return Views()
-        return Views(self.bending * alternate_signs(torch.arange(frames, device=self.bending.device)).repeat(clips))
+        return Views(self.strength * alternate_signs(torch.arange(frames, device=self.strength.device)).repeat(clips))
 
     def forward(
         self, video: Tensor, logits: Tensor, real: Tensor | None = None, state: StageState | None = None
@@ -139,7 +138,7 @@ class TemporalStage(nn.Module):
         past = {} if state is None else state
         shares, doubt = self._weigh(pictures, logits, real, past)
         neighbours = self._list_neighbours(real, past, "logits", _limit_certainty(logits))
-        return Correction(_blend(logits, neighbours, shares), shares[:, 0], doubt)
+        return Correction(_blend(logits, neighbours, shares), doubt)
 
     def _list_neighbours(self, real: Tensor, past: StageState, name: str, values: Tensor) -> list[Tensor]:
         """For values [B*T,...], return those at each offset, or zeros. The latest are kept in ``past[name]``."""
@@ -206,8 +205,7 @@ class TemporalStage(nn.Module):
                 video, logits = self._unpack(batch, output)
                 yield replace(batch, outputs={output: self(video[None], logits[None], state=state).transpose(0, 1)})
         else:
-            batches = segment(map(_assign_views, frames) if self.bending else frames)
-            for section, with_margins in _cut_into_sections(batches):
+            for section, with_margins in _cut_into_sections(segment(map(_assign_views, frames))):
                 yield from self._correct_section(section, with_margins, output)
 
     def _unpack(self, batch: WindowBatch, output: str) -> tuple[Tensor, Tensor]:

@@ -39,7 +39,7 @@ class Views(NamedTuple):
 
 def alternate_signs(frames: Tensor) -> Tensor:
     """Return `Views.signs` for these frame numbers."""
-    return 1.0 - 2 * (frames % 2)
+    return 1.0 - 2.0 * (frames % 2).float()
 
 
 def _warp(maps: Tensor, signs: Tensor, mode: str) -> Tensor:
