@@ -47,7 +47,7 @@ def test_the_readme_has_no_blank_cell_and_only_scores_of_the_result_pages():
     rows = "\n".join(re.findall(r"(?m)^\|.*", (FOLDER.parent / "README.md").read_text("utf-8")))
     pages = "".join(page.read_text("utf-8") for page in FOLDER.glob("results/*.md"))
     assert not re.search(r"\| *\|", rows)
-    assert [score for score in re.findall(r"\d+\.\d+(?: \(.*?\))?", rows) if f"| {score} " not in pages] == []
+    assert [score for score in re.findall(r"-?\d+\.\d+(?: \(.*?\))?", rows) if f"| {score} " not in pages] == []
 
 
 def test_the_index_names_every_script_and_page():
