@@ -108,7 +108,9 @@ class TemporalStage(nn.Module):
             return Views(batch[VIEW].flatten())
         if self.training or self.causal or frames == 1:
             return Views()
-        return Views(self.strength * alternate_signs(torch.arange(frames, device=self.strength.device)).repeat(clips))
+        numbers = torch.arange(frames, device=self.strength.device)
+        has_neighbours = numbers.float().amax().clamp(max=1)  # an exported graph also comes here for a single frame
+        return Views(self.strength * has_neighbours * alternate_signs(numbers).repeat(clips))
 
     def forward(
         self, video: Tensor, logits: Tensor, real: Tensor | None = None, state: StageState | None = None
