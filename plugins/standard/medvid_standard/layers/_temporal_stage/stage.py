@@ -109,7 +109,7 @@ class TemporalStage(nn.Module):
         if self.training or self.causal or frames == 1:
             return Views()
         numbers = torch.arange(frames, device=self.strength.device)
-        has_neighbours = numbers.float().amax().clamp(max=1)  # an exported graph also comes here for a single frame
+        has_neighbours = numbers.float().amax(0).clamp(max=1)  # an exported graph also comes here for a single frame
         return Views(self.strength * has_neighbours * alternate_signs(numbers).repeat(clips))
 
     def forward(
