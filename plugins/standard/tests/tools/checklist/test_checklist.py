@@ -109,7 +109,9 @@ def test_export_pooling_calibration_and_other_data(medvid, checklist, refused, m
     assert re.search(rf"20 of 20 studies .* {result:.3f} \(.* to .*as = ill", claim["33"])
     assert "north: 18 patients; 1 group of fewer than 10" in claim["36"]
     assert "NOT independent: the model learnt from 40" in claim["37"]
-    assert claim["38"].count("sensitivity") == 2  # not the best possible one
+    chosen = re.findall(r'"validation",\s*"threshold": ([\d.]+)', Path("run/a/summary.json").read_text("utf-8"))
+    assert len(chosen) == 2  # the two rules may give the same threshold, which is then listed once
+    assert claim["38"].count("sensitivity") == len(set(chosen))  # not the best possible one
     assert "20 validation cases" in tripod["12f"]
     assert "not stated" not in [tripod[number] for number in ("12d", "20c", "23b", "24")]
 
