@@ -12,6 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from medvid.cli import add_options
+from medvid.prediction import depends_on_position
 from medvid.settings import compose
 from medvid.training import TrainingRequest
 from medvid_core import plugins
@@ -78,6 +79,8 @@ def fill_cache(session: Session) -> None:
                         pass
             except DataError as error:
                 failed[case.case_id] = str(error)
+        if front.is_main_process:  # the run ends with this check, which reads a few shifted windows
+            depends_on_position(session.network, session.list_cases_to_score(session.reported_split), windows)
     failed = gather_results(failed, processes, group)
     progress.say(f"kept in  {features.cache.root}")
     report_failed(failed)
