@@ -119,7 +119,7 @@ def run_model(name: str, model: str, arguments: argparse.Namespace) -> None:
         write_data(LARYNX, arguments.patients, data)
     reading = {"classes": CLASSES[name]} if name in CLASSES else {}
     settings = [*(f"dataset.{key}={value}" for key, value in reading.items()), f"cache={folder / 'cache'}"]
-    settings += [f"train.minutes={arguments.minutes}"] if arguments.minutes else []
+    settings += [f"train.minutes={arguments.minutes}", "train.measure=false"] if arguments.minutes else []
     if not result:
         shutil.rmtree(folder, ignore_errors=True)  # the time of a resumed run, or with a full cache, would be too short
     command = (sys.executable, "-m", "medvid", "--model", model, "--data", training, "--yes", "--out", folder / "run")
@@ -180,7 +180,7 @@ def main() -> None:
     parser.add_argument("--out", type=Path, required=True)
     parser.add_argument("--only", nargs="+", choices=CHANGES, default=list(CHANGES))
     parser.add_argument("--models", nargs="+", choices=MODELS, default=MODELS)
-    parser.add_argument("--minutes", type=float, help="train.minutes; 24 on one thread equals the default on two")
+    parser.add_argument("--minutes", type=float, help="train.minutes, without timings; 24 suits one thread")
     parser.add_argument("--nnunet", metavar="PYTHON", help="an interpreter with nnunetv2, to train it on CAMUS too")
     parser.add_argument("--table", action="store_true", help="train nothing; show what is finished")
     arguments = parser.parse_args()

@@ -19,6 +19,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import cv2
 import numpy as np
@@ -53,6 +54,8 @@ MODELS = {
 RIVAL = "varied_unet.py"
 DISTURBANCES = ("shadow", "glare", "smear", "instrument", "stripes")
 """Training has blots that are dark, bright, flat, noisy or out of focus. It has no smear, rod or stripes."""
+
+_EMBEDDINGS: dict[int, torch.Tensor] = {}
 
 
 def disturb(frames: Array, kind: str, x: int, y: int) -> Array:
@@ -122,18 +125,17 @@ def score_video(
     return scores
 
 
-def remember_embeddings(model: torch.nn.Module) -> None:
-    """Let SAM's encoder see each frame only once, though a video is scored under many disturbances."""
-    if (embed := getattr(model, "embed", None)) is None:
+def remember_embeddings(model: Any) -> None:
+    """Let SAM's frozen encoder see each frame only once, though it is scored in many runs and disturbed videos."""
+    if (embed := getattr(model, "embed", None)) is None or not model.config.frozen:
         return
-    known: dict[int, torch.Tensor] = {}
 
-    def embed_once(video: torch.Tensor, *real: torch.Tensor) -> torch.Tensor:
-        if (key := hash(video.numpy().tobytes())) not in known:
-            known[key] = embed(video, *real)
-        return known[key]
+    def embed_frame(frame: torch.Tensor) -> torch.Tensor:
+        if (key := hash(frame.numpy().tobytes())) not in _EMBEDDINGS:
+            _EMBEDDINGS[key] = embed(frame[None, None])[0, 0]
+        return _EMBEDDINGS[key]
 
-    model.embed = embed_once
+    model.embed = lambda video, *_: torch.stack([torch.stack([embed_frame(frame) for frame in clip]) for clip in video])
 
 
 def prepare_data(name: str, arguments: argparse.Namespace) -> Path:

@@ -13,6 +13,7 @@ from medvid_core.errors import StoppedError
 from medvid_core.io import checkpoint
 from medvid_core.specs import OutputSpec
 from medvid_deploy.export.golden import answers, arrays, golden_case
+from medvid_deploy.export.graph import ExportError
 from medvid_deploy.export.write import export
 from medvid_deploy.publish import pack
 from medvid_standard.layers._temporal_stage import fitting
@@ -92,3 +93,12 @@ def test_the_exported_script_follows_a_long_video(name, settings, tmp_path):
     script = runpy.run_path(str(tmp_path / "predict.py"))["Model"](tmp_path / "model.onnx")
     wanted, found = answers(model, case, 0)["mask"], script.predict(arrays(case))["mask"]
     assert np.abs(found - wanted).mean() < 0.1 * np.abs(alone - wanted).mean()
+
+
+def test_a_failed_export_of_a_stage_gives_its_own_reason(tmp_path):
+    outputs = [OutputSpec(name="mask", task="segmentation", classes=("disc",))]
+    model = api.create_model("vivim", outputs=outputs, preset="tiny", encoder="test_resnet", temporal_stage=True)
+    failing = mock.patch("medvid_deploy.export.write.convert", side_effect=ExportError("an operator is unknown"))
+    with failing as convert, pytest.raises(ExportError, match="an operator is unknown"):
+        export(model, tmp_path)
+    assert convert.call_count == 1  # a graph of a fixed length could not follow a video

@@ -22,7 +22,7 @@ from medvid_core.models import ModelInfo, describe
 from medvid_core.specs import PreprocessorSpec
 from medvid_deploy.export import TOLERANCE, predict
 from medvid_deploy.export.about import metadata, shareable
-from medvid_deploy.export.golden import answers, arrays, golden_case, graph_inputs, on_cpu
+from medvid_deploy.export.golden import answers, arrays, golden_case, graph_inputs, has_stage, on_cpu
 from medvid_deploy.export.graph import ExportError, Graph, convert, longest, quiet, reason
 
 MODEL, SCRIPT, GOLDEN = "model.onnx", "predict.py", "golden.npz"
@@ -115,6 +115,8 @@ def _require_inputs(model: nn.Module) -> None:
 def _most_general(model: nn.Module, folder: Path, tolerance: float) -> Exported:
     """Write the graph with free batch size and clip length; where that fails, fix them, and say why."""
     info, fixed = describe(model), list[str]()
+    if has_stage(model):  # it needs clips of any length
+        return _write(model, folder, (0, 1), fixed, tolerance)
     for axes in [(0,)] if info.spec.clip.fixed_frames else [(0, 1), (0,)]:
         try:
             return _write(model, folder, axes, fixed, tolerance)
