@@ -11,7 +11,7 @@ from medvid.cohort._inheritance import Inheritance
 from medvid.cohort.index import index_data
 from medvid.evaluation.selection import Selection, select_cases, values_by
 from medvid.hub.runs import warn_if_unfinished
-from medvid.prediction.cautions import on_rates, on_weights
+from medvid.prediction.cautions import on_rates, on_stage, on_weights
 from medvid.prediction.loading import Loaded
 from medvid.prediction.studies import describe_pooling, use_pooling, warn_of_other_views
 from medvid.prediction.videos import compose_for
@@ -124,6 +124,7 @@ def plan_evaluation(
             *describe_pooling(chosen.cases, pooling),
             *warn_of_other_views(info.pooling, studies),
             *calibration_notes(describe(loaded.model)),
+            *on_stage(loaded.model),
             *on_rates(info, chosen.cases, composed.config.clip.adapt),
             *on_weights(info, composed.original),
         ],

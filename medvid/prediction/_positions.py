@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -55,9 +56,10 @@ def measure_disagreement(model: nn.Module, cases: Sequence[Case], windows: Windo
     follows_video = tracks(model, None) or get_temporal_stage(model, windows)
     if not outputs or clip.frames == 1 or clip.blend == "centre" or follows_video:
         return None
-    videos = [video for case in cases for video in case.videos if video.frames > clip.frames * clip.stride]
-    if keeps_state(model, windows):  # it may rightly need its memory, but few labels leave most states untrained
-        videos = [video for video in videos if 0 < 2 * len(list_labelled_frames(video)) < video.frames]
+    # A model may rightly rely on positions if it keeps a state, or if one window holds the whole video.
+    # It is then checked only on videos with few labels, which leave most positions untrained.
+    shortest = math.inf if keeps_state(model, windows) else clip.frames * clip.stride + 1
+    videos = [video for case in cases for video in case.videos if video.frames >= shortest or _has_few_labels(video)]
     pairs = defaultdict[tuple[OutputSpec, int], list[Tensor]](list)
     for place in range(_PLACES) if videos else ():
         with suppress(DataError):  # scoring and prediction report a video that cannot be read
@@ -66,6 +68,10 @@ def measure_disagreement(model: nn.Module, cases: Sequence[Case], windows: Windo
                 pairs[key].append(_compare_answers(key[0], *pair))
     totals = (torch.stack(each).sum(0) for each in pairs.values())
     return max((float((difference / weight).max()) for difference, weight in totals), default=None)
+
+
+def _has_few_labels(video: Case) -> bool:
+    return any(2 * len(frames) < video.frames for frames in list_labelled_frames(video))
 
 
 def _can_be_compared(output: OutputSpec) -> bool:
@@ -84,10 +90,12 @@ def _pair_answers(
     """
     windows = windows.with_adaptation(choose_adaptation(model, video, windows))
     windows, clip = replace(windows, clips=windows.clips.adapt_to(model)), windows.clip
-    if (room := len(range(0, video.frames, clip.stride)) - clip.frames) < 1:
+    length = len(range(0, video.frames, clip.stride))
+    if (count := min(length, clip.frames)) < 2:
         return
-    shifts = 1, min(clip.frames // 2, room)
-    first, answers = round(share * (room - shifts[1])), {}
+    room = length - count  # without any, the shifted windows reach beyond the video, and are padded
+    shifts = 1, min(count // 2, room or count)
+    first, answers = round(share * max(0, room - shifts[1])), {}
     for shift in sorted({0, *shifts}):
         batch = to_device(collate([windows.read(video, clip.stride * (first + shift))]), windows.device)
         with torch.inference_mode():
@@ -95,7 +103,7 @@ def _pair_answers(
             answers[shift] = {output: task_of(output).activate(raw[output.name].float())[0].cpu() for output in outputs}
     for output in outputs:
         for number, (shift, end) in enumerate(itertools.product(shifts, (0, -1))):
-            yield (output, number), (answers[0][output][shift:][end], answers[shift][output][:-shift][end])
+            yield (output, number), (answers[0][output][shift:count][end], answers[shift][output][: count - shift][end])
 
 
 def _compare_answers(output: OutputSpec, one: Tensor, other: Tensor) -> Tensor:

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import zip_longest
+from typing import TYPE_CHECKING
 
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data._adaptation import Adaptation
@@ -15,6 +16,9 @@ from medvid_core.errors import DataError, counted, few
 from medvid_core.models.info import ModelInfo
 from medvid_core.plugins import registry
 from medvid_core.tasks import task_of
+
+if TYPE_CHECKING:
+    from torch import nn
 
 
 def unlike_in(aspects: Sequence[str], what: str = "The video") -> str:
@@ -82,6 +86,16 @@ def group_remarks(found: Mapping[str, Sequence[str]]) -> list[str]:
         for remark in remarks:
             cases.setdefault(remark, []).append(name)
     return [f"{text[:-1]} ({counted(len(names), 'case')}: {few(names)})." for text, names in cases.items() if text]
+
+
+def on_stage(model: nn.Module) -> list[str]:
+    """Return a note if the temporal stage of a model, or of one in an ensemble, has no effect."""
+    if all(getattr(getattr(module, "temporal_stage", None), "strength", 1) for module in model.modules()):
+        return []
+    return [
+        "The temporal stage is off, so each frame is segmented alone. Either its run has said why, or this is a "
+        "checkpoint: only the model of a finished run has a trained stage."
+    ]
 
 
 def on_rates(info: ModelInfo, cases: Sequence[Case], adapt: bool | None = False) -> list[str]:

@@ -20,7 +20,7 @@ from medvid.own.models import adapt, bring_for
 from medvid.own.network import Network
 from medvid.prediction.arrays import Frames, GivenPrompts, as_case, read_given, with_scales
 from medvid.prediction.case_folders import CaseFolders, made_by
-from medvid.prediction.cautions import note_adapted, note_unlike, on_rates, unlike_training, warn_of_unused
+from medvid.prediction.cautions import note_adapted, note_unlike, on_rates, on_stage, unlike_training, warn_of_unused
 from medvid.prediction.loading import Loaded, load, unused_calibrations
 from medvid.prediction.outcome import Prediction, draw_stills, gather_masks
 from medvid.prediction.studies import describe_pooling, use_pooling, warn_of_other_views
@@ -225,7 +225,7 @@ class Predictor:
         return replace(self, model=model, loaded=replace(self.loaded, model=model) if self.loaded else None)
 
     def notes(self, answers: str = "", *, decides: bool = True) -> list[str]:
-        """Return what a user should know about the calibration.
+        """Return what a user should know about the calibration and the temporal stage.
 
         Args:
             answers: what gets an answer, such as ``single videos``; empty: what the model's pooling says.
@@ -233,7 +233,7 @@ class Predictor:
         """
         of_mean = self.model.notes() if isinstance(self.model, Ensemble) else []
         of_files = [*of_mean, *self.unused_calibrations()] if decides else warn_if_unfinished(self.path)
-        return calibration_notes(self.info, answers) + of_files
+        return calibration_notes(self.info, answers) + of_files + on_stage(self.model)
 
     def unused_calibrations(self) -> list[str]:
         """Return notes on which model a named run stands for, if it is unfinished or holds calibrated ones too."""

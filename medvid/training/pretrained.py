@@ -55,6 +55,11 @@ def initial_network(start: Start, info: ModelInfo) -> tuple[nn.Module, ModelInfo
     learns = config.train.max_steps != 0 or fits_anew(composed, begun)
     if not learns and start.weights and (header := checkpoint.peek(start.weights)).get("model"):
         theirs = stored_info(start.weights, header)  # the weights stay what their own training made of them
+        if theirs.frames > 1 and info.config.get("temporal_stage") and not theirs.config.get("temporal_stage"):
+            raise ConfigError(
+                f"The network in {start.weights} has learnt from clips of {theirs.frames} frames, but a temporal "
+                "stage would show it single frames. Leave out train.max_steps=0, so that it learns from these."
+            )
         info = dataclasses.replace(
             info, synthetic=info.synthetic or theirs.synthetic, pictures=theirs.pictures, form=theirs.form
         )

@@ -111,7 +111,7 @@ class ClipConfig:
         check_setting(self.stride >= 1, "clip.stride", self.stride, "at least 1")
         check_setting(self.per_case >= 1, "clip.per_case", self.per_case, "at least 1")
         if self.frames == 1:  # single frames have no seams that an overlap could hide
-            self.overlap = min(self.overlap, 0)
+            self.overlap = min(self.overlap, 0)  # a negative one is still refused
         check_setting(0 <= self.overlap < self.frames, "clip.overlap", self.overlap, "from 0 to clip.frames - 1")
         require_choice("clip.blend", self.blend, ("mean", "centre"))
         alone = "0 with clip.blend=centre, where every frame has a window of its own"

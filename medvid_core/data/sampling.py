@@ -79,16 +79,17 @@ def random_start(case: Case, clip: ClipConfig, rng: np.random.Generator) -> int:
     return int(rng.choice(starts))
 
 
-def list_labelled_frames(case: Case) -> IntArray:
-    """Return the frames with a mask or points or, if there are none, those with a value of their own; rising."""
-    drawn = range(case.mask_count) if case.annotated is None else case.annotated
-    known = [] if drawn else [np.flatnonzero(~np.isnan(values)) for values in case.frame_targets.values()]
-    return np.unique(np.concatenate([np.array(drawn, np.int64), *known]))
+def list_labelled_frames(case: Case) -> list[IntArray]:
+    """Return the labelled frames for each kind of label that a case has: masks or points, then each frame target."""
+    drawn = np.array(range(case.mask_count) if case.annotated is None else case.annotated, np.int64)
+    known = [np.flatnonzero(~np.isnan(values)) for values in case.frame_targets.values()]
+    return [frames for frames in (drawn, *known) if len(frames)]
 
 
 def draw_balanced_start(case: Case, clip: ClipConfig, rng: np.random.Generator) -> int:
-    """Draw a labelled frame and a position for it, and return the first frame of that window."""
-    return int(rng.choice(list_labelled_frames(case)) - clip.stride * rng.integers(clip.frames))
+    """Draw a kind of label, a frame that has it, and a position for that frame. Return the window's first frame."""
+    kinds = list_labelled_frames(case)
+    return int(rng.choice(kinds[rng.integers(len(kinds))]) - clip.stride * rng.integers(clip.frames))
 
 
 def mirror_window(start: int, frames: int, clip: ClipConfig) -> IntArray:
@@ -160,12 +161,14 @@ def training_items(
     of_whole_clips = all(task_of(output).belongs_to == "clip" for output in outputs)
     spread = clip.windows > 0 and of_whole_clips
     balances = clip.balance_positions and clip.frames > 1 and clip.blend == "mean" and not of_whole_clips
-    for number, (case, known) in enumerate(zip(cases, have_targets(cases, outputs), strict=True)):
+    have_labels = list(have_targets(cases, outputs))
+    ranks = np.cumsum([known or case.case_id in absent for case, known in zip(cases, have_labels, strict=True)])
+    for number, (case, known) in enumerate(zip(cases, have_labels, strict=True)):
         if case.case_id in absent:
             items += [ClipItem(number, 0)] * absent[case.case_id]
         if not unlabelled and not known:
             continue
-        if balances and (balanced := _list_balanced_items(number, case, clip)):
+        if balances and known and (balanced := _list_balanced_items(number, case, clip, ranks[number], ranks[-1])):
             items += balanced
             continue
         if clip.sampling == "random":
@@ -187,15 +190,19 @@ def training_items(
     return items
 
 
-def _list_balanced_items(number: int, case: Case, clip: ClipConfig) -> list[ClipItem]:
-    """Return clips that bring the labels of a case to all positions; none if the usual clips do that."""
-    labelled = list_labelled_frames(case)
-    is_sparse = 0 < len(labelled) < case.frames
-    if clip.sampling == "random" and (is_sparse or len(labelled) == 2):  # two frames are the ends of a longer video
+def _list_balanced_items(number: int, case: Case, clip: ClipConfig, rank: int, total: int) -> list[ClipItem]:
+    """Return clips that bring the labels of a case to all positions; none if the usual clips do that.
+
+    Fixed clips do so together: the ``total`` labelled cases take the positions in turns, by their ``rank`` from 1.
+    """
+    kinds = list_labelled_frames(case)
+    is_sparse = any(len(frames) < case.frames for frames in kinds)
+    if clip.sampling == "random" and (is_sparse or (kinds and case.frames == 2)):  # the two ends of a longer video
         return [ClipItem(number, None, is_balanced=True)] * clip.per_case
     if clip.sampling != "all" or not is_sparse:
         return []
-    positions = (labelled // clip.stride + number) % clip.frames  # each case is cut at other places
+    labelled, shifts = np.concatenate(kinds)[:, None], np.arange((rank - 1) % clip.frames, clip.frames, total)
+    positions = (labelled // clip.stride + shifts) % clip.frames
     return [ClipItem(number, int(start), is_balanced=True) for start in np.unique(labelled - clip.stride * positions)]
 
 

@@ -16,7 +16,7 @@ from medvid.prediction._positions import LIMIT, measure_disagreement
 from medvid.settings.composition import compose
 from medvid_core.config.settings import AugmentConfig, ClipConfig
 from medvid_core.data import Case, ClipKey, ClipPlan, Source, collate
-from medvid_core.data.sampling import mirror_window, training_items
+from medvid_core.data.sampling import draw_balanced_start, mirror_window, training_items
 from medvid_core.data.training_clips import TrainingClips
 from medvid_core.inference import Windows, predict_case, segment_case
 from medvid_core.io import checkpoint
@@ -139,6 +139,32 @@ def test_fixed_clips_show_each_label_once_and_use_all_positions_alike(pattern, s
     assert np.allclose(batch["time_s"].diff(), stride / 10)
 
 
+@pytest.mark.parametrize("videos", [1, 2, 3])
+def test_fixed_clips_of_few_videos_reach_all_positions(videos):
+    batch = load_clips("classes", PATTERNS["first"], videos, sampling="all", balance_positions=True)
+    assert batch["frame_targets_present"]["half"].sum(0).tolist() == [1] * WINDOW
+
+
+def test_videos_without_labels_leave_no_position_out():
+    cases = [make_case(video, "classes", () if video % 2 else (0,)) for video in range(2 * WINDOW)]
+    items = training_items(
+        cases, ClipConfig(frames=WINDOW, sampling="all", balance_positions=True), [OUTPUTS["classes"]]
+    )
+    assert [item.start for item in items] == [0, -1, -2, -3]
+
+
+@pytest.mark.parametrize("frames", [3, WINDOW])
+@pytest.mark.parametrize(("trained", "is_faulty"), [(1, True), (WINDOW, False)])
+def test_a_video_that_fits_into_one_window_is_checked_if_it_has_few_labels(frames, trained, is_faulty):
+    network = Positional([OUTPUTS["masks"]])
+    network.weight.data[:trained] = torch.eye(WINDOW)[:trained]
+    network.medvid = ModelInfo("medivista-sam", "1", {}, (network.output,), ClipSpec(), WINDOW, (SIDE, SIDE))
+    windows = Windows(ClipPlan(network.medvid.clip_config(), ClipSpec()), 4, torch.device("cpu"))
+    sparse, dense = (replace(make_case(0, "masks", (0,)), frames=frames, labelled=each) for each in ((0,), None))
+    assert measure_disagreement(network, [sparse], windows) == is_faulty
+    assert measure_disagreement(network, [dense], windows) is None
+
+
 @pytest.mark.parametrize(
     ("start", "frames", "stride", "wanted"),
     [
@@ -159,10 +185,14 @@ def test_videos_with_a_label_on_every_frame_keep_their_clips(kind):
     assert torch.equal(usual["frame_index"], balanced["frame_index"])
 
 
-def test_a_class_for_every_frame_does_not_hide_that_masks_are_few():
-    case = replace(make_case(0, "masks", (0,)), frame_targets={"half": tuple(list_sides(0))})
-    (item,) = training_items([case], ClipConfig(balance_positions=True), [OUTPUTS["masks"], OUTPUTS["classes"]])
+@pytest.mark.parametrize(("masks", "classes"), [((0,), range(FRAMES)), (None, (0,))])
+def test_a_label_on_every_frame_does_not_hide_that_another_is_rare(masks, classes):
+    case = replace(make_case(0, "masks", masks), frame_targets=make_case(0, "classes", classes).frame_targets)
+    clip = ClipConfig(frames=WINDOW, balance_positions=True)
+    (item,) = training_items([case], clip, [OUTPUTS["masks"], OUTPUTS["classes"]])
     assert item.is_balanced
+    random = np.random.default_rng(0)
+    assert {draw_balanced_start(case, clip, random) for _ in range(500)} == set(range(1 - WINDOW, FRAMES))
 
 
 def test_only_named_presets_and_stored_configurations_keep_their_clips(tmp_path):

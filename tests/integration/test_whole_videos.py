@@ -9,7 +9,7 @@ import pytest
 import torch
 
 import medvid as api
-from medvid_core.errors import StoppedError
+from medvid_core.errors import ConfigError, StoppedError
 from medvid_core.io import checkpoint
 from medvid_core.specs import OutputSpec
 from medvid_deploy.export.golden import answers, arrays, golden_case
@@ -40,6 +40,8 @@ def test_a_run_that_is_stopped_in_its_stage_resumes_to_the_bit(model, vtus, tmp_
     wanted, found = (checkpoint.read(run.model_file)[0] for run in (whole, resumed))
     assert wanted["temporal_stage.strength"] == 1
     assert all(torch.equal(wanted[name], found[name]) for name in wanted)
+    assert not api.Predictor.load(whole).notes()
+    assert "this is a checkpoint" in api.Predictor.load(whole / whole.BEST).notes()[-1]
     assert whole.record["frames_alone"]["cases"] == 1
     assert pack._record(whole, wanted)["results"] == whole.record["results"]
 
@@ -63,6 +65,14 @@ def test_the_stage_stays_off_if_the_structures_jump(vtus, tmp_path):
         run = api.train("vivim", vtus(), f"{SHORT} {NETWORKS['vivim']}".split(), out=tmp_path / "run")
     assert "the temporal stage stays off" in run.printed
     assert api.load_model(run).temporal_stage.strength == 0
+    assert "each frame is segmented alone" in api.Predictor.load(run).notes()[-1]
+
+
+def test_a_network_of_clips_gets_no_stage_without_training(vtus, tmp_path):
+    settings = f"{SHORT} {NETWORKS['vivim']} clip.frames=3 model.temporal_stage=false train.max_steps=0".split()
+    first = api.train("vivim", vtus(), settings, out=tmp_path / "first")
+    with pytest.raises(ConfigError, match="has learnt from clips of 3 frames"):
+        api.train(settings=["model.temporal_stage=true", "train.max_steps=0"], weights=first, out=tmp_path / "second")
 
 
 @pytest.mark.parametrize("shard", [False, True])

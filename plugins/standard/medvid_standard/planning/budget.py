@@ -267,7 +267,9 @@ class Schedule:
 
     def _count_fixed_clips(self) -> float:
         """Return the mean number of labelled windows of a video. Each video has as many as its own length needs."""
-        return statistics.fmean(
+        is_sparse = self.data.level != "clip" and round(self.data.labelled) < round(self.data.mean_length)
+        repeats = max(1, self.frames / self.training_videos) if is_sparse else 1  # see `clip.balance_positions`
+        return repeats * statistics.fmean(
             min(self._count_windows(length), math.ceil(self.data.labelled))
             for length in self.data.lengths or (self.data.mean_length,)
         )

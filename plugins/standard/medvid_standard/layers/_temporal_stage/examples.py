@@ -21,13 +21,13 @@ from medvid_standard.layers._temporal_stage.views import alternate_signs
 
 Random = np.random.Generator
 
-_DISTURBED, _HURRIED, _CUT, _LEAVING = 0.8, 0.2, 0.1, 0.25
+_DISTURBED_SHARE, _DOUBLE_SPEED_SHARE, _CUT_SHARE, _LEAVING_SHARE = 0.8, 0.2, 0.1, 0.25
 """The shares of the examples with a disturbance, at twice the speed, with a cut, and with structures that leave."""
 
-_SHAKY = 0.1
+_UNSTEADY_SHARE = 0.1
 """The share with unsteady masks. A network is steadier on its training videos than it will be on others."""
 
-_UNFAMILIAR = 1.5
+_VIEW_ERROR_GAIN = 1.5
 """For the same reason, the difference between the views is enlarged by this factor."""
 
 _LONGEST_DISTURBANCE = 5
@@ -52,22 +52,22 @@ def draw_example(clips: Sequence[SegmentedClip], random: Random) -> tuple[Segmen
     clean = _vary(clips[int(random.integers(len(clips)))], random)
     length, chance = len(clean.pictures), random.random()
     moment = int(random.integers(1, length))
-    if chance < _CUT:
+    if chance < _CUT_SHARE:
         other = _vary(clips[int(random.integers(len(clips)))], random)
         clean = SegmentedClip(*(torch.cat([a[:moment], b])[:length] for a, b in zip(clean, other, strict=True)))
-    elif chance < _CUT + _LEAVING:
+    elif chance < _CUT_SHARE + _LEAVING_SHARE:
         clean = _remove_structures(clean, moment, random)
     if random.random() < 0.5:
         clean = SegmentedClip(*(each.flip(0) for each in clean))
     signs = alternate_signs(torch.arange(len(clean.logits)) + int(random.integers(2))).view(-1, 1, 1, 1)
-    shown = clean._replace(logits=clean.logits + _UNFAMILIAR * signs * clean.view_error)
-    shown = _shake_masks(shown, random) if random.random() < _SHAKY else shown
-    return clean, _disturb(shown, random) if random.random() < _DISTURBED else shown
+    shown = clean._replace(logits=clean.logits + _VIEW_ERROR_GAIN * signs * clean.view_error)
+    shown = _shake_masks(shown, random) if random.random() < _UNSTEADY_SHARE else shown
+    return clean, _disturb(shown, random) if random.random() < _DISTURBED_SHARE else shown
 
 
 def _vary(clip: SegmentedClip, random: Random) -> SegmentedClip:
     """Change the speed, the orientation and the exposure of a clip."""
-    stride = 2 if random.random() < _HURRIED and len(clip.pictures) > 4 else 1
+    stride = 2 if random.random() < _DOUBLE_SPEED_SHARE and len(clip.pictures) > 4 else 1
     turns, flips = int(random.integers(4)), [3] * int(random.integers(2))
     pictures, *masks = (each[::stride].rot90(turns, (2, 3)).flip(flips).contiguous() for each in clip)
     gamma, gain = np.exp(random.uniform((-0.4, -1.0), (0.4, 0.4))).tolist()

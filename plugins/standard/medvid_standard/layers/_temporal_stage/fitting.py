@@ -51,7 +51,8 @@ def fit_after_training(stage: Any, session: Session) -> None:
         fitted.normalisation.copy_(torch.tensor([spec.mean, spec.std]).mean(1))
         clips = list(_segment_clips(fitted, session, min(steps, session.config.train.temporal_clips), random))
         if not clips:
-            session.note(f"the temporal stage is not trained: that needs videos of at least {LEAST_FRAMES} frames")
+            outcome = "stays as the initial weights have it" if stage.strength else "stays off"
+            session.note(f"the temporal stage {outcome}: its training needs videos of at least {LEAST_FRAMES} frames")
         elif (overlap := measure_overlap(clips)) < LEAST_OVERLAP:
             nn.init.zeros_(fitted.strength)
             session.note(
@@ -69,7 +70,7 @@ def _choose_clips(videos: Sequence[Case], count: int, random: Random) -> list[tu
     of_videos = []
     for video in (videos[number] for number in random.permutation(len(videos))[:count]):
         length = min(CLIP_FRAMES, video.frames)
-        starts = np.unique((list_labelled_frames(video) // length * length).clip(max=video.frames - length))
+        starts = np.unique((list_labelled_frames(video)[0] // length * length).clip(max=video.frames - length))
         of_videos.append([(video, range(start, start + length)) for start in random.permutation(starts)[:count]])
     return [clip for turn in itertools.zip_longest(*of_videos) for clip in turn if clip][:count]
 
@@ -81,7 +82,7 @@ def _segment_clips(stage: Any, session: Session, count: int, random: Random) -> 
     videos = [video for video in videos if video.frames >= LEAST_FRAMES and video.mask_count]
     network, windows, output = session.network, session.scorer.windows, session.scorer.masks
     assert output is not None
-    plan = replace(windows.clips, config=replace(windows.clip, frames=1, overlap=0)).adapt_to(network)
+    single_frames = replace(windows.clips, config=replace(windows.clip, frames=1, overlap=0)).adapt_to(network)
 
     def segment(batch: Batch, sign: float) -> Tensor:
         shown = to_device({**batch, VIEW: torch.full(batch["frame_real"].shape, float(sign))}, windows.device)
@@ -90,7 +91,7 @@ def _segment_clips(stage: Any, session: Session, count: int, random: Random) -> 
     for video, frames in session.progress.track(_choose_clips(videos, count, random), "clips for the temporal stage"):
         pictures, logits = [], []
         with suppress(DataError):  # the other clips are enough
-            for _, samples in replace(windows, clips=plan, only=tuple(frames)).batches(video):
+            for _, samples in replace(windows, clips=single_frames, only=tuple(frames)).batches(video):
                 batch = collate(samples)
                 pictures.append(stage.extract_pictures(batch["video"][:, 0]))
                 logits.append(torch.stack([segment(batch, sign) for sign in ((0,) if stage.causal else (1, -1))]))

@@ -25,7 +25,7 @@ REACH = max(DISTANCES)
 SECTION, MARGIN = 64, 3 * REACH
 """A long video is corrected in sections of about so many frames, with margins that hold all that affects them."""
 
-_SUREST = 10.0
+_LOGIT_LIMIT = 10.0
 """A neighbour's logits count only down to this distance from its likeliest class, so that it can be outvoted."""
 
 _RIDGE = 0.02
@@ -263,7 +263,7 @@ def _centre(logits: Tensor) -> Tensor:
 
 
 def _limit_certainty(logits: Tensor) -> Tensor:
-    return _centre(logits).clamp(-_SUREST, _SUREST)
+    return _centre(logits).clamp(-_LOGIT_LIMIT, _LOGIT_LIMIT)
 
 
 def _blend(logits: Tensor, neighbours: list[Tensor], shares: Tensor) -> Tensor:
@@ -290,7 +290,7 @@ def fit_parabolas(weights: Tensor, times: Tensor, overshoot: Tensor | float = 0.
     covariance = third - first * second
     determinant = linear_variance * square_variance - covariance**2
     before, after = ((weights * each.relu() ** 2).sum(1, keepdim=True) for each in (-times, times))
-    reach = second + 2 * overshoot * torch.minimum(before, after)
-    slope = (square_variance * first - covariance * reach) / determinant
-    curvature = (linear_variance * reach - covariance * first) / determinant
+    wanted_second = second + 2 * overshoot * torch.minimum(before, after)
+    slope = (square_variance * first - covariance * wanted_second) / determinant
+    curvature = (linear_variance * wanted_second - covariance * first) / determinant
     return weights * (1 - slope * (times - first) - curvature * (times**2 - second))
