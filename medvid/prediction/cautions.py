@@ -93,8 +93,8 @@ def on_stage(model: nn.Module) -> list[str]:
     if all(getattr(getattr(module, "temporal_stage", None), "strength", 1) for module in model.modules()):
         return []
     return [
-        "The temporal stage is off, so each frame is segmented alone. Either its run has said why, or this is a "
-        "checkpoint: only the model of a finished run has a trained stage."
+        "the temporal stage is off, so each frame is segmented alone. Either its run has said why, or this is a "
+        "checkpoint: only the model of a finished run has a trained stage"
     ]
 
 
