@@ -125,7 +125,7 @@ def references(spec: Spec) -> Iterator[tuple[str, str]]:
     fields = ("config", "build", "index", "can_read", "hint", "unlabelled", "run", "prepare", "upstream_config", "task")
     for name in (*fields, "recognises", "notes", "loose", "channels", "framing", "implies", "predict", "fit"):
         value = getattr(spec, name, "")
-        if value:
+        if value and isinstance(value, str):  # a loss has a flag named `unlabelled`
             yield name, value
     if isinstance(spec, ModelSpec):
         for source, reference in spec.importers.items():

@@ -157,7 +157,7 @@ def test_padding_does_not_count(under_test: LossUnderTest) -> None:
 
 
 def test_frames_without_annotation_do_not_count(under_test: LossUnderTest) -> None:
-    """In frames without annotation, neither mask nor prediction matters."""
+    """In frames without annotation, the mask does not matter. Nor does the prediction, unless the loss says so."""
     if under_test.output.task != "segmentation":
         pytest.skip("masks are of segmentation")
     loss, batch, name = under_test.loss, under_test.batch(), under_test.output.name
@@ -165,7 +165,8 @@ def test_frames_without_annotation_do_not_count(under_test: LossUnderTest) -> No
     outputs = random_outputs(under_test.output, batch)
     other, changed = copy.deepcopy(batch), outputs[name].detach().clone()
     other["mask"][~batch["mask_labelled"]] = 0
-    changed[~batch["mask_labelled"]] = 7.0
+    if not under_test.spec.unlabelled:
+        changed[~batch["mask_labelled"]] = 7.0
     _assert_close(loss.counts(batch), loss.counts(other), "counts with other masks")
     _assert_close(loss(outputs, batch), loss({name: changed}, other), "sums with other masks")
 
@@ -174,6 +175,8 @@ def test_unlabelled_pixels_do_not_count(under_test: LossUnderTest) -> None:
     """The prediction at pixels marked 255 does not matter."""
     if under_test.output.task != "segmentation":
         pytest.skip("masks are of segmentation")
+    if under_test.spec.unlabelled:
+        pytest.skip("the loss learns from unlabelled pixels")
     loss, batch, name = under_test.loss, cut_labels(under_test.batch()), under_test.output.name
     outputs = random_outputs(under_test.output, batch)
     unknown = (batch["mask"] == UNLABELLED).unsqueeze(2)
