@@ -86,7 +86,7 @@ def together() -> Iterator[Callable[[], AbstractContextManager[None]]]:
         A context manager for each thing to check. Its `DataError` is kept; the next thing is checked all the same.
 
     Raises:
-        DataError: at the end, with the texts of all errors.
+        DataError: at the end, with the texts of all errors; or only the first, if one setting mends them all.
     """
     found: list[DataError] = []
 
@@ -100,6 +100,9 @@ def together() -> Iterator[Callable[[], AbstractContextManager[None]]]:
     yield checked
     if len(found) == 1:
         raise found[0]
+    last_sentences = {str(error).rpartition(". ")[2] for error in found}
+    if len(found) > 2 and len(last_sentences) == 1 and " dataset." in last_sentences.pop():
+        raise DataError(f"{found[0]} The same setting applies to {len(found) - 1} more cases.")
     if found:
         texts = [f"  {error}" for error in found[:MOST_FAULTS]]
         more = [f"  … and {len(found) - MOST_FAULTS} more"] if len(found) > MOST_FAULTS else []

@@ -13,7 +13,7 @@ import yaml
 
 from medvid_core import remedies
 from medvid_core.config.settings import CHOSEN, SECTIONS, TOP_LEVEL
-from medvid_core.config.values import BACKSLASHES, SMART_QUOTES, check_text, flatten, map_strings, with_types
+from medvid_core.config.values import BACKSLASHES, SMART_QUOTES, flatten, map_strings, with_types
 from medvid_core.config.yaml_text import as_plain, as_word, parse_yaml
 from medvid_core.errors import ConfigError, raise_if_unavailable
 from medvid_core.runs.stored import StoredRun
@@ -21,6 +21,10 @@ from medvid_core.specs import Settings
 
 GivenSettings: TypeAlias = Mapping[str, Any] | Sequence[str] | None
 """Settings as functions take them: a dict with dotted or nested keys, or a list of ``key=value`` words."""
+
+_ESCAPED = "[\x00-\x1f\x85\xa0\u2028\u2029]"  # what YAML makes of \t, \n, \N, \_, \P and the like
+_MANGLED_PATH = re.compile(rf"([A-Za-z]:|\.\.?|\\[\w.-]+){_ESCAPED}")
+_PATH_KEY = re.compile(r"(^|[._])(root|cache|file|folder|dir|path|table|weights)$")
 
 
 def to_words(settings: GivenSettings) -> list[str]:
@@ -148,3 +152,21 @@ def _describe_yaml_error(error: Exception) -> str:
 def is_complete(config_file: Path) -> bool:
     """Whether a file holds all settings, as a run's does; else it was written by hand."""
     return read_config_file(config_file).keys() >= TOP_LEVEL.keys()
+
+
+def check_text(key: str, value: Any, origin: str) -> None:
+    """Refuse what a word processor or YAML's escapes have changed in a setting that somebody typed.
+
+    Raises:
+        ConfigError: a text is in typographic quotes, a key is indented with no-break spaces, or a path has lost its
+            backslashes.
+    """
+    if "\xa0" in key:
+        raise ConfigError(f"Use plain spaces: {key!r} ({origin}) has no-break spaces, as text copied from a page does.")
+    for text in value if isinstance(value, list) else [value]:
+        if not isinstance(text, str):
+            continue
+        if len(text) > 1 and text[0] in SMART_QUOTES and text[-1] in SMART_QUOTES:
+            raise ConfigError(f"Use straight quotes, or none: {key}={text} ({origin}) has typographic quotes.")
+        if _MANGLED_PATH.match(text) or (_PATH_KEY.search(key) and re.search("[\x00-\x1f\x85\u2028\u2029]", text)):
+            raise ConfigError(f"{key}={text!r} ({origin}) cannot be used: {BACKSLASHES}.")

@@ -11,8 +11,6 @@ import typing
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from medvid_core.errors import ConfigError
-
 SMART_QUOTES = "\u201c\u201d\u201e\u2018\u2019\u201a\u00ab\u00bb"
 """What word processors and web pages put in place of straight quotes."""
 
@@ -22,9 +20,6 @@ MAPPINGS = ("optimizer.lr_scale",)
 BACKSLASHES = "in double quotes, a backslash starts an escape: write the path with / or in single quotes"
 
 _TRUTH = dict.fromkeys(("true", "yes", "on", "y", "1"), True) | dict.fromkeys(("false", "no", "off", "n", "0"), False)
-_ESCAPED = "[\x00-\x1f\x85\xa0\u2028\u2029]"  # what YAML makes of \t, \n, \N, \_, \P and the like
-_MANGLED_PATH = re.compile(rf"([A-Za-z]:|\.\.?|\\[\w.-]+){_ESCAPED}")
-_PATH_KEY = re.compile(r"(^|[._])(root|cache|file|folder|dir|path|table|weights)$")
 
 
 def converted(value: Any, kind: Any) -> Any:
@@ -106,24 +101,6 @@ def why_not(value: Any, kind: Any) -> str:
         if re.fullmatch(r"[0-9.,]+\s*%", text):
             return " Write a fraction, such as 0.05 for 5 %."
     return ""
-
-
-def check_text(key: str, value: Any, origin: str) -> None:
-    """Refuse what a word processor or YAML's escapes have changed in a setting that somebody typed.
-
-    Raises:
-        ConfigError: a text is in typographic quotes, a key is indented with no-break spaces, or a path has lost its
-            backslashes.
-    """
-    if "\xa0" in key:
-        raise ConfigError(f"Use plain spaces: {key!r} ({origin}) has no-break spaces, as text copied from a page does.")
-    for text in value if isinstance(value, list) else [value]:
-        if not isinstance(text, str):
-            continue
-        if len(text) > 1 and text[0] in SMART_QUOTES and text[-1] in SMART_QUOTES:
-            raise ConfigError(f"Use straight quotes, or none: {key}={text} ({origin}) has typographic quotes.")
-        if _MANGLED_PATH.match(text) or (_PATH_KEY.search(key) and re.search("[\x00-\x1f\x85\u2028\u2029]", text)):
-            raise ConfigError(f"{key}={text!r} ({origin}) cannot be used: {BACKSLASHES}.")
 
 
 def flatten(nested: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
