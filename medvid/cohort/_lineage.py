@@ -9,6 +9,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from medvid.cohort.memory import Memory
+from medvid.settings.parsing import read_config_file
+from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
 from medvid_core.io import checkpoint
@@ -18,6 +20,9 @@ from medvid_core.models.build import sha256
 from medvid_core.runs.stored import StoredRun
 
 _MODEL_FILES = (StoredRun.MODEL, Path(StoredRun.BEST).name, "encoder.safetensors")
+
+_TEST_SETTINGS = ("test", "seed", "group", "stratify", "attempts", "file")
+"""The settings of ``split`` that decide who is tested."""
 
 
 @dataclass(frozen=True)
@@ -109,6 +114,17 @@ class Lineage:
         if not self.is_complete:
             notes.append("the folder of a run that made them was not found, so its patients cannot be recognised")
         return [f"the initial weights: {note}" for note in dict.fromkeys(notes)]
+
+
+def find_earlier_test(composed: ResolvedConfig) -> frozenset[str]:
+    """Return the test cases of the run that made the initial weights, if it divided the same data in the same way."""
+    config, file = composed.config, composed.weights_file
+    if file is None or not config.data_root or (earlier := StoredRun.of_model(file)).config_file is None:
+        return frozenset()
+    stored = read_config_file(earlier.config_file)
+    is_same_place = os.path.realpath(config.data_root) == os.path.realpath(stored.get("dataset.root") or os.devnull)
+    is_same_rule = all(stored.get(f"split.{name}") == getattr(config.split, name) for name in _TEST_SETTINGS)
+    return frozenset(earlier.splits.get("test", ()) if is_same_place and is_same_rule else ())
 
 
 def _hash_place(memory: Memory, root: str | None) -> str:

@@ -34,6 +34,14 @@ def fingerprint(index: Index) -> str:
     return hash_of_texts(text for block in blocks for text in _known(block, first))
 
 
+def fingerprint_part(index: Index, case_ids: Iterable[str]) -> str:
+    """Return a hash of some cases and their recordings, whatever else the data set holds; empty if there are none."""
+    wanted = set(case_ids)
+    cases = sorted((case for case in index.cases if case.case_id in wanted), key=lambda case: case.case_id)
+    part = Index(cases=tuple(cases), outputs=())
+    return hash_of_texts([fingerprint(part), recordings(part)]) if cases else ""
+
+
 def _known(cases: Sequence[Case], patients: Mapping[str, str]) -> Iterator[str]:
     """Yield the `text_of` what is known about each case; numbers as arrays, because as text they would take seconds."""
     streams = [

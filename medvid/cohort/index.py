@@ -14,6 +14,7 @@ from typing import Any
 from accelerate import Accelerator
 from torch import distributed
 
+from medvid.cohort._partial import warn_of_partial_classes
 from medvid.cohort.contents import MOST_MASKS, Content, MaskScanner, has_foreign_reader, warn_of_empty_masks
 from medvid.cohort.drawn import SCORE_THEM, mask_notes, scores_drawn_only
 from medvid.cohort.identity import identify, is_keyed
@@ -179,6 +180,7 @@ def open_data(
         notes += _describe_unlabelled_frames(index.cases)
         notes += mask_notes(usable, drawn_only)
         notes += warn_of_empty_masks(index.cases, contents, config.dataset.config)
+        notes += warn_of_partial_classes(contents, outputs)
     else:
         splits = {part: list(map(drop_masks, cases)) for part, cases in splits.items()}
 

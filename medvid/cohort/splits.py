@@ -14,7 +14,7 @@ from pathlib import Path
 
 import numpy as np
 
-from medvid.cohort._lineage import Lineage
+from medvid.cohort._lineage import Lineage, find_earlier_test
 from medvid.cohort.contents import MOST_MASKS, Content, list_optional_classes
 from medvid.cohort.drawn import scores_drawn_only
 from medvid.cohort.folds import Folds, split_by_file
@@ -38,6 +38,7 @@ def split_cases(
     contents: Mapping[str, Content] | None = None,
     model_labelled: bool = False,
     learnt: Collection[str] = (),
+    tested: Collection[str] = (),
 ) -> Splits:
     """Return the cases of each part: a pure function of the cases, whatever their order, and of the configuration.
 
@@ -55,6 +56,7 @@ def split_cases(
         model_labelled: whether such masks are scored. If not, a group that has nothing else stays in training.
         learnt: ids of the cases whose patients the initial weights have learnt from. They stay out of a random test
             part, unless nobody else can be tested.
+        tested: ids of an earlier run's test cases. If any are left, their patients replace a random test part.
 
     Raises:
         DataError: a group in two parts, an unknown part, some cases with a part and some without, no training case, or
@@ -74,7 +76,9 @@ def split_cases(
     staying = Cohort.training_only(ordered, config) & scores_drawn_only(cases, model_labelled)
     unfit = staying | np.array([case.case_id in learnt for case in ordered], bool) if learnt else staying
     for number, (part, fraction) in enumerate(fractions.items()):
-        if cohort is not None:
+        if cohort is not None and part == "test" and any(kept := [case.case_id in tested for case in ordered]):
+            parts[np.isin(cohort.groups, cohort.groups[kept])] = PARTS.index(part)
+        elif cohort is not None:
             seed, draws = [config.seed, number], max(1, config.attempts)
             chosen = cohort.draw_part(parts == 0, fraction, seed, draws, staying)
             if part == "test" and unfit[chosen].any() and not unfit.all():  # draw as many from the others
@@ -116,8 +120,9 @@ def split_usable_cases(
         left = cases if prepared is None else [prepared[c.case_id] for c in cases if c.case_id in prepared]
         return restore_splits(left, recorded), ()
     learnt = Lineage.of_weights(composed.weights_file).find_patients(cases, composed.config.data_root)
+    tested = find_earlier_test(composed)
     if prepared is None and not config.file and not (index.skipped and any(c.case_id in index.skipped for c in cases)):
-        return split_cases(cases, config, True, index.outputs, contents, by_model, learnt), ()
+        return split_cases(cases, config, True, index.outputs, contents, by_model, learnt, tested), ()
     preprocessed_later = prepared is None and composed.config.preprocess.name != NO_PREPROCESSOR
     available = {case.case_id: case for case in cases} if prepared is None else prepared
     usable = {name: case for name, case in available.items() if name not in index.skipped}
@@ -130,11 +135,11 @@ def split_usable_cases(
         known = named if preprocessed_later else {*named, *usable}
         planned = split_cases([case for case in cases if case.case_id in known], config)
     else:
-        planned = split_cases(cases, config, True, index.outputs, contents, by_model, learnt)
+        planned = split_cases(cases, config, True, index.outputs, contents, by_model, learnt, tested)
     parts = planned
     if gone and not named:
         left = [case for case in cases if case.case_id in usable]
-        parts = split_cases(left, config, False, index.outputs, contents, by_model, learnt)
+        parts = split_cases(left, config, False, index.outputs, contents, by_model, learnt, tested)
     splits = {part: [usable[c.case_id] for c in members if c.case_id in usable] for part, members in parts.items()}
     for part in PARTS:
         kinds = {case.split for case in planned[part]}  # a part that the data set fixes cannot consist of other cases

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from medvid.cohort._inheritance import Inheritance
+from medvid.cohort._partial import warn_of_scribbles
 from medvid.cohort.index import index_data
 from medvid.evaluation.selection import Selection, select_cases, values_by
 from medvid.hub.runs import warn_if_unfinished
@@ -120,6 +121,7 @@ def plan_evaluation(
             *index.notes,
             *([] if chosen.own else _describe_unscored(index, chosen, outputs)),
             *chosen.notes,
+            *(warn_of_scribbles(chosen.cases) if masks_of(outputs) else []),
             *format_notes(chosen.cases, info.black_out),
             *describe_pooling(chosen.cases, pooling),
             *warn_of_other_views(info.pooling, studies),

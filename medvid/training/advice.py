@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from dataclasses import replace
 from pathlib import Path
 
 from torch import nn
 
-from medvid.cohort._lineage import Lineage
+from medvid.cohort._lineage import Lineage, find_earlier_test
+from medvid.cohort._partial import warn_of_scribbles
 from medvid.cohort.folds import Folds
 from medvid.cohort.identity import patient_notes
 from medvid.cohort.notes import case_notes
@@ -18,6 +20,7 @@ from medvid.prediction.cautions import on_weights
 from medvid.prediction.studies import warn_of_pooling_choice
 from medvid.settings.composition import can_be_planned
 from medvid.training.start import Start
+from medvid_core.config.settings import SplitConfig
 from medvid_core.data.cases import have_targets
 from medvid_core.data.readers.formats import format_notes
 from medvid_core.data.sampling import RankBatches, steps_per_epoch
@@ -67,6 +70,8 @@ def _describe_learnt(session: Session, lineage: Lineage) -> list[str]:
     if seen := [case.case_id for case in tested if case.case_id in learnt]:
         remedy = "Nobody else can be tested: add new patients" if is_random else "Test on other patients"
         notes += [StoredRun.LEARNT_BEFORE, f"--weights has learnt from {len(seen)} test case(s): {few(seen)}. {remedy}"]
+    elif is_random and not find_earlier_test(session.composed).isdisjoint(case.case_id for case in tested):
+        session.progress.say("split    the test patients are those of --weights; another split.seed draws them anew")
     elif learnt and tested and is_random:
         session.progress.say(f"split    {len(learnt)} case(s) stay out of the test: --weights knows their patients")
         held, patients = (len({case.group_id for case in each}) for each in (tested, cases))
@@ -105,6 +110,27 @@ def _too_short(batches: RankBatches, asked: int | None) -> list[str]:
     ]
 
 
+_HANDFUL = 10
+"""With fewer labelled patients, a test part of the usual size holds one or two."""
+
+
+def _suggest_cross_validation(session: Session) -> list[str]:
+    """Say what a planned run on a handful of patients can show, and name the command that uses each of them."""
+    index, split = session.data.index, session.config.split
+    if not session.composed.plan or index.synthetic or split.file or fixes_parts(index.cases):
+        return []
+    labelled = itertools.compress(index.cases, have_targets(index.cases, session.info.outputs))
+    patients = len({case.group_id for case in labelled})
+    if not 1 < patients < _HANDFUL:
+        return []
+    leave_out = "" if split.test == SplitConfig.test else "leave out split.test, "
+    return [
+        f"only {patients} patients are labelled: this run can show that the model learns, but not how well it does on "
+        f"others. To test each patient once and then train on all, begin the command with medvid-run cv --folds "
+        f"{patients} --final, {leave_out}and give it another --out"
+    ]
+
+
 def on_data(session: Session) -> list[str]:
     """Return notes on data and plugins before a new run starts."""
     composed, splits = session.composed, session.data.splits
@@ -140,7 +166,9 @@ def on_data(session: Session) -> list[str]:
             "the best weights are chosen on a single patient: validation results are a matter of chance. Validate "
             f"on more (split.val){other}"
         )
+    notes += _suggest_cross_validation(session) if learns else []
     notes += session.data.notes
+    notes += warn_of_scribbles(splits[session.reported_split])
     if not session.data.drawn_only and any(case.model_labelled for part in splits.values() for case in part):
         notes.append(StoredRun.MODEL_LABELLED)
     notes += on_weights(session.info, composed.original)

@@ -18,6 +18,7 @@ from medvid.prediction.clips import plan_clips
 from medvid.prediction.studies import choose_pooling, describe_pooling, set_pooling
 from medvid.system.devices import choose_backends
 from medvid.system.environment import measure_peak_mib
+from medvid.training._frozen import find_unchanged_parts
 from medvid.training.frames_alone import score_frames_alone
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
@@ -168,9 +169,8 @@ def _untrained(session: Session) -> nn.Module:
     """Return the network as it is built, with those parts of the trained one that training has not changed."""
     device = session.accelerator.device
     untrained = build_model(session.info).to(device).eval()
-    for name, part in session.network.named_children():  # a frozen encoder has not been trained either
-        if {weight.requires_grad for weight in part.parameters()} == {False}:
-            untrained.add_module(name, part)
+    for name, part in find_unchanged_parts(session).items():  # a frozen encoder has not been trained either
+        untrained.add_module(name, part)
     for name, part in session.network.named_modules():  # nor has one further down, whose features are cached
         if getattr(part, "weights_hash", ""):
             untrained.set_submodule(name, part)

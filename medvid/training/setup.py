@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 from medvid.cohort.drawn import count_masks
-from medvid.cohort.fingerprints import fingerprint, recordings
+from medvid.cohort.fingerprints import fingerprint, fingerprint_part, recordings
 from medvid.cohort.index import check_processes_have_same_data, index_data, open_data
 from medvid.cohort.memory import Memory
 from medvid.cohort.preparation import prepare_index
@@ -27,6 +27,7 @@ from medvid.system.nvidia import card_lines
 from medvid.training._checkpoint import load_training
 from medvid.training._description import model_info
 from medvid.training._dividing import BatchDivider
+from medvid.training._frozen import record_frozen_parts
 from medvid.training._pace import PaceWatcher
 from medvid.training._trial import try_own_code
 from medvid.training.advice import on_data, on_training
@@ -102,6 +103,8 @@ def open_session(start: Start) -> Session:
     if start.past is not None:
         _load_state(session)
     _write_start(session, new=start.past is None)
+    if start.past is None:
+        record_frozen_parts(session)
     if session.begun is not None:
         say_import(session.progress, session.begun, is_published=bool(start.source))
     if fits_anew(start.composed, session.begun):
@@ -334,6 +337,7 @@ def _write_start(session: Session, new: bool) -> None:
             "skipped": {**(run.record.get("dataset") or {}).get("skipped", {}), **data.index.skipped},
             "fingerprint": data.fingerprint or fingerprint(data.index),
             "recordings": recordings(data.index),
+            "test_fingerprint": fingerprint_part(data.index, parts["test"]),
             **({"training_masks": {"all": masks, "model_labelled": by_model}} if by_model else {}),
         },
         key_fingerprint="" if data.index.synthetic else key_fingerprint(),

@@ -88,3 +88,8 @@ def test_the_teacher_follows_its_student(done):
     tensors = load_file(done / "run" / "model.safetensors")
     student, teacher = (tensors[f"{who}.0.weight"] for who in ("student", "teacher"))
     assert 0 < (student - teacher).abs().max() < 0.5
+
+
+def test_the_untrained_baseline_has_no_trained_teacher(done):
+    record = json.loads((done / "run" / "run.json").read_text("utf-8"))
+    assert record["baselines"]["untrained"]["dice"] < 0.8

@@ -15,7 +15,7 @@ import numpy.typing as npt
 from medvid.cohort import other_key
 from medvid.settings import read_config_file
 from medvid_core.config import default_settings
-from medvid_core.errors import CheckpointError, DataError
+from medvid_core.errors import CheckpointError, DataError, counted
 from medvid_core.io import checkpoint
 from medvid_core.metrics import ScoredCase
 from medvid_core.models import ModelInfo
@@ -241,12 +241,15 @@ def _other_truth(one: FinishedRun, other: FinishedRun, case_id: str) -> str:
 
 
 def _compared(one: FinishedRun, other: FinishedRun) -> list[tuple[str, Any, Any]]:
+    """Return what must agree between two runs. If their test cases are the same, the rest of their data may differ."""
+    tested = one.data.get("test_fingerprint")
+    data_key = "test_fingerprint" if tested and tested == other.data.get("test_fingerprint") else "fingerprint"
     return [
         (what, of(one), of(other))
         for what, of in (
             ("what they predict", lambda run: names_of(run.info.outputs)),
             ("the format of their records", lambda run: run.record.get("format")),
-            ("the fingerprint of their data", lambda run: str(run.data.get("fingerprint"))[:16]),
+            ("the fingerprint of their data", lambda run: str(run.data.get(data_key))[:16]),
             ("the part of the data they were scored on", lambda run: run.record.get("split")),
             ("what they count (study.pool)", lambda run: "studies" if run.info.pooling else "videos"),
             ("evaluate.at", lambda run: run.settings.get("evaluate.at")),
@@ -282,18 +285,22 @@ def grouped(runs: Sequence[FinishedRun]) -> dict[str, list[FinishedRun]]:
 
 
 def _repeats(one: FinishedRun, other: FinishedRun) -> bool:
-    """Whether two runs have the same recipe; the file that divides their cases may have moved in between."""
+    """Whether two runs have the same recipe and data; the file that divides their cases may have moved in between."""
+    if one.data.get("fingerprint") != other.data.get("fingerprint"):
+        return False
     moved = one.recipe.keys() & {"split.file"} if one.splits == other.splits else set()
     return one.recipe == other.recipe | {key: one.recipe[key] for key in moved}
 
 
 def _labels(firsts: Sequence[FinishedRun]) -> list[str]:
-    """Return a name for each model; equal names are distinguished by the settings in which the models differ."""
+    """Return a name for each model; equal names are distinguished by the models' data or settings."""
     names = [run.info.name.rpartition("/")[2] for run in firsts]
     labels = list(names)
     for name in {name for name in names if names.count(name) > 1}:
         alike = [number for number, other in enumerate(names) if other == name]
         settings = _what_differs([firsts[number].recipe for number in alike])
+        if len({firsts[number].data.get("fingerprint") for number in alike}) > 1:
+            settings = [counted(len(firsts[number].splits["train"]), "training case") for number in alike]
         if max(map(len, settings)) <= _LONGEST_LABEL:
             for number, text in zip(alike, settings, strict=True):
                 labels[number] = f"{name} ({text})"

@@ -156,7 +156,7 @@ class Schedule:
     @property
     def training_videos(self) -> int:
         """The videos that are trained on."""
-        return max(1, round(self.data.videos * (1 - self.data.test - self.val)))
+        return max(1, round(self.data.videos * (1 - self.data.test - self.val))) + self.data.unlabelled
 
     @cached_property
     def frames(self) -> int:

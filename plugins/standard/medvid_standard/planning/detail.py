@@ -12,6 +12,7 @@ import numpy as np
 from PIL import Image
 from scipy import ndimage
 
+from medvid.cohort._partial import is_scribbled
 from medvid_core.arrays import Array, Bools
 from medvid_core.data import UNLABELLED, Case, frame_size, read_case_masks
 from medvid_core.errors import DataError
@@ -83,7 +84,15 @@ def _read_masks(cases: Sequence[Case], size: tuple[int, int]) -> Iterator[Array]
         frames = sorted(case.labelled or range(case.frames))
         chosen = sorted({frames[round(moment * (len(frames) - 1))] for moment in MOMENTS})
         with contextlib.suppress(DataError):  # training names the damaged ones
-            yield read_case_masks(case, chosen, frame_size(case))[0]
+            yield np.stack([_fill_scribbles(mask) for mask in read_case_masks(case, chosen, frame_size(case))[0]])
+
+
+def _fill_scribbles(mask: Array) -> Array:
+    """Give each pixel the class of the nearest scribble, because a thin stroke stands for a wider structure."""
+    if not is_scribbled(mask):
+        return mask
+    nearest = ndimage.distance_transform_edt(mask == UNLABELLED, return_distances=False, return_indices=True)
+    return np.asarray(mask[tuple(nearest)])
 
 
 def _shrink_and_enlarge(shape: Bools, scale: float) -> Bools:

@@ -355,11 +355,15 @@ def _on_time(request: PlanRequest, chosen: _Option, options: Sequence[_Option]) 
 
 
 def _needs_validation(request: PlanRequest, data: Survey) -> bool:
-    """Whether the user, a search, a fitted pooling, alarm thresholds or the lack of test cases call for validation."""
+    """Whether the user, a search, a fitted pooling, alarm thresholds or the lack of test cases call for validation.
+
+    A single patient cannot stand in for a test, and is worth more in training.
+    """
     config = request.draft.config
     fits = config.study.pool not in ("auto", "none") and bool(registry().get(PoolingSpec, config.study.pool).fit)
     asked = "split.val" in request.given or config.train.patience > 0 or request.searches
-    return asked or fits or not data.test or any(task_of(output).alarms for output in data.outputs)
+    replaces_test = not data.test and round(data.val * data.patients) > 1
+    return asked or fits or replaces_test or any(task_of(output).alarms for output in data.outputs)
 
 
 def _clips(schedule: Schedule, why_size: str) -> Iterator[Choice]:

@@ -78,6 +78,7 @@ class Survey:
         has_sided_masks: whether the masks look like those of paired organs, or of one such organ.
         has_other_streams: whether flow, points or other streams must be augmented together with the video.
         typical: a few cases of about the median length, on which the machine is timed.
+        unlabelled: the number of videos without annotation that are trained on, because the loss learns from them.
     """
 
     outputs: tuple[OutputSpec, ...]
@@ -108,6 +109,7 @@ class Survey:
     has_sided_masks: bool = False
     has_other_streams: bool = False
     typical: Sequence[Case] = field(default=(), repr=False, compare=False)
+    unlabelled: int = 0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -242,7 +244,16 @@ def survey(draft: ResolvedConfig, folds: int = 0) -> Survey:
         has_other_streams=config.prepares_videos
         or any(case.points or case.streams.keys() - {"video", "mask", "fan"} for case in seen),
         typical=_select_typical(training or seen, draft, step if config.prepares_videos and level == "clip" else 0),
+        unlabelled=_count_unlabelled(index, cases, 1 - test - val) if draft.loss.unlabelled else 0,
     )
+
+
+def _count_unlabelled(index: Index, labelled: Sequence[Case], training_share: float) -> int:
+    """Return about how many videos without annotation are trained on: those of held-out patients are not."""
+    patients = {case.group_id for case in labelled}
+    of_other_patients = sum(case.group_id not in patients for case in index.unlabelled)
+    divided = len(index.cases) - len(labelled) + len(index.unlabelled) - of_other_patients
+    return of_other_patients + round(training_share * divided)
 
 
 def _select_typical(cases: Sequence[Case], draft: ResolvedConfig, step: int) -> list[Case]:

@@ -13,6 +13,7 @@ from rich.console import Console
 from rich.table import Column, Table
 from rich.text import Text
 
+from medvid.cohort._partial import SCRIBBLE_CAUTION
 from medvid_core.errors import counted, printable, quoted
 from medvid_core.evaluation import Scored
 from medvid_core.models import POSITION_CAUTION
@@ -83,6 +84,8 @@ def _say_result(progress: Progress, run: RunData) -> None:
         remarks.append("caution  the model does not beat this baseline")
     if 0 < patients < SMALL:
         remarks.append(f"caution  a result on only {counted(patients, 'patient')} is a rough estimate at best")
+    if SCRIBBLE_CAUTION in (run.record.get("notes") or ()):
+        remarks.append(f"caution  {SCRIBBLE_CAUTION}")
     if caveat := run.record.get("caveat"):
         remarks.append(f"note     {caveat}")
     for remark in remarks:

@@ -7,6 +7,7 @@ import statistics
 from collections.abc import Mapping
 from typing import Any
 
+from medvid.cohort._partial import SCRIBBLE_CAUTION
 from medvid_core.errors import counted
 from medvid_core.runs import StoredRun
 from medvid_standard.analysis.withheld import reasons_of
@@ -53,7 +54,7 @@ def summary_section(run: RunData, pictures: str = "") -> str:
         head = tag("div", head + pictures, class_="opening")
     sentences = [
         esc(left_out),
-        _by_model(run),
+        *_warn_of_masks(run),
         _caveat(run),
         _verdict(run),
         "Baselines are fitted to these very cases, which favours them." * ("baselines_fitted_to" in run.record),
@@ -169,10 +170,10 @@ def _spread(run: RunData) -> str:
     )
 
 
-def _by_model(run: RunData) -> str:
-    """Warn if a model made the masks that were scored."""
-    scored = StoredRun.MODEL_LABELLED in (run.record.get("notes") or ())
-    return f"{tag('strong', 'Caution:')} {StoredRun.MODEL_LABELLED}." if scored else ""
+def _warn_of_masks(run: RunData) -> list[str]:
+    """Warn if the masks that were scored are model-labelled, or are scribbles."""
+    cautions, notes = (StoredRun.MODEL_LABELLED, SCRIBBLE_CAUTION), run.record.get("notes") or ()
+    return [f"{tag('strong', 'Caution:')} {caution}." for caution in cautions if caution in notes]
 
 
 def _caveat(run: RunData) -> str:

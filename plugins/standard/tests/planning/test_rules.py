@@ -600,3 +600,15 @@ def test_vivim_learns_two_drawn_moments_as_single_frames():
 def test_settings_for_clips_get_clips():
     config = planned(MASKS, "model.encoder=resnet18", "model.clip_statistics=true")[1]
     assert (config.clip.frames, config.clip.stride, config.model.config.temporal_stage) == (4, 6, False)
+
+
+def test_unlabelled_videos_count_in_an_epoch():
+    few = replace(MASKS, videos=40, patients=40)
+    epochs = [planned(data, model="unet")[1].train.epochs for data in (few, replace(few, unlabelled=32))]
+    assert epochs[1] == pytest.approx(epochs[0] / 2, abs=1)
+
+
+@pytest.mark.parametrize(("patients", "validates"), [(3, False), (9, False), (12, True)])
+def test_a_single_patient_does_not_stand_in_for_a_test(patients, validates):
+    config = planned(replace(MASKS, videos=patients, patients=patients, test=0.0))[1]
+    assert (config.split.val > 0) == validates

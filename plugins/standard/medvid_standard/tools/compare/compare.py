@@ -12,6 +12,7 @@ from pathlib import Path
 
 import torch
 
+from medvid.cohort._partial import SCRIBBLE_CAUTION
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.evaluation import own_alarms
 from medvid_core.runs import StoredRun
@@ -156,7 +157,7 @@ def _notes(runs: Sequence[FinishedRun], metrics: Metrics) -> list[str]:
     part = runs[0].record.get("split")
     if part != "test":
         notes.append(f"There were no test cases: these are the {part} cases, and the results are too optimistic.")
-    for leak in (StoredRun.STRADDLING, StoredRun.LEARNT_BEFORE, StoredRun.MODEL_LABELLED):
+    for leak in (StoredRun.STRADDLING, StoredRun.LEARNT_BEFORE, StoredRun.MODEL_LABELLED, SCRIBBLE_CAUTION):
         if any(leak in (run.record.get("notes") or ()) for run in runs):
             notes.append(f"{leak[0].upper()}{leak[1:]}.")
     notes += [
@@ -176,7 +177,7 @@ def _notes(runs: Sequence[FinishedRun], metrics: Metrics) -> list[str]:
         notes.append(f"A case is a study: {len(runs[0].rows)} of {studies['studies']} were answered and scored.")
     if any(set(run.splits.get("train", ())) != set(runs[0].splits.get("train", ())) for run in runs):
         notes.append("The runs were not trained on the same cases.")
-    if len({run.data.get("recordings") for run in runs}) > 1:
+    if len({run.data.get("recordings") for run in runs}) > len({run.data.get("fingerprint") for run in runs}):
         notes.append("Some recordings were damaged, repaired or replaced between the runs.")
     versions = {str((run.record.get("versions") or {}).get("torch")) for run in runs}
     if len(versions) > 1:

@@ -1,0 +1,81 @@
+"""Notice masks that label only a part of what the videos show: scribbles, and classes that some videos leave out."""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+
+import numpy as np
+
+from medvid.cohort.contents import Content
+from medvid_core.arrays import Array
+from medvid_core.data.cases import UNLABELLED, Case
+from medvid_core.data.loader import read_case_masks
+from medvid_core.data.readers import frame_size
+from medvid_core.errors import DataError, few
+from medvid_core.specs import OutputSpec
+from medvid_core.tasks import masks_of, task_of
+
+SCRIBBLE_CAUTION = (
+    "most pixels of the masks are unlabelled, as with scribbles: the scores and the estimate of quality cover only the "
+    "labelled pixels, and say little about the outlines. Outline some patients fully, and evaluate the model on those"
+)
+
+_NO_BACKGROUND = "no scribble marks the background, so a model will find a structure everywhere. Add some strokes there"
+
+_SCRIBBLED_SHARE = 0.25
+"""A mask with a smaller share of labelled pixels is taken for scribbles."""
+
+_SAMPLED_VIDEOS = 8
+
+_STEADY_PRESENCE = 0.9
+"""A class in so many frames of the videos that have it is probably always in view, unlike an instrument."""
+
+
+def is_scribbled(mask: Array) -> bool:
+    """Whether some pixels of a mask are labelled, but only a few."""
+    return bool(0 < np.mean(mask != UNLABELLED) < _SCRIBBLED_SHARE)
+
+
+def warn_of_scribbles(cases: Sequence[Case]) -> list[str]:
+    """Return warnings if most masks of these cases are scribbles. Only one mask each of a few videos is read."""
+    masks = list(_sample_masks([case for case in cases if case.mask_count and case.streams["mask"].ignore >= 0]))
+    if 2 * sum(map(is_scribbled, masks)) <= len(masks):
+        return []
+    return [SCRIBBLE_CAUTION] if any((mask == 0).any() for mask in masks) else [SCRIBBLE_CAUTION, _NO_BACKGROUND]
+
+
+def _sample_masks(cases: Sequence[Case]) -> Iterator[Array]:
+    for case in cases[:: max(1, math.ceil(len(cases) / _SAMPLED_VIDEOS))]:
+        frames = case.labelled or range(case.frames)
+        with suppress(DataError):  # training and scoring name the damaged ones
+            yield read_case_masks(case, [frames[len(frames) // 2]], frame_size(case))[0]
+
+
+def warn_of_partial_classes(contents: Mapping[str, Content], outputs: Sequence[OutputSpec]) -> list[str]:
+    """Return a warning for each class that most videos lack, although it is probably visible in them.
+
+    Such a class lasts throughout the videos that have it, and is outlined there beside all classes of the other videos.
+    So neither a passing instrument nor one of several kinds of lesion gets a warning.
+    """
+    output = masks_of(outputs)
+    names = () if output is None else task_of(output).classes(output)
+    if len(names) < 2:
+        return []
+    presence = {case_id: content.presence for case_id, content in contents.items() if any(content.presence)}
+    shares, warnings = np.array(list(presence.values())).reshape(-1, len(names)), []
+    for number, name in enumerate(names):
+        has_class = shares[:, number] > 0
+        if not 0 < has_class.sum() < len(shares) / 2:
+            continue
+        is_steady = statistics.median(shares[has_class, number]) >= _STEADY_PRESENCE
+        if is_steady and shares[has_class][:, shares[~has_class].any(0)].all():
+            lacking = [case_id for case_id, has in zip(presence, has_class, strict=True) if not has]
+            warnings.append(
+                f"{name} is outlined in only {has_class.sum()} of {len(shares)} videos. If the others show it too, it "
+                "is learnt and scored as background there, and the model may never find it. "
+                f"Outline it in: {few(lacking)}"
+            )
+    return warnings

@@ -1,0 +1,27 @@
+"""Tell the parts of a network that are really frozen from those that ``after_step`` changes, such as a teacher."""
+
+from __future__ import annotations
+
+from torch import nn
+
+from medvid_core.models.build import weights_hash
+from medvid_core.training.session import Session
+
+_RECORD_KEY = "frozen_parts"
+
+
+def record_frozen_parts(session: Session) -> None:
+    """Record the initial weights of the parts without gradients, if the network can change them by itself."""
+    if hasattr(type(session.network), "after_step") and (parts := _list_parts_without_gradients(session.network)):
+        session.run.update(**{_RECORD_KEY: {name: weights_hash(part) for name, part in parts.items()}})
+
+
+def find_unchanged_parts(session: Session) -> dict[str, nn.Module]:
+    """Return the parts of the trained network that still have their initial weights, by name."""
+    parts, initial = _list_parts_without_gradients(session.network), session.run.record.get(_RECORD_KEY, {})
+    return {name: part for name, part in parts.items() if name not in initial or initial[name] == weights_hash(part)}
+
+
+def _list_parts_without_gradients(network: nn.Module) -> dict[str, nn.Module]:
+    children = network.named_children()
+    return {name: part for name, part in children if {weight.requires_grad for weight in part.parameters()} == {False}}
