@@ -181,7 +181,10 @@ def augmentation(data: Survey, candidate: Candidate, patients: int, variants: in
         settings["horizontal_flip"] = 0.5
         if "wide" in settings and not data.shows_sectors:  # slices and endoscopes come at any angle
             settings["rotation_deg"] = 30.0
+            if data.patients < _HANDFUL:  # or the network learns what lay above and below in these few patients
+                settings["vertical_flip"] = 0.25
         reason += f"; mirrored, since {why}"
+        reason += "; some are turned upside down, as the patients are so few" if "vertical_flip" in settings else ""
     else:
         reason += "; not mirrored, since a label may depend on left and right"
     settings["backend"] = "opencv"

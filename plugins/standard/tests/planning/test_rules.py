@@ -535,6 +535,12 @@ def test_sides_are_never_trained_away():
     assert flips == [0.5, 0, 0]
 
 
+def test_only_a_handful_of_patients_without_sectors_or_sides_is_turned_upside_down():
+    few = replace(MASKS, outputs=(NODULE,), videos=5, patients=5)
+    others = replace(few, videos=20, patients=20), replace(few, shows_sectors=True), replace(few, has_sided_masks=True)
+    assert [planned(each)[1].augment.vertical_flip for each in (few, *others)] == [0.25, 0, 0, 0]
+
+
 @pytest.mark.parametrize("model", ["vivim", "medivista-sam"])
 @pytest.mark.parametrize(("patients", "labelled"), [(3, 60), (20, 1), (20, 2), (300, 60)])
 def test_one_recipe_serves_any_number_of_patients_and_masks(model, patients, labelled):
