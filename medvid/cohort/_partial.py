@@ -11,22 +11,15 @@ import numpy as np
 
 from medvid.cohort.contents import Content
 from medvid_core.arrays import Array
-from medvid_core.data.cases import UNLABELLED, Case
+from medvid_core.data.cases import Case
 from medvid_core.data.loader import read_case_masks
 from medvid_core.data.readers import frame_size
 from medvid_core.errors import DataError, few
+from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of
 
-SCRIBBLE_CAUTION = (
-    "most pixels of the masks are unlabelled, as with scribbles: the scores and the estimate of quality cover only the "
-    "labelled pixels, and say little about the outlines. Outline some patients fully, and evaluate the model on those"
-)
-
 _NO_BACKGROUND = "no scribble marks the background, so a model will find a structure everywhere. Add some strokes there"
-
-_SCRIBBLED_SHARE = 0.25
-"""A mask with a smaller share of labelled pixels is taken for scribbles."""
 
 _SAMPLED_VIDEOS = 8
 
@@ -34,17 +27,13 @@ _STEADY_PRESENCE = 0.9
 """A class in so many frames of the videos that have it is probably always in view, unlike an instrument."""
 
 
-def is_scribbled(mask: Array) -> bool:
-    """Whether some pixels of a mask are labelled, but only a few."""
-    return bool(0 < np.mean(mask != UNLABELLED) < _SCRIBBLED_SHARE)
-
-
 def warn_of_scribbles(cases: Sequence[Case]) -> list[str]:
     """Return warnings if most masks of these cases are scribbles. Only one mask each of a few videos is read."""
     masks = list(_sample_masks([case for case in cases if case.mask_count and case.streams["mask"].ignore >= 0]))
-    if 2 * sum(map(is_scribbled, masks)) <= len(masks):
+    if 2 * sum(map(Content.is_scribbled, masks)) <= len(masks):
         return []
-    return [SCRIBBLE_CAUTION] if any((mask == 0).any() for mask in masks) else [SCRIBBLE_CAUTION, _NO_BACKGROUND]
+    has_background = any((mask == 0).any() for mask in masks)
+    return [StoredRun.SCRIBBLES] if has_background else [StoredRun.SCRIBBLES, _NO_BACKGROUND]
 
 
 def _sample_masks(cases: Sequence[Case]) -> Iterator[Array]:

@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 import numpy as np
 
 from medvid_core._moved import released_names
+from medvid_core.arrays import Array
 from medvid_core.data.cases import UNLABELLED, Case, Source
 from medvid_core.data.hashes import hash_of, reader_name
 from medvid_core.data.loader import read_case_masks
@@ -31,6 +32,8 @@ T = TypeVar("T")
 
 MOST_MASKS = 500
 """At most this many masks of a case are looked at, spread evenly over it: a long video has tens of thousands."""
+_SCRIBBLED_SHARE = 0.25
+"""A mask with a smaller share of labelled pixels is taken for scribbles."""
 _FRAMES_AT_ONCE = 32
 _THREADS = 8
 
@@ -83,6 +86,11 @@ class Content:
     def of_each(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> Iterator[Content]:
         """Yield what each case holds, in order."""
         return MaskScanner(cases, outputs).scan()
+
+    @staticmethod
+    def is_scribbled(mask: Array) -> bool:
+        """Whether some pixels of a mask are labelled, but only a few."""
+        return bool(0 < np.mean(mask != UNLABELLED) < _SCRIBBLED_SHARE)
 
     @staticmethod
     def key_of(case: Case, output: OutputSpec) -> str:

@@ -14,7 +14,7 @@ from typing import Any
 from accelerate import Accelerator
 from torch import distributed
 
-from medvid.cohort._partial import warn_of_partial_classes
+from medvid.cohort._partial import warn_of_partial_classes, warn_of_scribbles
 from medvid.cohort.contents import MOST_MASKS, Content, MaskScanner, has_foreign_reader, warn_of_empty_masks
 from medvid.cohort.drawn import SCORE_THEM, mask_notes, scores_drawn_only
 from medvid.cohort.identity import identify, is_keyed
@@ -249,7 +249,7 @@ def check_parts(
 def try_splitting(
     cases: Sequence[Case], outputs: Sequence[OutputSpec], contents: Mapping[str, Content], sampled: bool = False
 ) -> list[str]:
-    """Split cases as training does by default, and return notes on what the parts lack.
+    """Split cases as training does by default, and return notes on what the parts and the masks lack.
 
     If the contents were only ``sampled`` from a few masks, nothing is said about classes that they lack.
 
@@ -260,7 +260,8 @@ def try_splitting(
     drawn_only = scores_drawn_only(cases, model_labelled=False)
     check_parts(_drop_held_out_model_labels(splits) if drawn_only else splits, outputs, contents, learns=not sampled)
     missing = [] if sampled else describe_missing_classes(splits, outputs, contents, not fixes_parts(cases))
-    return [*mask_notes(cases, drawn_only), *missing]
+    partial = [] if sampled else [*warn_of_partial_classes(contents, outputs), *warn_of_scribbles(cases)]
+    return [*mask_notes(cases, drawn_only), *missing, *partial]
 
 
 def _select_unlabelled(

@@ -54,6 +54,10 @@ class StoredRun:
     MODEL_LABELLED = (
         "the scores rest on model-labelled masks: they show agreement with the model that made these, not accuracy"
     )
+    SCRIBBLES = (
+        "most pixels of the masks are unlabelled, as with scribbles: the scores and the estimate of quality cover only "
+        "the labelled pixels, and say little about the outlines. Outline some patients fully, and evaluate on those"
+    )
     UNTESTED = "no test case holds "
 
     def __init__(self, path: str | os.PathLike[str]) -> None:

@@ -8,7 +8,7 @@ from PIL import Image
 
 import medvid
 from medvid.cli.main import main
-from medvid.cohort._partial import SCRIBBLE_CAUTION, warn_of_partial_classes, warn_of_scribbles
+from medvid.cohort._partial import warn_of_partial_classes, warn_of_scribbles
 from medvid.cohort.contents import Content
 from medvid.cohort.index import index_dataset
 from medvid.cohort.splits import split_cases
@@ -55,7 +55,7 @@ def list_cases(root, **settings):
 def test_scribbles_are_told_from_whole_masks(tmp_path, mask, count):
     warnings = warn_of_scribbles(list_cases(write_patients(tmp_path, 3, mask), mask_ignore=255))
     assert len(warnings) == count
-    assert (SCRIBBLE_CAUTION in warnings) == (count > 0)
+    assert (medvid.StoredRun.SCRIBBLES in warnings) == (count > 0)
 
 
 def test_scribbles_are_planned_as_the_structure_that_they_stand_for(tmp_path):
@@ -70,10 +70,10 @@ def test_scribbles_are_planned_as_the_structure_that_they_stand_for(tmp_path):
 def test_scores_on_scribbles_get_a_caution_and_those_on_whole_masks_do_not(tmp_path):
     strokes, whole = write_patients(tmp_path / "strokes", 4, scribble()), write_patients(tmp_path / "whole", 2, DISC)
     run = medvid.train("unet", strokes, [*QUICK, "dataset.mask_ignore=255"], out=tmp_path / "run")
-    assert f"caution  {SCRIBBLE_CAUTION}" in run.printed
-    assert f"Caution:</strong> {SCRIBBLE_CAUTION}" in run.report.read_text("utf-8")
-    assert SCRIBBLE_CAUTION in medvid.evaluate(run, out=tmp_path / "again").notes
-    assert SCRIBBLE_CAUTION not in medvid.evaluate(run, whole, split="all", out=tmp_path / "other").notes
+    assert f"caution  {medvid.StoredRun.SCRIBBLES}" in run.printed
+    assert f"Caution:</strong> {medvid.StoredRun.SCRIBBLES}" in run.report.read_text("utf-8")
+    assert medvid.StoredRun.SCRIBBLES in medvid.evaluate(run, out=tmp_path / "again").notes
+    assert medvid.StoredRun.SCRIBBLES not in medvid.evaluate(run, whole, split="all", out=tmp_path / "other").notes
 
 
 @pytest.mark.parametrize(
@@ -91,6 +91,19 @@ def test_a_class_that_most_videos_leave_out_is_named(presence, is_named):
     contents = {f"v{number}": Content(frozenset(), presence=each) for number, each in enumerate(presence)}
     named = [warning.partition(".")[0] for warning in warn_of_partial_classes(contents, [output])]
     assert named == ["la is outlined in only 3 of 12 videos"] * is_named
+
+
+def test_the_check_notices_scribbles_and_a_class_that_most_videos_leave_out(tmp_path, capsys):
+    with_atrium = scribble()
+    with_atrium[10, 16:32] = 2
+    data = write_patients(tmp_path / "data", 6, scribble())
+    for file in data.glob("masks/v[01]/*.png"):
+        Image.fromarray(with_atrium).save(file)
+    settings = ["dataset.classes=[background,lv,la]", "dataset.mask_ignore=255"]
+    main(["data", "check", str(data), "--out", str(tmp_path / "check"), *settings])
+    printed = " ".join("".join(capsys.readouterr()).split())
+    assert "la is outlined in only 2 of 6 videos" in printed
+    assert medvid.StoredRun.SCRIBBLES in printed
 
 
 def test_masks_on_some_frames_get_one_message(tmp_path):

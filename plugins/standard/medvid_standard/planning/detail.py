@@ -12,7 +12,7 @@ import numpy as np
 from PIL import Image
 from scipy import ndimage
 
-from medvid.cohort._partial import is_scribbled
+from medvid.cohort import Content
 from medvid_core.arrays import Array, Bools
 from medvid_core.data import UNLABELLED, Case, frame_size, read_case_masks
 from medvid_core.errors import DataError
@@ -89,7 +89,7 @@ def _read_masks(cases: Sequence[Case], size: tuple[int, int]) -> Iterator[Array]
 
 def _fill_scribbles(mask: Array) -> Array:
     """Give each pixel the class of the nearest scribble, because a thin stroke stands for a wider structure."""
-    if not is_scribbled(mask):
+    if not Content.is_scribbled(mask):
         return mask
     nearest = ndimage.distance_transform_edt(mask == UNLABELLED, return_distances=False, return_indices=True)
     return np.asarray(mask[tuple(nearest)])

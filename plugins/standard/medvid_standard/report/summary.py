@@ -7,7 +7,6 @@ import statistics
 from collections.abc import Mapping
 from typing import Any
 
-from medvid.cohort._partial import SCRIBBLE_CAUTION
 from medvid_core.errors import counted
 from medvid_core.runs import StoredRun
 from medvid_standard.analysis.withheld import reasons_of
@@ -172,7 +171,7 @@ def _spread(run: RunData) -> str:
 
 def _warn_of_masks(run: RunData) -> list[str]:
     """Warn if the masks that were scored are model-labelled, or are scribbles."""
-    cautions, notes = (StoredRun.MODEL_LABELLED, SCRIBBLE_CAUTION), run.record.get("notes") or ()
+    cautions, notes = (StoredRun.MODEL_LABELLED, StoredRun.SCRIBBLES), run.record.get("notes") or ()
     return [f"{tag('strong', 'Caution:')} {caution}." for caution in cautions if caution in notes]
 
 

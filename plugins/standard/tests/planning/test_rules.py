@@ -77,7 +77,7 @@ def test_the_stride_follows_the_frame_rate(fps, stride):
 
 @pytest.mark.parametrize(("val", "said"), [(0.15, "15 % of the data"), (0.0, "none")])
 def test_validation_of_less_than_one_patient_is_not_counted_in_patients(val, said):
-    plan, _ = planned(replace(MASKS, videos=1, patients=1, test=0.0, val=val))
+    plan, _ = planned(replace(MASKS, videos=1, patients=1, test=0.0, val=val, val_fixed=True))
     assert reason(plan, "validation") == f"{said}, as the data or your settings ask"
 
 

@@ -17,7 +17,6 @@ from medvid.cohort import (
     try_splitting,
     warn_of_empty_masks,
 )
-from medvid.cohort._partial import warn_of_partial_classes, warn_of_scribbles
 from medvid.settings import compose_data
 from medvid_core.data import Case, Index
 from medvid_core.errors import ConfigError, DataError, counted, few
@@ -95,10 +94,7 @@ def check_data(data: str, settings: Sequence[str], quick: bool, progress: Progre
     usable = [each for each in seen if not each.problem]
     doubts = [note for note in index.notes if not isinstance(note, Remark)]
     doubts += patient_notes(index.cases, hasattr(config, "group_column"))
-    if masks_of(index.outputs) and not quick:
-        doubts += _on_empty_masks(usable, config)
-        doubts += warn_of_partial_classes({each.case.case_id: each.content for each in usable}, index.outputs)
-        doubts += warn_of_scribbles([each.case for each in usable])
+    doubts += _on_empty_masks(usable, config) if masks_of(index.outputs) and not quick else []
     doubts += [] if index.synthetic else [*_on_lookalikes(seen), *_on_odd_clips(usable)]
     doubts += [] if index.synthetic or quick else _on_shared_masks(usable)
     notes = [*doubts, *(note for note in index.notes if isinstance(note, Remark)), *_on_privacy(seen)]

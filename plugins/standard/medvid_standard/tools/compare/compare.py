@@ -12,7 +12,6 @@ from pathlib import Path
 
 import torch
 
-from medvid.cohort._partial import SCRIBBLE_CAUTION
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.evaluation import own_alarms
 from medvid_core.runs import StoredRun
@@ -157,7 +156,7 @@ def _notes(runs: Sequence[FinishedRun], metrics: Metrics) -> list[str]:
     part = runs[0].record.get("split")
     if part != "test":
         notes.append(f"There were no test cases: these are the {part} cases, and the results are too optimistic.")
-    for leak in (StoredRun.STRADDLING, StoredRun.LEARNT_BEFORE, StoredRun.MODEL_LABELLED, SCRIBBLE_CAUTION):
+    for leak in (StoredRun.STRADDLING, StoredRun.LEARNT_BEFORE, StoredRun.MODEL_LABELLED, StoredRun.SCRIBBLES):
         if any(leak in (run.record.get("notes") or ()) for run in runs):
             notes.append(f"{leak[0].upper()}{leak[1:]}.")
     notes += [
