@@ -24,16 +24,24 @@ _NO_BACKGROUND = "no scribble marks the background, so a model will find a struc
 _SAMPLED_VIDEOS = 8
 
 _STEADY_PRESENCE = 0.9
-"""A class in so many frames of the videos that have it is probably always in view, unlike an instrument."""
+"""A class in so many drawn frames of the videos that have it is probably always in view, unlike an instrument."""
 
 
 def warn_of_scribbles(cases: Sequence[Case]) -> list[str]:
-    """Return warnings if most masks of these cases are scribbles. Only one mask each of a few videos is read."""
+    """Return a caution if the masks of the cases that are scored are scribbles."""
+    return [StoredRun.SCRIBBLES] if _sample_scribbles(cases) else []
+
+
+def warn_of_missing_background(cases: Sequence[Case]) -> list[str]:
+    """Return a warning if the masks of the training cases are scribbles of which none marks the background."""
+    masks = _sample_scribbles(cases)
+    return [_NO_BACKGROUND] if masks and not any((mask == 0).any() for mask in masks) else []
+
+
+def _sample_scribbles(cases: Sequence[Case]) -> list[Array]:
+    """Return one mask each of a few videos if most of these are scribbles; otherwise none."""
     masks = list(_sample_masks([case for case in cases if case.mask_count and case.streams["mask"].ignore >= 0]))
-    if 2 * sum(map(Content.is_scribbled, masks)) <= len(masks):
-        return []
-    has_background = any((mask == 0).any() for mask in masks)
-    return [StoredRun.SCRIBBLES] if has_background else [StoredRun.SCRIBBLES, _NO_BACKGROUND]
+    return masks if 2 * sum(map(Content.is_scribbled, masks)) > len(masks) else []
 
 
 def _sample_masks(cases: Sequence[Case]) -> Iterator[Array]:
@@ -46,8 +54,8 @@ def _sample_masks(cases: Sequence[Case]) -> Iterator[Array]:
 def warn_of_partial_classes(contents: Mapping[str, Content], outputs: Sequence[OutputSpec]) -> list[str]:
     """Return a warning for each class that most videos lack, although it is probably visible in them.
 
-    Such a class lasts throughout the videos that have it, and is outlined there beside all classes of the other videos.
-    So neither a passing instrument nor one of several kinds of lesion gets a warning.
+    The videos that have such a class show it in nearly every drawn frame, unlike an instrument that passes. They also
+    have all classes of the other videos, which is not so if the classes are different kinds of lesion.
     """
     output = masks_of(outputs)
     names = () if output is None else task_of(output).classes(output)

@@ -14,7 +14,7 @@ from typing import Any
 from accelerate import Accelerator
 from torch import distributed
 
-from medvid.cohort._partial import warn_of_partial_classes, warn_of_scribbles
+from medvid.cohort._partial import warn_of_missing_background, warn_of_partial_classes, warn_of_scribbles
 from medvid.cohort.contents import MOST_MASKS, Content, MaskScanner, has_foreign_reader, warn_of_empty_masks
 from medvid.cohort.drawn import SCORE_THEM, mask_notes, scores_drawn_only
 from medvid.cohort.identity import identify, is_keyed
@@ -259,9 +259,12 @@ def try_splitting(
     splits = split_cases(cases, SplitConfig(), outputs=outputs, contents=contents)
     drawn_only = scores_drawn_only(cases, model_labelled=False)
     check_parts(_drop_held_out_model_labels(splits) if drawn_only else splits, outputs, contents, learns=not sampled)
-    missing = [] if sampled else describe_missing_classes(splits, outputs, contents, not fixes_parts(cases))
-    partial = [] if sampled else [*warn_of_partial_classes(contents, outputs), *warn_of_scribbles(cases)]
-    return [*mask_notes(cases, drawn_only), *missing, *partial]
+    notes = mask_notes(cases, drawn_only)
+    if not sampled:
+        notes += describe_missing_classes(splits, outputs, contents, not fixes_parts(cases))
+        notes += warn_of_partial_classes(contents, outputs)
+        notes += [*warn_of_scribbles(splits["test"]), *warn_of_missing_background(splits["train"])]
+    return notes
 
 
 def _select_unlabelled(

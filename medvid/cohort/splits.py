@@ -56,7 +56,7 @@ def split_cases(
         model_labelled: whether such masks are scored. If not, a group that has nothing else stays in training.
         learnt: ids of the cases whose patients the initial weights have learnt from. They stay out of a random test
             part, unless nobody else can be tested.
-        tested: ids of an earlier run's test cases. If any are left, their patients replace a random test part.
+        tested: ids of an earlier run's test cases. Those that can still be tested replace a random test part.
 
     Raises:
         DataError: a group in two parts, an unknown part, some cases with a part and some without, no training case, or
@@ -75,8 +75,9 @@ def split_cases(
     cohort = Cohort.of(ordered, outputs, known, config) if any(fractions.values()) else None
     staying = Cohort.training_only(ordered, config) & scores_drawn_only(cases, model_labelled)
     unfit = staying | np.array([case.case_id in learnt for case in ordered], bool) if learnt else staying
+    kept = np.array([case.case_id in tested for case in ordered], bool) & ~unfit
     for number, (part, fraction) in enumerate(fractions.items()):
-        if cohort is not None and part == "test" and any(kept := [case.case_id in tested for case in ordered]):
+        if cohort is not None and part == "test" and kept.any():
             parts[np.isin(cohort.groups, cohort.groups[kept])] = PARTS.index(part)
         elif cohort is not None:
             seed, draws = [config.seed, number], max(1, config.attempts)

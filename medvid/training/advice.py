@@ -10,7 +10,7 @@ from pathlib import Path
 from torch import nn
 
 from medvid.cohort._lineage import Lineage, find_earlier_test
-from medvid.cohort._partial import warn_of_scribbles
+from medvid.cohort._partial import warn_of_missing_background, warn_of_scribbles
 from medvid.cohort.folds import Folds
 from medvid.cohort.identity import patient_notes
 from medvid.cohort.notes import case_notes
@@ -67,14 +67,16 @@ def _describe_learnt(session: Session, lineage: Lineage) -> list[str]:
     cases, tested, split = session.data.index.cases, session.data.splits["test"], session.config.split
     learnt, notes = lineage.find_patients(cases, session.config.data_root), lineage.describe_gaps(cases)
     is_random = not split.file and not fixes_parts(cases)
+    held, patients = (len({case.group_id for case in each}) for each in (tested, cases))
     if seen := [case.case_id for case in tested if case.case_id in learnt]:
         remedy = "Nobody else can be tested: add new patients" if is_random else "Test on other patients"
         notes += [StoredRun.LEARNT_BEFORE, f"--weights has learnt from {len(seen)} test case(s): {few(seen)}. {remedy}"]
     elif is_random and not find_earlier_test(session.composed).isdisjoint(case.case_id for case in tested):
         session.progress.say("split    the test patients are those of --weights; another split.seed draws them anew")
+        if 2 * held < split.test * patients:
+            notes.append(f"only {held} of {patients} patients are tested, as in --weights. For more, change split.seed")
     elif learnt and tested and is_random:
         session.progress.say(f"split    {len(learnt)} case(s) stay out of the test: --weights knows their patients")
-        held, patients = (len({case.group_id for case in each}) for each in (tested, cases))
         if held < round(split.test * patients) and len(tested) + len(learnt) == len(cases):
             notes.append(
                 f"only {held} of {patients} patients are tested, as --weights has learnt from the others or from "
@@ -119,7 +121,10 @@ def _suggest_cross_validation(session: Session) -> list[str]:
     index, split = session.data.index, session.config.split
     if not session.composed.plan or index.synthetic or split.file or fixes_parts(index.cases):
         return []
-    labelled = itertools.compress(index.cases, have_targets(index.cases, session.info.outputs))
+    if Lineage.of_weights(session.composed.weights_file).find_patients(index.cases, session.config.data_root):
+        return []  # these patients cannot be tested any more
+    cases = [case.drop_model_labels() for case in index.cases] if session.data.drawn_only else index.cases
+    labelled = itertools.compress(cases, have_targets(cases, session.info.outputs))
     patients = len({case.group_id for case in labelled})
     if not 1 < patients < _HANDFUL:
         return []
@@ -169,6 +174,7 @@ def on_data(session: Session) -> list[str]:
     notes += _suggest_cross_validation(session) if learns else []
     notes += session.data.notes
     notes += warn_of_scribbles(splits[session.reported_split])
+    notes += warn_of_missing_background(splits["train"]) if learns else []
     if not session.data.drawn_only and any(case.model_labelled for part in splits.values() for case in part):
         notes.append(StoredRun.MODEL_LABELLED)
     notes += on_weights(session.info, composed.original)

@@ -8,7 +8,7 @@ from PIL import Image
 
 import medvid
 from medvid.cli.main import main
-from medvid.cohort._partial import warn_of_partial_classes, warn_of_scribbles
+from medvid.cohort._partial import warn_of_missing_background, warn_of_partial_classes, warn_of_scribbles
 from medvid.cohort.contents import Content
 from medvid.cohort.index import index_dataset
 from medvid.cohort.splits import split_cases
@@ -51,11 +51,12 @@ def list_cases(root, **settings):
     return index_dataset(spec, root, resolve(spec.config)(**settings)).cases
 
 
-@pytest.mark.parametrize(("mask", "count"), [(DISC, 0), (scribble(), 1), (scribble(background=False), 2)])
-def test_scribbles_are_told_from_whole_masks(tmp_path, mask, count):
-    warnings = warn_of_scribbles(list_cases(write_patients(tmp_path, 3, mask), mask_ignore=255))
-    assert len(warnings) == count
-    assert (medvid.StoredRun.SCRIBBLES in warnings) == (count > 0)
+@pytest.mark.parametrize(
+    ("mask", "counts"), [(DISC, (0, 0)), (scribble(), (1, 0)), (scribble(background=False), (1, 1))]
+)
+def test_scribbles_are_told_from_whole_masks(tmp_path, mask, counts):
+    cases = list_cases(write_patients(tmp_path, 3, mask), mask_ignore=255)
+    assert (len(warn_of_scribbles(cases)), len(warn_of_missing_background(cases))) == counts
 
 
 def test_scribbles_are_planned_as_the_structure_that_they_stand_for(tmp_path):
@@ -133,20 +134,30 @@ def test_the_patients_of_earlier_test_cases_are_the_test_part(seed):
     assert after["val"]
 
 
+def test_an_earlier_test_case_is_not_kept_if_its_patient_was_learnt_from():
+    cases = [Case(case_id=str(n), group_id=f"p{n}", frames=1, streams={}) for n in range(12)]
+    learnt = set("01234")
+    kept = split_cases(cases, SplitConfig(), learnt=learnt, tested={"2", "7"})["test"]
+    assert [case.case_id for case in kept] == ["7"]
+    drawn = split_cases(cases, SplitConfig(), learnt=learnt, tested={"2"})
+    assert drawn == split_cases(cases, SplitConfig(), learnt=learnt)
+
+
 @pytest.mark.slow
 def test_added_labels_keep_the_test_patients_and_can_be_compared(tmp_path):
     data = write_patients(tmp_path / "data", 8)
     first = medvid.train("unet", data, QUICK, out=tmp_path / "first")
-    write_patients(data, 16)
+    write_patients(data, 24)
     second = medvid.train("unet", None, QUICK, weights=first, out=tmp_path / "second")
     assert second.splits["test"] == first.splits["test"]
+    assert "only 2 of 24 patients are tested, as in --weights. For more, change split.seed" in second.notes
     medvid.compare([first, second], out=tmp_path / "gain")
     table = (tmp_path / "gain" / "comparison.md").read_text("utf-8")
     assert all(f"unet ({len(run.splits['train'])} training cases)" in table for run in (first, second))
 
     drawn_anew = medvid.train("unet", None, [*QUICK, "split.seed=1"], weights=first, out=tmp_path / "third")
-    assert len(drawn_anew.splits["test"]) == 3
-    with pytest.raises(DataError, match="cannot be compared"):
+    assert len(drawn_anew.splits["test"]) == 5
+    with pytest.raises(DataError, match="in their test cases"):
         medvid.compare([first, drawn_anew], out=tmp_path / "refused")
 
 

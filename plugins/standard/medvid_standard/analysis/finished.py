@@ -244,12 +244,15 @@ def _compared(one: FinishedRun, other: FinishedRun) -> list[tuple[str, Any, Any]
     """Return what must agree between two runs. If their test cases are the same, the rest of their data may differ."""
     tested = one.data.get("test_fingerprint")
     data_key = "test_fingerprint" if tested and tested == other.data.get("test_fingerprint") else "fingerprint"
+    cause = ", and in their test cases or the annotations of these" * bool(
+        tested and other.data.get("test_fingerprint")
+    )
     return [
         (what, of(one), of(other))
         for what, of in (
             ("what they predict", lambda run: names_of(run.info.outputs)),
             ("the format of their records", lambda run: run.record.get("format")),
-            ("the fingerprint of their data", lambda run: str(run.data.get(data_key))[:16]),
+            (f"the fingerprint of their data{cause}", lambda run: str(run.data.get(data_key))[:16]),
             ("the part of the data they were scored on", lambda run: run.record.get("split")),
             ("what they count (study.pool)", lambda run: "studies" if run.info.pooling else "videos"),
             ("evaluate.at", lambda run: run.settings.get("evaluate.at")),
@@ -300,7 +303,8 @@ def _labels(firsts: Sequence[FinishedRun]) -> list[str]:
         alike = [number for number, other in enumerate(names) if other == name]
         settings = _what_differs([firsts[number].recipe for number in alike])
         if len({firsts[number].data.get("fingerprint") for number in alike}) > 1:
-            settings = [counted(len(firsts[number].splits["train"]), "training case") for number in alike]
+            sizes = [counted(len(firsts[number].splits["train"]), "training case") for number in alike]
+            settings = sizes if len(set(sizes)) > 1 or not all(settings) else settings
         if max(map(len, settings)) <= _LONGEST_LABEL:
             for number, text in zip(alike, settings, strict=True):
                 labels[number] = f"{name} ({text})"

@@ -176,7 +176,8 @@ def _notes(runs: Sequence[FinishedRun], metrics: Metrics) -> list[str]:
         notes.append(f"A case is a study: {len(runs[0].rows)} of {studies['studies']} were answered and scored.")
     if any(set(run.splits.get("train", ())) != set(runs[0].splits.get("train", ())) for run in runs):
         notes.append("The runs were not trained on the same cases.")
-    if len({run.data.get("recordings") for run in runs}) > len({run.data.get("fingerprint") for run in runs}):
+    versions_of_data = {(run.data.get("fingerprint"), run.data.get("recordings")) for run in runs}
+    if len(versions_of_data) > len({run.data.get("fingerprint") for run in runs}):
         notes.append("Some recordings were damaged, repaired or replaced between the runs.")
     versions = {str((run.record.get("versions") or {}).get("torch")) for run in runs}
     if len(versions) > 1:
