@@ -112,7 +112,7 @@ def _too_short(batches: RankBatches, asked: int | None) -> list[str]:
     ]
 
 
-_HANDFUL = 10
+_ENOUGH_FOR_A_TEST = 10
 """With fewer labelled patients, a test part of the usual size holds one or two."""
 
 
@@ -126,7 +126,7 @@ def _suggest_cross_validation(session: Session) -> list[str]:
     cases = [case.drop_model_labels() for case in index.cases] if session.data.drawn_only else index.cases
     labelled = itertools.compress(cases, have_targets(cases, session.info.outputs))
     patients = len({case.group_id for case in labelled})
-    if not 1 < patients < _HANDFUL:
+    if not 1 < patients < _ENOUGH_FOR_A_TEST:
         return []
     leave_out = "" if split.test == SplitConfig.test else "leave out split.test, "
     return [

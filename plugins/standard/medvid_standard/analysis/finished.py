@@ -242,11 +242,9 @@ def _other_truth(one: FinishedRun, other: FinishedRun, case_id: str) -> str:
 
 def _compared(one: FinishedRun, other: FinishedRun) -> list[tuple[str, Any, Any]]:
     """Return what must agree between two runs. If their test cases are the same, the rest of their data may differ."""
-    tested = one.data.get("test_fingerprint")
-    data_key = "test_fingerprint" if tested and tested == other.data.get("test_fingerprint") else "fingerprint"
-    cause = ", and in their test cases or the annotations of these" * bool(
-        tested and other.data.get("test_fingerprint")
-    )
+    mine, theirs = (run.data.get("test_fingerprint") for run in (one, other))
+    data_key = "test_fingerprint" if mine and mine == theirs else "fingerprint"
+    cause = ", and in their test cases or the annotations of these" if mine and theirs else ""
     return [
         (what, of(one), of(other))
         for what, of in (
