@@ -58,6 +58,7 @@ if TYPE_CHECKING:
     from medvid_core.models.info import Calibration, ModelInfo
     from medvid_core.plan import Plan, PlanRequest
     from medvid_core.runs.record import Run
+    from medvid_core.training._method import TrainingMethod
     from medvid_core.training.session import Session, Strategy
 
 __all__ = ["hookimpl"]
@@ -194,6 +195,11 @@ def medvid_augmentation(config: AugmentConfig) -> nn.Module | None:
 @hookspec(firstresult=True)
 def medvid_strategy(session: Session) -> Strategy | None:
     """Say how the processes train the session's network, or return None for plain data parallelism."""
+
+
+@hookspec(firstresult=True)
+def medvid_method(session: Session) -> TrainingMethod | None:
+    """Return what chooses clips for the session's steps and changes their batches, or None for the usual training."""
 
 
 @hookspec(firstresult=True)

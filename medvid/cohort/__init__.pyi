@@ -1,6 +1,7 @@
 """What other packages may import. Each name is loaded when it is first used."""
 
 from ._new_data import NewData as NewData
+from ._unlabelled import index_unlabelled as index_unlabelled
 from .changes import CaseFiles as CaseFiles
 from .contents import Content as Content
 from .contents import list_optional_classes as list_optional_classes
@@ -26,6 +27,7 @@ from .known_files import PlainInfo as PlainInfo
 from .known_files import recall as recall
 from .memory import Memory as Memory
 from .notes import Remark as Remark
+from .notes import UnlabelledRemark as UnlabelledRemark
 from .notes import case_notes as case_notes
 from .preparation import PreparedCases as PreparedCases
 from .preparation import plan_preparation as plan_preparation

@@ -66,7 +66,9 @@ class Inheritance:
         with suppress(ConfigError, DataError):  # what cannot be read as the run's data were is no copy of them
             if memories and (composed := compose(self.list_words())).config.dataset.name == self.layout:
                 index = index_data(composed)
-                known = {name for memory in memories for name in memory.same_recordings(index.cases)}
+                unlabelled = {name for run in runs for name in {*run.unlabelled} - {*run.splits.get("train", ())}}
+                pairs = (pair for memory in memories for pair in memory.same_recordings(index.cases).items())
+                known = {case_id for case_id, name in pairs if name not in unlabelled}
                 if 2 * len(known) > len(index.cases):
                     note = f"these are the run's videos, so they are read with its {_spell(self._of_run)}"
                     return composed, replace(index, notes=(*index.notes, note)) if self._of_run else index

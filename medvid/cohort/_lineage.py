@@ -1,4 +1,4 @@
-"""Everyone whom weights have learnt from, in their own run and in all runs that it went on from."""
+"""Everyone whom a model has learnt from: in its own run, through its initial weights, or through a model's masks."""
 
 from __future__ import annotations
 
@@ -32,10 +32,35 @@ class Lineage:
     Attributes:
         ancestors: for each run, its memory of these cases, without their ids, and a hash of where its data lay.
         is_complete: false if one of the runs is known only by its model file.
+        unlabelled: like ``ancestors``, but of the videos that the runs have learnt from without masks.
     """
 
     ancestors: tuple[tuple[Memory, str], ...] = ()
     is_complete: bool = True
+    unlabelled: tuple[tuple[Memory, str], ...] = ()
+
+    @property
+    def without_labels(self) -> Lineage:
+        """Those who were seen without masks."""
+        return Lineage(self.unlabelled)
+
+    @classmethod
+    def join(cls, lineages: Sequence[Lineage]) -> Lineage:
+        """Return everyone in several lineages."""
+        labelled = {memory.salt: (memory, place) for each in lineages for memory, place in each.ancestors}
+        unlabelled = {memory.salt: (memory, place) for each in lineages for memory, place in each.unlabelled}
+        return cls(tuple(labelled.values()), all(each.is_complete for each in lineages), tuple(unlabelled.values()))
+
+    @classmethod
+    def of_start(cls, weights: Path | None, root: str | None) -> Lineage:
+        """Return whom a new run inherits: from its initial weights, and from any model that has labelled its data."""
+        return cls.join([cls.of_weights(weights), cls.of_masks(root)])
+
+    @classmethod
+    def of_masks(cls, root: str | None) -> Lineage:
+        """Return whom the models have learnt from whose masks ``predict`` or ``annotate`` wrote to a folder."""
+        has_record = root and os.path.isfile(os.path.join(root, StoredRun.INHERITED))
+        return cls._read(StoredRun(root)) if root and has_record else cls()
 
     @classmethod
     def of_weights(cls, file: Path | None) -> Lineage:
@@ -45,28 +70,38 @@ class Lineage:
             return cls()
         run = StoredRun.of_model(file)
         run = run if run.is_run else StoredRun.of_model(file.resolve())
+        return cls.join([cls.inherited_by([run]), cls.of_run(run)])
+
+    @classmethod
+    def of_run(cls, run: StoredRun) -> Lineage:
+        """Return whom a run itself has learnt from."""
         if not (stored := run.identities):
             return cls(is_complete=False)
-        memory, parts, earlier = Memory.from_dict(stored), run.splits, cls.inherited_by([run])
-        learnt = [memory.cases[name] for name in (*parts["train"], *parts["val"]) if name in memory.cases]
-        memory = replace(memory, cases={str(number): case for number, case in enumerate(learnt)})
+        memory, parts, unlabelled = Memory.from_dict(stored), run.splits, dict.fromkeys(run.unlabelled)
         place = _hash_place(memory, run.training_record.get("dataset", {}).get("root"))
-        return replace(earlier, ancestors=(*earlier.ancestors, (memory, place)))
+
+        def recall(names: Iterable[str]) -> tuple[tuple[Memory, str], ...]:
+            cases = {str(number): memory.cases[name] for number, name in enumerate(names) if name in memory.cases}
+            return ((replace(memory, cases=cases), place),) if cases else ()
+
+        labelled = (name for name in (*parts["train"], *parts["val"]) if name not in unlabelled)
+        return cls(recall(labelled), unlabelled=recall(unlabelled))
 
     @classmethod
     def inherited_by(cls, runs: Iterable[StoredRun]) -> Lineage:
         """Return whom the initial weights of some runs had learnt from. DataError: a record is damaged."""
-        each = [cls._read(run) for run in runs]
-        distinct = {memory.salt: (memory, place) for lineage in each for memory, place in lineage.ancestors}
-        return cls(tuple(distinct.values()), all(lineage.is_complete for lineage in each))
+        return cls.join([cls._read(run) for run in runs])
 
     @classmethod
     def _read(cls, run: StoredRun) -> Lineage:
         if not (stored := read_json(run / run.INHERITED)):
             return cls._trace(run)
         try:
-            ancestors = tuple((Memory.from_dict(each), each["place"]) for each in stored["ancestors"])
-            return cls(ancestors, stored["is_complete"])
+            ancestors, unlabelled = (
+                tuple((Memory.from_dict(each), each["place"]) for each in memories)
+                for memories in (stored["ancestors"], stored.get("unlabelled", ()))
+            )
+            return cls(ancestors, stored["is_complete"], unlabelled)
         except (DataError, KeyError, TypeError) as error:
             raise DataError(f"{run / run.INHERITED} is damaged. Restore it from a copy, or remove it.") from error
 
@@ -85,9 +120,12 @@ class Lineage:
         return cls(is_complete=begun["file"] not in _MODEL_FILES or begun.get("source") not in (None, "encoder"))
 
     def write(self, run: StoredRun) -> None:
-        """Keep a copy in the folder of a run that starts from these weights."""
-        ancestors = [{**memory.to_dict(), "place": place} for memory, place in self.ancestors]
-        write_text(run / run.INHERITED, json.dumps({"ancestors": ancestors, "is_complete": self.is_complete}))
+        """Keep a copy in the folder of a run that starts from these weights, or beside their masks."""
+        memories = {
+            name: [{**memory.to_dict(), "place": place} for memory, place in each]
+            for name, each in (("ancestors", self.ancestors), ("unlabelled", self.unlabelled))
+        }
+        write_text(run / run.INHERITED, json.dumps({**memories, "is_complete": self.is_complete}))
 
     def find_recordings(self, cases: Sequence[Case]) -> set[str]:
         """Return the ids of the cases whose very recordings were learnt from."""
@@ -108,6 +146,12 @@ class Lineage:
         patients = {case.group_id for case in cases if case.case_id in found}
         return {case.case_id for case in cases if case.group_id in patients}
 
+    def find_untestable(self, cases: Sequence[Case], root: str | None) -> set[str]:
+        """Return the cases to keep out of a test. Those seen without labels are among them, if that leaves any."""
+        labelled = self.find_patients(cases, root)
+        seen = labelled | self.without_labels.find_patients(cases, root)
+        return seen if len(seen) < len(cases) else labelled
+
     def describe_gaps(self, cases: Sequence[Case]) -> list[str]:
         """Return notes on why some of these cases may have been learnt from without being recognised."""
         notes = [note for memory, _ in self.ancestors for note in memory.key_notes(cases)]
@@ -116,15 +160,23 @@ class Lineage:
         return [f"the initial weights: {note}" for note in dict.fromkeys(notes)]
 
 
-def find_earlier_test(composed: ResolvedConfig) -> frozenset[str]:
-    """Return the test cases of the run that made the initial weights, if it divided the same data in the same way."""
+def find_earlier_test(composed: ResolvedConfig, cases: Sequence[Case]) -> frozenset[str]:
+    """Return the test cases of the run that made the initial weights, if it divided the same data in the same way.
+
+    Data in another place count as the same if they hold all of its test recordings, as the output of ``annotate`` does.
+    """
     config, file = composed.config, composed.weights_file
     if file is None or not config.data_root or (earlier := StoredRun.of_model(file)).config_file is None:
         return frozenset()
     stored = read_config_file(earlier.config_file)
     is_same_place = os.path.realpath(config.data_root) == os.path.realpath(stored.get("dataset.root") or os.devnull)
     is_same_rule = all(stored.get(f"split.{name}") == getattr(config.split, name) for name in _TEST_SETTINGS)
-    return frozenset(earlier.splits.get("test", ()) if is_same_place and is_same_rule else ())
+    tested = frozenset(earlier.splits.get("test", ()) if is_same_rule else ())
+    if is_same_place or not tested:
+        return tested
+    names = Memory.from_dict(earlier.identities).same_recordings(cases) if earlier.identities else {}
+    has_all = tested.issubset(names.values())
+    return frozenset(case_id for case_id, name in names.items() if has_all and name in tested)
 
 
 def _hash_place(memory: Memory, root: str | None) -> str:

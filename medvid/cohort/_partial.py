@@ -6,15 +6,17 @@ import math
 import statistics
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 
 import numpy as np
 
 from medvid.cohort.contents import Content
 from medvid_core.arrays import Array
+from medvid_core.config.settings import require_choice
 from medvid_core.data.cases import Case
 from medvid_core.data.loader import read_case_masks
 from medvid_core.data.readers import frame_size
-from medvid_core.errors import DataError, few
+from medvid_core.errors import ConfigError, DataError, few, quoted
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of
@@ -51,7 +53,28 @@ def _sample_masks(cases: Sequence[Case]) -> Iterator[Array]:
             yield read_case_masks(case, [frames[len(frames) // 2]], frame_size(case))[0]
 
 
-def warn_of_partial_classes(contents: Mapping[str, Content], outputs: Sequence[OutputSpec]) -> list[str]:
+def mark_unknown_classes(cases: Sequence[Case], outputs: Sequence[OutputSpec], partial: Sequence[str]) -> list[Case]:
+    """Return the cases, with each of the ``partial`` classes that their masks lack among their ``unknown_classes``.
+
+    Raises:
+        ConfigError: the masks have no such class, or no other.
+    """
+    output = masks_of(outputs)
+    names = [] if output is None else list(task_of(output).classes(output))
+    for name in partial:
+        require_choice("train.partial_classes", name, names)
+    if len(names) < 2:
+        raise ConfigError("train.partial_classes needs masks of several classes. Remove the empty masks instead.")
+    marked = []
+    for case, content in zip(cases, Content.of_each(cases, outputs), strict=True):
+        lacking = [at for at, share in enumerate(content.presence) if not share and names[at] in partial]
+        marked.append(replace(case, unknown_classes=tuple(at + 1 for at in lacking)) if case.mask_count else case)
+    return marked
+
+
+def warn_of_partial_classes(
+    contents: Mapping[str, Content], outputs: Sequence[OutputSpec], declared: Sequence[str] = ()
+) -> list[str]:
     """Return a warning for each class that most videos lack, although it is probably visible in them.
 
     The videos that have such a class show it in nearly every drawn frame, unlike an instrument that passes. They also
@@ -65,7 +88,7 @@ def warn_of_partial_classes(contents: Mapping[str, Content], outputs: Sequence[O
     shares, warnings = np.array(list(presence.values())).reshape(-1, len(names)), []
     for number, name in enumerate(names):
         has_class = shares[:, number] > 0
-        if not 0 < has_class.sum() < len(shares) / 2:
+        if name in declared or not 0 < has_class.sum() < len(shares) / 2:
             continue
         is_steady = statistics.median(shares[has_class, number]) >= _STEADY_PRESENCE
         if is_steady and shares[has_class][:, shares[~has_class].any(0)].all():
@@ -73,6 +96,6 @@ def warn_of_partial_classes(contents: Mapping[str, Content], outputs: Sequence[O
             warnings.append(
                 f"{name} is outlined in only {has_class.sum()} of {len(shares)} videos. If the others show it too, it "
                 "is learnt and scored as background there, and the model may never find it. "
-                f"Outline it in: {few(lacking)}"
+                f"Set {quoted(f'train.partial_classes=[{name}]')}, or outline it in: {few(lacking)}"
             )
     return warnings

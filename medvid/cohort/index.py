@@ -180,7 +180,7 @@ def open_data(
         notes += _describe_unlabelled_frames(index.cases)
         notes += mask_notes(usable, drawn_only)
         notes += warn_of_empty_masks(index.cases, contents, config.dataset.config)
-        notes += warn_of_partial_classes(contents, outputs)
+        notes += warn_of_partial_classes(contents, outputs, config.train.partial_classes)
     else:
         splits = {part: list(map(drop_masks, cases)) for part, cases in splits.items()}
 

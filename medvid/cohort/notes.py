@@ -14,6 +14,12 @@ class Remark(str):
     __slots__ = ()
 
 
+class UnlabelledRemark(Remark):
+    """Says that videos are left out only for lack of labels. A run that learns from them does not show it."""
+
+    __slots__ = ()
+
+
 def case_notes(cases: Iterable[Case]) -> list[str]:
     """Return one line for each distinct text in `Case.notes`, with the number of its cases and the first of them."""
     found: dict[str, list[str]] = {}

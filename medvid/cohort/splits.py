@@ -120,8 +120,9 @@ def split_usable_cases(
     if recorded:  # a resumed run keeps its parts
         left = cases if prepared is None else [prepared[c.case_id] for c in cases if c.case_id in prepared]
         return restore_splits(left, recorded), ()
-    learnt = Lineage.of_weights(composed.weights_file).find_patients(cases, composed.config.data_root)
-    tested = find_earlier_test(composed)
+    root = composed.config.data_root
+    learnt = Lineage.of_start(composed.weights_file, root).find_untestable(cases, root)
+    tested = find_earlier_test(composed, cases)
     if prepared is None and not config.file and not (index.skipped and any(c.case_id in index.skipped for c in cases)):
         return split_cases(cases, config, True, index.outputs, contents, by_model, learnt, tested), ()
     preprocessed_later = prepared is None and composed.config.preprocess.name != NO_PREPROCESSOR

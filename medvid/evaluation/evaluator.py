@@ -20,6 +20,7 @@ from medvid.cohort.preparation import PreparedCases
 from medvid.cohort.pseudonyms import key_fingerprint
 from medvid.evaluation._exchanged import warn_of_exchanged_classes
 from medvid.evaluation._own_test import compare_with_own_test
+from medvid.evaluation._pointing import pointing_of
 from medvid.evaluation.baselines import score_baselines
 from medvid.evaluation.cache import FOLDER as UNFINISHED
 from medvid.evaluation.cache import RowCache, forget
@@ -50,7 +51,6 @@ from medvid_core.evaluation.scoring import (
     CaseRow,
     Scorer,
     build_metrics,
-    pointing_of,
     problems,
     score_cases,
     summarise,

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from medvid.cohort._inheritance import Inheritance
-from medvid.cohort._partial import warn_of_scribbles
+from medvid.cohort._partial import mark_unknown_classes, warn_of_scribbles
 from medvid.cohort.index import index_data
 from medvid.evaluation.selection import Selection, select_cases, values_by
 from medvid.hub.runs import warn_if_unfinished
@@ -93,6 +93,8 @@ def plan_evaluation(
     at_home = data is None and bool(chosen.parts)
     if matching := _match(info.outputs, dataclasses.replace(index, cases=tuple(chosen.cases)), composed, at_home):
         chosen = dataclasses.replace(chosen, cases=list(matching.cases))
+    elif chosen.own and (partial := composed.config.train.partial_classes):
+        chosen = dataclasses.replace(chosen, cases=mark_unknown_classes(chosen.cases, info.outputs, partial))
     outputs = matching.outputs if matching else info.outputs
     otherwise = "none" if composed.config.study.pool == "none" else "auto"
     pooling = use_pooling(loaded.model, matching.cases if matching else index.cases, settings, otherwise)

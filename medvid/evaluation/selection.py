@@ -63,6 +63,7 @@ class _Known:
         notes: why this is uncertain.
         lineage: whom the initial weights of the runs had learnt from.
         root: where the data lie.
+        unlabelled: whom the runs or their initial weights have seen without labels.
     """
 
     recorded: Mapping[str, Sequence[str]]
@@ -73,6 +74,7 @@ class _Known:
     notes: Sequence[str]
     lineage: Lineage = field(default_factory=Lineage)
     root: str | None = None
+    unlabelled: Lineage = field(default_factory=Lineage)
 
     @property
     def parts(self) -> dict[str, str]:
@@ -153,6 +155,12 @@ def select_cases(
             f"the model was trained or validated on other recordings of the patients of {len(related)} case(s), by "
             f"their ids: {few(related)}. The result is too optimistic, unless another hospital gave the same ids"
         )
+    glimpsed = known.unlabelled.find_patients(cases, known.root).difference(seen, related)
+    if unlabelled := [case.case_id for case in found if case.case_id in glimpsed]:
+        notes.append(
+            f"the model has seen the patients of {len(unlabelled)} case(s) in training, but without labels: "
+            f"{few(unlabelled)}. The result holds for these videos, and may be too optimistic for new patients"
+        )
     return Selection(part, found, known.parts, [*seen, *related], notes, known.own)
 
 
@@ -181,6 +189,8 @@ def _known(composed: ResolvedConfig, loaded: Loaded, cases: Sequence[Case]) -> _
     for memory in memories:
         names |= memory.same_recordings([case for case in cases if case.case_id not in names])
     own, notes = {name for names in recorded.values() for name in names}, []
+    if without_masks := {name for each in runs for name in each.unlabelled}:  # those with other labels are in train
+        recorded = {**recorded, "train": [name for name in recorded["train"] if name not in without_masks]}
     at_home = _is_same_place(composed, runs[0])
     if at_home:
         names |= {case.case_id: case.case_id for case in cases if case.case_id in own and case.case_id not in names}
@@ -189,10 +199,15 @@ def _known(composed: ResolvedConfig, loaded: Loaded, cases: Sequence[Case]) -> _
     elif not memories:
         notes.append("there is no record of the recordings the model was trained on: these may be among them")
     notes += dict.fromkeys(note for memory in memories for note in memory.key_notes(cases))
-    known = bool(names) if at_home else 2 * len(names) > len(cases)
+    known = (
+        bool(names)
+        if at_home
+        else 2 * sum(name in own or name not in without_masks for name in names.values()) > len(cases)
+    )
     lineage = Lineage.inherited_by(runs)
     notes += lineage.describe_gaps(cases)
-    return _Known(recorded, names, memories, known, at_home, notes, lineage, composed.config.data_root)
+    unlabelled = Lineage.join([lineage, *(Lineage.of_run(each) for each in runs if each.unlabelled)]).without_labels
+    return _Known(recorded, names, memories, known, at_home, notes, lineage, composed.config.data_root, unlabelled)
 
 
 def _is_same_place(composed: ResolvedConfig, run: StoredRun) -> bool:

@@ -14,6 +14,7 @@ import torch
 from accelerate import Accelerator
 from torch import Tensor, nn
 
+from medvid.cohort._lineage import Lineage
 from medvid.cohort.identity import video_fingerprint
 from medvid.hub.runs import warn_if_unfinished
 from medvid.own.models import adapt, bring_for
@@ -253,6 +254,14 @@ class Predictor:
             self.progress.say(line)
         self.say("note", self.notes(answers, decides=decides))
         self.say("caution", self.cautions(answers, decides=decides))
+
+    def leave_lineage(self, folder: Path) -> None:
+        """Note beside the model's masks whom it has learnt from. A student of these masks is not tested on them."""
+        if self.loaded is not None and masks_of(self.info.outputs) and self.accelerator.is_main_process:
+            files = [run / StoredRun.MODEL for run in self.loaded.runs] or [self.loaded.file]
+            lineage = Lineage.join([Lineage.of_masks(str(folder)), *map(Lineage.of_weights, files)])
+            if lineage.ancestors and not self.info.synthetic:
+                lineage.write(StoredRun(folder))
 
     def say(self, kind: str, lines: Sequence[str]) -> None:
         """Show lines, each after a word such as ``note``."""

@@ -134,6 +134,7 @@ def predict(
     windows = replace(videos.windows, watch=predictor.progress.frames)
     job = _Job(predictor, windows, pointed, writer, video, _unlike_earlier(folders, left, predictor))
     _, unread = folders.write(ready, predictor.accelerator, predictor.progress, job.write)
+    predictor.leave_lineage(folders.out)
     job.finish(Path(out), unread)
     return [folders.out / name for _, name in folders.opened.cases]
 

@@ -177,6 +177,9 @@ def compose(
     )
     layers.add({"loss.name": registry.name_of("loss", loss_spec)}, layers.origin("loss.name"))
     layers.add({"preprocess.name": preprocess_name}, layers.origin("preprocess.name"))
+    if isinstance(further := layers.get("train.unlabelled_data"), str) and further and "://" not in further:
+        place = str(Path(further).expanduser().resolve())  # a run may be resumed from another folder
+        layers.add({"train.unlabelled_data": place}, layers.origin("train.unlabelled_data"))
     composed = _build_config(layers, model_spec, dataset_spec, loss_spec, preprocess_config)
     return dataclasses.replace(composed, weights=weights, original=original.name, plan=plan)
 

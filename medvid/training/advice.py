@@ -44,7 +44,8 @@ def on_training(session: Session, start: Start) -> list[str]:
             f"unchanged: {few(data.fallen)}"
         )
     known = zip(data.splits["train"], have_targets(data.splits["train"], session.info.outputs), strict=True)
-    if bare := [case.case_id for case, knows in known if not knows and case.case_id not in data.absent]:
+    explained = {*data.absent, *(case.case_id for case in data.unlabelled)}
+    if bare := [case.case_id for case, knows in known if not knows and case.case_id not in explained]:
         learns = session.composed.loss.unlabelled
         what = "are used for training anyway" if learns else "are not used for training"
         notes.append(f"{len(bare)} training case(s) without annotation {what}: {few(bare)}")
@@ -55,31 +56,38 @@ def on_training(session: Session, start: Start) -> list[str]:
     pairs = zip(session.training_cases, data.splits["train"], strict=True)
     notes += case_notes(replace(read, notes=read.notes[len(case.notes) :]) for read, case in pairs if read is not case)
     notes += format_notes(data.index.cases, session.info.black_out)
-    if start.weights is not None and start.past is None:
-        notes += _describe_learnt(session, Lineage.of_weights(start.weights))
+    if start.past is None:
+        notes += _describe_learnt(session, Lineage.of_start(start.weights, session.config.data_root))
     if session.reported_split != "test":  # also where the test cases have gone since
         notes.append(f"no test cases: the result is that of the {session.reported_split} cases, and too optimistic")
     return notes
 
 
 def _describe_learnt(session: Session, lineage: Lineage) -> list[str]:
-    """Say what follows for the test if the initial weights have learnt from some of the patients."""
+    """Say what follows for the test if the initial weights, or a model that made masks, know some patients."""
+    if lineage == Lineage():
+        return []
     cases, tested, split = session.data.index.cases, session.data.splits["test"], session.config.split
-    learnt, notes = lineage.find_patients(cases, session.config.data_root), lineage.describe_gaps(cases)
+    root = session.config.data_root
+    learnt, notes = lineage.find_patients(cases, root), lineage.describe_gaps(cases)
     is_random = not split.file and not fixes_parts(cases)
+    who = "--weights or the model that made the masks" if Lineage.of_masks(root).ancestors else "--weights"
+    unlabelled = lineage.without_labels.find_patients(cases, root) - learnt
+    if seen := [case.case_id for case in tested if case.case_id in unlabelled]:
+        notes.append(f"{who} has seen {len(seen)} test case(s) without labels, which may flatter them: {few(seen)}")
     held, patients = (len({case.group_id for case in each}) for each in (tested, cases))
     if seen := [case.case_id for case in tested if case.case_id in learnt]:
         remedy = "Nobody else can be tested: add new patients" if is_random else "Test on other patients"
-        notes += [StoredRun.LEARNT_BEFORE, f"--weights has learnt from {len(seen)} test case(s): {few(seen)}. {remedy}"]
-    elif is_random and not find_earlier_test(session.composed).isdisjoint(case.case_id for case in tested):
+        notes += [StoredRun.LEARNT_BEFORE, f"{who} has learnt from {len(seen)} test case(s): {few(seen)}. {remedy}"]
+    elif is_random and not find_earlier_test(session.composed, cases).isdisjoint(case.case_id for case in tested):
         session.progress.say("split    the test patients are those of --weights; another split.seed draws them anew")
         if 2 * held < split.test * patients:
             notes.append(f"only {held} of {patients} patients are tested, as in --weights. For more, change split.seed")
     elif learnt and tested and is_random:
-        session.progress.say(f"split    {len(learnt)} case(s) stay out of the test: --weights knows their patients")
+        session.progress.say(f"split    {len(learnt)} case(s) stay out of the test: {who} knows their patients")
         if held < round(split.test * patients) and len(tested) + len(learnt) == len(cases):
             notes.append(
-                f"only {held} of {patients} patients are tested, as --weights has learnt from the others or from "
+                f"only {held} of {patients} patients are tested, as {who} has learnt from the others or from "
                 "patients with their ids. Add patients, or hold out more in the run that makes the weights (split.test)"
             )
     return notes
@@ -121,7 +129,8 @@ def _suggest_cross_validation(session: Session) -> list[str]:
     index, split = session.data.index, session.config.split
     if not session.composed.plan or index.synthetic or split.file or fixes_parts(index.cases):
         return []
-    if Lineage.of_weights(session.composed.weights_file).find_patients(index.cases, session.config.data_root):
+    root = session.config.data_root
+    if Lineage.of_start(session.composed.weights_file, root).find_patients(index.cases, root):
         return []  # these patients cannot be tested any more
     cases = [case.drop_model_labels() for case in index.cases] if session.data.drawn_only else index.cases
     labelled = itertools.compress(cases, have_targets(cases, session.info.outputs))

@@ -11,6 +11,7 @@ from typing import Any, cast
 import torch
 from torch import nn
 
+from medvid.cohort._unlabelled import add_unlabelled
 from medvid.evaluation.baselines import score_baselines
 from medvid.evaluation.tables import write_tables
 from medvid.prediction._positions import depends_on_position
@@ -220,8 +221,17 @@ def _write_results(
         run=run,
         rows_alone=rows_alone,
         prepare_again=partial(_prepare_again, session) if can_prepare else None,
+        unlabelled=_list_unlabelled(session),
     )
     session.observers.notify("medvid_scored", scored=scored)
+
+
+def _list_unlabelled(session: Session) -> Sequence[Case]:
+    """Return the unlabelled videos that the run has learnt from, or that its plan has found and left aside."""
+    is_planned = session.run.record["origins"].get("train.unlabelled", "").startswith("plan")
+    if session.data.unlabelled or session.prepared or not is_planned:
+        return session.data.unlabelled
+    return add_unlabelled(session.composed, session.data).unlabelled
 
 
 def _prepare_again(session: Session, case: Case, change: Callable[[Case], Case], cache: str) -> Case:

@@ -10,11 +10,12 @@ from medvid.media.fan import check_fans
 from medvid.prediction.clips import plan_clips
 from medvid.prediction.studies import choose_pooling
 from medvid.training._description import model_info
+from medvid.training._epoch import training_items
 from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.data.cases import Case
 from medvid_core.data.loader import ClipPlan
 from medvid_core.data.parts import Data
-from medvid_core.data.sampling import ClipItem, training_items
+from medvid_core.data.sampling import ClipItem
 from medvid_core.data.sharing import collector_paused
 from medvid_core.errors import ConfigError
 from medvid_core.inference.pooling import DEFAULT_POOLING, get_pooling_spec, merge_into_studies

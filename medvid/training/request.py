@@ -58,10 +58,10 @@ class Outset:
         return start_of(self.weights, self.source)
 
     def find_learnt(self, cases: Sequence[Case], root: str | None) -> set[str]:
-        """Return the ids of the cases, of the data at ``root``, whose patients the weights have learnt from."""
+        """Return the ids of the cases, of the data at ``root``, that a run from these weights should not test."""
         from medvid.cohort._lineage import Lineage
 
-        return Lineage.of_weights(self.weights).find_patients(cases, root)
+        return Lineage.of_start(self.weights, root).find_untestable(cases, root)
 
     def train(
         self,

@@ -1,7 +1,8 @@
 """Resume a run on its own cases, in its own order, whatever has happened to the data since.
 
 `ResumeState.read` reads what the run recorded. The set-up then calls its methods in the order of `restore_index`,
-`restore_model_info`, `restore_data` and `check_items`. Each restores what it can, and refuses what it cannot.
+`restore_model_info`, `restore_unlabelled`, `restore_data` and `check_items`. Each restores what it can, and refuses
+what it cannot.
 """
 
 from __future__ import annotations
@@ -172,6 +173,15 @@ class ResumeState:
             for patient in (self.memory.cases[name].patient,)
         ]
         return dataclasses.replace(data, splits={**data.splits, "train": training}, absent=clips), notes
+
+    def restore_unlabelled(self, data: Data) -> Data:
+        """Return the data with the run's own unlabelled videos, in its order. A missing one is reported when drawn."""
+        if not self.parts:
+            return data
+        former = self.memory.former_ids(data.unlabelled) if self.memory and self._has_other_key else {}
+        available = {former.get(case.case_id, case.case_id): case for case in data.unlabelled}
+        names = StoredRun(self.directory).unlabelled
+        return dataclasses.replace(data, unlabelled=[available.get(n) or _make_placeholder(n, n) for n in names])
 
     def check_items(self, items: Sequence[ClipItem], cases: Sequence[Case]) -> None:
         """Refuse an epoch whose clips differ from those the run began with: their order would change.

@@ -12,12 +12,15 @@ from typing import Any
 import torch
 from torch import nn
 
+from medvid.cohort._partial import mark_unknown_classes
+from medvid.cohort._unlabelled import add_unlabelled, count_patients
 from medvid.cohort.drawn import count_masks
 from medvid.cohort.fingerprints import fingerprint, fingerprint_part, recordings
 from medvid.cohort.index import check_processes_have_same_data, index_data, open_data
 from medvid.cohort.memory import Memory
 from medvid.cohort.preparation import prepare_index
 from medvid.cohort.pseudonyms import key_fingerprint
+from medvid.evaluation._pointing import pointing_of
 from medvid.hub.runs import warn_if_unfinished
 from medvid.media.fan import check_fans
 from medvid.own.functions import FunctionLoss
@@ -29,6 +32,7 @@ from medvid.training._description import model_info
 from medvid.training._dividing import BatchDivider
 from medvid.training._frozen import record_frozen_parts
 from medvid.training._pace import PaceWatcher
+from medvid.training._partial_loss import MarginalLoss
 from medvid.training._trial import try_own_code
 from medvid.training.advice import on_data, on_training
 from medvid.training.header import say_header, say_import
@@ -44,10 +48,10 @@ from medvid_core.data.parts import Data
 from medvid_core.data.sampling import ClipItem
 from medvid_core.data.sharing import collector_paused
 from medvid_core.errors import CheckpointError, ConfigError, did_you_mean
-from medvid_core.evaluation.scoring import Scorer, build_metrics, pointing_of
+from medvid_core.evaluation.scoring import Scorer, build_metrics
 from medvid_core.io import checkpoint
 from medvid_core.io.json import restored
-from medvid_core.losses.base import Loss, build_loss
+from medvid_core.losses.base import Loss, build_loss, segmentation_output
 from medvid_core.models.build import Base, build_model
 from medvid_core.models.info import ModelInfo
 from medvid_core.plugins import Observers, Registry
@@ -94,10 +98,13 @@ def open_session(start: Start) -> Session:
     recorded = None if start.past is None else StoredRun(start.directory).training_record.get("batch_size")
     size = recorded or session.strategy.choose_batch_size()
     session.batches = session.plan_batches(size, accelerator.process_index, accelerator.num_processes)
+    session.method = start.registry.manager.hook.medvid_method(session=session) or session.method
     session.optimizer.zero_grad()  # the search for a batch size leaves gradients in a loss's parameters
     session.notes += on_training(session, start)
     if start.past is None:
         session.notes += try_own_code(session)
+    if unknown := {case.case_id: case.unknown_classes for case in session.data.splits["train"] if case.unknown_classes}:
+        session.loss = MarginalLoss(session.loss, segmentation_output(session.info.outputs).name, unknown)
     session.notes += warn_if_unfinished(start.weights and StoredRun.of_model(start.weights).path)
     # everything that can be refused has been refused by now: a retry with the same --out finds no half-made run
     if start.past is not None:
@@ -143,7 +150,11 @@ def build_session(start: Start) -> Session:
         trackers["medvid:pace"] = PaceWatcher(expected, lambda line: session.note(line))
     progress = Progress(enabled=accelerator.is_main_process)
     data, built, prepared = _open(start, accelerator, progress)
-    data, changes = (data, []) if start.past is None else start.past.restore_data(data)
+    data = add_unlabelled(start.composed, data) if config.train.uses_unlabelled else data
+    if names := config.train.partial_classes:
+        splits = {part: mark_unknown_classes(cases, built.info.outputs, names) for part, cases in data.splits.items()}
+        data = dataclasses.replace(data, splits=splits)
+    data, changes = (data, []) if start.past is None else start.past.restore_data(start.past.restore_unlabelled(data))
     session = Session(
         **vars(dataclasses.replace(built, scorer=dataclasses.replace(built.scorer, watch=progress.frames))),
         composed=start.composed,
@@ -306,7 +317,8 @@ def _write_start(session: Session, new: bool) -> None:
     """Write configuration, splits and the record, and show the header."""
     run, config, data = session.run, session.config, session.data
     parts = {part: [case.case_id for case in cases] for part, cases in data.splits.items()}
-    run.begin(config.to_yaml(), parts, _identities(session), new)
+    unlabelled = {"unlabelled": [case.case_id for case in data.unlabelled]} if data.unlabelled else {}
+    run.begin(config.to_yaml(), parts | unlabelled, _identities(session), new)
     parameters = list(session.network.parameters())
     by_model, masks = count_masks(data.splits["train"])
     run.update(
@@ -339,6 +351,7 @@ def _write_start(session: Session, new: bool) -> None:
             "recordings": recordings(data.index),
             "test_fingerprint": fingerprint_part(data.index, parts["test"]),
             **({"training_masks": {"all": masks, "model_labelled": by_model}} if by_model else {}),
+            **({"unlabelled": count_patients(data)} if data.unlabelled else {}),
         },
         key_fingerprint="" if data.index.synthetic else key_fingerprint(),
         weights=initial_weights(session.info.weights, run.record),
@@ -363,4 +376,8 @@ def _identities(session: Session) -> Iterator[str]:
     """Yield the JSON of what the run needs to recognise its cases later."""
     splits = session.data.splits
     clips = Counter(splits["train"][item.case].case_id for item in session.items)
-    yield from Memory.json_of([case for part in splits.values() for case in part], clips, session.data.index.synthetic)
+    cases = [case for part in splits.values() for case in part]
+    if session.data.unlabelled:
+        trained = {case.case_id for case in splits["train"]}
+        cases += [case for case in session.data.unlabelled if case.case_id not in trained]
+    yield from Memory.json_of(cases, clips, session.data.index.synthetic)

@@ -70,7 +70,7 @@ def train(
         session = open_session(start)
         try:
             with keep_log(directory) if session.run.main else contextlib.nullcontext():
-                return _trained(session, weights, source)
+                return _trained(session, weights, source, is_new=past is None)
         except (CheckpointError, OSError, RuntimeError) as error:
             if not (mishap := _mishap(error, directory)):
                 raise
@@ -92,12 +92,14 @@ def _mishap(error: Exception, directory: Path) -> str:
     return ""
 
 
-def _trained(session: Session, weights: Path | None, source: str | None) -> Run:
+def _trained(session: Session, weights: Path | None, source: str | None, is_new: bool) -> Run:
     """Carry out an open session, and tell the record and the observers how it has begun and ended."""
     run, observers = session.run, session.observers
+    if run.main and is_new:
+        lineage = Lineage.of_start(weights, session.config.data_root)
+        if weights is not None or lineage.ancestors:
+            lineage.write(run.stored)
     if weights is not None:
-        if run.main:
-            Lineage.of_weights(weights).write(run.stored)
         run.update(begun_from=start_of(weights, source))
         session.save()  # a run killed before its first checkpoint restarts from these
     cases = [case for part in session.data.splits.values() for case in part]

@@ -427,6 +427,11 @@ class TrainConfig:
         temporal_steps: the steps for which ``model.temporal_stage`` is trained, after the rest of the network; null:
             as many as the rest has had, up to 600.
         temporal_clips: the largest number of clips, of 16 frames each, from which the temporal stage learns.
+        unlabelled: whether a model of masks also learns from videos without any. null: ``preset=auto`` decides, and
+            other presets do so only with ``unlabelled_data``.
+        unlabelled_data: a further folder or manifest of such videos. Any labels in it are ignored.
+        partial_classes: the classes of the masks that were outlined in only some videos. In a video whose masks lack
+            such a class, it is neither learnt as background nor scored.
     """
 
     epochs: int = 100
@@ -455,6 +460,14 @@ class TrainConfig:
     cache_gb: float | None = None
     temporal_steps: int | None = None
     temporal_clips: int = 32
+    unlabelled: bool | None = None
+    unlabelled_data: str = ""
+    partial_classes: tuple[str, ...] = ()
+
+    @property
+    def uses_unlabelled(self) -> bool:
+        """Whether training looks for videos without masks."""
+        return bool(self.unlabelled_data) if self.unlabelled is None else self.unlabelled
 
     def __post_init__(self) -> None:
         check_setting(self.minutes is None or 0 < self.minutes < math.inf, "train.minutes", self.minutes, "above 0")

@@ -2,6 +2,7 @@
 
 from ._adaptation import Adaptation as Adaptation
 from .batches import collate as collate
+from .batches import select_clips as select_clips
 from .batches import to_device as to_device
 from .box import Box as Box
 from .cases import UNLABELLED as UNLABELLED
@@ -21,6 +22,7 @@ from .geometry import resize_affine as resize_affine
 from .geometry import to_source as to_source
 from .hashes import hash_of as hash_of
 from .hashes import plain as plain
+from .loader import Augmentation as Augmentation
 from .loader import ClipPlan as ClipPlan
 from .loader import Decoded as Decoded
 from .loader import FrameCache as FrameCache
@@ -46,6 +48,7 @@ from .readers.info import check_limits as check_limits
 from .readers.info import check_range as check_range
 from .readers.info import signature as signature
 from .readers.info import spread as spread
+from .sampling import ChosenClip as ChosenClip
 from .sampling import ClipKey as ClipKey
 from .sampling import list_labelled_frames as list_labelled_frames
 from .sampling import spread_starts as spread_starts

@@ -215,6 +215,8 @@ class Case:
         clips: if the case stands for a whole study, the cases of its videos. Its own streams are those of the first.
         notes: what its files leave unknown or contradict, and what was done about it. Commands print each distinct text
             once, with the cases it applies to, so a text must name no file and no number that differs between cases.
+        unknown_classes: the values of the classes that its masks leave out, although the video may show them. medvid
+            sets this from ``train.partial_classes``.
     """
 
     case_id: str
@@ -247,6 +249,7 @@ class Case:
     public_name: str = ""
     clips: tuple[Case, ...] = ()
     notes: tuple[str, ...] = ()
+    unknown_classes: tuple[int, ...] = ()
 
     @property
     def videos(self) -> tuple[Case, ...]:

@@ -25,6 +25,8 @@ class Data:
         absent: the training cases of a resumed run that are missing now, as case id → its number of clips in an epoch.
         fingerprint: a hash of the index; empty if it has not been computed yet.
         drawn_only: whether only masks that people drew are scored. Validation and test cases then have no others.
+        unlabelled: the videos without masks that ``train.unlabelled`` learns from. Some may also be training cases
+            whose labels the model does not predict. None is of a validation or test patient.
     """
 
     index: Index
@@ -34,6 +36,7 @@ class Data:
     absent: Mapping[str, int] = field(default_factory=dict)
     fingerprint: str = ""
     drawn_only: bool = False
+    unlabelled: Sequence[Case] = ()
 
 
 def find_classes(case: Case, outputs: Sequence[OutputSpec]) -> frozenset[str]:

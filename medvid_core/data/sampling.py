@@ -6,18 +6,15 @@ So the order is the same for any number of workers and processes, and a resumed 
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from types import MappingProxyType
 
 import numpy as np
 import numpy.typing as npt
 
 from medvid_core.config.settings import ClipConfig
-from medvid_core.data.cases import Case, have_targets
+from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
-from medvid_core.specs import OutputSpec
-from medvid_core.tasks import task_of
 
 IntArray = npt.NDArray[np.int64]
 
@@ -41,12 +38,28 @@ class ClipItem:
 
 
 @dataclass(frozen=True)
+class ChosenClip:
+    """A clip that a `TrainingMethod` puts in the place of a usual one.
+
+    Attributes:
+        case: the video that it is cut from.
+        frames: the numbers of its ``clip.frames`` frames, in any order. Those outside the video become padding.
+        is_augmented: false if the method changes the pictures itself. ``clip.patch`` still cuts out a part.
+    """
+
+    case: Case
+    frames: tuple[int, ...]
+    is_augmented: bool = True
+
+
+@dataclass(frozen=True)
 class ClipKey:
-    """What a loading worker needs to make one training sample."""
+    """What a loading worker needs to make one training sample. A ``chosen`` clip takes the place of the item."""
 
     epoch: int
     position: int
     item: int
+    chosen: ChosenClip | None = None
 
 
 def window(start: int, frames: int, clip: ClipConfig) -> tuple[IntArray, npt.NDArray[np.bool_]]:
@@ -138,86 +151,10 @@ def centred_starts(frames: int, clip: ClipConfig) -> list[int]:
     return list(range(-before, frames - before))
 
 
-def training_items(
-    cases: Sequence[Case],
-    clip: ClipConfig,
-    outputs: Sequence[OutputSpec],
-    absent: Mapping[str, int] = MappingProxyType({}),
-    unlabelled: bool = False,
-) -> list[ClipItem]:
-    """List the clips of one epoch as ``clip.sampling`` says, from the cases with annotation for any of the outputs.
-
-    Args:
-        cases: those that are trained on.
-        clip: how clips are cut.
-        outputs: what is predicted.
-        absent: id of each case that is missing → number of clips whose places it keeps.
-        unlabelled: whether clips without annotation count, too.
-
-    Raises:
-        DataError: no clip results.
-    """
-    items: list[ClipItem] = []
-    of_whole_clips = all(task_of(output).belongs_to == "clip" for output in outputs)
-    spread = clip.windows > 0 and of_whole_clips
-    balances = clip.balance_positions and clip.frames > 1 and clip.blend == "mean" and not of_whole_clips
-    have_labels = list(have_targets(cases, outputs))
-    ranks = np.cumsum([known or case.case_id in absent for case, known in zip(cases, have_labels, strict=True)])
-    for number, (case, known) in enumerate(zip(cases, have_labels, strict=True)):
-        if case.case_id in absent:
-            items += [ClipItem(number, 0)] * absent[case.case_id]
-        if not unlabelled and not known:
-            continue
-        if balances and known and (balanced := _list_balanced_items(number, case, clip, ranks[number], ranks[-1])):
-            items += balanced
-            continue
-        if clip.sampling == "random":
-            items += [ClipItem(number, None)] * clip.per_case
-            continue
-        if clip.sampling == "equispaced":
-            starts = _equispaced(last_start(case.frames, clip), clip.per_case)
-        elif clip.sampling == "dense":
-            centred = enumerate(centred_starts(case.frames, clip))
-            starts = [start for frame, start in centred if _supervised(case, frame)]
-        else:
-            starts = [*(spread_starts if spread else covering_starts)(case.frames, clip)]
-        items += [ClipItem(number, start) for start in starts if unlabelled or _holds_label(case, start, clip)]
-    if not items:
-        raise DataError(
-            f"No training clip can be cut from the {len(cases)} training cases: they have no annotation of what is "
-            "to be predicted."
-        )
-    return items
-
-
-def _list_balanced_items(number: int, case: Case, clip: ClipConfig, rank: int, total: int) -> list[ClipItem]:
-    """Return clips that bring the labels of a case to all positions; none if the usual clips do that.
-
-    Fixed clips do so together: the ``total`` labelled cases take the positions in turns, by their ``rank`` from 1.
-    """
-    kinds = list_labelled_frames(case)
-    is_sparse = any(len(frames) < case.frames for frames in kinds)
-    if clip.sampling == "random" and (is_sparse or (kinds and case.frames == 2)):  # the two ends of a longer video
-        return [ClipItem(number, None, is_balanced=True)] * clip.per_case
-    if clip.sampling != "all" or not is_sparse:
-        return []
-    labelled, shifts = np.concatenate(kinds)[:, None], np.arange((rank - 1) % clip.frames, clip.frames, total)
-    positions = (labelled // clip.stride + shifts) % clip.frames
-    return [ClipItem(number, int(start), is_balanced=True) for start in np.unique(labelled - clip.stride * positions)]
-
-
 @functools.lru_cache(maxsize=4096)
-def _equispaced(last: int, count: int) -> list[int]:
+def space_evenly(last: int, count: int) -> list[int]:
+    """Return ``count`` numbers from 0 to ``last``, rounded down."""
     return [int(start) for start in np.linspace(0, last, count)]
-
-
-def _supervised(case: Case, frame: int) -> bool:
-    return case.annotated is None or frame in case.annotated
-
-
-def _holds_label(case: Case, start: int, clip: ClipConfig) -> bool:
-    frames = range(start, start + clip.stride * clip.frames, clip.stride)
-    return any(0 <= frame < case.frames and _supervised(case, frame) for frame in frames)
 
 
 @dataclass(frozen=True)
@@ -252,7 +189,7 @@ class Numerosity:
             if self.drawn:
                 places = np.sort(rng.choice(len(items), count, replace=False))
             else:
-                places = np.array(_equispaced(len(items) - 1, count), np.int64)
+                places = np.array(space_evenly(len(items) - 1, count), np.int64)
             chosen.append(np.array(items, np.int64)[places])
         return np.concatenate(chosen)
 
@@ -261,7 +198,7 @@ def limit_clips_per_patient(items: Sequence[ClipItem], cases: Sequence[Case], cl
     """Return the clips of an epoch that ``clip.max_numerosity`` allows.
 
     Args:
-        items: all clips, from `training_items`.
+        items: all clips of an epoch.
         cases: the cases they are cut from; the patient is the ``group_id``.
         clip: the limit, and how it chooses.
     """
@@ -304,6 +241,7 @@ class RankBatches:
         first_step: where to begin.
         last_step: where to end.
         numerosity: which clips an epoch takes; None: all, in number ``items``.
+        choose_clips: see `TrainingMethod.choose_clips`; None if all clips are the usual ones.
     """
 
     seed: int
@@ -315,6 +253,7 @@ class RankBatches:
     first_step: int
     last_step: int
     numerosity: Numerosity | None = None
+    choose_clips: Callable[[int], Mapping[int, ChosenClip]] | None = None
 
     def __post_init__(self) -> None:
         parts = self.processes * self.accumulate
@@ -336,6 +275,7 @@ class RankBatches:
             if row == 0 or step == self.first_step:
                 order = epoch_order(self.seed, epoch, self.items, self.batch_size)
                 order = order if self.numerosity is None else self.numerosity.items(self.seed, epoch)[order]
-            share = [ClipKey(epoch, row * self.batch_size + column, int(order[row, column])) for column in columns]
+            chosen = self.choose_clips(step) if self.choose_clips else {}
+            share = [ClipKey(epoch, row * self.batch_size + at, int(order[row, at]), chosen.get(at)) for at in columns]
             for first in range(0, len(share), micro):
                 yield share[first : first + micro]

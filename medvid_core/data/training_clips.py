@@ -23,16 +23,17 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, Dataset
 
+from medvid_core.arrays import Bools, Integers
 from medvid_core.config.settings import AugmentConfig
 from medvid_core.data import sampling
 from medvid_core.data.batches import collate
 from medvid_core.data.cases import Batch, Case, Sample
 from medvid_core.data.handover import collate_in_worker
 from medvid_core.data.loader import Augmentation, ClipPlan, load_sample
-from medvid_core.data.sampling import ClipItem, ClipKey, RankBatches, random_start, sample_rng, window
+from medvid_core.data.sampling import ChosenClip, ClipItem, ClipKey, RankBatches, random_start, sample_rng, window
 from medvid_core.data.sharing import SharedList
 from medvid_core.data.workers import PREFETCH, Share
-from medvid_core.errors import DataError, MedvidError, UnavailableError
+from medvid_core.errors import DataError, MedvidError, PluginError, UnavailableError
 from medvid_core.runtime.stopping import end_with_parent
 
 _SUBSTITUTES_TO_TRY = 20
@@ -68,6 +69,7 @@ class TrainingClips(Dataset[Sample]):
         self.clips, self.seed, self.compact = clips, seed, compact
         self.augmentation = Augmentation.from_config(augment, clips.config.patch)
         self.variants, self.skip_encoder = augment.variants, augment.skip_encoder if clips.augmented_features else 0
+        self.blank_features: Sample = {}
 
     def __getitem__(self, key: ClipKey) -> Sample:
         try:
@@ -76,7 +78,8 @@ class TrainingClips(Dataset[Sample]):
             if (substitute := self._load_substitute(key)) is None:
                 raise  # the cause is probably general, such as a setting or a missing drive
             failure = {"problem": str(problem), "is_unavailable": isinstance(problem, UnavailableError)}
-            return substitute | {"case_id": self.cases[self.items[key.item].case].case_id, **failure}
+            case = key.chosen.case if key.chosen else self.cases[self.items[key.item].case]
+            return substitute | {"case_id": case.case_id, **failure}
 
     def load(self, key: ClipKey) -> Sample:
         """Return the sample of a key.
@@ -84,9 +87,11 @@ class TrainingClips(Dataset[Sample]):
         Raises:
             DataError: the clip's files cannot be read.
         """
+        rng = sample_rng(self.seed, key)
+        if key.chosen is not None:
+            return self._load_chosen(key.chosen, replace(key, chosen=None), rng)
         item = self.items[key.item]
         case = self.cases[item.case]
-        rng = sample_rng(self.seed, key)
         draw_start = sampling.draw_balanced_start if item.is_balanced else random_start
         start = draw_start(case, self.clips.config, rng) if item.start is None else item.start
         indices, inside = window(start, case.frames, self.clips.config)  # `inside` is false past the video's ends
@@ -95,11 +100,29 @@ class TrainingClips(Dataset[Sample]):
         skips_encoder = self.skip_encoder > 0 and rng.random() < self.skip_encoder
         clips = replace(self.clips, augmented_features=None) if skips_encoder else self.clips
         augment = self._draw_augmentation(key.item, rng, skips_encoder)
+        sample = self._read(case, indices, inside | item.is_balanced, clips, augment)
+        if item.is_balanced and not inside.all():
+            _turn_into_context(sample, torch.from_numpy(~inside))
+        return sample | {"features": torch.zeros_like(sample["features"])} if skips_encoder else sample
+
+    def _load_chosen(self, chosen: ChosenClip, usual: ClipKey, rng: np.random.Generator) -> Sample:
+        """Load a clip of a `TrainingMethod`. No cache has its features, so it skips a frozen encoder if it may."""
+        wanted, config = np.array(chosen.frames, np.int64), self.clips.config
+        if wanted.shape != (config.frames,):
+            raise PluginError(f"choose_clips gave a clip of {wanted.size} frames, but clip.frames={config.frames}.")
+        changes = self.augmentation if chosen.is_augmented else Augmentation.from_config(AugmentConfig(), config.patch)
+        augment = None if changes is None else (changes, int(rng.integers(2**31)))
+        if self.skip_encoder and not self.blank_features:
+            self.blank_features = {"features": torch.zeros_like(self[usual]["features"])}
+        clips = replace(self.clips, features=None, augmented_features=None) if self.skip_encoder else self.clips
+        indices = wanted.clip(0, chosen.case.frames - 1)
+        return self._read(chosen.case, indices, indices == wanted, clips, augment) | self.blank_features
+
+    def _read(
+        self, case: Case, indices: Integers, real: Bools, clips: ClipPlan, augment: tuple[Augmentation, int] | None
+    ) -> Sample:
         try:
-            sample = load_sample(case, indices, inside | item.is_balanced, clips, augment, compact=self.compact)
-            if item.is_balanced and not inside.all():
-                _turn_into_context(sample, torch.from_numpy(~inside))
-            return sample | {"features": torch.zeros_like(sample["features"])} if skips_encoder else sample
+            return load_sample(case, indices, real, clips, augment, compact=self.compact)
         except MedvidError:
             raise
         except Exception as error:
@@ -120,9 +143,9 @@ class TrainingClips(Dataset[Sample]):
         """Return a readable clip of another case than the key's, or None if none is found."""
         failed_case = self.items[key.item].case
         for item in np.linspace(0, len(self.items) - 1, _SUBSTITUTES_TO_TRY, dtype=int):
-            if self.items[item].case != failed_case:
+            if key.chosen or self.items[item].case != failed_case:
                 with contextlib.suppress(DataError):
-                    return self.load(replace(key, item=int(item)))
+                    return self.load(replace(key, item=int(item), chosen=None))
         return None
 
 

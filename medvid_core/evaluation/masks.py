@@ -101,6 +101,9 @@ class FrameScorer:
 
     def _score_part(self, block: FrameBlock, annotation: Array) -> Tally:
         values, masks = _at_one_size(block, annotation, self.at)
+        if unknown := list(self.case.unknown_classes):  # the masks show them as background
+            values = values.index_fill(1, torch.tensor(unknown), 0)
+            values[:, 0] += 1 - values.sum(1)
         drawn = zip(block.frames, masks.numpy(), strict=True)
         labelled = torch.tensor(
             [frame not in self.pointed_at and int(mask.min()) != UNLABELLED for frame, mask in drawn]

@@ -38,6 +38,7 @@ class Scored:
         prepare_again: takes a case, a function that changes a video, and a cache folder. It changes the case's raw
             videos and preprocesses them, or raises a `DataError`. It is None except after training with a preprocessor
             in a single process.
+        unlabelled: after training, the videos without masks whose patients are not held out.
     """
 
     folder: Path
@@ -54,6 +55,7 @@ class Scored:
     run: Run | None = None
     rows_alone: Sequence[CaseRow] = ()
     prepare_again: Callable[[Case, Callable[[Case], Case], str], Case] | None = None
+    unlabelled: Sequence[Case] = ()
 
     def write_summary(self) -> None:
         """Write ``record`` as the record of an evaluation."""

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass, replace
 from types import MappingProxyType
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 import torch
@@ -19,7 +19,7 @@ from medvid_core.data._adaptation import Adaptation
 from medvid_core.data.cases import Case
 from medvid_core.data.loader import ClipPlan
 from medvid_core.data.parts import find_classes, list_classes
-from medvid_core.errors import ConfigError, DataError
+from medvid_core.errors import DataError
 from medvid_core.evaluation.masks import FrameScorer
 from medvid_core.evaluation.masks import block_masks as block_masks
 from medvid_core.evaluation.masks import seen as seen
@@ -42,7 +42,7 @@ from medvid_core.metrics.base import (
 )
 from medvid_core.plugins import Registry
 from medvid_core.runtime.processes import create_waiting_group, gather_results
-from medvid_core.specs import MetricSpec, ModelSpec, OutputSpec, check_tasks, load_module
+from medvid_core.specs import MetricSpec, OutputSpec, check_tasks
 from medvid_core.tasks import masks_of, task_of, without_masks
 
 _ABOUT_THE_CASE = ("case_id", "group_id", "frames", "fps", "scored_frames")
@@ -130,19 +130,6 @@ class Scorer:
 
     def _convert(self, predicted: dict[str, Tensor]) -> dict[str, Tensor]:
         return self.matching.convert(predicted) if self.matching else predicted
-
-
-def pointing_of(spec: ModelSpec, settings: EvaluateConfig) -> Pointing | None:
-    """Return the module that makes prompts from annotations, as `EvaluateConfig.prompt` asks; None for no prompts.
-
-    Raises:
-        ConfigError: the model takes no prompts.
-    """
-    if settings.prompt == "none":
-        return None
-    if not spec.prompts:
-        raise ConfigError(f"evaluate.prompt={settings.prompt}: model {spec.name!r} takes no prompts. Leave it out.")
-    return cast(Pointing, load_module(spec.prompts))
 
 
 TWO_MEANINGS = ("precision", "recall", "mae")

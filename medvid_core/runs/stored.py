@@ -206,6 +206,11 @@ class StoredRun:
         )
 
     @property
+    def unlabelled(self) -> list[str]:
+        """The ids of the videos that the run has learnt from without masks."""
+        return list(read_json(self / self.SPLITS).get("unlabelled", ())) if self.splits else []
+
+    @property
     def identities(self) -> dict[str, Any]:
         """What the run remembers of its recordings, for `Memory.from_dict`; empty for runs older than such records."""
         return read_json(self / self.IDENTITIES)

@@ -1,4 +1,5 @@
 """What other packages may import. Each name is loaded when it is first used."""
 
+from ._method import TrainingMethod as TrainingMethod
 from .session import Session as Session
 from .session import Strategy as Strategy

@@ -206,7 +206,8 @@ class _BatchFeeder:
         return build_loader(self.dataset, self._select_remaining_batches(), workers, pin=pin)
 
     def _select_remaining_batches(self) -> RankBatches:
-        return replace(self.session.batches, first_step=self.session.state.step)
+        session = self.session
+        return replace(session.batches, first_step=session.state.step, choose_clips=session.method.choose_clips)
 
 
 def _take(micro_batches: Iterator[Batch], count: int, device: torch.device) -> list[Batch]:

@@ -42,6 +42,7 @@ from medvid_core.runtime.progress import LineKind, Progress
 from medvid_core.runtime.stopping import StopRequest
 from medvid_core.specs import MetricSpec
 from medvid_core.training import checkpoint
+from medvid_core.training._method import TrainingMethod
 from medvid_core.weights import ImportReport
 
 
@@ -112,6 +113,7 @@ class Session:
             ``stop.writing()`` is given time to finish its file.
         strategy: how the processes train the network together.
         batches: which clips this process loads in each step, up to ``batches.last_step``.
+        method: chooses clips and changes batches, as a plugin may ask.
         model: ``network`` as the strategy wrapped it for training, for example in DistributedDataParallel.
         fit_into_memory: calls a function on a step's micro-batches, which it divides further if memory runs out.
     """
@@ -141,6 +143,7 @@ class Session:
     stop: StopRequest = field(default_factory=StopRequest, init=False)
     strategy: Strategy = field(init=False)
     batches: RankBatches = field(init=False)
+    method: TrainingMethod = field(default_factory=TrainingMethod, init=False)
     model: nn.Module = field(init=False)
     fit_into_memory: Callable[..., Any] = field(default=operator.call, init=False)
 

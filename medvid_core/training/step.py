@@ -2,7 +2,8 @@
 
 `train_step` does the following:
 
-1. It drops clips that could not be read, and counts the labels in what remains, over all processes.
+1. It lets the session's `TrainingMethod` change the clips, drops those that could not be read, and counts the labels in
+   what remains, over all processes.
 2. It passes each micro-batch forward and backward, so that the gradients add up. If the GPU's memory runs out,
    `Session.fit_into_memory` begins again with smaller micro-batches.
 3. It limits the norm of the gradients if asked to, and ends the run if training has diverged.
@@ -68,6 +69,7 @@ def train_step(session: Session, micro_batches: list[Batch], lr: float, stop: bo
     config, step = session.config, session.state.step
     for group in session.optimizer.param_groups:
         group["lr"] = lr * group["lr_scale"]
+    micro_batches = [_change_batch(session, batch, number) for number, batch in enumerate(micro_batches)]
 
     def compute_gradients(batches: list[Batch]) -> tuple[dict[str, Tensor], dict[str, Tensor], bool]:
         cleaned, counts, stop_requested = _synchronize_batches(session, batches, stop)
@@ -90,6 +92,13 @@ def train_step(session: Session, micro_batches: list[Batch], lr: float, stop: bo
 
 
 # -- 1. Agreeing on the clips and their counts -------------------------------------------------------------------------
+
+
+def _change_batch(session: Session, batch: Batch, number: int) -> Batch:
+    accelerator, step = session.accelerator, session.state.step
+    seed = compute_step_seed(session.config.seed, step, number, accelerator.process_index)
+    _set_seed(seed + 1, accelerator.device)  # dropout gets the seed itself
+    return session.method.change_batch(batch, step)
 
 
 def _synchronize_batches(

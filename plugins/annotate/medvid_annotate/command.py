@@ -24,6 +24,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--prompts", metavar="FILE", type=Path, help="points, boxes and masks (JSON), as for predict")
     proposes = "a run, a model file or a cross-validation: it proposes masks for videos without drawings"
     parser.add_argument("--model", metavar="RUN", type=Path, help=proposes)
+    only = "the videos for --model and --page, such as those that a report suggests (default: all)"
+    parser.add_argument("--only", metavar="CASE_ID", nargs="+", default=(), help=only)
     parser.add_argument("--format", metavar="NAME", default="", help="also write this format, such as cvat")
     weights = "the weights of SAM 2.1 (default: sam2.1-hiera-tiny; see: medvid-run plugins weights)"
     parser.add_argument("--weights", metavar="NAME|FILE", default="", help=weights)
@@ -48,6 +50,7 @@ def run(arguments: argparse.Namespace) -> None:
         weights=arguments.weights,
         image_size=arguments.image_size,
         agreed=arguments.yes,
+        only=arguments.only,
     )
     if arguments.model:
         propose_all(project, arguments.model)

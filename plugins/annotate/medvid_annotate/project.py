@@ -69,6 +69,7 @@ class Project:
         image_size: the side in pixels at which SAM 2 sees the frames.
         agreed: whether the user has agreed to downloading the weights.
         model: what to use instead of SAM 2; it needs the method ``follow``.
+        only: the case ids of the videos that get proposals and are shown on the page; empty for all.
 
     Attributes:
         out: the output folder.
@@ -90,7 +91,9 @@ class Project:
         image_size: int = 0,
         agreed: bool = False,
         model: Any = None,
+        only: Sequence[str] = (),
     ) -> None:
+        self._only = only
         self.folder = open_folder(Path(folder), None if out is None else Path(out), settings, prompts)
         self.tracker = Tracker.chosen(self.folder, weights, image_size, agreed, model)
         self.out, self.lock = self.folder.path, threading.RLock()
@@ -118,6 +121,13 @@ class Project:
             limit_drawings(self, classes)
         self.folder.save()
         self.notes = [write_paths(self.out, index.paths)] if index.paths else []
+
+    def list_chosen(self) -> list[Video]:
+        """Return the videos that ``only`` names, or all."""
+        by_id = {video.case.case_id: video for video in self.videos.values()}
+        if unknown := next((name for name in self._only if name not in by_id), ""):
+            raise DataError(f"--only {unknown}: there is no such video.{did_you_mean(unknown, by_id)}")
+        return [by_id[name] for name in dict.fromkeys(self._only)] or list(self.videos.values())
 
     @property
     def classes(self) -> tuple[str, ...]:

@@ -105,6 +105,7 @@ class Proposer:
                 f"{run} predicts {few(names)}, but the classes here are {few(folder.classes)}. Rename the classes, or "
                 "give a new folder as --out."
             )
+        self._predictor.leave_lineage(folder.path)
         if extra := [name for name, label in zip(names, self.labels[1:], strict=True) if not label]:
             self.notes.append(f"{few(extra)} of the model is no class here, and is left out")
         if missing := [name for label, name in enumerate(folder.classes, 1) if label not in self.labels]:

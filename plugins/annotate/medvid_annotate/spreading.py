@@ -34,7 +34,7 @@ def propose_all(project: Project, run: Path) -> None:
     proposed, remarks = 0, dict[str, list[str]]()
     try:
         with progress:
-            for name in progress.track(list(project.videos), "videos"):
+            for name in progress.track([video.name for video in project.list_chosen()], "videos"):
                 try:
                     if project.wants_proposal(name, proposer):
                         project.propose(name, proposer)

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from medvid.cohort import NewData
+from medvid.cohort import NewData, UnlabelledRemark
 from medvid.settings import compose_data, datasets_for
 from medvid_core.data import UNLABELLED, Case, Index, Source
 from medvid_core.errors import ConfigError, DataError, quoted
@@ -256,7 +256,7 @@ class AnnotatedFolder:
             raise DataError(f"its masks are not finished: {again}")
         drawn, by_model = record.get("drawn", []), record.get("model_labelled", [])
         if not drawn and not by_model:
-            raise DataError("it has no masks yet")
+            raise DataError(UnlabelledRemark("it has no masks yet"))
         if record.get("recording") != case.recording:
             raise DataError(f"the video has changed since its masks were made: {again}")
         if not all(type(each) is list and all(type(frame) is int for frame in each) for each in (drawn, by_model)):
@@ -309,7 +309,7 @@ def index(root: Path | None, config: AnnotatedConfig) -> Index:
         try:
             cases.append(folder.with_masks(name, case))
         except DataError as error:
-            skipped[case.case_id] = str(error)
+            skipped[case.case_id] = error.args[0]
     for name, video in known.items():
         if name not in placed and folder.record_file(name).is_file():
             skipped[video["case_id"]] = source.skipped.get(video["case_id"], "its video is no longer there")

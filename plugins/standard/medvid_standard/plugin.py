@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from medvid_core.models import Calibration, ModelInfo
     from medvid_core.plan import Plan, PlanRequest
     from medvid_core.runs import Run
-    from medvid_core.training import Session, Strategy
+    from medvid_core.training import Session, Strategy, TrainingMethod
 
 MEDVID_PLUGIN_API = (2, 6)
 MEDVID_FORMERLY = ("medvid-core",)
@@ -222,6 +222,16 @@ def medvid_strategy(session: Session) -> Strategy | None:
     from medvid_standard.scaling.choice import strategy_for
 
     return strategy_for(session)
+
+
+@hookimpl(trylast=True)
+def medvid_method(session: Session) -> TrainingMethod | None:
+    """Learn from unlabelled videos with a mean teacher."""
+    if not session.data.unlabelled:
+        return None
+    from medvid_standard._teaching.teacher import MeanTeacher
+
+    return MeanTeacher(session)
 
 
 @hookimpl(trylast=True)

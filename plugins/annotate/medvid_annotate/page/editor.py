@@ -59,7 +59,7 @@ class Editor:
 
     def __init__(self, project: Project) -> None:
         self.project, self.following = project, Following()
-        self._videos, self._pictures, self._lock = list(project.videos.values()), Pictures(), threading.RLock()
+        self._videos, self._pictures, self._lock = project.list_chosen(), Pictures(), threading.RLock()
         self._revision = 0
         self._renumbered = 0  # the revision at which a class was last deleted
         self._authors: dict[Place, tuple[str, int]] = {}  # the tab that changed a frame last, and the revision then

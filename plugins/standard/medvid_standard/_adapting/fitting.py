@@ -64,7 +64,7 @@ class Trial(NamedTuple):
 def record_form(session: Session, videos: Sequence[Case]) -> dict[str, Any]:
     """Answer the hook ``medvid_form``. A short run looks at few videos, so that this takes a small part of its time."""
     info, scorer, measured = session.info, session.scorer, []
-    for video in _interleave_patients(videos)[: 16 if info.synthetic else MOST_VIDEOS]:  # drawing phantoms is slow
+    for video in interleave_patients(videos)[: 16 if info.synthetic else MOST_VIDEOS]:  # drawing phantoms is slow
         with suppress(DataError):  # training has reported it
             measured.append((video, measure_video(video, spread_frames(video, 3), info.clip_config())))
     if not measured:
@@ -73,7 +73,7 @@ def record_form(session: Session, videos: Sequence[Case]) -> dict[str, Any]:
     if scorer.masks is None or scorer.pointing or hasattr(session.network, "track_video"):
         return form.to_dict()
     training = [video for video, _ in measured if video.mask_count]
-    unseen = _interleave_patients([video for video in session.list_cases_to_score("val") if video.mask_count])
+    unseen = interleave_patients([video for video in session.list_cases_to_score("val") if video.mask_count])
     most = max(2, session.state.step * session.batches.batch_size // 20)
     anatomy = survey_anatomy(training[:FAMILIAR_CLIPS], scorer.masks)
     trials = Trials(session.network, scorer.masks, scorer.windows, QualityFit(always=anatomy.always))
@@ -115,7 +115,8 @@ class Trials:
         for frame, found in (pair for block in blocks for pair in block.masks()):
             true = read_case_masks(video, [frame], found.shape)[0][0]
             known = true != UNLABELLED
-            for label in range(1, len(self.output.mask_classes)) if known.any() else ():
+            outlined = [each for each in range(1, len(self.output.mask_classes)) if each not in video.unknown_classes]
+            for label in outlined if known.any() else ():
                 one, other = true == label, (found == label) & known
                 scores.append(2 * (one & other).sum() / total if (total := one.sum() + other.sum()) else 1.0)
         if scores:
@@ -184,7 +185,7 @@ def _find_turns(form: TrainingForm, trials: Trials, videos: Sequence[Case], upri
     return replace(form, turns=turns, is_sided=is_sided)
 
 
-def _interleave_patients(videos: Sequence[Case]) -> list[Case]:
+def interleave_patients(videos: Sequence[Case]) -> list[Case]:
     """Shuffle videos so that every patient comes once before any comes again."""
     seen, ranked = Counter[str](), []
     for place in np.random.default_rng(0).permutation(len(videos))[: 100 * MOST_VIDEOS]:

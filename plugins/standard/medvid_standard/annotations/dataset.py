@@ -15,7 +15,7 @@ from pathlib import Path
 
 import numpy as np
 
-from medvid.cohort import NewData, Remark
+from medvid.cohort import NewData, Remark, UnlabelledRemark
 from medvid_core.arrays import Array
 from medvid_core.data import UNLABELLED, Case, Index, Source
 from medvid_core.errors import ConfigError, DataError, did_you_mean, few
@@ -41,8 +41,8 @@ READER = f"{__name__}:read_drawn"
 
 _MOST_OPENED = 1000
 """Files that `can_read` looks into, since it is asked about every folder: those of the upper folders."""
-_NOT_DRAWN = "no frame was drawn on"
-_NO_OUTLINE = "only boxes or clicks were drawn"
+_NOT_DRAWN = UnlabelledRemark("no frame was drawn on")
+_NO_OUTLINE = UnlabelledRemark("only boxes or clicks were drawn")
 _NO_SPLITS = Remark(
     "the folders train, valid and test are no splits, since a video or patient lies in two of them or in none"
 )

@@ -12,7 +12,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from medvid.cohort import NewData
+from medvid.cohort import NewData, UnlabelledRemark
 from medvid_core.data import Case, Index
 from medvid_core.data.readers.frames import SUFFIXES
 from medvid_core.errors import DataError, together
@@ -67,6 +67,9 @@ def index(root: Path | None, config: BUVConfig) -> Index:
             if not (frames := list_files(root / "rawframes" / name, SUFFIXES)):
                 skipped[name] = "the folder holds no images"
                 continue
+            if not (root / "masks" / name).is_dir() and not NewData.get_current():
+                skipped[name] = UnlabelledRemark(f"it has no masks: there is no folder {root / 'masks' / name}")
+                continue
             with checked():
                 cases.append(_case(root, name, diagnosis, frames, splits.get(name), masks))
     cases, outputs = settle(cases, masks, config)
@@ -89,8 +92,6 @@ def _folders(frames: Path) -> list[tuple[str, str]]:
 def _case(root: Path, name: str, diagnosis: str, frames: list[Path], split: str | None, masks: MaskPlan) -> Case:
     """One lesion, some or all of its frames annotated."""
     folder = root / "masks" / name
-    if not folder.is_dir() and not NewData.get_current():
-        raise DataError(f"The masks of {name} are missing: there is no folder {folder}. Add it, or remove the case.")
     paths = pair(frames, list_files(folder, SUFFIXES) if folder.is_dir() else [], str(folder), sparse=True)
     return Case(
         case_id=name,

@@ -25,6 +25,7 @@ from pathlib import Path
 
 import numpy as np
 
+from medvid.cohort import UnlabelledRemark
 from medvid_core.arrays import Array
 from medvid_core.data import Case, Index, Source, format_spec
 from medvid_core.errors import ConfigError, DataError, did_you_mean
@@ -112,7 +113,8 @@ def _read(views: Iterable[tuple[Path, str]], read: Callable[[Path, str], Case]) 
         try:
             cases.append(read(folder, view))
         except DataError as error:
-            skipped[f"{folder.name}/{view}"] = str(error)
+            has_masks = any(folder.glob(f"{folder.name}_{view}_*_gt.nii*"))
+            skipped[f"{folder.name}/{view}"] = str(error) if has_masks else UnlabelledRemark(error)
     return cases, skipped
 
 

@@ -263,6 +263,9 @@ def make_index(
     for name, reason in (unwanted or {}).items():
         names.setdefault(reason, []).append(name)
     notes = tuple(
-        Remark(f"{counted(len(each), 'clip')} left out, as {reason}: {few(each)}") for reason, each in names.items()
+        (type(reason) if isinstance(reason, Remark) else Remark)(
+            f"{counted(len(each), 'clip')} left out, as {reason}: {few(each)}"
+        )
+        for reason, each in names.items()
     )
     return Index(cases=cases, outputs=outputs, skipped=dict(skipped), notes=notes)

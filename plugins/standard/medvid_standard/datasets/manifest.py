@@ -31,7 +31,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
 
-from medvid.cohort import NewData, is_pseudonym
+from medvid.cohort import NewData, UnlabelledRemark, is_pseudonym
 from medvid_core.data import Case, CineInfo, Index, Source, Target, stem
 from medvid_core.errors import ConfigError, DataError, did_you_mean, few, together
 from medvid_standard.datasets.folders import make_index
@@ -243,7 +243,7 @@ def _add(
     found = _locate(table, row, "file", clips)
     drawn = _locate(table, row, "mask", locate_masks) if masks is not None and row.cells.get("mask") else None
     if masks is not None and drawn is None and not columns and points is None:
-        skipped[name] = f"row {row.number} has no mask"
+        skipped[name] = UnlabelledRemark(f"row {row.number} has no mask")
         return
     where = f"{table}, row {row.number}"
     of_one = _extra(row, "slice") or (points and row.cells.get("points")) or (drawn and not names_its_slices(drawn))

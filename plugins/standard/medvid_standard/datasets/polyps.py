@@ -20,10 +20,10 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from medvid.cohort import NewData
+from medvid.cohort import NewData, UnlabelledRemark
 from medvid_core.data import Case, Index
 from medvid_core.data.readers.frames import SUFFIXES
-from medvid_core.errors import DataError, together
+from medvid_core.errors import together
 from medvid_standard.datasets.folders import (
     labelled_frames,
     list_files,
@@ -105,6 +105,9 @@ def index(root: Path | None, config: PolypsConfig) -> Index:
             if not frames:
                 skipped[video.name.as_posix()] = f"{video.frames} holds no images"
                 continue
+            if not video.masks.is_dir() and not NewData.get_current():
+                skipped[video.name.as_posix()] = UnlabelledRemark(f"it has no masks: there is no folder {video.masks}")
+                continue
             split = ("train" if _trains(video.name) else "test") if divided else None
             with checked():
                 cases += _cases(video, frames, split, masks, config.seen)
@@ -126,8 +129,6 @@ def _trains(name: Path) -> bool:
 
 def _cases(video: _Video, frames: list[Path], split: str | None, masks: MaskPlan, alone: bool) -> list[Case]:
     """One case, or one per picture for stills."""
-    if not video.masks.is_dir() and not NewData.get_current():
-        raise DataError(f"The masks of {video.frames} are missing: there is no folder {video.masks}. Add it.")
     name = video.name.as_posix() if video.name.parts else video.frames.parent.name
     paths = pair(
         frames, list_files(video.masks, SUFFIXES) if video.masks.is_dir() else [], str(video.masks), sparse=True

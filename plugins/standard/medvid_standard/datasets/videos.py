@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from medvid.cohort import NewData
+from medvid.cohort import NewData, UnlabelledRemark
 from medvid_core.data import Case, Index, format_spec, stem
 from medvid_core.data.readers.frames import SUFFIXES as IMAGES
 from medvid_core.errors import DataError
@@ -76,7 +76,7 @@ def index(root: Path | None, config: VideosConfig) -> Index:
             continue
         name = bare.relative_to(root).as_posix()
         if beside is None:
-            skipped[name] = f"no mask beside {path.name}"
+            skipped[name] = UnlabelledRemark(f"no mask beside {path.name}")
             continue
         for images in clips_of([path]):
             try:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import numpy as np
 
-from medvid.cohort import NewData
+from medvid.cohort import NewData, UnlabelledRemark
 from medvid_core.arrays import Array
 from medvid_core.data import Case, Index
 from medvid_core.data.readers.frames import SUFFIXES, read_raw_mask
@@ -97,7 +97,7 @@ def _pair_case(
     if not frames:
         skipped[name] = "the folder holds no images"
     elif not annotations and not NewData.get_current():
-        skipped[name] = f"no annotations in {folder}"
+        skipped[name] = UnlabelledRemark(f"no annotations in {folder}")
     else:
         masks[name] = pair(frames, annotations, str(folder), sparse=True)
 

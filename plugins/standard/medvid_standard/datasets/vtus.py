@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from medvid.cohort import NewData
+from medvid.cohort import NewData, UnlabelledRemark
 from medvid_core.data import Case, Index
 from medvid_core.data.readers.frames import SUFFIXES
 from medvid_core.errors import DataError, together
@@ -49,8 +49,12 @@ def index(root: Path | None, config: VTUSConfig) -> Index:
                 if not (frames := list_files(case, SUFFIXES)):
                     skipped[f"{folder}/{case.name}"] = "the folder holds no images"
                     continue
+                drawn = root / f"{folder}_GT" / case.name
+                if split == "train" and not drawn.is_dir() and not NewData.get_current():
+                    skipped[case.name] = UnlabelledRemark(f"it has no masks: there is no folder {drawn}")
+                    continue
                 with checked():
-                    cases.append(_case(case, frames, root / f"{folder}_GT" / case.name, split, masks))
+                    cases.append(_case(case, frames, drawn, split, masks))
     cases, outputs = settle(cases, masks, config)
     return make_index(cases, tuple(outputs), skipped, root, LAYOUT)
 

@@ -104,7 +104,7 @@ class DiskCache:
 
         Decoding them in one pass is cheaper than seeking in every epoch. A video that is too long for that is left out.
         """
-        if not self.draws or not self.budget.has_room:
+        if not self.draws or not self.budget.has_room or case.labelled == ():  # few clips of unlabelled videos are seen
             return False
         reach, count, kept = _within_reach(plan, case), plan.config.frames, False
         if self.draws * count < len(reach):

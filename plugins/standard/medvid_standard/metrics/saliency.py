@@ -155,7 +155,7 @@ class OfStretchedMap(Metric):
 
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
         """Return the value of each frame."""
-        return with_classes(self.name, _each(frames, self.measure), self.outputs)
+        return with_classes(self.name, _each(frames, self.measure), self.outputs, frames.case)
 
 
 class BestAlignment(BestOfCurve):

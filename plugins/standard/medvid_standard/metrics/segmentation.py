@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from medvid_core.arrays import Floats
+from medvid_core.data import Case
 from medvid_core.metrics import Metric, ScoredFrames, mean
 from medvid_core.specs import OutputSpec
 
@@ -24,8 +25,15 @@ def _ratio(numerator: Tensor, denominator: Tensor, when_zero: Tensor | float) ->
     return torch.where(denominator > 0, value, torch.as_tensor(when_zero, dtype=value.dtype, device=value.device))
 
 
-def with_classes(name: str, values: Tensor, outputs: tuple[OutputSpec, ...]) -> dict[str, Tensor]:
-    """Return the mean over classes, ignoring NaN, and each class by name, of values [T,classes]."""
+def with_classes(
+    name: str, values: Tensor, outputs: tuple[OutputSpec, ...], case: Case | None = None
+) -> dict[str, Tensor]:
+    """Return the mean over classes, ignoring NaN, and each class by name, of values [T,classes].
+
+    The classes that were not outlined in the ``case`` are NaN.
+    """
+    if case is not None and case.unknown_classes:
+        values = values.index_fill(1, torch.tensor(case.unknown_classes, device=values.device) - 1, torch.nan)
     classes = next(output for output in outputs if output.task == "segmentation").classes
     if len(classes) == 1:
         return {name: values[:, 0]}
@@ -41,7 +49,7 @@ class Overlap(Metric):
 
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
         """Return the value of each frame."""
-        return with_classes(self.name, self.score(*frames.confusion.unbind(2)), self.outputs)
+        return with_classes(self.name, self.score(*frames.confusion.unbind(2)), self.outputs, frames.case)
 
 
 def _both_empty(tp: Tensor, fp: Tensor, fn: Tensor) -> Tensor:
@@ -118,7 +126,9 @@ class WherePresent(Metric):
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
         """Return the value of each frame; NaN if the class is absent."""
         tp, fp, fn, tn = frames.confusion.unbind(2)
-        return with_classes(self.name, torch.where(tp + fn > 0, self.of.score(tp, fp, fn, tn), torch.nan), self.outputs)
+        return with_classes(
+            self.name, torch.where(tp + fn > 0, self.of.score(tp, fp, fn, tn), torch.nan), self.outputs, frames.case
+        )
 
     def per_case(self, values: Mapping[str, Floats]) -> Mapping[str, float | Floats]:
         """Return the mean over the frames with a class, then over classes."""
@@ -156,4 +166,6 @@ class MeanAbsoluteError(Metric):
                 if count < valid.size:
                     error *= valid
                 row[place] = error.sum(dtype=np.float64) / max(1, count)
-        return with_classes(self.name, torch.from_numpy(values).to(frames.probabilities.device), self.outputs)
+        return with_classes(
+            self.name, torch.from_numpy(values).to(frames.probabilities.device), self.outputs, frames.case
+        )

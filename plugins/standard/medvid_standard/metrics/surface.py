@@ -82,7 +82,7 @@ class SurfaceDistance(Metric):
             [[math.nan if each is None else self.distance(*each) for each in row] for row in distances],
             dtype=torch.float64,
         )
-        named = with_classes(self.name, values, self.outputs)
+        named = with_classes(self.name, values, self.outputs, frames.case)
         unit = "mm" if frames.spacing else "pixels"
         undefined = values.isnan().double().mean(1)
         return {**named, f"{self.name}/{unit}": named[self.name], f"{self.name}/undefined": undefined}

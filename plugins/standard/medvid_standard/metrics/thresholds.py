@@ -93,7 +93,7 @@ class MeanOverThresholds(Metric):
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
         """Return the mean of each frame."""
         counts = remembered(frames, "thresholds", partial(_mean_confusion, frames))
-        return with_classes(self.name, self.of(self.outputs).score(*counts).mean(2), self.outputs)
+        return with_classes(self.name, self.of(self.outputs).score(*counts).mean(2), self.outputs, frames.case)
 
 
 class MeanDice(MeanOverThresholds):
@@ -139,7 +139,7 @@ class BestOfCurve(Metric):
 
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
         """Return the curves of each frame, [T,N]."""
-        return with_classes(self.name, self.curve(frames), self.outputs)
+        return with_classes(self.name, self.curve(frames), self.outputs, frames.case)
 
     def per_case(self, values: Mapping[str, Floats]) -> Mapping[str, float | Floats]:
         """Return the maximum of a case's own curves; ``…/curve`` [N] is for `across` and `at_best_thresholds`."""

@@ -13,6 +13,8 @@ from functools import cached_property
 from medvid_core.specs import Candidate, Settings
 from medvid_standard._adapting.fitting import CHANGED_CLIPS, TURNED_CLIPS
 from medvid_standard._adapting.matching import TURNS
+from medvid_standard._teaching.suggestions import TIME_SHARE
+from medvid_standard._teaching.teacher import REPEATS, WARM_UP
 from medvid_standard.planning._temporal import StageBudget, budget_stage
 from medvid_standard.planning._timing import correct_cost
 from medvid_standard.planning.detail import SCALES
@@ -82,6 +84,9 @@ _BOOKKEEPING_S = 0.002
 _SUSTAINED = 1.1
 """A step of a run takes about so many times as long as one of a rehearsal, which neither logs nor changes its batch."""
 
+_TAUGHT = 10
+"""With unlabelled videos, training may go on for this many times the candidate's ``least_steps``."""
+
 AMPLE = 3
 """Larger frames are worth their cost once training has this many times the candidate's ``least_steps``."""
 
@@ -147,6 +152,11 @@ class Schedule:
     def has_fixed_clips(self) -> bool:
         """Whether every epoch sees the same clips, so that it finds their features in the cache."""
         return self.frozen or (self.reads_whole_videos and self.candidate.encoder_cost > 0)
+
+    @property
+    def has_teacher(self) -> bool:
+        """Whether a teacher draws masks for unlabelled videos."""
+        return self.fixed.get("train.unlabelled") is True and self.data.unlabelled_videos > 0
 
     @property
     def training_pixels(self) -> int:
@@ -333,10 +343,13 @@ class Schedule:
     def step_s(self) -> float:
         """Seconds of a training step; a GPU computes while workers load the next clips."""
         machine, loading = self.machine, self._costs["loading_s"]
-        if self._needs_pixels and not self._decoding_s:
-            in_vain = min(KEY_FRAME, self.data.length // 2) if self.data.compressed else 0
-            loading += self._costs["reading_s"] + in_vain * self._decoded_frame_s * machine.slowness
-        parts = self._costs["training_s"] / machine.processes, loading / self._loaders
+        in_vain = min(KEY_FRAME, self.data.length // 2) if self.data.compressed else 0
+        decoding = self._costs["reading_s"] + in_vain * self._decoded_frame_s * machine.slowness
+        unlabelled = (1 - WARM_UP) / 2 if self.has_teacher else 0.0  # the share of all clips of the run
+        teaching = self._costs["forward_s"] * self.training_pixels / (self.frames * math.prod(self.size)) + loading
+        if self._needs_pixels:
+            loading += decoding * (unlabelled / REPEATS if self._decoding_s else 1)
+        parts = (self._costs["training_s"] + unlabelled * teaching) / machine.processes, loading / self._loaders
         clip_s = sum(parts) if machine.device == "cpu" or self.frozen else max(parts)
         return self.batch_size * clip_s * (_SUSTAINED if machine.timings else 1) + _BOOKKEEPING_S * machine.slowness
 
@@ -465,7 +478,9 @@ class Schedule:
         preparing = self._costs["preparing_s"] * self.data.videos * self.data.mean_length / preparers
         alone = min(self.cases_alone, self.data.test * self.data.videos) * self._alone_s
         start = machine.planning_s + START_S * machine.slowness
-        return start + preparing + self._decoding_s + self.windows_s + alone + self._robustness_s + self._stage_s
+        suggesting = TIME_SHARE * self.budget_s if self.data.unlabelled_videos else 0.0
+        afterwards = alone + self._robustness_s + self._stage_s + suggesting
+        return start + preparing + self._decoding_s + self.windows_s + afterwards
 
     @property
     def can_keep_budget(self) -> bool:
@@ -496,7 +511,8 @@ class Schedule:
     @property
     def useful_steps(self) -> int:
         """The steps after which training ends, whatever time is left."""
-        return max(self.candidate.least_steps, MOST_EPOCHS[self.data.level] * self.epoch_steps)
+        least = self.candidate.least_steps * (_TAUGHT if self.has_teacher else 1)
+        return max(least, MOST_EPOCHS[self.data.level] * self.epoch_steps)
 
     @property
     def affordable(self) -> bool:

@@ -20,6 +20,7 @@ from medvid_standard.planning import rules
 from medvid_standard.planning._inspection import inspects_videos
 from medvid_standard.planning._measuring import measure_machine
 from medvid_standard.planning._outline import Outline
+from medvid_standard.planning._unlabelled import choose_unlabelled
 from medvid_standard.planning.budget import ALL_WINDOWS, AMPLE_CEILING, LEAST_CEILING, Schedule, fitted
 from medvid_standard.planning.suitable import find_foreign_settings, find_given_backbone, list_suitable
 from medvid_standard.planning.survey import Machine, Survey, survey
@@ -63,6 +64,7 @@ def _plan_among(request: PlanRequest, candidates: Sequence[Candidate], data: Sur
     chosen, notes = _first_at_hand(request, _ranked(options))
     outlook, advice = ("", ()) if notes else _describe_outlook(request, candidates, chosen, options)
     plan, schedule = _write_down(request, chosen, coarse, outlook), chosen.schedule
+    unused = [choice.reason for choice in chosen.own if choice.settings.get("train.unlabelled") is False]
     timings: dict[str, object] = {}
     if machine.timings:
         timings = {"slowness": machine.slowness, "rehearsals": [*map(dataclasses.asdict, machine.timings)]}
@@ -70,7 +72,7 @@ def _plan_among(request: PlanRequest, candidates: Sequence[Candidate], data: Sur
     return replace(
         plan,
         choices=(*plan.choices, _describe_timing(request, machine)),
-        notes=(*notes, *_warn_of_lost_detail(schedule), *advice, *_on_time(request, chosen, options)),
+        notes=(*notes, *unused, *_warn_of_lost_detail(schedule), *advice, *_on_time(request, chosen, options)),
         timings=timings,
     )
 
@@ -172,16 +174,20 @@ def _fit_candidate(request: PlanRequest, data: Survey, machine: Machine, candida
     is_needed = data.val_fixed or _needs_validation(request, data)
     validation = rules.choose_validation(data, is_needed, str(fixed.get("train.calibrate")).lower() == "true")
     option = fit(fixed, validation)
-    if not candidate.inspect or inspects_videos(candidate):
-        return option
     own = []
-    for choice in resolve(candidate.inspect)(_make_outline(request, option)):
-        if choice.topic != "validation":
-            own.append(_without(choice, fixed, request.given))
-        elif not is_needed:
-            validation = choice
-    chosen = {key: value for choice in own for key, value in choice.settings.items()}
-    return replace(fit(fixed | chosen, validation), own=tuple(own))
+    if candidate.inspect and not inspects_videos(candidate):
+        for choice in resolve(candidate.inspect)(_make_outline(request, option)):
+            if choice.topic != "validation":
+                own.append(_without(choice, fixed, request.given))
+            elif not is_needed:
+                validation = choice
+        fixed |= {key: value for choice in own for key, value in choice.settings.items()}
+        option = fit(fixed, validation)
+    if data.unlabelled_videos:
+        taught = fit(fixed | {"train.unlabelled": True}, validation)
+        own.append(choice := choose_unlabelled(taught.schedule, taught.patients, request.draft))
+        option = taught if choice.settings["train.unlabelled"] else option
+    return replace(option, own=tuple(own))
 
 
 def _make_outline(request: PlanRequest, option: _Option) -> Outline:

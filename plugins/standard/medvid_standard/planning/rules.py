@@ -91,7 +91,7 @@ def is_for_detail(candidate: Candidate) -> bool:
 
 def has_dense_masks(data: Survey) -> bool:
     """Whether videos have masks throughout, and not only at a few moments."""
-    return masks_of(data.outputs) is not None and data.labelled >= max(3, SPARSE * data.mean_length)
+    return masks_of(data.outputs) is not None and data.drawn >= max(3, SPARSE * data.mean_length)
 
 
 def has_long_videos(data: Survey) -> bool:
@@ -126,9 +126,9 @@ def clip_shape(data: Survey, candidate: Candidate) -> tuple[int, int, str]:
     elif candidate.if_still and stillness >= STILL and data.even and 1 < frames < data.length:
         stride = math.ceil(data.length / frames)
         return math.ceil(data.length / stride), stride, f"{videos}, and a clip spans them, since the masks stand still"
-    elif data.labelled < SPARSE * data.mean_length:
+    elif data.drawn < SPARSE * data.mean_length:
         frames, wanted = min(frames, 3), round(fps / FRAMES_PER_S)
-        aim = f"only {data.labelled:.3g} of them are labelled"
+        aim = f"only {data.drawn:.3g} of them are labelled"
     else:
         wanted, aim = round(fps / FRAMES_PER_S), f"about {FRAMES_PER_S} frames a second are enough to show motion"
     if frames == data.length:

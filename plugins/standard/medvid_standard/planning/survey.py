@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from accelerate import Accelerator
 
-from medvid.cohort import fixes_parts, groups_of, index_data, open_data, scan_contents
+from medvid.cohort import fixes_parts, groups_of, index_data, index_unlabelled, open_data, scan_contents
 from medvid.system import Share
 from medvid_core.config import ClipConfig, ResolvedConfig
 from medvid_core.data import Case, Index, frame_size
@@ -53,7 +53,7 @@ class Survey:
         outputs: what the model is to predict.
         level: the finest thing that has a label: ``pixel``, ``frame`` or ``clip``.
         videos: number of annotated videos, in all parts.
-        patients: their patients.
+        patients: their patients, without those who have only model-labelled masks.
         test: share of them that is tested.
         val: share that validates, unless the plan changes it.
         val_fixed: whether the data set or a file of folds names the validation cases.
@@ -79,6 +79,9 @@ class Survey:
         has_other_streams: whether flow, points or other streams must be augmented together with the video.
         typical: a few cases of about the median length, on which the machine is timed.
         unlabelled: the number of videos without annotation that are trained on, because the loss learns from them.
+        unlabelled_videos: the number of videos without masks, which ``train.unlabelled`` could use.
+        unlabelled_patients: those of their patients who have no labelled video.
+        model_labelled: the part of ``labelled`` that is model-labelled; 0 if nothing else is labelled.
     """
 
     outputs: tuple[OutputSpec, ...]
@@ -110,6 +113,14 @@ class Survey:
     has_other_streams: bool = False
     typical: Sequence[Case] = field(default=(), repr=False, compare=False)
     unlabelled: int = 0
+    unlabelled_videos: int = 0
+    unlabelled_patients: int = 0
+    model_labelled: float = 0.0
+
+    @property
+    def drawn(self) -> float:
+        """The part of ``labelled`` that people have labelled."""
+        return self.labelled - self.model_labelled
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -207,24 +218,30 @@ def survey(draft: ResolvedConfig, folds: int = 0) -> Survey:
     rates = [case.fps for case in seen if case.fps]
     size, aspect = _shape(seen) or (config.clip.size, 1.0)
     looks = masks_of(outputs) is not None or any(map(inspects_videos, draft.model.candidates))
-    training = _select_training_cases(draft, index, seen, folds) if looks else ()
+    training = _select_drawn(_select_training_cases(draft, index, seen, folds)) if looks else ()
     step = getattr(config.preprocess.config, "stride", 1)  # a preprocessor may keep only every n-th frame
     lengths = sorted(math.ceil(case.frames / step) for case in seen)
     masks, some = masks_of(outputs), (training or seen)[:: math.ceil(2 * len(training or seen) / MEASURED)]
     appearances = [] if config.prepares_videos else _measure_appearances(some, config.clip)
+
+    def count_labels(cases: Sequence[Case]) -> float:
+        return statistics.fmean(
+            len(c.annotated) if level == "pixel" and c.annotated else c.frames / step for c in cases
+        )
+
+    is_open = masks is not None and config.train.unlabelled is not False and not draft.loss.unlabelled
+    unlabelled_videos, unlabelled_patients = _count_videos_without_masks(draft, index) if is_open else (0, 0)
     return Survey(
         outputs=outputs,
         level=level,
         videos=len(cases),
-        patients=len(set(groups_of(cases, config.split))),
+        patients=len(set(groups_of(_select_drawn(cases), config.split))),
         test=test,
         val=val,
         val_fixed=val_fixed,
         length=max(1, statistics.median_low(lengths)),
         mean_length=statistics.fmean(case.frames for case in cases) / step,
-        labelled=statistics.fmean(
-            len(case.annotated) if level == "pixel" and case.annotated else case.frames / step for case in seen
-        ),
+        labelled=count_labels(seen),
         fps=statistics.median(rates) / step if rates else None,
         even=not any(case.history for case in seen),
         size=size,
@@ -245,7 +262,25 @@ def survey(draft: ResolvedConfig, folds: int = 0) -> Survey:
         or any(case.points or case.streams.keys() - {"video", "mask", "fan"} for case in seen),
         typical=_select_typical(training or seen, draft, step if config.prepares_videos and level == "clip" else 0),
         unlabelled=_count_unlabelled(index, cases, 1 - test - val) if draft.loss.unlabelled else 0,
+        unlabelled_videos=unlabelled_videos,
+        unlabelled_patients=unlabelled_patients,
+        model_labelled=count_labels(seen) - count_labels(_select_drawn(seen)),
     )
+
+
+def _select_drawn(cases: Sequence[Case]) -> Sequence[Case]:
+    """Return the cases without their model-labelled masks, unless nothing else is labelled."""
+    return [case.drop_model_labels() for case in cases if not case.only_model_labelled] or cases
+
+
+def _count_videos_without_masks(draft: ResolvedConfig, index: Index) -> tuple[int, int]:
+    """Return how many videos without masks the data set does not hold out, and how many further patients they show."""
+    found = index_unlabelled(draft, index)
+    outputs = draft.outputs(index.outputs)
+    videos = [case for case in found.cases if not any(map(case.has_target, outputs))]
+    videos = [case for case in (*videos, *found.unlabelled) if case.split in (None, "train")]
+    labelled = {case.group_id for case in found.cases if case.mask_count}
+    return len(videos), len({case.group_id for case in videos} - labelled)
 
 
 def _count_unlabelled(index: Index, labelled: Sequence[Case], training_share: float) -> int:

@@ -54,6 +54,8 @@ def say_closing(scored: Scored, page: Path, breakdowns: Sequence[Breakdown] = ()
     progress.say(f"report   {page}", "closing")
     if scored.trained:
         progress.say(f"predict  medvid-run predict {quoted(scored.folder)} VIDEO", "closing")
+    for command in scored.record.get("to_outline", {}).get("commands", ()):
+        progress.say(f"outline  {command}", "closing")
 
 
 def _say_result(progress: Progress, run: RunData) -> None:

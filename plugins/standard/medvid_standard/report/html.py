@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from medvid_core.errors import counted
 from medvid_standard.render.text import as_float, document, duration, metric_name, section, side_by_side, tag
 from medvid_standard.report import curves
+from medvid_standard.report._next_round import render_next_round
 from medvid_standard.report._robustness import changes_section
 from medvid_standard.report.appendix import environment_section, notices
 from medvid_standard.report.cases import cases_section
@@ -46,7 +47,8 @@ def write_report(run: RunData, evidence: Evidence) -> Path:
     from medvid_core.io import write_text
 
     path = run.directory / "report.html"
-    parts = [*list_sections(run, evidence, curves_section(run)), fold(environment_section(run))]
+    more = render_next_round(run.record), curves_section(run)
+    parts = [*list_sections(run, evidence, *more), fold(environment_section(run))]
     write_text(path, _make_document(run, parts))
     return path
 
@@ -122,6 +124,8 @@ def subtitle(run: RunData) -> str:
     cases = [f"{count} {names.get(part, part)}" for part, count in (data.get("cases") or {}).items() if count]
     if cases:
         parts.append(f"{' + '.join(cases)} {'videos' if run.record.get('studies') else 'cases'}")
+    if unlabelled := data.get("unlabelled"):
+        parts.append(counted(unlabelled["videos"], "unlabelled video"))
     steps = [line["step"] for line in run.log if line.get("kind") == "train"]
     if steps:
         parts.append(f"{counted(int(max(steps)), 'step')} in {duration(as_float(run.record.get('seconds')))}")

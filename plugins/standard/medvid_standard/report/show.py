@@ -27,6 +27,7 @@ from medvid_standard.analysis.withheld import withheld_warnings
 from medvid_standard.render.plots import write_figure
 from medvid_standard.render.text import as_float
 from medvid_standard.report._closing import say_closing
+from medvid_standard.report._next_round import plan_next_round
 from medvid_standard.report._robustness import describe_changes, describe_findings, list_breaks
 from medvid_standard.report.breakdown import in_lines, in_rows, looked_at, write_breakdowns
 from medvid_standard.report.calibration import calibration_lines
@@ -54,6 +55,7 @@ def show_scored(scored: Scored) -> None:
     """Write the overlays, and the report of a run; or the page of an evaluation, its breakdowns and all crops."""
     write_studies(scored)
     overlays, cautions = write_overlays(scored), _cautions(scored) | _assess_robustness(scored)
+    cautions |= plan_next_round(scored)
     scored = replace(scored, record={**scored.record, **cautions})
     if scored.trained:
         if scored.run:

@@ -1,0 +1,23 @@
+"""Find the module that makes a model's prompts from annotations."""
+
+from __future__ import annotations
+
+from typing import cast
+
+from medvid_core.config.settings import EvaluateConfig
+from medvid_core.errors import ConfigError
+from medvid_core.inference.prompted import Pointing
+from medvid_core.specs import ModelSpec, load_module
+
+
+def pointing_of(spec: ModelSpec, settings: EvaluateConfig) -> Pointing | None:
+    """Return the module that makes prompts from annotations, as `EvaluateConfig.prompt` asks; None for no prompts.
+
+    Raises:
+        ConfigError: the model takes no prompts.
+    """
+    if settings.prompt == "none":
+        return None
+    if not spec.prompts:
+        raise ConfigError(f"evaluate.prompt={settings.prompt}: model {spec.name!r} takes no prompts. Leave it out.")
+    return cast(Pointing, load_module(spec.prompts))

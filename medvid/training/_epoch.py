@@ -1,0 +1,100 @@
+"""List the clips of an epoch."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from types import MappingProxyType
+
+import numpy as np
+
+from medvid_core.config.settings import ClipConfig
+from medvid_core.data.cases import Case, have_targets
+from medvid_core.data.sampling import (
+    ClipItem,
+    centred_starts,
+    covering_starts,
+    last_start,
+    list_labelled_frames,
+    space_evenly,
+    spread_starts,
+)
+from medvid_core.errors import DataError
+from medvid_core.specs import OutputSpec
+from medvid_core.tasks import task_of
+
+
+def training_items(
+    cases: Sequence[Case],
+    clip: ClipConfig,
+    outputs: Sequence[OutputSpec],
+    absent: Mapping[str, int] = MappingProxyType({}),
+    unlabelled: bool = False,
+) -> list[ClipItem]:
+    """List the clips of one epoch as ``clip.sampling`` says, from the cases with annotation for any of the outputs.
+
+    Args:
+        cases: those that are trained on.
+        clip: how clips are cut.
+        outputs: what is predicted.
+        absent: id of each case that is missing → number of clips whose places it keeps.
+        unlabelled: whether clips without annotation count, too.
+
+    Raises:
+        DataError: no clip results.
+    """
+    items: list[ClipItem] = []
+    of_whole_clips = all(task_of(output).belongs_to == "clip" for output in outputs)
+    spread = clip.windows > 0 and of_whole_clips
+    balances = clip.balance_positions and clip.frames > 1 and clip.blend == "mean" and not of_whole_clips
+    have_labels = list(have_targets(cases, outputs))
+    ranks = np.cumsum([known or case.case_id in absent for case, known in zip(cases, have_labels, strict=True)])
+    for number, (case, known) in enumerate(zip(cases, have_labels, strict=True)):
+        if case.case_id in absent:
+            items += [ClipItem(number, 0)] * absent[case.case_id]
+        if not unlabelled and not known:
+            continue
+        if balances and known and (balanced := _list_balanced_items(number, case, clip, ranks[number], ranks[-1])):
+            items += balanced
+            continue
+        if clip.sampling == "random":
+            items += [ClipItem(number, None)] * clip.per_case
+            continue
+        if clip.sampling == "equispaced":
+            starts = space_evenly(last_start(case.frames, clip), clip.per_case)
+        elif clip.sampling == "dense":
+            centred = enumerate(centred_starts(case.frames, clip))
+            starts = [start for frame, start in centred if _supervised(case, frame)]
+        else:
+            starts = [*(spread_starts if spread else covering_starts)(case.frames, clip)]
+        items += [ClipItem(number, start) for start in starts if unlabelled or _holds_label(case, start, clip)]
+    if not items:
+        raise DataError(
+            f"No training clip can be cut from the {len(cases)} training cases: they have no annotation of what is "
+            "to be predicted."
+        )
+    return items
+
+
+def _list_balanced_items(number: int, case: Case, clip: ClipConfig, rank: int, total: int) -> list[ClipItem]:
+    """Return clips that bring the labels of a case to all positions; none if the usual clips do that.
+
+    Fixed clips do so together: the ``total`` labelled cases take the positions in turns, by their ``rank`` from 1.
+    """
+    kinds = list_labelled_frames(case)
+    is_sparse = any(len(frames) < case.frames for frames in kinds)
+    if clip.sampling == "random" and (is_sparse or (kinds and case.frames == 2)):  # the two ends of a longer video
+        return [ClipItem(number, None, is_balanced=True)] * clip.per_case
+    if clip.sampling != "all" or not is_sparse:
+        return []
+    labelled, shifts = np.concatenate(kinds)[:, None], np.arange((rank - 1) % clip.frames, clip.frames, total)
+    positions = (labelled // clip.stride + shifts) % clip.frames
+    return [ClipItem(number, int(start), is_balanced=True) for start in np.unique(labelled - clip.stride * positions)]
+
+
+def _supervised(case: Case, frame: int) -> bool:
+    return case.annotated is None or frame in case.annotated
+
+
+def _holds_label(case: Case, start: int, clip: ClipConfig) -> bool:
+    frames = range(start, start + clip.stride * clip.frames, clip.stride)
+    return any(0 <= frame < case.frames and _supervised(case, frame) for frame in frames)

@@ -1,0 +1,332 @@
+"""Learning from videos without masks: what reaches the network, resuming, the plan, and what is remembered."""
+
+import json
+import shutil
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+from PIL import Image
+from safetensors.torch import load_file
+
+from medvid.training._partial_loss import MarginalLoss
+from medvid_core import plugins
+from medvid_core.data import UNLABELLED, ChosenClip
+from medvid_core.hookspecs import hookimpl
+from medvid_core.io import read_rows
+from medvid_core.runs import StoredRun
+from medvid_core.training import Session, TrainingMethod, step
+from medvid_standard._teaching.suggestions import Glimpse, choose_representatives
+from medvid_standard._teaching.teacher import MeanTeacher, _ignore_outlines
+
+SIDE = 32
+DISC = (np.hypot(*(np.indices((SIDE, SIDE)) - SIDE / 2)) < 9).astype(np.uint8)
+TINY = ("--model", "unet", "preset=tiny", "clip.frames=2", "clip.size=[32,32]", "train.batch_size=4", "split.val=0")
+QUICK = (*TINY, "train.max_steps=8", "train.epochs=8", "train.workers=0", "evaluate.overlays=0")
+TAUGHT = (*QUICK, "train.unlabelled=true", "augment.rotation_deg=10", "augment.brightness=0.2")
+
+
+def write_videos(root, labelled, unlabelled=(), first=0):
+    """Write a video of three frames for each name, such as ``p1a``, which without its last letter is the patient."""
+    lines = ["file,mask,case_id,group_id"]
+    masks = labelled if isinstance(labelled, dict) else dict.fromkeys(labelled, 255 * DISC)
+    for name in (*masks, *unlabelled):
+        frames = np.random.default_rng([first, *name.encode()]).integers(0, 90, (3, SIDE, SIDE), np.uint8) + 150 * DISC
+        for kind, images in (("frames", frames), ("masks", [masks[name]] * 3 if name in masks else ())):
+            for number, image in enumerate(images):
+                (root / kind / name).mkdir(parents=True, exist_ok=True)
+                Image.fromarray(image).save(root / kind / name / f"{number}.png")
+        lines.append(f"frames/{name},{f'masks/{name}' * (name in masks)},{name},{name[:-1]}")
+    (root / "manifest.csv").write_text("\n".join(lines))
+    return root
+
+
+LABELLED = [f"p{number}a" for number in range(5)]
+OTHERS = [f"u{number}a" for number in range(8)]
+
+
+@pytest.fixture(scope="module")
+def data(tmp_path_factory):
+    """Five patients with a labelled and an unlabelled video each, and eight without any label."""
+    return write_videos(tmp_path_factory.mktemp("data"), LABELLED, [*OTHERS, *(f"p{n}b" for n in range(5))])
+
+
+def watch_batches(monkeypatch):
+    """Return a list that receives every micro-batch from which a gradient is computed."""
+    batches, compute_loss = [], step._compute_loss
+    monkeypatch.setattr(step, "_compute_loss", lambda s, batch, c: batches.append(batch) or compute_loss(s, batch, c))
+    return batches
+
+
+@pytest.fixture(scope="module")
+def taught(medvid, data, tmp_path_factory):
+    out = tmp_path_factory.mktemp("taught") / "run"
+    with pytest.MonkeyPatch.context() as patch:
+        batches = watch_batches(patch)
+        medvid(*TAUGHT, "--data", data, "train.ema=0.9", "--out", out)
+    return SimpleNamespace(run=StoredRun(out), batches=batches)
+
+
+def test_half_of_the_clips_are_unlabelled_after_the_warm_up_and_get_masks(taught):
+    shares = [sum(name not in LABELLED for name in batch["case_id"]) for batch in taught.batches]
+    assert shares == [0, 0, 2, 2, 2, 2, 2, 2]
+    assert all(batch["mask_labelled"].all() for batch in taught.batches)
+    assert all((batch["mask"] != UNLABELLED).flatten(1).any(1).all() for batch in taught.batches)
+
+
+def test_the_record_counts_both_kinds_of_patients_and_leaves_nobody_out(taught):
+    record = taught.run.record["dataset"]
+    assert record["unlabelled"] == {"labelled_patients": 4, "patients": 8, "videos": 12}
+    assert record["cases"] == {"train": 4, "val": 0, "test": 1}
+    assert record["skipped"] == {}
+
+
+def test_no_frame_of_a_held_out_patient_reaches_the_network(medvid, data, tmp_path, monkeypatch):
+    further = write_videos(tmp_path / "further", [], ["x0a"], first=1)
+    for name in LABELLED:  # copies under other names, and other videos of the patients of these copies
+        shutil.copytree(data / "frames" / name, further / "frames" / f"copy-{name}")
+        shutil.copytree(write_videos(tmp_path / name, [], ["z"], ord(name[1])) / "frames/z", further / f"more-{name}")
+        with open(further / "manifest.csv", "a") as file:
+            file.write(f"\nframes/copy-{name},,copy-{name},alias-{name}\nmore-{name},,more-{name},alias-{name}")
+    batches = watch_batches(monkeypatch)
+    monkeypatch.setattr("medvid_standard._teaching.teacher.REPEATS", 1)
+    words = ("split.val=0.2", "train.max_steps=16", "train.epochs=16", f"train.unlabelled_data={further}")
+    medvid(*QUICK, "--data", data, *words, "--out", tmp_path / "run")
+    run = StoredRun(tmp_path / "run")
+    trained = run.splits["train"]
+    assert len(trained) == 3
+    of_trained = [each for name in trained for each in (f"{name[:-1]}b", f"unlabelled/more-{name}")]
+    assert set(run.unlabelled) == {*OTHERS, "unlabelled/x0a", *of_trained}
+    seen = {name for batch in batches for name in batch["case_id"]}
+    assert set(trained) < seen <= {*trained, *run.unlabelled}
+
+
+@pytest.mark.slow
+def test_each_fold_learns_only_from_the_videos_of_patients_that_it_does_not_test(medvid, data, tmp_path):
+    medvid("cv", "--folds", 2, *TAUGHT, "--data", data, "train.max_steps=2", "--out", tmp_path / "cv")
+    runs = StoredRun(tmp_path / "cv").runs
+    assert len(runs) == 2
+    for run in runs:
+        assert set(run.unlabelled) == {*OTHERS, *(f"{name[:-1]}b" for name in run.splits["train"])}
+
+
+def kill_after_step_4(monkeypatch):
+    save = Session.save
+
+    def save_and_die(session):
+        save(session)
+        if session.state.step == 4:
+            raise SystemExit(9)
+
+    monkeypatch.setattr(Session, "save", save_and_die)
+
+
+def assert_same_weights(one, other):
+    torch.testing.assert_close(*(load_file(run / "model.safetensors") for run in (one, other)), rtol=0, atol=0)
+
+
+def test_a_killed_run_ends_with_the_same_weights_even_if_videos_are_added(medvid, taught, data, tmp_path, monkeypatch):
+    moved = shutil.copytree(data, tmp_path / "data")
+    with monkeypatch.context() as patch:
+        kill_after_step_4(patch)
+        with pytest.raises(SystemExit):
+            medvid(*TAUGHT, "--data", moved, "train.ema=0.9", "--out", tmp_path / "run")
+    write_videos(moved, LABELLED, ["a0a", *OTHERS, *(f"p{n}b" for n in range(5))])
+    medvid("train", "--resume", tmp_path / "run")
+    assert_same_weights(tmp_path / "run", taught.run)
+
+
+_KILLED = """
+import sys
+from medvid.cli.main import main
+from medvid_core.training import loop
+
+finish_step = loop._Schedule.finish_step
+
+def finish_step_and_stop(schedule, *arguments):
+    finish_step(schedule, *arguments)
+    if schedule.state.step == 6:
+        raise SystemExit(9)
+
+loop._Schedule.finish_step = finish_step_and_stop
+main(sys.argv[1:])
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("words", [("train.ema=0.9",), ("train.ema=0.9", "train.shard=true", "train.batch_size=2")])
+def test_two_processes_teach_and_resume_to_the_bit(forked, data, tmp_path, words):
+    words = (*TAUGHT, "--model", "vivim", "--data", data, *words)
+    (script := tmp_path / "killed.py").write_text(_KILLED)
+    forked.run_two("-m", "medvid", *words, "--out", tmp_path / "whole")
+    assert forked.run_two(script, *words, "--out", tmp_path / "killed", check=False).returncode
+    assert StoredRun(tmp_path / "killed").status != "done"
+    forked.run_two("-m", "medvid", "train", "--resume", tmp_path / "killed")
+    assert StoredRun(tmp_path / "killed").record["hardware"]["processes"] == 2
+    assert_same_weights(tmp_path / "killed", tmp_path / "whole")
+
+
+def test_unreadable_videos_are_named_and_skipped(medvid, tmp_path):
+    root = write_videos(tmp_path / "data", LABELLED, OTHERS[:1])
+    for number in (1, 2):
+        (root / "frames" / "u0a" / f"{number}.png").write_text("no image")
+    (tmp_path / "more").mkdir()
+    (tmp_path / "more" / "broken.mp4").write_text("no video")
+    shutil.copytree(write_videos(tmp_path / "x", [], ["xa"]) / "frames" / "xa", tmp_path / "more" / "sound")
+    medvid(*QUICK, "--data", root, f"train.unlabelled_data={tmp_path / 'more'}", "--out", tmp_path / "run")
+    notes = "\n".join(StoredRun(tmp_path / "run").record["notes"])
+    assert "left out unlabelled/broken" in notes
+    assert "left out u0a" in notes
+    assert "no patient is named for 1 unlabelled video" in notes
+
+
+def test_a_further_folder_without_videos_is_refused(refused, data, tmp_path):
+    message = refused(*QUICK, "--data", data, f"train.unlabelled_data={tmp_path / 'none'}", "--out", tmp_path / "run")
+    assert message.startswith(f"train.unlabelled_data={tmp_path / 'none'} cannot be read.")
+
+
+def test_the_clips_to_decode_do_not_grow_with_the_number_of_videos():
+    def count_clips(videos):
+        teacher = object.__new__(MeanTeacher)
+        batches = SimpleNamespace(batch_size=3)
+        teacher.session = SimpleNamespace(batches=batches, config=SimpleNamespace(seed=0))
+        teacher.first_step, teacher.clip_count, teacher._cut_clip = 0, 30, lambda number: (number % videos, number)
+        chosen = [teacher.choose_clips(number) for number in range(80)]
+        assert sum(map(len, chosen)) == 80 * 3 // 2
+        return len({clip for each in chosen for clip in each.values()})
+
+    assert count_clips(30) == count_clips(3000) <= 30
+
+
+def test_the_teacher_leaves_both_sides_of_an_outline_unlabelled():
+    row = torch.tensor([0, 0, 0, 1, 1, 1, 2, 2])
+    assert _ignore_outlines(row.expand(1, 1, 3, 8))[0, 0, 1].tolist() == [0, 0, 255, 255, 1, 255, 255, 2]
+
+
+@pytest.mark.parametrize(
+    ("others", "words", "said"),
+    [
+        (8, (), "train.unlabelled=true"),
+        (2, (), "2 unlabelled videos will not be used (5 patients with labels, and 2 without), because they are fewer"),
+        (8, ("train.minutes=0.05",), "because the run is too short"),
+        (8, ("train.unlabelled=false",), "train.unlabelled=false"),
+        (8, ("preset=tiny",), "train.unlabelled=null"),
+    ],
+)
+def test_the_plan_uses_unlabelled_videos_where_they_may_help(medvid, tmp_path, capsys, others, words, said):
+    root = write_videos(tmp_path, LABELLED, OTHERS[:others])
+    medvid("--model", "unet", "--data", root, "--weights", "random", "--print-config", *words)
+    assert said in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("frames", "masks"),
+    [
+        ("JPEGImages/{}", "Annotations/{}"),
+        ("Train/{}", "Train_GT/{}"),
+        ("rawframes/benign/{}", "masks/benign/{}"),
+        ("Frame/{}", "GT/{}"),
+    ],
+)
+def test_videos_without_masks_are_found_in_every_layout(medvid, data, tmp_path, capsys, frames, masks):
+    for name in (*LABELLED[:3], *OTHERS[:4]):
+        shutil.copytree(data / "frames" / name, tmp_path / frames.format(name))
+    for name in LABELLED[:3]:
+        shutil.copytree(data / "masks" / name, tmp_path / masks.format(name))
+    medvid("--model", "unet", "--data", tmp_path, "--weights", "random", "--print-config")
+    assert "draws masks for 4 unlabelled videos" in capsys.readouterr().out
+
+
+def test_a_plugin_chooses_frames_and_changes_the_batch(medvid, data, tmp_path, monkeypatch):
+    class Backwards(TrainingMethod):
+        def __init__(self, session):
+            self.case = session.training_cases[0]
+
+        def choose_clips(self, step):
+            return {3: ChosenClip(self.case, (2, -1))}
+
+        def change_batch(self, batch, step):
+            return {**batch, "noise": torch.rand(())}
+
+    class Plugin:
+        @hookimpl
+        def medvid_method(self, session):
+            return Backwards(session)
+
+    batches, manager = watch_batches(monkeypatch), plugins.registry().manager
+    manager.register(plugin := Plugin())
+    try:
+        medvid(*QUICK, "--data", data, "train.max_steps=2", "--out", tmp_path / "run")
+    finally:
+        manager.unregister(plugin)
+    assert [batch["frame_index"][3].tolist() for batch in batches] == [[2, 0]] * 2
+    assert batches[0]["frame_real"][3].tolist() == [True, False]
+    assert batches[0]["noise"] != batches[1]["noise"]
+
+
+def test_evaluate_tells_patients_seen_without_labels_from_labelled_ones(medvid, taught, tmp_path):
+    root = write_videos(tmp_path / "data", [taught.run.splits["train"][0], "u0a", "u1a", "n0a"])
+    medvid("evaluate", taught.run, "--data", root, "--out", tmp_path / "out")
+    summary = json.loads((tmp_path / "out" / "summary.json").read_text("utf-8"))
+    assert summary["dataset"]["learnt_by_the_run"] == taught.run.splits["train"][:1]
+    assert any("2 case(s) in training, but without labels: u0a, u1a" in note for note in summary["notes"])
+
+
+def test_a_student_of_predicted_masks_is_not_tested_on_its_teachers_patients(medvid, taught, tmp_path):
+    trained = taught.run.splits["train"]
+    videos = write_videos(tmp_path / "videos", [], [*trained, *OTHERS[:2], "n0a", "n1a"])
+    medvid("predict", taught.run, videos, "--no-video", "--out", tmp_path / "masks")
+    words = (f"dataset.videos={videos}", "train.max_steps=1", "split.test=0.25")
+    medvid(*QUICK, "--data", tmp_path / "masks", *words, "--out", tmp_path / "student")
+    assert StoredRun(tmp_path / "student").splits["test"] == ["n0a", "n1a"]
+    assert (tmp_path / "student" / StoredRun.INHERITED).is_file()
+
+
+def test_the_report_names_videos_to_outline_and_the_command(taught, data):
+    found = taught.run.record["to_outline"]
+    assert len(set(found["videos"].values())) == 5
+    assert set(found["videos"]) <= set(taught.run.unlabelled)
+    (command,) = found["commands"]
+    assert command.startswith(f"medvid-run annotate {data} --page --model ")
+    assert command.endswith(" ".join(["--only", *found["videos"]]))
+    assert "Videos to outline next" in taught.run.report.read_text("utf-8")
+
+
+def test_suggestions_are_doubtful_and_unlike_each_other():
+    random, glimpses = np.random.default_rng(0), []
+    for number in range(120):
+        kind = number % 12
+        video, doubt = SimpleNamespace(group_id=number, kind=kind), (kind < 5) + random.random() / 2
+        glimpses.append(Glimpse(video, doubt, np.eye(13)[kind] + 0.02 * random.standard_normal(13)))
+    glimpses.append(Glimpse(SimpleNamespace(group_id=-1, kind="outlier"), 9.0, np.eye(13)[12]))
+    assert {glimpse.video.kind for glimpse in choose_representatives(glimpses)} == set(range(5))
+
+
+def test_a_class_that_was_not_outlined_costs_no_more_than_background():
+    def compute_loss(logits, case_id):
+        def cross_entropy(outputs, batch):
+            return {"loss": -outputs["mask"].log_softmax(2)[:, :, 0].sum()}
+
+        loss = MarginalLoss(cross_entropy, "mask", {"partial": (2,)})
+        return loss({"mask": torch.tensor(logits).view(1, 1, 3, 1, 1)}, {"case_id": [case_id]})["loss"].item()
+
+    assert compute_loss([0.0, 0.0, 9.0], "partial") == pytest.approx(compute_loss([9.0, 0.0, 0.0], "partial"))
+    assert compute_loss([0.0, 0.0, 9.0], "partial") < 0.001
+    assert compute_loss([0.0, 9.0, 0.0], "partial") > 8
+    assert compute_loss([0.0, 0.0, 9.0], "whole") > 8
+
+
+def test_a_partial_class_is_scored_only_where_it_was_outlined(medvid, refused, tmp_path):
+    both = DISC.copy()
+    both[:4] = 2
+    root = write_videos(tmp_path / "data", {name: both if name < "p2" else DISC for name in LABELLED})
+    words = (*QUICK, "--data", root, "dataset.classes=[background,lv,la]", "split.test=0", "train.max_steps=2")
+    assert "Did you mean" in refused(*words, "train.partial_classes=[laa]", "--out", tmp_path / "wrong")
+    medvid(*words, "train.partial_classes=[la]", "--out", tmp_path / "run")
+    assert not any("outlined in only" in note for note in StoredRun(tmp_path / "run").record["notes"])
+    medvid("evaluate", tmp_path / "run", "--split", "all", "--out", tmp_path / "scores")
+    for folder in ("run", "scores"):
+        rows = list(read_rows(tmp_path / folder / "cases.csv"))
+        assert [row["case_id"] for row in rows if row["dice/la"] not in ("", "nan")] == ["p0a", "p1a"]
+        assert all(row["dice"] == row["dice/lv"] for row in rows[2:])
