@@ -48,6 +48,7 @@ nav:
       - File formats: reference/file-formats.md
   - Training:
       - Train a model: how-to/train.md
+      - Learn from a few labels: how-to/few-labels.md
       - Outline whole videos: how-to/whole-videos.md
       - Planning: reference/planning.md
       - Tasks: how-to/tasks.md

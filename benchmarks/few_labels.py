@@ -3,8 +3,8 @@
     python benchmarks/few_labels.py PATIENTS --out runs/few --plot docs/images/few-labels.svg
 
 PATIENTS holds ``camus-ends``, ``sunnybrook-ends`` and ``york-cines``. Test patients are set aside first, and no run
-sees their videos. Each run has one thread and the same budget. Finished runs are kept, so ``--only``, ``--models`` and
-``--variants`` can divide the work.
+sees their videos. Each run is planned for one thread, without timings, so that it does not depend on the machine's
+load. Finished runs are kept, so ``--only``, ``--models`` and ``--variants`` can divide the work.
 """
 
 from __future__ import annotations
@@ -152,7 +152,7 @@ def run_variant(name: str, model: str, variant: str, arguments: argparse.Namespa
         result = {"cpu_s": seconds, "dice": float(re.findall(r"Dice ([\d.]+);", printed)[0])}
     else:
         data = write_data(row.data, patients, folder / "data", labelled, () if row.target else others)
-        settings = [*READING[row.data], "split.test=0", f"train.minutes={arguments.minutes}", f"cache={folder}/cache"]
+        settings = [*READING[row.data], "split.test=0", f"train.minutes={arguments.minutes}", "train.measure=false"]
         if variant == "masks-alone":
             settings.append("train.unlabelled=false")
         elif row.target:
@@ -160,7 +160,7 @@ def run_variant(name: str, model: str, variant: str, arguments: argparse.Namespa
         elif row.strangers:
             settings.append(f"train.unlabelled_data={write_strangers(row.strangers, patients, folder, len(others))}")
         command = (sys.executable, "-m", "medvid", "--model", model, "--data", data, "--yes", "--out", folder / "run")
-        result = measured("env", "OMP_NUM_THREADS=1", *command, *settings)
+        result = measured("env", "OMP_NUM_THREADS=1", *command, *settings, f"cache={folder / 'cache'}")
         result["dice"] = score_run(folder / "run", test, target)
     (folder / "result.json").write_text(json.dumps(result))
 
@@ -213,7 +213,7 @@ def main() -> None:
     parser.add_argument("--only", nargs="*", choices=ROWS, default=list(ROWS))
     parser.add_argument("--models", nargs="+", default=("vivim",))
     parser.add_argument("--variants", nargs="+", choices=VARIANTS, default=VARIANTS)
-    parser.add_argument("--minutes", type=float, default=6.0, help="train.minutes of each run")
+    parser.add_argument("--minutes", type=float, default=4.0, help="train.minutes of each run")
     parser.add_argument("--plot", type=Path, help="where to write the plot of CAMUS")
     arguments = parser.parse_args()
     torch.set_num_threads(1)

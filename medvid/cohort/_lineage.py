@@ -146,11 +146,15 @@ class Lineage:
         patients = {case.group_id for case in cases if case.case_id in found}
         return {case.case_id for case in cases if case.group_id in patients}
 
-    def find_untestable(self, cases: Sequence[Case], root: str | None) -> set[str]:
-        """Return the cases to keep out of a test. Those seen without labels are among them, if that leaves any."""
+    def find_untestable(self, cases: Sequence[Case], root: str | None, least: int = 1) -> set[str]:
+        """Return the cases to keep out of a test: also those seen without labels, if ``least`` patients remain."""
         labelled = self.find_patients(cases, root)
-        seen = labelled | self.without_labels.find_patients(cases, root)
-        return seen if len(seen) < len(cases) else labelled
+        if not (unlabelled := self.without_labels.find_patients(cases, root)):
+            return labelled
+        seen = labelled | unlabelled
+        scorable = [case for case in cases if not case.only_model_labelled] or cases
+        left = {case.group_id for case in scorable if case.case_id not in seen}
+        return seen if len(left) >= least else labelled
 
     def describe_gaps(self, cases: Sequence[Case]) -> list[str]:
         """Return notes on why some of these cases may have been learnt from without being recognised."""

@@ -6,9 +6,14 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Any
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
-from medvid_core.specs import OutputSpec
+from medvid.cohort.known_files import remembering_files
+from medvid_core.specs import DatasetSpec, OutputSpec, resolve
+
+if TYPE_CHECKING:
+    from medvid_core.data.cases import Index
 
 _CURRENT: ContextVar[NewData | None] = ContextVar("new_data", default=None)
 
@@ -50,6 +55,14 @@ class NewData:
             yield
         finally:
             _CURRENT.reset(token)
+
+    @staticmethod
+    def list_videos(spec: DatasetSpec, root: Path | str | None, settings: object) -> Index:
+        """Return all videos of a data set as ``predict`` finds them, also those without labels."""
+        for_prediction = NewData(outputs=(), streams=("video",), layout="", of_run={}, mapped=frozenset())
+        with remembering_files(root), NewData.read_as(None if spec.unlabelled else for_prediction):
+            found: Index = resolve(spec.unlabelled or spec.index)(root, settings)
+        return found
 
     def inherit(self, *names: str) -> dict[str, Any]:
         """Return those of some settings that the run has, and record that they are used."""

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -10,16 +11,17 @@ from medvid.cohort._new_data import NewData
 from medvid.cohort.identity import identify
 from medvid.cohort.known_files import remembering_files
 from medvid.cohort.notes import UnlabelledRemark
+from medvid.cohort.pseudonyms import is_pseudonym
 from medvid.cohort.reuse import reused
 from medvid.settings.composition import compose_data
 from medvid.settings.datasets import datasets_for, located
 from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.data.cases import Case, Index, drop_masks
 from medvid_core.data.parts import Data
-from medvid_core.data.readers.formats import stem
+from medvid_core.data.readers.formats import format_named, stem
 from medvid_core.errors import ConfigError, DataError, MedvidError, counted
 from medvid_core.plugins import registry
-from medvid_core.specs import DatasetSpec, resolve
+from medvid_core.specs import DatasetSpec
 from medvid_core.tasks import masks_of
 
 _FURTHER = "unlabelled/"
@@ -46,7 +48,7 @@ def _join_listings(composed: ResolvedConfig, index: Index) -> Index:
     skipped, notes = {}, []
     if composed.dataset.unlabelled or any(isinstance(reason, UnlabelledRemark) for reason in index.skipped.values()):
         try:
-            own = _list_videos(composed.dataset, root, config.dataset.config)
+            own = NewData.list_videos(composed.dataset, root, config.dataset.config)
             videos += [case for case in own.cases if case.case_id not in known]
             skipped |= {name: reason for name, reason in own.skipped.items() if name not in known}
         except DataError as error:  # the labelled videos can still be trained on
@@ -64,20 +66,12 @@ def _join_listings(composed: ResolvedConfig, index: Index) -> Index:
     return Index(cases=labelled, outputs=index.outputs, unlabelled=tuple(videos), skipped=skipped, notes=tuple(notes))
 
 
-def _list_videos(spec: DatasetSpec, root: Path | str | None, settings: object) -> Index:
-    """Return all videos of a data set, as ``predict`` finds them."""
-    for_prediction = NewData(outputs=(), streams=("video",), layout="", of_run={}, mapped=frozenset())
-    with remembering_files(root), NewData.read_as(None if spec.unlabelled else for_prediction):
-        found: Index = resolve(spec.unlabelled or spec.index)(root, settings)
-    return found
-
-
 def _list_further_videos(place: str) -> Index:
     """Return the videos at a path, with their patients if a data set knows its layout."""
     loose = [f"dataset={spec.name}" for spec in registry().specs(DatasetSpec) if spec.loose and spec.unlabelled]
     try:
         words = [] if datasets_for(registry(), located(place)) else loose[:1]
-        return _list_videos(*compose_data(registry(), place, words))
+        return NewData.list_videos(*compose_data(registry(), place, words))
     except MedvidError as error:
         raise DataError(f"train.unlabelled_data={place} cannot be read. {error}") from error
 
@@ -96,10 +90,12 @@ def add_unlabelled(composed: ResolvedConfig, data: Data) -> Data:
     held_out = [case for case in found.cases if case.case_id not in trained and case.case_id not in data.index.skipped]
     held_out += [case for case in found.unlabelled if case.split not in (None, "train")]
     patients, files = {case.group_id for case in held_out}, {_name_file(case) for case in held_out} - {None}
+    if found.unlabelled:  # a manifest's ids hide those in the headers, by which loose DICOM files go
+        patients |= set(_read_dicom_patients(held_out)) - set(_read_dicom_patients(data.splits["train"]))
     videos = [case for case in found.cases if case.case_id in trained and not any(map(case.has_target, outputs))]
     videos += found.unlabelled
     videos = [_drop_labels(case) for case in videos if case.group_id not in patients and _name_file(case) not in files]
-    notes = [*data.notes, *found.notes, *(_warn_of_hidden_patients(videos) if held_out else ())]
+    notes = [*data.notes, *found.notes, *_warn_of_hidden_patients(videos, held_out)]
     if not videos:
         notes.append("no unlabelled video is learnt from: none was found, apart from any of held-out patients")
     return replace(data, index=_revise_skipped(data.index, found), notes=tuple(notes), unlabelled=videos)
@@ -117,6 +113,14 @@ def _revise_skipped(index: Index, found: Index) -> Index:
     return replace(index, skipped={**skipped, **found.skipped}, notes=notes)
 
 
+def _read_dicom_patients(cases: Iterable[Case]) -> Iterator[str]:
+    """Yield the pseudonyms of the patients whom the headers of DICOM files name."""
+    for case in cases:
+        if case.study_uid and not is_pseudonym(case.group_id) and (paths := case.streams["video"].paths):
+            with suppress(MedvidError):  # scoring names the damaged ones
+                yield format_named("dicom").probe(paths[0]).patient
+
+
 def _name_file(case: Case) -> Path | None:
     """Return the file of a video without its ending, which a copy in another format shares; None for other videos."""
     source = case.streams["video"]
@@ -127,13 +131,19 @@ def _drop_labels(case: Case) -> Case:
     return replace(drop_masks(case), labelled=(), split=None, targets={}, frame_targets={}, points={})
 
 
-def _warn_of_hidden_patients(videos: Sequence[Case]) -> list[str]:
-    """Return a note if videos do not name their patients, so that those of held-out patients cannot be recognised."""
-    if not (count := sum(case.group_id == case.case_id.removeprefix(_FURTHER) for case in videos)):
+def _warn_of_hidden_patients(videos: Sequence[Case], held_out: Sequence[Case]) -> list[str]:
+    """Return a note if held-out patients cannot be recognised: one side names nobody, or only one has DICOM headers."""
+
+    def is_nameless(case: Case) -> bool:
+        return case.group_id == case.case_id.removeprefix(_FURTHER)
+
+    lack_names, lack_headers = any(map(is_nameless, held_out)), not all(case.study_uid for case in held_out)
+    count = sum(lack_names or is_nameless(case) or (lack_headers and is_pseudonym(case.group_id)) for case in videos)
+    if not count or not held_out:
         return []
     return [
-        f"no patient is named for {counted(count, 'unlabelled video')}: if any shows a validation or test patient, the "
-        "result is too optimistic. Name the patients in the column group_id of a manifest"
+        f"{counted(count, 'unlabelled video')} cannot be matched with the validation and test patients: if any shows "
+        "one of these, the result is too optimistic. Name all patients in the column group_id of a manifest"
     ]
 
 

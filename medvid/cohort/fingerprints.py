@@ -12,9 +12,12 @@ from typing import Any, TypeVar
 
 import numpy as np
 
+from medvid.cohort.contents import Content
 from medvid.cohort.identity import is_keyed
-from medvid_core.data.cases import Case, Index, Source
+from medvid_core.data.cases import Case, Index, Source, drop_masks
 from medvid_core.data.hashes import hash_of_texts, text_of, texts_of
+from medvid_core.data.parts import Data
+from medvid_core.specs import OutputSpec
 
 T = TypeVar("T")
 
@@ -34,12 +37,17 @@ def fingerprint(index: Index) -> str:
     return hash_of_texts(text for block in blocks for text in _known(block, first))
 
 
-def fingerprint_part(index: Index, case_ids: Iterable[str]) -> str:
-    """Return a hash of some cases and their recordings, whatever else the data set holds; empty if there are none."""
-    wanted = set(case_ids)
-    cases = sorted((case for case in index.cases if case.case_id in wanted), key=lambda case: case.case_id)
-    part = Index(cases=tuple(cases), outputs=())
-    return hash_of_texts([fingerprint(part), recordings(part)]) if cases else ""
+def fingerprint_test(data: Data, outputs: Sequence[OutputSpec]) -> str:
+    """Return a hash of the test cases, with their recordings and the masks that are scored; empty if there are none.
+
+    It depends neither on the other cases, nor on the files in which the masks are stored.
+    """
+    tested = {case.case_id for case in data.splits["test"]}
+    cases = sorted((case for case in data.index.cases if case.case_id in tested), key=lambda case: case.case_id)
+    cases = [case.drop_model_labels() for case in cases] if data.drawn_only else cases
+    masks = [content.digest for content in Content.of_each(cases, outputs)]
+    part = Index(cases=tuple(map(drop_masks, cases)), outputs=())
+    return hash_of_texts([fingerprint(part), recordings(part), *masks]) if cases else ""
 
 
 def _known(cases: Sequence[Case], patients: Mapping[str, str]) -> Iterator[str]:

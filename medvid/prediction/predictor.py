@@ -259,7 +259,11 @@ class Predictor:
         """Note beside the model's masks whom it has learnt from. A student of these masks is not tested on them."""
         if self.loaded is not None and masks_of(self.info.outputs) and self.accelerator.is_main_process:
             files = [run / StoredRun.MODEL for run in self.loaded.runs] or [self.loaded.file]
-            lineage = Lineage.join([Lineage.of_masks(str(folder)), *map(Lineage.of_weights, files)])
+            try:
+                lineage = Lineage.join([Lineage.of_masks(str(folder)), *map(Lineage.of_weights, files)])
+            except DataError as error:
+                self.say("note", [f"a model that learns from these masks cannot know this one's patients: {error}"])
+                return
             if lineage.ancestors and not self.info.synthetic:
                 lineage.write(StoredRun(folder))
 

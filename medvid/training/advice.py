@@ -13,7 +13,7 @@ from medvid.cohort._lineage import Lineage, find_earlier_test
 from medvid.cohort._partial import warn_of_missing_background, warn_of_scribbles
 from medvid.cohort.folds import Folds
 from medvid.cohort.identity import patient_notes
-from medvid.cohort.notes import case_notes
+from medvid.cohort.notes import UnlabelledRemark, case_notes
 from medvid.cohort.splits import fixes_parts, straddles
 from medvid.own.specs import is_own
 from medvid.prediction.cautions import on_weights
@@ -198,6 +198,8 @@ def on_data(session: Session) -> list[str]:
             f"{few(apart)}"
         )
     notes += patient_notes(session.data.index.cases, hasattr(composed.config.dataset.config, "group_column"))
+    if composed.origins["train.unlabelled"].startswith("plan"):  # it has said why it leaves these videos out
+        skipped = {case: reason for case, reason in skipped.items() if not isinstance(reason, UnlabelledRemark)}
     notes += [f"left out {case}: {reason}" for case, reason in list(skipped.items())[:5]]
     if len(skipped) > 5:
         notes.append(f"… and {len(skipped) - 5} more cases left out, see {StoredRun.RECORD}")

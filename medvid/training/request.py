@@ -57,11 +57,11 @@ class Outset:
 
         return start_of(self.weights, self.source)
 
-    def find_learnt(self, cases: Sequence[Case], root: str | None) -> set[str]:
+    def find_learnt(self, cases: Sequence[Case], root: str | None, folds: int = 1) -> set[str]:
         """Return the ids of the cases, of the data at ``root``, that a run from these weights should not test."""
         from medvid.cohort._lineage import Lineage
 
-        return Lineage.of_start(self.weights, root).find_untestable(cases, root)
+        return Lineage.of_start(self.weights, root).find_untestable(cases, root, folds)
 
     def train(
         self,
@@ -250,7 +250,7 @@ class TrainingRequest:
 
     def _resumed(self, run: Path) -> ResolvedConfig:
         """Return the settings of a stopped run, with the few that may change."""
-        free = ("cache=", "train.cache_gb=", "train.workers=")
+        free = ("cache=", "train.cache_gb=", "train.workers=", "train.unlabelled_data=")
         others = [word for word in self.settings if not word.startswith(free)]
         if self.model or self.config or others or self.out or self.weights or self.source:
             raise ConfigError(

@@ -175,9 +175,16 @@ class ResumeState:
         return dataclasses.replace(data, splits={**data.splits, "train": training}, absent=clips), notes
 
     def restore_unlabelled(self, data: Data) -> Data:
-        """Return the data with the run's own unlabelled videos, in its order. A missing one is reported when drawn."""
+        """Return the data with the run's own unlabelled videos, in its order. A missing one is reported when drawn.
+
+        Raises:
+            DataError: some of them hold other recordings now.
+        """
         if not self.parts:
             return data
+        if self.memory and (changed := self.memory.changed(data.unlabelled)):
+            problem = f"{len(changed)} unlabelled video(s) of {self.directory} hold other recordings: {few(changed)}"
+            raise DataError(f"{problem}. {advise_new_run(self.directory)}")
         former = self.memory.former_ids(data.unlabelled) if self.memory and self._has_other_key else {}
         available = {former.get(case.case_id, case.case_id): case for case in data.unlabelled}
         names = StoredRun(self.directory).unlabelled

@@ -15,7 +15,7 @@ from torch import nn
 from medvid.cohort._partial import mark_unknown_classes
 from medvid.cohort._unlabelled import add_unlabelled, count_patients
 from medvid.cohort.drawn import count_masks
-from medvid.cohort.fingerprints import fingerprint, fingerprint_part, recordings
+from medvid.cohort.fingerprints import fingerprint, fingerprint_test, recordings
 from medvid.cohort.index import check_processes_have_same_data, index_data, open_data
 from medvid.cohort.memory import Memory
 from medvid.cohort.preparation import prepare_index
@@ -349,7 +349,8 @@ def _write_start(session: Session, new: bool) -> None:
             "skipped": {**(run.record.get("dataset") or {}).get("skipped", {}), **data.index.skipped},
             "fingerprint": data.fingerprint or fingerprint(data.index),
             "recordings": recordings(data.index),
-            "test_fingerprint": fingerprint_part(data.index, parts["test"]),
+            "test_fingerprint": run.record.get("dataset", {}).get("test_fingerprint")
+            or fingerprint_test(data, session.info.outputs),
             **({"training_masks": {"all": masks, "model_labelled": by_model}} if by_model else {}),
             **({"unlabelled": count_patients(data)} if data.unlabelled else {}),
         },

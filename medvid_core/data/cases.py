@@ -402,7 +402,7 @@ class Index:
     Attributes:
         cases: every usable case.
         outputs: what a model predicts when it is trained on these data.
-        unlabelled: the videos without annotation. medvid fills this in if the loss learns from them.
+        unlabelled: the videos without annotation. medvid fills this in if training learns from them.
         skipped: the cases that were left out, as case id → reason. A run shows them when it starts.
         notes: what else the user should know about the data, one line each; a run shows these too. ``data check`` takes
             a note, here or in a case, as a reason for doubt unless it is a `medvid.cohort.notes.Remark`.

@@ -5,11 +5,14 @@ import shutil
 from types import SimpleNamespace
 
 import numpy as np
+import pydicom
 import pytest
 import torch
 from PIL import Image
 from safetensors.torch import load_file
 
+from medvid import open_dataset
+from medvid.training import Outset
 from medvid.training._partial_loss import MarginalLoss
 from medvid_core import plugins
 from medvid_core.data import UNLABELLED, ChosenClip
@@ -40,6 +43,15 @@ def write_videos(root, labelled, unlabelled=(), first=0):
         lines.append(f"frames/{name},{f'masks/{name}' * (name in masks)},{name},{name[:-1]}")
     (root / "manifest.csv").write_text("\n".join(lines))
     return root
+
+
+def write_cine(file, patient, seed):
+    cine = pydicom.Dataset()
+    cine.SOPClassUID, cine.SOPInstanceUID = pydicom.uid.UltrasoundMultiFrameImageStorage, f"1.2.{seed + 1}"
+    cine.PatientID, cine.StudyInstanceUID, cine.SeriesInstanceUID = patient, f"1.3.{seed + 1}", f"1.4.{seed + 1}"
+    cine.set_pixel_data(np.random.default_rng(seed).integers(0, 255, (3, SIDE, SIDE), np.uint8), "MONOCHROME2", 8)
+    file.parent.mkdir(exist_ok=True)
+    cine.save_as(file, enforce_file_format=True)
 
 
 LABELLED = [f"p{number}a" for number in range(5)]
@@ -111,6 +123,20 @@ def test_each_fold_learns_only_from_the_videos_of_patients_that_it_does_not_test
         assert set(run.unlabelled) == {*OTHERS, *(f"{name[:-1]}b" for name in run.splits["train"])}
 
 
+def test_loose_dicom_files_of_a_held_out_patient_are_recognised_by_their_headers(medvid, tmp_path):
+    root = write_videos(tmp_path / "data", LABELLED)
+    lines = ["file,mask,case_id,group_id"]
+    for seed, name in enumerate(LABELLED):
+        write_cine(root / f"{name}.dcm", name, seed)
+        write_cine(tmp_path / "more" / f"{name}.dcm", name, 100 + seed)
+        lines.append(f"{name}.dcm,masks/{name},{name},{name[:-1]}")
+    (root / "manifest.csv").write_text("\n".join(lines))
+    words = (f"train.unlabelled_data={tmp_path / 'more'}", "train.max_steps=1", "split.test=0.4")
+    medvid(*QUICK, "--data", root, *words, "--out", tmp_path / "run")
+    run = StoredRun(tmp_path / "run")
+    assert len(run.unlabelled) == len(run.splits["train"]) == 3
+
+
 def kill_after_step_4(monkeypatch):
     save = Session.save
 
@@ -155,9 +181,11 @@ main(sys.argv[1:])
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("words", [("train.ema=0.9",), ("train.ema=0.9", "train.shard=true", "train.batch_size=2")])
+@pytest.mark.parametrize(
+    "words", [(), pytest.param(("train.shard=true", "train.batch_size=2"), marks=pytest.mark.exhaustive)]
+)
 def test_two_processes_teach_and_resume_to_the_bit(forked, data, tmp_path, words):
-    words = (*TAUGHT, "--model", "vivim", "--data", data, *words)
+    words = ("--model", "vivim", *TAUGHT[2:], "--data", data, "train.ema=0.9", *words)
     (script := tmp_path / "killed.py").write_text(_KILLED)
     forked.run_two("-m", "medvid", *words, "--out", tmp_path / "whole")
     assert forked.run_two(script, *words, "--out", tmp_path / "killed", check=False).returncode
@@ -171,14 +199,16 @@ def test_unreadable_videos_are_named_and_skipped(medvid, tmp_path):
     root = write_videos(tmp_path / "data", LABELLED, OTHERS[:1])
     for number in (1, 2):
         (root / "frames" / "u0a" / f"{number}.png").write_text("no image")
-    (tmp_path / "more").mkdir()
+    shutil.copytree(root / "frames" / "p0a", tmp_path / "more" / "earlier" / "overlays")
+    (tmp_path / "more" / "earlier" / "run.json").write_text("{}")
     (tmp_path / "more" / "broken.mp4").write_text("no video")
     shutil.copytree(write_videos(tmp_path / "x", [], ["xa"]) / "frames" / "xa", tmp_path / "more" / "sound")
     medvid(*QUICK, "--data", root, f"train.unlabelled_data={tmp_path / 'more'}", "--out", tmp_path / "run")
     notes = "\n".join(StoredRun(tmp_path / "run").record["notes"])
     assert "left out unlabelled/broken" in notes
     assert "left out u0a" in notes
-    assert "no patient is named for 1 unlabelled video" in notes
+    assert StoredRun(tmp_path / "run").unlabelled == ["u0a", "unlabelled/sound"]
+    assert "1 unlabelled video cannot be matched with the validation and test patients" in notes
 
 
 def test_a_further_folder_without_videos_is_refused(refused, data, tmp_path):
@@ -281,6 +311,25 @@ def test_a_student_of_predicted_masks_is_not_tested_on_its_teachers_patients(med
     medvid(*QUICK, "--data", tmp_path / "masks", *words, "--out", tmp_path / "student")
     assert StoredRun(tmp_path / "student").splits["test"] == ["n0a", "n1a"]
     assert (tmp_path / "student" / StoredRun.INHERITED).is_file()
+
+
+def test_the_next_round_through_annotate_keeps_the_test_patients_and_can_be_compared(medvid, taught, data, tmp_path):
+    chosen, out = list(taught.run.record["to_outline"]["videos"])[:2], tmp_path / "annotated"
+    medvid("annotate", data, "--model", taught.run, "--only", *chosen, "--out", out)
+    assert (out / StoredRun.INHERITED).is_file()
+    medvid(*TAUGHT, "--weights", taught.run, "--data", out, "train.max_steps=1", "--out", tmp_path / "next")
+    after = StoredRun(tmp_path / "next")
+    assert after.splits["test"] == taught.run.splits["test"]
+    assert set(after.splits["train"]) == {*taught.run.splits["train"], *chosen}
+    assert set(after.unlabelled) == set(taught.run.unlabelled) - set(chosen)
+    assert after.record["dataset"]["test_fingerprint"] == taught.run.record["dataset"]["test_fingerprint"]
+
+
+def test_folds_test_patients_seen_without_labels_rather_than_labelled_ones(taught, tmp_path):
+    trained, weights = taught.run.splits["train"], taught.run.model_file
+    cases = open_dataset(str(write_videos(tmp_path, [*trained, *OTHERS[:3], "n0a"]))).cases
+    assert Outset(weights).find_learnt(cases, str(tmp_path), folds=1) == {*trained, *OTHERS[:3]}
+    assert Outset(weights).find_learnt(cases, str(tmp_path), folds=3) == set(trained)
 
 
 def test_the_report_names_videos_to_outline_and_the_command(taught, data):

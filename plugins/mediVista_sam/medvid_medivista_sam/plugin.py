@@ -82,8 +82,8 @@ _BRANCHES: Settings = {
 }
 """Beside a convolutional branch, SAM's transformers stay as they are, and the time goes into the new layers."""
 
-_BRANCH_PATIENTS = 10
-"""The convolutional branch starts from random weights: from a few patients it learns their looks, not the classes."""
+_BRANCH_PATIENTS = 3
+"""The convolutional branch starts from random weights: from one or two patients it learns only their looks."""
 
 _DETAIL: Settings = {"model.full_resolution": True, "model.cross_branch": False, "optimizer.lr": 3e-3}
 
@@ -117,7 +117,7 @@ _CANDIDATES = (
         cost=57.0,
         least_steps=1000,
         output_stride=4,
-        least_patients=_BRANCH_PATIENTS,
+        least_patients=10,
     ),
     Candidate(
         summary="SAM ViT-B, its encoder frozen, with a convolutional branch",
@@ -137,7 +137,7 @@ _CANDIDATES = (
         settings={**_FROZEN, "model.cross_branch": False},
         sides=(224,),
         frames=2,
-        cost=0.7,
+        cost=1.1,
         encoder_cost=12.8,
         least_steps=100,
         output_stride=4,

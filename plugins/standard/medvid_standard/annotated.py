@@ -162,7 +162,9 @@ class AnnotatedFolder:
                 raise
             return every
         if every is None:
-            return index
+            if not any(isinstance(reason, UnlabelledRemark) for reason in index.skipped.values()):
+                return index
+            every = NewData.list_videos(spec, self.source, config)
         names, videos = {case.case_id for case in index.cases}, {case.streams["video"] for case in index.cases}
         more = [case for case in every.cases if case.case_id not in names and case.streams["video"] not in videos]
         return replace(index, cases=(*index.cases, *more), paths={**every.paths, **index.paths})

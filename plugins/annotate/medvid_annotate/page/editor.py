@@ -123,6 +123,7 @@ class Editor:
             review = [(number, each) for number, (_, doubts) in enumerate(listed) for each in doubts]
             review.sort(key=lambda pair: -pair[1].doubt)
             colours, numbers = palette(len(classes) + 1), {each.name: at for at, each in enumerate(self._videos)}
+            ranked = [each for each in self.project.rank_videos() if each.video in numbers]
             return {
                 "folder": self.project.out.name,
                 "revision": self._revision,
@@ -135,7 +136,7 @@ class Editor:
                     {"video": at, "frame": each.frame, "reason": each.reason} for at, each in review[:MOST_LISTED]
                 ],
                 "doubtful": len(review),
-                "ranked": [{"video": numbers[each.video], "frame": each.frame} for each in self.project.rank_videos()],
+                "ranked": [{"video": numbers[each.video], "frame": each.frame} for each in ranked],
                 "proposed": is_proposed,
                 "origins": origins,
                 "advice": advice,

@@ -24,7 +24,7 @@ from medvid_core.tasks import masks_of
 from medvid_core.training import Session, Strategy, TrainingMethod
 
 WARM_UP = 0.25
-"""For this share of the steps, the network learns from labelled clips alone. After that, half of the clips are."""
+"""For this share of the steps, the network sees labelled clips alone. Then half of the clips are unlabelled."""
 
 REPEATS = 4
 """An unlabelled clip is drawn about this often. The number of clips to decode thus depends only on the steps."""
@@ -34,6 +34,9 @@ _PASTING = 0.5
 
 _BOX_SIDES = (1 / 3, 3 / 4)
 """The shortest and the longest side of that box, as shares of the clip's."""
+
+_AT_ONCE = 4
+"""The teacher sees so many clips at once, which takes about as much memory as training on one."""
 
 _ORDER, _STEP, _CLIP = range(2, 5)
 """The spawn keys of the teacher's random numbers, which keep them apart from the loader's."""
@@ -52,6 +55,8 @@ class MeanTeacher(TrainingMethod):
             raise ConfigError(_explain_refusal("reads more than the plain frames"))
         if plan.features is not None and not (plan.augmented_features and session.config.augment.skip_encoder):
             raise ConfigError(_explain_refusal("trains on the cached features of a frozen encoder"))
+        if hasattr(session.network, "track_video"):
+            raise ConfigError(_explain_refusal("needs a prompt for each video"))
         output = masks_of(session.info.outputs)
         assert output is not None
         self.session, self.output = session, output.name
@@ -102,7 +107,9 @@ class MeanTeacher(TrainingMethod):
             return batch
 
         real, video, masks = on_host(batch["frame_real"]), batch["video"].clone(), on_host(batch["mask"]).clone()
-        for place, drawn in zip(places, self._draw_masks(select_clips(batch, places)), strict=True):
+        size = len(places) if self.session.config.train.shard else _AT_ONCE
+        parts = [select_clips(batch, places[first : first + size]) for first in range(0, len(places), size)]
+        for place, drawn in zip(places, torch.cat([self._draw_masks(part) for part in parts]), strict=True):
             video[place], masks[place] = self._augment(video[place], drawn)
             if labelled and torch.rand(()) < _PASTING:
                 source, box = labelled[int(torch.randint(len(labelled), ()))], _draw_box(drawn.shape[1:])

@@ -8,6 +8,9 @@ from medvid_core.plan import Choice
 from medvid_standard.planning.budget import Schedule
 from medvid_standard.planning.rules import FEW_PATIENTS
 
+_DECAY = 0.99
+"""The decay of the teacher's moving average. A network with a frozen encoder is too large to average in every step."""
+
 
 def choose_unlabelled(schedule: Schedule, patients: int, draft: ResolvedConfig) -> Choice:
     """Decide on ``train.unlabelled``, given the schedule that it would have and the labelled training patients."""
@@ -15,8 +18,9 @@ def choose_unlabelled(schedule: Schedule, patients: int, draft: ResolvedConfig) 
     videos = counted(data.unlabelled_videos, "unlabelled video")
     obstacle, doubt = _find_obstacle(schedule, draft), _find_doubt(schedule, patients)
     if train.unlabelled or not (obstacle or (doubt and not train.unlabelled_data)):
-        reason = f"the network's moving average draws masks for {videos}, and the network learns from these too"
-        return Choice("unlabelled", reason, {"train.unlabelled": True})
+        reason = f"a teacher draws masks for {videos}, and the network learns from these too"
+        is_open = not (train.ema or "train.ema" in schedule.fixed or schedule.candidate.encoder_cost)
+        return Choice("unlabelled", reason, {"train.unlabelled": True, **({"train.ema": _DECAY} if is_open else {})})
     counts = f"{counted(data.patients, 'patient')} with labels, and {data.unlabelled_patients:,} without"
     remedy = "" if obstacle else ". To use them anyway, set train.unlabelled=true"
     reason = f"{videos} will not be used ({counts}), because {obstacle or doubt}{remedy}"

@@ -20,7 +20,7 @@ from medvid_core.plugins import Registry
 from medvid_core.runs import StoredRun
 from medvid_standard.analysis.finished import TRACKERS, read_settings
 
-PLACES = ("dataset.root", "train.unlabelled_data", "split.file", "cache")
+PLACES = ("dataset.root", "split.file", "cache")
 """Settings that say where files are. They may change, if what the files hold is the same."""
 
 _FILES = ".files.json"

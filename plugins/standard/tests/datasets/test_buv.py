@@ -70,11 +70,7 @@ def test_what_does_not_fit_is_refused(tmp_path):
     for path in (tmp_path / "masks/benign/a1").iterdir():
         path.unlink()
     (tmp_path / "masks/benign/a1").rmdir()
-    with pytest.raises(DataError) as info:
+    with pytest.raises(DataError, match=r"No usable clip .* benign/a1: it has no masks: there is no folder"):
         index(tmp_path)
-    assert str(info.value) == (
-        f"The masks of benign/a1 are missing: there is no folder {tmp_path / 'masks/benign/a1'}. Add it, or remove "
-        "the case."
-    )
     with pytest.raises(DataError, match="has no folders rawframes and masks"):
         index(tmp_path / "masks")

@@ -210,7 +210,10 @@ def test_vtus_mask_without_frame(thyroid):
 
 def test_vtus_without_mask_folder(thyroid):
     (thyroid / "Train_GT/0002").rename(thyroid / "Train_GT/0003")
-    with pytest.raises(DataError, match=r"The masks of .*0002 are missing: there is no folder .*0002\. Add it"):
+    reason = f"it has no masks: there is no folder {thyroid / 'Train_GT/0002'}"
+    assert vtus.index(thyroid, VTUSConfig()).skipped == {"0002": reason}
+    (thyroid / "Train/0002").rename(thyroid / "Test/0009")
+    with pytest.raises(DataError, match=r"The masks of .*0009 are missing: there is no folder .*0009\. Add it"):
         vtus.index(thyroid, VTUSConfig())
 
 

@@ -138,8 +138,4 @@ def test_what_does_not_fit_is_refused(tmp_path):
         index(tmp_path)
     images(tmp_path / "Frame/4", ".jpg", "1")
     (tmp_path / "GT/3/9.png").unlink()
-    with pytest.raises(DataError) as info:
-        index(tmp_path)
-    assert str(info.value) == (
-        f"The masks of {tmp_path / 'Frame/4'} are missing: there is no folder {tmp_path / 'GT/4'}. Add it."
-    )
+    assert index(tmp_path).skipped["4"] == f"it has no masks: there is no folder {tmp_path / 'GT/4'}"

@@ -137,7 +137,7 @@ def _divided(
         count = DEFAULT_FOLDS if wanted is None else wanted
         none_drawn = not any(case.drop_model_labels().mask_count for case in cases if case.case_id in contents)
         by_model = config.evaluate.model_labelled or none_drawn
-        learnt = Outset(composed.weights_file).find_learnt(index.cases, config.data_root)
+        learnt = Outset(composed.weights_file).find_learnt(index.cases, config.data_root, count)
         folds = make_folds(folded, outputs, known, count, config.split, held_out, left_out, by_model, learnt)
         _write(path, folds)  # even if they are refused: then they can be edited
     check_classes(folds, contents, str(source), list_optional_classes(outputs))
