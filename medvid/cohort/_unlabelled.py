@@ -45,7 +45,7 @@ def _join_listings(composed: ResolvedConfig, index: Index) -> Index:
     config, known = composed.config, {case.case_id for case in index.cases}
     root = located(config.data_root) if config.data_root else None
     videos: list[Case] = []
-    skipped, notes = {}, []
+    skipped, notes = dict[str, str](), list[str]()
     if composed.dataset.unlabelled or any(isinstance(reason, UnlabelledRemark) for reason in index.skipped.values()):
         try:
             own = NewData.list_videos(composed.dataset, root, config.dataset.config)

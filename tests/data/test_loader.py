@@ -8,11 +8,12 @@ import torch
 from PIL import Image
 
 from medvid.cli.main import message_of
+from medvid.training._epoch import training_items
 from medvid_core.config.settings import AugmentConfig, ClipConfig
 from medvid_core.data.batches import collate, to_device
 from medvid_core.data.cases import UNLABELLED, Case, Source
 from medvid_core.data.loader import Augmentation, ClipPlan, load_sample
-from medvid_core.data.sampling import ClipKey, RankBatches, training_items, window
+from medvid_core.data.sampling import ClipKey, RankBatches, window
 from medvid_core.data.training_clips import TrainingClips, build_loader
 from medvid_core.data.transforms import shift
 from medvid_core.errors import DataError, MedvidError

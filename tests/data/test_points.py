@@ -6,10 +6,11 @@ import numpy as np
 import pytest
 import torch
 
+from medvid.training._epoch import training_items
 from medvid_core.config.settings import AugmentConfig, ClipConfig
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.loader import Augmentation, ClipPlan, load_sample
-from medvid_core.data.sampling import training_items, window
+from medvid_core.data.sampling import window
 from medvid_core.data.transforms import augmentation
 from medvid_core.errors import DataError
 from medvid_core.specs import ClipSpec, OutputSpec

@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from medvid.training._epoch import training_items
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.sampling import (
@@ -20,7 +21,6 @@ from medvid_core.data.sampling import (
     random_start,
     sample_rng,
     steps_per_epoch,
-    training_items,
     window,
 )
 from medvid_core.errors import DataError

@@ -9,12 +9,13 @@ import torch
 from PIL import Image
 from torch import nn
 
+from medvid.training._epoch import training_items
 from medvid_core import OutputSpec, create_model, load_model, save_model
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.batches import collate
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.loader import ClipPlan
-from medvid_core.data.sampling import centred_starts, training_items, window
+from medvid_core.data.sampling import centred_starts, window
 from medvid_core.errors import ConfigError
 from medvid_core.inference import sliding
 from medvid_core.inference.windows import Windows, predict_case, segment_case

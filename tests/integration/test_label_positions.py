@@ -14,9 +14,10 @@ from torch import nn
 import medvid as api
 from medvid.prediction._positions import LIMIT, measure_disagreement
 from medvid.settings.composition import compose
+from medvid.training._epoch import training_items
 from medvid_core.config.settings import AugmentConfig, ClipConfig
 from medvid_core.data import Case, ClipKey, ClipPlan, Source, collate
-from medvid_core.data.sampling import draw_balanced_start, mirror_window, training_items
+from medvid_core.data.sampling import draw_balanced_start, mirror_window
 from medvid_core.data.training_clips import TrainingClips
 from medvid_core.inference import Windows, predict_case, segment_case
 from medvid_core.io import checkpoint

@@ -18,9 +18,10 @@ from torch import Tensor, nn
 
 from medvid import create_loss, create_metric
 from medvid.testing.parity import Fixtures, Row, compare, part, print_table, read_tensors, read_values, relative, stream
+from medvid.training._epoch import training_items
 from medvid_core.config.settings import ClipConfig, OptimizerConfig, ScheduleConfig
 from medvid_core.data.cases import Case, Source
-from medvid_core.data.sampling import training_items, window
+from medvid_core.data.sampling import window
 from medvid_core.losses import Loss
 from medvid_core.metrics.base import ScoredFrames
 from medvid_core.specs import OutputSpec

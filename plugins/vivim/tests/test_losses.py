@@ -8,9 +8,10 @@ import torch.nn.functional as F
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from medvid.training._epoch import training_items
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case, Source
-from medvid_core.data.sampling import training_items, window
+from medvid_core.data.sampling import window
 from medvid_core.errors import ConfigError
 from medvid_core.specs import OutputSpec
 from medvid_vivim.config import StructureLossConfig
