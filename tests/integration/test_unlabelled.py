@@ -82,7 +82,7 @@ def taught(medvid, data, tmp_path_factory):
 
 def test_half_of_the_clips_are_unlabelled_after_the_warm_up_and_get_masks(taught):
     shares = [sum(name not in LABELLED for name in batch["case_id"]) for batch in taught.batches]
-    assert shares == [0, 0, 2, 2, 2, 2, 2, 2]
+    assert shares == [0, 0, 0, 0, 2, 2, 2, 2]
     assert all(batch["mask_labelled"].all() for batch in taught.batches)
     assert all((batch["mask"] != UNLABELLED).flatten(1).any(1).all() for batch in taught.batches)
 
@@ -137,12 +137,12 @@ def test_loose_dicom_files_of_a_held_out_patient_are_recognised_by_their_headers
     assert len(run.unlabelled) == len(run.splits["train"]) == 3
 
 
-def kill_after_step_4(monkeypatch):
+def kill_after_step_6(monkeypatch):
     save = Session.save
 
     def save_and_die(session):
         save(session)
-        if session.state.step == 4:
+        if session.state.step == 6:
             raise SystemExit(9)
 
     monkeypatch.setattr(Session, "save", save_and_die)
@@ -155,7 +155,7 @@ def assert_same_weights(one, other):
 def test_a_killed_run_ends_with_the_same_weights_even_if_videos_are_added(medvid, taught, data, tmp_path, monkeypatch):
     moved = shutil.copytree(data, tmp_path / "data")
     with monkeypatch.context() as patch:
-        kill_after_step_4(patch)
+        kill_after_step_6(patch)
         with pytest.raises(SystemExit):
             medvid(*TAUGHT, "--data", moved, "train.ema=0.9", "--out", tmp_path / "run")
     write_videos(moved, LABELLED, ["a0a", *OTHERS, *(f"p{n}b" for n in range(5))])
@@ -172,7 +172,7 @@ finish_step = loop._Schedule.finish_step
 
 def finish_step_and_stop(schedule, *arguments):
     finish_step(schedule, *arguments)
-    if schedule.state.step == 6:
+    if schedule.state.step == 7:
         raise SystemExit(9)
 
 loop._Schedule.finish_step = finish_step_and_stop
@@ -229,9 +229,9 @@ def test_the_clips_to_decode_do_not_grow_with_the_number_of_videos():
     assert count_clips(30) == count_clips(3000) <= 30
 
 
-def test_the_teacher_leaves_both_sides_of_an_outline_unlabelled():
+def test_the_teacher_leaves_the_rim_of_each_structure_unlabelled():
     row = torch.tensor([0, 0, 0, 1, 1, 1, 2, 2])
-    assert _ignore_outlines(row.expand(1, 1, 3, 8))[0, 0, 1].tolist() == [0, 0, 255, 255, 1, 255, 255, 2]
+    assert _ignore_outlines(row.expand(1, 1, 3, 8))[0, 0, 1].tolist() == [0, 0, 0, 255, 1, 255, 255, 2]
 
 
 @pytest.mark.parametrize(

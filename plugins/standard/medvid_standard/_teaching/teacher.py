@@ -23,7 +23,7 @@ from medvid_core.errors import ConfigError
 from medvid_core.tasks import masks_of
 from medvid_core.training import Session, Strategy, TrainingMethod
 
-WARM_UP = 0.25
+WARM_UP = 0.5
 """For this share of the steps, the network sees labelled clips alone. Then half of the clips are unlabelled."""
 
 REPEATS = 4
@@ -152,13 +152,13 @@ def _explain_refusal(reason: str) -> str:
 
 
 def _ignore_outlines(classes: Tensor) -> Tensor:
-    """Return masks [B,T,H,W] as uint8, with the pixels on both sides of each outline unlabelled.
+    """Return masks [B,T,H,W] as uint8, with the outermost pixels of each structure unlabelled.
 
-    A network errs there in the same direction every time. If it learnt from that, its structures would keep growing.
+    A network that is unsure draws structures too large. If it learnt these pixels too, they would keep growing.
     """
     values = classes.float()
     is_outline = F.max_pool2d(values, 3, 1, 1) != -F.max_pool2d(-values, 3, 1, 1)
-    return values.masked_fill(is_outline, UNLABELLED).byte()
+    return values.masked_fill(is_outline & (values > 0), UNLABELLED).byte()
 
 
 def _draw_box(size: tuple[int, ...]) -> tuple[Any, ...]:

@@ -6,7 +6,7 @@ from medvid_core.config import ResolvedConfig
 from medvid_core.errors import counted
 from medvid_core.plan import Choice
 from medvid_standard.planning.budget import Schedule
-from medvid_standard.planning.rules import FEW_PATIENTS
+from medvid_standard.planning.rules import FEW_PATIENTS, is_for_detail
 
 _DECAY = 0.99
 """The decay of the teacher's moving average. A network with a frozen encoder is too large to average in every step."""
@@ -40,6 +40,8 @@ def _find_doubt(schedule: Schedule, patients: int) -> str:
     """Say why the teacher is unlikely to repay the steps that it takes from the labels; empty if it is likely to."""
     if patients >= FEW_PATIENTS:
         return f"with {FEW_PATIENTS} labelled patients or more, the time is better spent on those"
+    if is_for_detail(schedule.candidate):
+        return "the teacher leaves out the outlines of its masks, and thin structures consist of little else"
     if schedule.data.unlabelled_videos < schedule.training_videos:
         return "they are fewer than the labelled ones"
     if 2 * schedule.affordable_steps < schedule.candidate.least_steps:
