@@ -110,17 +110,22 @@ def choose_labelled(row: Row, training: Sequence[str], out: Path) -> list[str]:
     return chosen + (random.Random(row.draw).sample(others, 5) if row.added else [])
 
 
-def score_run(run: Path, test: Path, data: str) -> float:
-    """Return the Dice over all frames of a video, as a mean over videos and the model's classes, as the rival does."""
-    predictor, scores = medvid.Predictor.load(run), []
+def score_run(run: Path, test: Path, data: str) -> dict[str, float]:
+    """Return the Dice as the rival counts it, and how many of the failures and of the good videos get a caution."""
+    predictor, scores, cautions = medvid.Predictor.load(run), [], []
     remember_embeddings(predictor.model)
     classes = len(predictor.info.outputs[0].mask_classes)
     reading = {"classes": READING[data][0].partition("[")[2][:-1].split(",")} if READING[data] else {}
     for case in medvid.open_dataset(str(test), **reading).cases:
         frames = read_images(case.streams["video"], range(case.frames))
         true = read_case_masks(case, range(case.frames), frames.shape[1:3])[0]
-        scores.append(pool_dice(predictor(frames).masks, np.where(true < classes, true, 0)))
-    return float(np.mean(scores))
+        found = predictor(frames)
+        scores.append(pool_dice(found.masks, np.where(true < classes, true, 0)))
+        cautions.append(bool(found.quality.doubt))
+    result = {"dice": float(np.mean(scores))}
+    for kind, chosen in (("failed", np.array(scores) < 0.7), ("good", np.array(scores) > 0.85)):
+        result |= {kind: int(chosen.sum()), f"{kind}_cautioned": int(np.array(cautions)[chosen].sum())}
+    return result
 
 
 def run_variant(name: str, model: str, variant: str, arguments: argparse.Namespace) -> None:
@@ -161,7 +166,7 @@ def run_variant(name: str, model: str, variant: str, arguments: argparse.Namespa
             settings.append(f"train.unlabelled_data={write_strangers(row.strangers, patients, folder, len(others))}")
         command = (sys.executable, "-m", "medvid", "--model", model, "--data", data, "--yes", "--out", folder / "run")
         result = measured("env", "OMP_NUM_THREADS=1", *command, *settings, f"cache={folder / 'cache'}")
-        result["dice"] = score_run(folder / "run", test, target)
+        result |= score_run(folder / "run", test, target)
     (folder / "result.json").write_text(json.dumps(result))
 
 
@@ -185,6 +190,20 @@ def format_results(results: Mapping[tuple[str, ...], Mapping[str, float]]) -> st
         if any(found):
             rows.append([name, model, *(f"{r['dice']:.3f} ({r['cpu_s'] / 60:.1f})" if r else "" for r in found)])
     return table(["Dice (CPU minutes)", "model", "with unlabelled videos", "masks alone", "`taught_unet.py`"], rows)
+
+
+def format_cautions(results: Mapping[tuple[str, ...], Mapping[str, float]]) -> str:
+    """Count the cautions over all runs that exist both with and without the unlabelled videos."""
+    pairs = [key[:2] for key in results if key[2] == "taught" and (*key[:2], "masks-alone") in results]
+
+    def count(variant: str, name: str) -> int:
+        return int(sum(results[*pair, variant][name] for pair in pairs))
+
+    rows = [
+        [title, *(f"{count(variant, f'{kind}_cautioned')} of {count(variant, kind)}" for variant in VARIANTS[:2])]
+        for kind, title in (("failed", "below Dice 0.7"), ("good", "above Dice 0.85"))
+    ]
+    return table(["videos with a caution", "with unlabelled videos", "masks alone"], rows)
 
 
 def plot_camus(results: Mapping[tuple[str, ...], Mapping[str, float]], everyone: int, file: Path) -> None:
@@ -219,7 +238,8 @@ def main() -> None:
     torch.set_num_threads(1)
     for name, model, variant in itertools.product(arguments.only, arguments.models, arguments.variants):
         run_variant(name, model, variant, arguments)
-    print(format_results(results := read_results(arguments.out)))
+    results = read_results(arguments.out)
+    print(format_results(results), format_cautions(results), sep="\n\n")
     if arguments.plot:
         plot_camus(results, len(divide_patients("camus", arguments.patients)[0]), arguments.plot)
 

@@ -14,6 +14,7 @@ from medvid_core.inference import Predicted
 from medvid_core.models import POSITION_CAUTION, describe
 from medvid_core.runs import Run
 from medvid_core.runtime import Progress
+from medvid_standard._teaching.next_round import plan_next_round
 from medvid_standard.analysis._changed import score_changed_cases
 from medvid_standard.analysis._estimate import check_estimate
 from medvid_standard.analysis.breakdown import break_down
@@ -27,7 +28,6 @@ from medvid_standard.analysis.withheld import withheld_warnings
 from medvid_standard.render.plots import write_figure
 from medvid_standard.render.text import as_float
 from medvid_standard.report._closing import say_closing
-from medvid_standard.report._next_round import plan_next_round
 from medvid_standard.report._robustness import describe_changes, describe_findings, list_breaks
 from medvid_standard.report.breakdown import in_lines, in_rows, looked_at, write_breakdowns
 from medvid_standard.report.calibration import calibration_lines
