@@ -90,7 +90,7 @@ def add_unlabelled(composed: ResolvedConfig, data: Data) -> Data:
     held_out = [case for case in found.cases if case.case_id not in trained and case.case_id not in data.index.skipped]
     held_out += [case for case in found.unlabelled if case.split not in (None, "train")]
     patients, files = {case.group_id for case in held_out}, {_name_file(case) for case in held_out} - {None}
-    if found.unlabelled:  # a manifest's ids hide those in the headers, by which loose DICOM files go
+    if found.unlabelled:  # loose DICOM files have the ids in their headers, which a manifest replaces
         patients |= set(_read_dicom_patients(held_out)) - set(_read_dicom_patients(data.splits["train"]))
     videos = [case for case in found.cases if case.case_id in trained and not any(map(case.has_target, outputs))]
     videos += found.unlabelled

@@ -199,11 +199,8 @@ def _known(composed: ResolvedConfig, loaded: Loaded, cases: Sequence[Case]) -> _
     elif not memories:
         notes.append("there is no record of the recordings the model was trained on: these may be among them")
     notes += dict.fromkeys(note for memory in memories for note in memory.key_notes(cases))
-    known = (
-        bool(names)
-        if at_home
-        else 2 * sum(name in own or name not in without_masks for name in names.values()) > len(cases)
-    )
+    further = without_masks - own  # these may be of another data set, so they do not identify the run's data
+    known = bool(names) if at_home else 2 * sum(name not in further for name in names.values()) > len(cases)
     lineage = Lineage.inherited_by(runs)
     notes += lineage.describe_gaps(cases)
     unlabelled = Lineage.join([lineage, *(Lineage.of_run(each) for each in runs if each.unlabelled)]).without_labels

@@ -55,7 +55,7 @@ def header_lines(record: Mapping[str, Any]) -> list[str]:
         f"{_large(model['parameters'])} parameters ({_large(model['trained_parameters'])} trained{trained})",
         *weights_lines(record.get("weights")),
         f"data     {data['name']}{' at ' + data['root'] if data['root'] else ''}: {parts} cases",
-        *([f"labels   {describe_labels(data['unlabelled'])}"] if "unlabelled" in data else []),
+        *([f"labels   {_describe_labels(data['unlabelled'])}"] if "unlabelled" in data else []),
         f"predicts {'; '.join(map(_predicted, data['outputs']))}",
         f"device   {hardware['device']} ({hardware['device_type']}), {counted(hardware['processes'], 'process')}, "
         f"{counted(hardware['threads'], 'thread')}, precision {precision}",
@@ -68,7 +68,7 @@ def header_lines(record: Mapping[str, Any]) -> list[str]:
     ]
 
 
-def describe_labels(counts: Mapping[str, int]) -> str:
+def _describe_labels(counts: Mapping[str, int]) -> str:
     """Say how many training patients are labelled and how many are not, from the record's ``dataset.unlabelled``."""
     return (
         f"{counted(counts['labelled_patients'], 'training patient')} with masks, and {counts['patients']:,} without: "

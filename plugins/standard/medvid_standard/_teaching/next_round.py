@@ -19,7 +19,7 @@ _KEPT = ("split.", "train.partial_classes", "train.unlabelled")
 """The settings that the next run needs too, and does not inherit if its data are in another folder."""
 
 
-def plan_next_round(scored: Scored) -> dict[str, Any]:
+def describe_next_round(scored: Scored) -> dict[str, Any]:
     """Return what the record of a run gains: the videos to outline with their patients, and the commands for that."""
     if not scored.unlabelled or not (videos := suggest_videos(scored)):
         return {}

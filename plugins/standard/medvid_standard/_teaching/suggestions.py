@@ -31,7 +31,7 @@ TIME_SHARE = 0.02
 _LEAST_VIDEOS, _MOST_VIDEOS = 3 * SUGGESTIONS, 500
 
 _DOUBTFUL_SHARE = 1 / 3
-"""Only this share of the videos, those of whose masks the model is least sure, can be suggested."""
+"""Suggestions come from this share of the videos: those about which the model is least sure."""
 
 _SIDE = 12
 """Videos are compared by a picture and its masks at this size."""

@@ -14,7 +14,7 @@ from medvid_core.inference import Predicted
 from medvid_core.models import POSITION_CAUTION, describe
 from medvid_core.runs import Run
 from medvid_core.runtime import Progress
-from medvid_standard._teaching.next_round import plan_next_round
+from medvid_standard._teaching.next_round import describe_next_round
 from medvid_standard.analysis._changed import score_changed_cases
 from medvid_standard.analysis._estimate import check_estimate
 from medvid_standard.analysis.breakdown import break_down
@@ -55,7 +55,7 @@ def show_scored(scored: Scored) -> None:
     """Write the overlays, and the report of a run; or the page of an evaluation, its breakdowns and all crops."""
     write_studies(scored)
     overlays, cautions = write_overlays(scored), _cautions(scored) | _assess_robustness(scored)
-    cautions |= plan_next_round(scored)
+    cautions |= describe_next_round(scored)
     scored = replace(scored, record={**scored.record, **cautions})
     if scored.trained:
         if scored.run:
