@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Sequence
 from dataclasses import replace
-from pathlib import Path
 
+from medvid.cohort._held_out import exclude_held_out
 from medvid.cohort._new_data import NewData
 from medvid.cohort.identity import identify
 from medvid.cohort.known_files import remembering_files
@@ -18,7 +17,6 @@ from medvid.settings.datasets import datasets_for, located
 from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.data.cases import Case, Index, drop_masks
 from medvid_core.data.parts import Data
-from medvid_core.data.readers.formats import format_named, stem
 from medvid_core.errors import ConfigError, DataError, MedvidError, counted
 from medvid_core.plugins import registry
 from medvid_core.specs import DatasetSpec
@@ -89,12 +87,8 @@ def add_unlabelled(composed: ResolvedConfig, data: Data) -> Data:
     # Whoever is not trained on is held out. In a cross-validation, that includes patients who are in no fold.
     held_out = [case for case in found.cases if case.case_id not in trained and case.case_id not in data.index.skipped]
     held_out += [case for case in found.unlabelled if case.split not in (None, "train")]
-    patients, files = {case.group_id for case in held_out}, {_name_file(case) for case in held_out} - {None}
-    if found.unlabelled:  # loose DICOM files have the ids in their headers, which a manifest replaces
-        patients |= set(_read_dicom_patients(held_out)) - set(_read_dicom_patients(data.splits["train"]))
     videos = [case for case in found.cases if case.case_id in trained and not any(map(case.has_target, outputs))]
-    videos += found.unlabelled
-    videos = [_drop_labels(case) for case in videos if case.group_id not in patients and _name_file(case) not in files]
+    videos = list(map(_drop_labels, exclude_held_out([*videos, *found.unlabelled], held_out, data.splits["train"])))
     notes = [*data.notes, *found.notes, *_warn_of_hidden_patients(videos, held_out)]
     if not videos:
         notes.append("no unlabelled video is learnt from: none was found, apart from any of held-out patients")
@@ -111,20 +105,6 @@ def _revise_skipped(index: Index, found: Index) -> Index:
     }
     notes = tuple(note for note in index.notes if not isinstance(note, UnlabelledRemark))
     return replace(index, skipped={**skipped, **found.skipped}, notes=notes)
-
-
-def _read_dicom_patients(cases: Iterable[Case]) -> Iterator[str]:
-    """Yield the pseudonyms of the patients whom the headers of DICOM files name."""
-    for case in cases:
-        if case.study_uid and not is_pseudonym(case.group_id) and (paths := case.streams["video"].paths):
-            with suppress(MedvidError):  # scoring names the damaged ones
-                yield format_named("dicom").probe(paths[0]).patient
-
-
-def _name_file(case: Case) -> Path | None:
-    """Return the file of a video without its ending, which a copy in another format shares; None for other videos."""
-    source = case.streams["video"]
-    return path.with_name(stem(path)) if len(source.paths) == 1 and (path := Path(source.paths[0])) else None
 
 
 def _drop_labels(case: Case) -> Case:

@@ -14,6 +14,7 @@ from typing import Any
 from accelerate import Accelerator
 from torch import distributed
 
+from medvid.cohort._held_out import exclude_held_out
 from medvid.cohort._partial import warn_of_missing_background, warn_of_partial_classes, warn_of_scribbles
 from medvid.cohort.contents import MOST_MASKS, Content, MaskScanner, has_foreign_reader, warn_of_empty_masks
 from medvid.cohort.drawn import SCORE_THEM, mask_notes, scores_drawn_only
@@ -271,16 +272,11 @@ def _select_unlabelled(
     index: Index, splits: Splits, prepared: Mapping[str, Case] | None, recorded: Mapping[str, Sequence[str]]
 ) -> list[Case]:
     """Return the videos without annotation to train on. Those of validation and test patients are left out."""
-    if not index.unlabelled:
-        return []
-    held_out = {case.group_id for part in ("val", "test") for case in splits[part]}
     trained = set(recorded.get("train", ()))
     return [
         case if prepared is None else prepared[case.case_id]
-        for case in index.unlabelled
-        if case.group_id not in held_out
-        and (prepared is None or case.case_id in prepared)
-        and (not recorded or case.case_id in trained)
+        for case in exclude_held_out(index.unlabelled, [*splits["val"], *splits["test"]], splits["train"])
+        if (prepared is None or case.case_id in prepared) and (not recorded or case.case_id in trained)
     ]
 
 

@@ -15,8 +15,8 @@ from pathlib import Path, PurePosixPath
 from typing import IO, Protocol, cast
 
 from medvid_core.errors import DataError, raise_if_unavailable, retry_reads
-from medvid_core.runs import StoredRun
 from medvid_standard.annotations.drawings import Drawing
+from medvid_standard.datasets.folders import is_result
 from medvid_standard.formats.detect import reader_by_name
 
 FORMATS: dict[str, tuple[str, ...]] = {
@@ -35,8 +35,6 @@ HEAD_BYTES = 65536
 
 _KEY = re.compile(rb'"[A-Za-z_]{1,24}"\s*:')
 _UNREADABLE = (OSError, EOFError, zipfile.BadZipFile, zlib.error)
-_RESULTS = frozenset((StoredRun.RECORD, StoredRun.CV, "made.json"))
-"""Files that mark the folder of a run or of a prediction."""
 
 
 @dataclass(frozen=True)
@@ -91,11 +89,6 @@ Found = tuple[AnnotationFile, str]
 """A file and the name of its format."""
 
 
-def is_result(folder: Path) -> bool:
-    """Whether medvid wrote a folder as a run or a prediction: its videos and masks are no data."""
-    return any((folder / name).is_file() for name in _RESULTS)
-
-
 def candidates(folder: Path, *, deep: bool = True, results: bool = False) -> Iterator[Path]:
     """Yield the files whose names allow that they hold annotations, those of upper folders first.
 
@@ -106,12 +99,13 @@ def candidates(folder: Path, *, deep: bool = True, results: bool = False) -> Ite
     """
     waiting, seen = deque([folder]), {folder.resolve()}
     while waiting:
+        inside = waiting.popleft()
         try:
-            with os.scandir(waiting.popleft()) as listing:
+            if not results and is_result(inside):
+                continue
+            with os.scandir(inside) as listing:
                 entries = sorted((each for each in listing if not each.name.startswith(".")), key=lambda e: e.name)
         except OSError:  # listing the videos reports it
-            continue
-        if not results and not _RESULTS.isdisjoint(entry.name for entry in entries):
             continue
         for entry in entries:
             if not entry.is_dir():

@@ -17,7 +17,6 @@ from medvid_standard.annotations.files import (
     AnnotationFile,
     Found,
     candidates,
-    is_result,
     read_drawings,
     recognised,
 )
@@ -25,7 +24,7 @@ from medvid_standard.annotations.joining import joined
 from medvid_standard.annotations.names import Finder, Part
 from medvid_standard.annotations.picture_clips import divide_folder, join_splits, parse_picture_name
 from medvid_standard.annotations.shapes import Size
-from medvid_standard.datasets.folders import list_files, list_folders
+from medvid_standard.datasets.folders import is_result, list_files, list_folders
 from medvid_standard.datasets.media import Media, list_clips
 from medvid_standard.datasets.unlabelled import listed
 from medvid_standard.formats.dicom import is_segmentation

@@ -11,6 +11,7 @@ from medvid.cohort import NewData, Remark
 from medvid_core.data import Case, Index
 from medvid_core.data.readers.frames import SUFFIXES
 from medvid_core.errors import DataError, counted, few
+from medvid_core.runs import StoredRun
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets.frame_order import in_frame_order, with_order_notes
 
@@ -19,6 +20,11 @@ from medvid_standard.datasets.frame_order import in_frame_order, with_order_note
 _DIGITS = re.compile(r"([0-9]+)")
 _FRAME = re.compile(r"(?<![a-z])(?:frames?|frm)[-_ =]?([0-9]+)(?!\.?[0-9])", re.IGNORECASE)
 _NUMBER = re.compile(r"[-+]?[0-9]+(\.[0-9]+)?")
+
+
+def is_result(folder: Path) -> bool:
+    """Whether medvid wrote a folder as a run, a prediction or an evaluation: its videos and masks are no data."""
+    return any((folder / name).is_file() for name in ("made.json", StoredRun.RECORD, StoredRun.CV, "evaluation.html"))
 
 
 def natural_key(text: str) -> tuple[tuple[int, int, str], ...]:

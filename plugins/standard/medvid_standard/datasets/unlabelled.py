@@ -14,8 +14,7 @@ from medvid_core.data.readers import frames
 from medvid_core.errors import DataError, counted
 from medvid_core.plugins import registry
 from medvid_core.remedies import for_path
-from medvid_core.runs import StoredRun
-from medvid_standard.datasets.folders import list_files, list_folders, natural_key, require_folder
+from medvid_standard.datasets.folders import is_result, list_files, list_folders, natural_key, require_folder
 from medvid_standard.datasets.lookalikes import masks_among
 from medvid_standard.datasets.media import (
     Media,
@@ -33,9 +32,6 @@ from medvid_standard.formats import series
 
 Divide = Callable[[Media], list[Media]]
 """Returns the clips that a file or a folder of pictures holds."""
-
-_RESULTS = ("made.json", StoredRun.RECORD, StoredRun.CV, "evaluation.html")
-"""The files by which the folders of predictions, runs, cross-validations and evaluations are known."""
 
 
 def index(root: Path | None, config: VideosConfig) -> Index:
@@ -205,7 +201,7 @@ def _videos(folder: Path, nested: bool, volumes: bool = False, above: tuple[Path
 
 def _list_input_folders(folder: Path) -> list[Path]:
     """List the subfolders, except those of earlier results, whose overlays would pass for videos."""
-    return [inside for inside in list_folders(folder) if not any((inside / name).is_file() for name in _RESULTS)]
+    return [inside for inside in list_folders(folder) if not is_result(inside)]
 
 
 def _dicom_in(folder: Path) -> list[Media]:
