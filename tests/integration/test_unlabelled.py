@@ -20,8 +20,10 @@ from medvid_core.hookspecs import hookimpl
 from medvid_core.io import read_rows
 from medvid_core.runs import StoredRun
 from medvid_core.training import Session, TrainingMethod, step
+from medvid_standard._adapting.anatomy import Anatomy
+from medvid_standard._teaching.drafts import Draft, draft_masks, replace_doubtful
 from medvid_standard._teaching.suggestions import Glimpse, choose_representatives
-from medvid_standard._teaching.teacher import MeanTeacher, _ignore_outlines
+from medvid_standard._teaching.teacher import MeanTeacher
 
 SIDE = 32
 DISC = (np.hypot(*(np.indices((SIDE, SIDE)) - SIDE / 2)) < 9).astype(np.uint8)
@@ -82,9 +84,15 @@ def taught(medvid, data, tmp_path_factory):
 
 def test_half_of_the_clips_are_unlabelled_after_the_warm_up_and_get_masks(taught):
     shares = [sum(name not in LABELLED for name in batch["case_id"]) for batch in taught.batches]
-    assert shares == [0, 0, 0, 0, 2, 2, 2, 2]
+    assert shares == [0, 0, 2, 2, 2, 2, 2, 2]
     assert all(batch["mask_labelled"].all() for batch in taught.batches)
     assert all((batch["mask"] != UNLABELLED).flatten(1).any(1).all() for batch in taught.batches)
+
+
+def test_a_clip_that_takes_two_places_is_augmented_differently_in_each(taught):
+    twins = [batch["video"][1::2] for batch in taught.batches[2:] if batch["case_id"][1] == batch["case_id"][3]]
+    assert twins
+    assert not any(torch.equal(*pair) for pair in twins)
 
 
 def test_the_record_counts_both_kinds_of_patients_and_leaves_nobody_out(taught):
@@ -229,9 +237,31 @@ def test_the_clips_to_decode_do_not_grow_with_the_number_of_videos():
     assert count_clips(30) == count_clips(3000) <= 30
 
 
-def test_the_teacher_leaves_the_rim_of_each_structure_unlabelled():
-    row = torch.tensor([0, 0, 0, 1, 1, 1, 2, 2])
-    assert _ignore_outlines(row.expand(1, 1, 3, 8))[0, 0, 1].tolist() == [0, 0, 0, 255, 1, 255, 255, 2]
+def make_logits(row, classes=3, margin=9.0):
+    return margin * torch.nn.functional.one_hot(torch.tensor(row), classes).T[None, :, None].expand(1, -1, 3, -1)
+
+
+def test_the_teacher_leaves_both_sides_of_each_outline_unlabelled():
+    draft = draft_masks(make_logits([0, 0, 0, 1, 1, 1, 2, 2]), Anatomy())
+    assert draft.masks[0, 1].tolist() == [0, 0, 255, 255, 1, 255, 255, 2]
+
+
+@pytest.mark.parametrize(("anatomy", "stray"), [(Anatomy(), 1), (Anatomy([1], [1]), 0)])
+def test_the_teacher_removes_stray_pieces_only_from_anatomy_that_has_one_piece(anatomy, stray):
+    masks = draft_masks(make_logits([1] * 10 + [0] * 3 + [1] * 3), anatomy).masks
+    assert masks[0, 1, [0, -1]].tolist() == [1, stray]
+
+
+def test_an_empty_draft_is_doubtful_only_if_the_structure_is_always_there():
+    assert np.isnan(draft_masks(make_logits([0, 0]), Anatomy()).uncertainty)
+    assert draft_masks(make_logits([0, 0]), Anatomy(always=[1])).uncertainty == 1
+    unsure = draft_masks(np.log(3) * torch.tensor([1.0, -1.0]).view(1, 1, 1, 2), Anatomy())
+    assert unsure.uncertainty == pytest.approx(0.25)
+
+
+def test_the_more_certain_clip_of_a_pair_takes_both_places():
+    drafts = {2 * number + 1: Draft(None, each) for number, each in enumerate([0.1, 0.2, 0.4, 0.3, np.nan, 0.9, 0.5])}
+    assert replace_doubtful(drafts) == {1: 1, 3: 1, 5: 7, 7: 7, 9: 9, 11: 11, 13: 13}
 
 
 @pytest.mark.parametrize(

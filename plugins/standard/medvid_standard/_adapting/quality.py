@@ -60,7 +60,7 @@ class Symptoms:
             return
         count, pieces = cv2.connectedComponents(mask.view(np.uint8))
         largest = area if count == 2 else np.bincount(pieces[mask]).max()
-        self._sums += 1 - 2 * probabilities[mask].sum() / (probabilities.sum() + area), 1 - largest / area
+        self._sums += measure_uncertainty(probabilities, mask), 1 - largest / area
 
     @property
     def means(self) -> Floats:
@@ -82,7 +82,7 @@ class MaskJudge(Symptoms):
             return block
         probabilities = block.probabilities.clone()
         for maps in probabilities.numpy():
-            _remove_strays(maps, self._form.in_one_piece)
+            remove_strays(maps, self._form.in_one_piece)
         return replace(block, probabilities=probabilities)
 
     def conclude(self) -> Quality:
@@ -101,7 +101,13 @@ class MaskJudge(Symptoms):
         return _BLANK if look.is_blank else _FROZEN if self._form.moves and not look.moves else ""
 
 
-def _remove_strays(maps: Array, labels: Sequence[int]) -> None:
+def measure_uncertainty(probabilities: Array, mask: Array) -> float:
+    """Return one minus the soft Dice between the probabilities of a class and its mask; 1 for an empty mask."""
+    area = np.count_nonzero(mask)
+    return float(1 - 2 * probabilities[mask].sum() / (probabilities.sum() + area)) if area else 1.0
+
+
+def remove_strays(maps: Array, labels: Sequence[int]) -> None:
     """Take the small pieces of these classes out of probabilities [K,H,W]. A piece near the largest in size stays."""
     for label in labels:
         count, pieces, sizes, _ = cv2.connectedComponentsWithStats((likeliest(maps) == label).view(np.uint8))

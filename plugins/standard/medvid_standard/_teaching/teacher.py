@@ -13,7 +13,6 @@ from typing import Any, cast
 
 import numpy as np
 import torch
-import torch.nn.functional as F
 from torch import Tensor
 from torchvision import tv_tensors
 
@@ -22,8 +21,11 @@ from medvid_core.data import UNLABELLED, Augmentation, Batch, Case, ChosenClip, 
 from medvid_core.errors import ConfigError
 from medvid_core.tasks import masks_of
 from medvid_core.training import Session, Strategy, TrainingMethod
+from medvid_standard._adapting.anatomy import survey_anatomy
+from medvid_standard._adapting.fitting import FAMILIAR_CLIPS
+from medvid_standard._teaching.drafts import Draft, draft_masks, replace_doubtful
 
-WARM_UP = 0.5
+WARM_UP = 0.25
 """For this share of the steps, the network sees labelled clips alone. Then half of the clips are unlabelled."""
 
 REPEATS = 4
@@ -67,6 +69,7 @@ class MeanTeacher(TrainingMethod):
         self.order = self._create_generator(_ORDER, 0).permutation(len(session.data.unlabelled))
         self.unlabelled = {case.case_id for case in session.data.unlabelled}
         self.fully_labelled = {case.case_id for case in session.data.splits["train"] if not case.unknown_classes}
+        self.anatomy = survey_anatomy(session.data.splits["train"][:FAMILIAR_CLIPS], output)
         self.harmonised: dict[int, Case] = {}
 
     def _create_generator(self, purpose: int, number: int) -> np.random.Generator:
@@ -94,37 +97,45 @@ class MeanTeacher(TrainingMethod):
         return ChosenClip(case, tuple(range(start, start + span, clip.stride)), is_augmented=False)
 
     def change_batch(self, batch: Batch, step: int) -> Batch:
-        """Give the unlabelled clips the teacher's masks, augment them, and paste labelled boxes into some."""
+        """Give the more certain unlabelled clips the teacher's masks, augment them, and paste boxes into some."""
         if step < self.first_step:
             return batch
-        has_mask, names = on_host(batch["mask_labelled"]).clone(), list(enumerate(batch["case_id"]))
-        places = [place for place, name in names if name in self.unlabelled]
-        labelled = [place for place, name in names if name in self.fully_labelled and has_mask[place].any()]
         self._share_statistics()
-        if not places:
-            if self.session.config.train.shard:  # the other processes need this one's part of the teacher
-                self._draw_masks(select_clips(batch, [0]))
+        drafts = self._draft_unlabelled(batch)
+        if not drafts:
             return batch
-
-        real, video, masks = on_host(batch["frame_real"]), batch["video"].clone(), on_host(batch["mask"]).clone()
-        size = len(places) if self.session.config.train.shard else _AT_ONCE
-        parts = [select_clips(batch, places[first : first + size]) for first in range(0, len(places), size)]
-        for place, drawn in zip(places, torch.cat([self._draw_masks(part) for part in parts]), strict=True):
-            video[place], masks[place] = self._augment(video[place], drawn)
+        chosen = replace_doubtful(drafts)
+        batch = select_clips(batch, [chosen.get(place, place) for place in range(len(batch["case_id"]))])
+        video, real = batch["video"], on_host(batch["frame_real"])
+        masks, has_mask = on_host(batch["mask"]), on_host(batch["mask_labelled"])
+        is_whole = [name in self.fully_labelled for name in batch["case_id"]]
+        labelled = [place for place in range(len(video)) if is_whole[place] and has_mask[place].any()]
+        for place, original in chosen.items():
+            video[place], masks[place] = self._augment(video[place], drafts[original].masks)
             if labelled and torch.rand(()) < _PASTING:
-                source, box = labelled[int(torch.randint(len(labelled), ()))], _draw_box(drawn.shape[1:])
+                source, box = labelled[int(torch.randint(len(labelled), ()))], _draw_box(masks.shape[2:])
                 video[place][box], masks[place][box] = video[source][box], masks[source][box]
             masks[place][~real[place]], has_mask[place] = UNLABELLED, real[place]
-        changed = to_device({"mask": masks, "mask_labelled": has_mask}, video.device)
-        return cast(Batch, {**batch, **changed, "video": video})
+        return cast(Batch, {**batch, **to_device({"mask": masks, "mask_labelled": has_mask}, video.device)})
+
+    def _draft_unlabelled(self, batch: Batch) -> dict[int, Draft]:
+        """Return the teacher's draft for each unlabelled clip that could be read, by its place in the batch."""
+        clips = enumerate(zip(batch["case_id"], batch["problem"], strict=True))
+        places = [place for place, (name, problem) in clips if name in self.unlabelled and not problem]
+        if self.session.config.train.shard:  # each process holds a part of the teacher, so all call it once
+            parts = [places or [0]]
+        else:
+            parts = [places[first : first + _AT_ONCE] for first in range(0, len(places), _AT_ONCE)]
+        logits = [clip for part in parts for clip in self._run_teacher(select_clips(batch, part))]
+        return {place: draft_masks(clip, self.anatomy) for place, clip in zip(places, logits, strict=False)}
 
     def _share_statistics(self) -> None:
         """Give every process the teacher's batch statistics of the main process, as a resumed run would have them."""
         Strategy.gather_weights(self.session.strategy, self.session.scored_network)
 
     @torch.no_grad()
-    def _draw_masks(self, batch: Batch) -> Tensor:
-        """Return the teacher's masks on the host, uint8 [B,T,H,W]. Without a moving average, the network teaches."""
+    def _run_teacher(self, batch: Batch) -> Tensor:
+        """Return the teacher's logits, [B,T,K,H,W]. Without a moving average, the network teaches."""
         teacher = self.session.scored_network
         modes = {module: module.training for module in teacher.modules()}
         with self.session.accelerator.autocast():
@@ -133,8 +144,7 @@ class MeanTeacher(TrainingMethod):
             module.training = was_training
         if self.session.config.train.shard and hasattr(teacher, "reshard"):  # FSDP expects a backward pass to do it
             cast(Any, teacher).reshard()
-        classes = logits[:, :, 0] > 0 if logits.shape[2] == 1 else logits.max(2).indices
-        return _ignore_outlines(classes).cpu()
+        return logits
 
     def _augment(self, video: Tensor, masks: Tensor) -> tuple[Tensor, Tensor]:
         """Change a normalised clip [T,C,H,W] and its masks [T,H,W] as the loader changes labelled clips."""
@@ -149,16 +159,6 @@ class MeanTeacher(TrainingMethod):
 
 def _explain_refusal(reason: str) -> str:
     return f"This model cannot learn from unlabelled videos, because it {reason}. Set train.unlabelled=false."
-
-
-def _ignore_outlines(classes: Tensor) -> Tensor:
-    """Return masks [B,T,H,W] as uint8, with the outermost pixels of each structure unlabelled.
-
-    A network that is unsure draws structures too large. If it learnt these pixels too, they would keep growing.
-    """
-    values = classes.float()
-    is_outline = F.max_pool2d(values, 3, 1, 1) != -F.max_pool2d(-values, 3, 1, 1)
-    return values.masked_fill(is_outline & (values > 0), UNLABELLED).byte()
 
 
 def _draw_box(size: tuple[int, ...]) -> tuple[Any, ...]:

@@ -231,7 +231,8 @@ class Schedule:
         else:
             clips = max(2, round((4 if self.machine.speed < 4 else 8 if on_cpu else 32) / self.frames))
         parts = self.machine.processes * self._given("train.accumulate", 1)
-        at_once = max(self._fewest_clips, math.ceil(clips / parts))
+        fewest = 4 if self.has_teacher else self._fewest_clips  # the teacher chooses between two unlabelled clips
+        at_once = max(fewest, math.ceil(clips / parts))
         if self._estimate_gb_for_clips(at_once) > USABLE_MEMORY * self.machine.memory_gb:
             at_once += at_once % self._fewest_clips  # so that it can be divided into pairs
         return self._given("train.batch_size", parts * at_once)
