@@ -237,31 +237,44 @@ def test_the_clips_to_decode_do_not_grow_with_the_number_of_videos():
     assert count_clips(30) == count_clips(3000) <= 30
 
 
-def make_logits(row, classes=3, margin=9.0):
-    return margin * torch.nn.functional.one_hot(torch.tensor(row), classes).T[None, :, None].expand(1, -1, 3, -1)
+def make_logits(row):
+    return 9.0 * torch.nn.functional.one_hot(torch.tensor(row), 3).T[None, :, None].expand(1, -1, 3, -1)
 
 
 def test_the_teacher_leaves_both_sides_of_each_outline_unlabelled():
-    draft = draft_masks(make_logits([0, 0, 0, 1, 1, 1, 2, 2]), Anatomy())
+    draft = draft_masks(make_logits([0, 0, 0, 1, 1, 1, 2, 2]), [True], Anatomy())
     assert draft.masks[0, 1].tolist() == [0, 0, 255, 255, 1, 255, 255, 2]
 
 
 @pytest.mark.parametrize(("anatomy", "stray"), [(Anatomy(), 1), (Anatomy([1], [1]), 0)])
 def test_the_teacher_removes_stray_pieces_only_from_anatomy_that_has_one_piece(anatomy, stray):
-    masks = draft_masks(make_logits([1] * 10 + [0] * 3 + [1] * 3), anatomy).masks
+    masks = draft_masks(make_logits([1] * 10 + [0] * 3 + [1] * 3), [True], anatomy).masks
     assert masks[0, 1, [0, -1]].tolist() == [1, stray]
 
 
 def test_an_empty_draft_is_doubtful_only_if_the_structure_is_always_there():
-    assert np.isnan(draft_masks(make_logits([0, 0]), Anatomy()).uncertainty)
-    assert draft_masks(make_logits([0, 0]), Anatomy(always=[1])).uncertainty == 1
-    unsure = draft_masks(np.log(3) * torch.tensor([1.0, -1.0]).view(1, 1, 1, 2), Anatomy())
-    assert unsure.uncertainty == pytest.approx(0.25)
+    assert draft_masks(make_logits([0, 0]), [True], Anatomy())[1:] == (set(), 0)
+    assert draft_masks(make_logits([0, 0]), [True], Anatomy(always=[1]))[1:] == ({1}, 1)
 
 
-def test_the_more_certain_clip_of_a_pair_takes_both_places():
-    drafts = {2 * number + 1: Draft(None, each) for number, each in enumerate([0.1, 0.2, 0.4, 0.3, np.nan, 0.9, 0.5])}
+def test_padding_and_overflows_teach_nothing():
+    logits = torch.tensor([[np.log(3), -np.log(3)], [0.1, 0.1], [np.nan, np.nan]]).view(3, 1, 1, 2)
+    draft = draft_masks(logits, [True, False, True], Anatomy())
+    assert draft.uncertainty == pytest.approx(0.25)
+    assert (draft.masks[1:] == UNLABELLED).all()
+
+
+def test_the_more_certain_clip_of_a_pair_takes_both_places_if_they_show_the_same():
+    found = [({1}, 0.1), ({1}, 0.2), ({1}, 0.4), ({1}, 0.3), ({1}, 0.1), ({1, 2}, 0.9), ({1}, 0.5)]
+    drafts = {2 * number + 1: Draft(None, *each) for number, each in enumerate(found)}
     assert replace_doubtful(drafts) == {1: 1, 3: 1, 5: 7, 7: 7, 9: 9, 11: 11, 13: 13}
+
+
+@pytest.mark.parametrize(("side", "batch_size"), [(32, 8), (2048, 4)])
+def test_the_plan_gives_the_teacher_pairs_if_they_fit_into_the_memory(medvid, data, capsys, side, batch_size):
+    words = (f"clip.size=[{side},{side}]", "clip.frames=2", "train.accumulate=2", "train.unlabelled=true")
+    medvid("--model", "unet", "--data", data, "--weights", "random", "--print-config", *words)
+    assert f"train.batch_size={batch_size}" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(

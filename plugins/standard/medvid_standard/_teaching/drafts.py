@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import statistics
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -21,27 +23,36 @@ class Draft(NamedTuple):
 
     Attributes:
         masks: uint8 [T,H,W]. The pixels on both sides of each outline are unlabelled.
-        uncertainty: the mean over the structures that are drawn or should be. NaN if there is none, since an empty
-            clip would otherwise always be preferred to one with a lesion, or never.
+        structures: the classes that are drawn, or that every frame should show.
+        uncertainty: the mean over these; 0 if there is none.
     """
 
     masks: Tensor
+    structures: set[int]
     uncertainty: float
 
 
-def draft_masks(logits: Tensor, anatomy: Anatomy) -> Draft:
-    """Return the masks for the logits of a clip, [T,K,H,W], without the stray pieces that prediction would remove."""
+def draft_masks(logits: Tensor, real: Sequence[bool], anatomy: Anatomy) -> Draft:
+    """Return the masks for a clip, without the stray pieces that prediction would remove.
+
+    Args:
+        logits: the teacher's, [T,K,H,W].
+        real: for each frame, whether it is no padding.
+        anatomy: what holds for the labelled frames.
+    """
     probabilities = logits.float().sigmoid() if logits.shape[1] == 1 else logits.float().softmax(1)
-    masks, uncertainties = list[Array](), list[float]()
-    for maps in probabilities.cpu().numpy():
+    masks, structures, uncertainties = list[Array](), set[int](), list[float]()
+    for maps, is_real in zip(probabilities.cpu().numpy(), real, strict=True):
         classes = likeliest(maps)
         for label, of_class in enumerate(maps[1:] if len(maps) > 1 else maps, 1):
-            if (mask := classes == label).any() or label in anatomy.always:
+            mask = classes == label
+            if is_real and (mask.any() or label in anatomy.always):
+                structures.add(label)
                 uncertainties.append(measure_uncertainty(of_class, mask))
         remove_strays(maps, anatomy.in_one_piece)
-        masks.append(likeliest(maps))
-    uncertainty = float(np.mean(uncertainties)) if uncertainties else np.nan
-    return Draft(_ignore_outlines(torch.from_numpy(np.stack(masks))), uncertainty)
+        masks.append(np.where(np.isfinite(maps).all(0) & is_real, likeliest(maps), np.uint8(UNLABELLED)))
+    uncertainty = statistics.fmean(uncertainties) if uncertainties else 0.0
+    return Draft(_ignore_outlines(torch.from_numpy(np.stack(masks))), structures, uncertainty)
 
 
 def _ignore_outlines(classes: Tensor) -> Tensor:
@@ -56,10 +67,13 @@ def _ignore_outlines(classes: Tensor) -> Tensor:
 def replace_doubtful(drafts: dict[int, Draft]) -> dict[int, int]:
     """Pair the clips by their places in a batch, and return for each place the clip that should take it.
 
-    The more certain clip of a pair takes both places. A network that learns its own gross errors repeats them.
+    The more certain clip of a pair takes both places. A network that learns its own gross errors repeats them. Clips
+    with different structures both stay, so that neither those with a lesion nor those without are favoured.
     """
     places, chosen = list(drafts), {place: place for place in drafts}
     for one, other in zip(places[::2], places[1::2], strict=False):
+        if drafts[one].structures != drafts[other].structures:
+            continue
         if drafts[one].uncertainty < drafts[other].uncertainty:
             chosen[other] = one
         elif drafts[other].uncertainty < drafts[one].uncertainty:

@@ -21,7 +21,7 @@ from medvid_core.data import UNLABELLED, Augmentation, Batch, Case, ChosenClip, 
 from medvid_core.errors import ConfigError
 from medvid_core.tasks import masks_of
 from medvid_core.training import Session, Strategy, TrainingMethod
-from medvid_standard._adapting.anatomy import survey_anatomy
+from medvid_standard._adapting.anatomy import Anatomy, survey_anatomy
 from medvid_standard._adapting.fitting import FAMILIAR_CLIPS
 from medvid_standard._teaching.drafts import Draft, draft_masks, replace_doubtful
 
@@ -30,6 +30,9 @@ WARM_UP = 0.25
 
 REPEATS = 4
 """An unlabelled clip is drawn about this often. The number of clips to decode thus depends only on the steps."""
+
+PAIRED_BATCH = 4
+"""A micro-batch of this size holds two unlabelled clips, between which the teacher can choose."""
 
 _PASTING = 0.5
 """The probability that an unlabelled clip gets a box from a labelled one."""
@@ -69,7 +72,9 @@ class MeanTeacher(TrainingMethod):
         self.order = self._create_generator(_ORDER, 0).permutation(len(session.data.unlabelled))
         self.unlabelled = {case.case_id for case in session.data.unlabelled}
         self.fully_labelled = {case.case_id for case in session.data.splits["train"] if not case.unknown_classes}
-        self.anatomy = survey_anatomy(session.data.splits["train"][:FAMILIAR_CLIPS], output)
+        familiar = session.data.splits["train"][:FAMILIAR_CLIPS]
+        # A patch may miss a structure, or cut it into pieces.
+        self.anatomy = Anatomy() if session.config.clip.patch else survey_anatomy(familiar, output)
         self.harmonised: dict[int, Case] = {}
 
     def _create_generator(self, purpose: int, number: int) -> np.random.Generator:
@@ -108,6 +113,7 @@ class MeanTeacher(TrainingMethod):
         batch = select_clips(batch, [chosen.get(place, place) for place in range(len(batch["case_id"]))])
         video, real = batch["video"], on_host(batch["frame_real"])
         masks, has_mask = on_host(batch["mask"]), on_host(batch["mask_labelled"])
+        masks[~has_mask] = UNLABELLED  # padding repeats a mask, which must not be pasted
         is_whole = [name in self.fully_labelled for name in batch["case_id"]]
         labelled = [place for place in range(len(video)) if is_whole[place] and has_mask[place].any()]
         for place, original in chosen.items():
@@ -127,7 +133,8 @@ class MeanTeacher(TrainingMethod):
         else:
             parts = [places[first : first + _AT_ONCE] for first in range(0, len(places), _AT_ONCE)]
         logits = [clip for part in parts for clip in self._run_teacher(select_clips(batch, part))]
-        return {place: draft_masks(clip, self.anatomy) for place, clip in zip(places, logits, strict=False)}
+        real, found = on_host(batch["frame_real"]).tolist(), zip(places, logits, strict=False)
+        return {place: draft_masks(clip, real[place], self.anatomy) for place, clip in found}
 
     def _share_statistics(self) -> None:
         """Give every process the teacher's batch statistics of the main process, as a resumed run would have them."""

@@ -14,7 +14,7 @@ from medvid_core.specs import Candidate, Settings
 from medvid_standard._adapting.fitting import CHANGED_CLIPS, TURNED_CLIPS
 from medvid_standard._adapting.matching import TURNS
 from medvid_standard._teaching.suggestions import TIME_SHARE
-from medvid_standard._teaching.teacher import REPEATS, WARM_UP
+from medvid_standard._teaching.teacher import PAIRED_BATCH, REPEATS, WARM_UP
 from medvid_standard.planning._temporal import StageBudget, budget_stage
 from medvid_standard.planning._timing import correct_cost
 from medvid_standard.planning.detail import SCALES
@@ -231,9 +231,10 @@ class Schedule:
         else:
             clips = max(2, round((4 if self.machine.speed < 4 else 8 if on_cpu else 32) / self.frames))
         parts = self.machine.processes * self._given("train.accumulate", 1)
-        fewest = 4 if self.has_teacher else self._fewest_clips  # the teacher chooses between two unlabelled clips
-        at_once = max(fewest, math.ceil(clips / parts))
-        if self._estimate_gb_for_clips(at_once) > USABLE_MEMORY * self.machine.memory_gb:
+        at_once, room = max(self._fewest_clips, math.ceil(clips / parts)), USABLE_MEMORY * self.machine.memory_gb
+        if self.has_teacher and self._estimate_gb_for_clips(PAIRED_BATCH) <= room:
+            at_once = max(at_once, PAIRED_BATCH)
+        if self._estimate_gb_for_clips(at_once) > room:
             at_once += at_once % self._fewest_clips  # so that it can be divided into pairs
         return self._given("train.batch_size", parts * at_once)
 
