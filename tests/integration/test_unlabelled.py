@@ -11,7 +11,7 @@ import torch
 from PIL import Image
 from safetensors.torch import load_file
 
-from medvid import open_dataset
+from medvid import FrameByFrame, open_dataset, train
 from medvid.training import Outset
 from medvid.training._partial_loss import MarginalLoss
 from medvid_core import plugins
@@ -100,6 +100,13 @@ def test_the_record_counts_both_kinds_of_patients_and_leaves_nobody_out(taught):
     assert record["unlabelled"] == {"labelled_patients": 4, "patients": 8, "videos": 12}
     assert record["cases"] == {"train": 4, "val": 0, "test": 1}
     assert record["skipped"] == {}
+
+
+def test_a_plan_teaches_a_network_of_ones_own(data, tmp_path, monkeypatch):
+    batches, settings = watch_batches(monkeypatch), {"train.max_steps": 4, "train.measure": False, "clip.frames": 1}
+    run = train(FrameByFrame(torch.nn.Conv2d(3, 1, 3, padding=1)), data=data, settings=settings, out=tmp_path / "run")
+    assert set(batches[-1]["case_id"][1::2]) <= set(run.unlabelled)
+    assert batches[-1]["mask_labelled"].all()
 
 
 def test_no_frame_of_a_held_out_patient_reaches_the_network(medvid, data, tmp_path, monkeypatch):
