@@ -1,4 +1,4 @@
-"""Turn a teacher's probabilities into masks to learn from, and tell which of two clips is the safer lesson."""
+"""Turn a teacher's probabilities into masks to learn from, and choose the more certain of two clips."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def draft_masks(logits: Tensor, real: Sequence[bool], anatomy: Anatomy) -> Draft
 
     Args:
         logits: the teacher's, [T,K,H,W].
-        real: for each frame, whether it is no padding.
+        real: true for the frames of the video, and false for padding.
         anatomy: what holds for the labelled frames.
     """
     probabilities = logits.float().sigmoid() if logits.shape[1] == 1 else logits.float().softmax(1)

@@ -1,9 +1,9 @@
 """A mean teacher: the network's moving average draws masks for unlabelled clips, and the network learns from them.
 
 The teacher sees a clip as it was recorded. The network sees it augmented, and often with a box from a labelled clip
-pasted into it. It thereby learns to find in a hard view what the teacher has found in an easy one. Of two clips, it
-sees only the more certain, but in two such views. The ordinary loss serves both kinds of clips. See Tarvainen and
-Valpola (NeurIPS 2017), UniMatch (Yang et al., CVPR 2023) and BCP (Bai et al., CVPR 2023).
+pasted into it. It thereby learns to find in a hard view what the teacher has found in an easy one. The more certain
+of two unlabelled clips replaces the other. The ordinary loss serves labelled and unlabelled clips alike. See Tarvainen
+and Valpola (NeurIPS 2017), UniMatch (Yang et al., CVPR 2023) and BCP (Bai et al., CVPR 2023).
 """
 
 from __future__ import annotations
@@ -110,6 +110,7 @@ class MeanTeacher(TrainingMethod):
         if not drafts:
             return batch
         chosen = replace_doubtful(drafts)
+        # This makes a copy, so the tensors below may be changed in place.
         batch = select_clips(batch, [chosen.get(place, place) for place in range(len(batch["case_id"]))])
         video, real = batch["video"], on_host(batch["frame_real"])
         masks, has_mask = on_host(batch["mask"]), on_host(batch["mask_labelled"])
