@@ -12,7 +12,7 @@ from medvid.cohort._partial import mark_unknown_classes, warn_of_scribbles
 from medvid.cohort.index import index_data
 from medvid.evaluation.selection import Selection, select_cases, values_by
 from medvid.hub.runs import warn_if_unfinished
-from medvid.prediction.cautions import on_rates, on_stage, on_weights
+from medvid.prediction.cautions import calibration_notes, on_rates, on_stage, on_weights
 from medvid.prediction.loading import Loaded
 from medvid.prediction.studies import describe_pooling, use_pooling, warn_of_other_views
 from medvid.prediction.videos import compose_for
@@ -23,7 +23,6 @@ from medvid_core.data.readers.formats import format_notes
 from medvid_core.errors import ConfigError, DataError, counted, few
 from medvid_core.evaluation.matching import Matching
 from medvid_core.evaluation.scoring import metric_names
-from medvid_core.inference.calibration import calibration_notes
 from medvid_core.inference.pooling import merge_into_studies
 from medvid_core.models.build import describe
 from medvid_core.models.info import SYNTHETIC, ModelInfo

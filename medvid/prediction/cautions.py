@@ -13,7 +13,7 @@ from medvid_core.config.settings import ClipConfig
 from medvid_core.data._adaptation import Adaptation
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError, counted, few
-from medvid_core.models.info import ModelInfo
+from medvid_core.models.info import ModelInfo, answers_for
 from medvid_core.plugins import registry
 from medvid_core.tasks import task_of
 
@@ -86,6 +86,18 @@ def group_remarks(found: Mapping[str, Sequence[str]]) -> list[str]:
         for remark in remarks:
             cases.setdefault(remark, []).append(name)
     return [f"{text[:-1]} ({counted(len(names), 'case')}: {few(names)})." for text, names in cases.items() if text]
+
+
+def calibration_notes(info: ModelInfo, answers: str = "") -> list[str]:
+    """Say that probabilities are calibrated; ``answers``: what is predicted now, if the model's pooling is not used."""
+    now, pooled = answers or answers_for(info.pooling), info.pooling and not answers
+    return [
+        f"{fit.output} was calibrated on {fit.cases}"
+        + (f", but no fit was possible for {few(fit.unfitted)}" if fit.unfitted else "")
+        + ("" if fit.answers == now else f". These were {fit.answers}: for {now}, the calibration may not hold")
+        + (". The answers shown for a study's videos and views are not calibrated" if pooled else "")
+        for fit in info.calibration
+    ]
 
 
 def on_stage(model: nn.Module) -> list[str]:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from medvid.cohort._steps import plan_steps
 from medvid.cohort.preparation import Preparation, plan_preparation, streams_at_hand
 from medvid_core.config.sections import build_section
 from medvid_core.config.settings import NO_PREPROCESSOR, Chosen, ClipConfig
 from medvid_core.data.cases import Case
 from medvid_core.data.loader import ClipPlan
-from medvid_core.data.streams import plan_steps
 from medvid_core.models.info import ModelInfo
 from medvid_core.plugins import Registry
 from medvid_core.specs import ModelSpec, NoSettings, PreprocessorSpec, resolve

@@ -21,7 +21,15 @@ from medvid.own.models import adapt, bring_for
 from medvid.own.network import Network
 from medvid.prediction.arrays import Frames, GivenPrompts, as_case, read_given, with_scales
 from medvid.prediction.case_folders import CaseFolders, made_by
-from medvid.prediction.cautions import note_adapted, note_unlike, on_rates, on_stage, unlike_training, warn_of_unused
+from medvid.prediction.cautions import (
+    calibration_notes,
+    note_adapted,
+    note_unlike,
+    on_rates,
+    on_stage,
+    unlike_training,
+    warn_of_unused,
+)
 from medvid.prediction.loading import Loaded, load, unused_calibrations
 from medvid.prediction.outcome import Prediction, draw_stills, gather_masks
 from medvid.prediction.studies import describe_pooling, use_pooling, warn_of_other_views
@@ -39,7 +47,7 @@ from medvid_core.errors import ConfigError, DataError, report_failed
 from medvid_core.inference._blocks import TrackedBlocks
 from medvid_core.inference._seam import choose_adaptation
 from medvid_core.inference.answers import unread_clips, with_truth
-from medvid_core.inference.calibration import Decision, calibrated, calibration_notes, uncalibrated
+from medvid_core.inference.calibration import Decision, calibrated, uncalibrated
 from medvid_core.inference.ensemble import Ensemble
 from medvid_core.inference.pooling import merge_into_studies
 from medvid_core.inference.prompted import Pointing, Prompts

@@ -52,7 +52,6 @@ from .sampling import ChosenClip as ChosenClip
 from .sampling import ClipKey as ClipKey
 from .sampling import list_labelled_frames as list_labelled_frames
 from .sampling import spread_starts as spread_starts
-from .streams import plan_steps as plan_steps
 from .transforms import fractions as fractions
 from .transforms import normalise as normalise
 from .transforms import positions as positions

@@ -10,9 +10,8 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from medvid_core.errors import few
 from medvid_core.models.build import describe
-from medvid_core.models.info import ModelInfo, answers_for
+from medvid_core.models.info import ModelInfo
 from medvid_core.tasks import task_of
 
 
@@ -85,15 +84,3 @@ def uncalibrated(model: nn.Module) -> nn.Module:
     plain = copy.copy(model)
     plain.medvid = replace(describe(model), calibration=())  # type: ignore[assignment]
     return plain
-
-
-def calibration_notes(info: ModelInfo, answers: str = "") -> list[str]:
-    """Say that probabilities are calibrated; ``answers``: what is predicted now, if the model's pooling is not used."""
-    now, pooled = answers or answers_for(info.pooling), info.pooling and not answers
-    return [
-        f"{fit.output} was calibrated on {fit.cases}"
-        + (f", but no fit was possible for {few(fit.unfitted)}" if fit.unfitted else "")
-        + ("" if fit.answers == now else f". These were {fit.answers}: for {now}, the calibration may not hold")
-        + (". The answers shown for a study's videos and views are not calibrated" if pooled else "")
-        for fit in info.calibration
-    ]

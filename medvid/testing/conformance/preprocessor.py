@@ -10,6 +10,7 @@ import pytest
 import torch
 from torch import Tensor
 
+from medvid.cohort._steps import plan_steps
 from medvid.cohort.preparation import Preparation, PreparedCases
 from medvid.system.devices import create_accelerator
 from medvid.testing.samples import make_sample, make_walk
@@ -18,7 +19,6 @@ from medvid.testing.worker import RunElsewhere
 from medvid_core.config.sections import build_section
 from medvid_core.data.cases import Case, Sample
 from medvid_core.data.readers import read_images, read_stream
-from medvid_core.data.streams import plan_steps
 from medvid_core.plugins import Registry
 from medvid_core.runtime.progress import Progress
 from medvid_core.specs import PreprocessorSpec, resolve

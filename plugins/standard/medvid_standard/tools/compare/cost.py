@@ -25,11 +25,11 @@ import psutil
 import torch
 from torch import nn
 
-from medvid.cohort import index_data, plan_preparation, streams_at_hand
+from medvid.cohort import index_data, plan_preparation, plan_steps, streams_at_hand
 from medvid.prediction import Predictor
 from medvid.settings import compose
 from medvid.system import Share, create_accelerator, measure_process_peak_mib
-from medvid_core.data import Batch, ClipPlan, Sample, collate, plan_steps, to_device
+from medvid_core.data import Batch, ClipPlan, Sample, collate, to_device
 from medvid_core.io import parse_json
 from medvid_core.plugins import registry
 from medvid_core.runs import StoredRun
