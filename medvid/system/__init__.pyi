@@ -1,5 +1,6 @@
 """What other packages may import. Each name is loaded when it is first used."""
 
+from ._private import open_private_folder as open_private_folder
 from ._threads import Share as Share
 from .devices import choose_backends as choose_backends
 from .devices import create_accelerator as create_accelerator

@@ -10,9 +10,8 @@ import gc
 import itertools
 import math
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
-from pathlib import Path
 
 import torch
 from accelerate.utils import convert_to_fp32
@@ -20,6 +19,7 @@ from torch import Tensor, nn
 
 from medvid.own._probing import leave_no_trace
 from medvid.system._memory import peak_bytes
+from medvid.system._private import open_private_folder
 from medvid.training._trial_session import build_trial_session
 from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.data.batches import collate, expand_batch, to_device
@@ -27,7 +27,6 @@ from medvid_core.data.cases import Batch, Case
 from medvid_core.data.loader import ClipPlan
 from medvid_core.data.training_clips import TrainingClips, build_loader, choose_worker_count, start_loader
 from medvid_core.errors import is_out_of_memory
-from medvid_core.io.files import scratch
 from medvid_core.runtime.estimate import Clock, read_steady_clock
 from medvid_core.runtime.kernels import cuda_kernels
 from medvid_core.training.optim import update_average
@@ -88,12 +87,8 @@ class TrialStep:
 
 def rehearse(composed: ResolvedConfig, cases: Sequence[Case], seconds: float) -> dict[str, float]:
     """Return what a run with these settings costs on this machine; see `PlanRequest.rehearse`."""
-    if cache := Path(composed.config.cache).expanduser() if composed.config.cache else None:
-        cache.mkdir(parents=True, exist_ok=True)  # patients' frames stay on the disk that the user has chosen
     try:
-        with leave_no_trace(), scratch(cache) as folder:
-            with suppress(OSError):  # not every file system has permissions
-                folder.chmod(0o700)
+        with leave_no_trace(), open_private_folder(composed.config.cache) as folder:
             train = replace(composed.config.train, save="all", compile=False)
             composed = replace(composed, config=replace(composed.config, cache=str(folder), train=train))
             return dict(_measure(build_trial_session(composed, cases), seconds))

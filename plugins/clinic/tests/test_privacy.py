@@ -6,12 +6,15 @@ import base64
 import gzip
 import hashlib
 import importlib.util
+import inspect
 import io
 import os
 import re
 import shlex
 import shutil
 import tarfile
+import tempfile
+import traceback
 from dataclasses import replace
 from pathlib import Path
 
@@ -64,6 +67,7 @@ PICTURES = {
 
 OTHERS = {
     "train --resume cnn": 0,
+    f"train {GAIT} --data lists/manifest.csv {TINY} evaluate.changed_cases=1 evaluate.overlays=0 --out prepared": 0,
     "train --model cnn --data ../export": 2,
     "data check ../export": 1,
     "report cnn": 0,
@@ -206,6 +210,28 @@ def pictures(content: bytes):
             yield from pictures(base64.b64decode(inside))
 
 
+def add_cache(line: str) -> str:
+    """Choose a cache for the commands that would otherwise keep decoded frames in the temporary folder."""
+    takes_one = line.startswith(("train", "evaluate", "cv", "pretrain")) and "--resume" not in line
+    return f"{line} cache=cache/chosen" if takes_one else line
+
+
+@pytest.fixture
+def temporary_users(monkeypatch):
+    """The functions of medvid that ask for the system's temporary folder, with the helpers between left out."""
+    users, find = set(), tempfile.gettempdir
+    helpers = ("tempfile", "contextlib", "medvid_core.io.files", "medvid.system._private")
+
+    def record():
+        frames = (frame for frame, _ in traceback.walk_stack(inspect.currentframe().f_back))
+        user = next(frame for frame in frames if frame.f_globals["__name__"] not in helpers)
+        users.add(f"{user.f_globals['__name__']}.{user.f_code.co_name}")
+        return find()
+
+    monkeypatch.setattr(tempfile, "gettempdir", record)
+    return lambda: {user for user in users if user.startswith("medvid")}
+
+
 @pytest.fixture
 def run(hospital, tmp_path, monkeypatch, capfd):
     """Collect the export; return what runs commands in a folder that also gets all caches and ``terminal.log``."""
@@ -216,7 +242,7 @@ def run(hospital, tmp_path, monkeypatch, capfd):
         for line, expected in lines.items():
             code = 0
             try:
-                main(shlex.split(line))
+                main(shlex.split(add_cache(line)))
             except SystemExit as stop:
                 code = stop.code
             said = "".join(capfd.readouterr())
@@ -260,8 +286,10 @@ def write_page(root: Path) -> None:
 
 
 @pytest.mark.slow
-def test_no_output_identifies_anyone(run, tmp_path, caplog, recwarn):
+def test_no_output_identifies_anyone_and_no_picture_leaves_the_cache(temporary_users, run, tmp_path, caplog, recwarn):
     run(PICTURES | OTHERS)
+    assert '"changes"' in Path("prepared/run.json").read_text("utf-8")
+    assert temporary_users() == {"medvid_deploy.publish.push.push"}  # it holds only what is to be published
     write_page(tmp_path)
     clara = tmp_path / "export/Later/FAKE_CLARA.dcm"
     search = Search(tmp_path)

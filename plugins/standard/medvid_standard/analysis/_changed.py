@@ -6,7 +6,6 @@ The main process does this alone, while it writes the report. So no failure here
 from __future__ import annotations
 
 import math
-import tempfile
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
@@ -16,6 +15,7 @@ from typing import Any
 
 import numpy as np
 
+from medvid.system import open_private_folder
 from medvid_core.data import Case
 from medvid_core.errors import DataError
 from medvid_core.evaluation import CaseRow, Scored, score_cases, set_alarms
@@ -105,8 +105,8 @@ def _compare_changes(scored: Scored) -> dict[str, Any]:
 
 def _score_under(scored: Scored, cases: Sequence[Case], name: str) -> dict[str, CaseRow]:
     """Score cases under one change. What is cached for them is never needed again, so it goes to a scratch folder."""
-    with tempfile.TemporaryDirectory(prefix="medvid-changed-", ignore_cleanup_errors=True) as scratch:
-        changed = []
+    with open_private_folder(scored.scorer.clips.cache) as folder:
+        changed, scratch = [], str(folder)
         for seed, case in enumerate(cases):
             change = partial(change_case, name=name, seed=seed)
             with suppress(DataError):  # the case counts as unanswered

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any
 
 import psutil
 
+from medvid.system import open_private_folder
 from medvid_core.config import RunConfig
 from medvid_core.data import Case
-from medvid_core.io import scratch
 from medvid_standard.feeding.budget import GB, RESERVE, Budget
 from medvid_standard.feeding.cache import DiskCache, is_stored
 from medvid_standard.janitor import remove_after_exit
@@ -70,11 +70,8 @@ def _open(
         OSError: there is no disk with room that can be written to.
     """
     parent = Path(config.cache).expanduser().absolute() if config.cache else _temporary_disk()
-    parent.mkdir(parents=True, exist_ok=True)
     last = held.enter_context(ExitStack())
-    outer = held.enter_context(scratch(parent))  # before measuring, since it removes what killed runs have left
-    with suppress(OSError):  # not every file system has permissions
-        outer.chmod(0o700)
+    outer = held.enter_context(open_private_folder(parent))  # before measuring: it removes what killed runs have left
     free, asked = shutil.disk_usage(outer).free, config.train.cache_gb
     size = int(min(free - RESERVE, min(free / 2, _free_on_windows(outer) / 2, MOST) if asked is None else asked * GB))
     if free <= RESERVE:

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING
 import psutil
 import torch
 
-from medvid.system import Share
+from medvid.system import Share, open_private_folder
 from medvid_core.data import Case
-from medvid_core.io import parse_json, scratch
+from medvid_core.io import parse_json
 from medvid_standard.prepare.cache import Cache
 from medvid_standard.prepare.stages import prepare_case
 
@@ -54,7 +54,7 @@ def helped(cases: Sequence[Case], preparation: Staged, root: Path, count: int) -
     held = ExitStack()
     # OSError: the disk is full, or there is no memory left; the others: a stage was defined inside a function
     with suppress(OSError, pickle.PicklingError, AttributeError, TypeError):
-        folder = held.enter_context(scratch())
+        folder = held.enter_context(open_private_folder(root))
         work = folder / "work"
         work.write_bytes(pickle.dumps(sys.path) + pickle.dumps((list(cases), preparation, root)))
         for number in range(1, count + 1):

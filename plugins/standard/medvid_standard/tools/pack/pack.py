@@ -290,10 +290,12 @@ def _is_complete(root: str, shard: Shard) -> bool:
 
 
 def _write_shard(root: str, shard: Shard, index: Index) -> dict[str, str]:
-    """Make a shard in the temporary folder, and store it unless it is empty; return why cases were left out."""
+    """Make a shard in a file without a name, and store it unless it is empty; return why cases were left out."""
     rows, failed, bare = [], {}, {case.case_id for case in index.unlabelled}
     videos = shard.videos()  # before they are read
-    with tempfile.TemporaryFile() as tar:  # a kill leaves nothing of it
+    if folder := None if "://" in root else Path(root).expanduser():  # the pictures stay on the disk of their shard
+        folder.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryFile(dir=folder, prefix=".") as tar:  # a kill leaves nothing of it
         for key, case in enumerate(shard.cases, shard.first):
             try:
                 if case.case_id in bare:
