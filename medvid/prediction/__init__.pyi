@@ -1,6 +1,7 @@
 """What other packages may import. Each name is loaded when it is first used."""
 
 from ._positions import depends_on_position as depends_on_position
+from .cautions import LEAST_CONFIDENCE as LEAST_CONFIDENCE
 from .cautions import note_adapted as note_adapted
 from .cautions import unlike_in as unlike_in
 from .cautions import unlike_training as unlike_training

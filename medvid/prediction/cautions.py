@@ -9,16 +9,21 @@ from dataclasses import replace
 from itertools import zip_longest
 from typing import TYPE_CHECKING
 
+from medvid_core.arrays import Floats
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data._adaptation import Adaptation
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError, counted, few
+from medvid_core.inference.windows import CONFIDENCE
 from medvid_core.models.info import ModelInfo, answers_for
 from medvid_core.plugins import registry
 from medvid_core.tasks import task_of
 
 if TYPE_CHECKING:
     from torch import nn
+
+LEAST_CONFIDENCE = 0.5
+"""A point with less confidence is doubtful."""
 
 
 def unlike_in(aspects: Sequence[str], what: str = "The video") -> str:
@@ -58,6 +63,13 @@ def warn_of_unused(info: ModelInfo, case: Case, clip: ClipConfig, adaptations: S
             answers = registry().manager.hook.medvid_cautions(model=info, video=video, adapts=adapts)
             cautions += [caution for answer in answers for caution in answer]
     return list(dict.fromkeys(cautions))
+
+
+def warn_of_points(predicted: Mapping[str, Floats]) -> str:
+    """Return the caution for predictions with a doubtful point; empty for any others."""
+    if not any((values < LEAST_CONFIDENCE).any() for name, values in predicted.items() if name.endswith(CONFIDENCE)):
+        return ""
+    return "In some frames, a point has a low confidence: it may be out of view, or in the wrong place."
 
 
 def note_unlike(caution: str) -> str:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from PIL import Image
 
+from medvid.prediction._doubts import tabulate_quality
 from medvid.prediction.colours import palette
 from medvid_core.data._adaptation import Adaptation
 from medvid_core.data.cases import Array, Case
@@ -22,7 +23,7 @@ from medvid_core.inference._blocks import Quality
 from medvid_core.inference.answers import case_columns, frame_columns
 from medvid_core.inference.calibration import Decision
 from medvid_core.inference.threads import map_behind, while_wanted
-from medvid_core.inference.windows import FrameBlock
+from medvid_core.inference.windows import CONFIDENCE, FrameBlock
 from medvid_core.metrics.base import Floats, Integers, ScoredCase
 from medvid_core.metrics.pixels import count_values
 from medvid_core.plugins import registry
@@ -31,6 +32,8 @@ from medvid_core.tasks import masks_of, task_of, without_masks
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
+
+    from medvid.prediction.plotting import Events
 
 _SHOWN, _SIDE = 4, 192
 """Number of frames that a notebook shows, and their longer side in pixels."""
@@ -90,7 +93,11 @@ class Prediction:
         """Return a copy with what the plugins measure in the masks; see the hook ``medvid_measure``."""
         doubt = self.quality.doubt if self.quality else ""
         answers = registry().manager.hook.medvid_measure(
-            case=self.case, output=masks_of(self.outputs), read_mask=read_mask, unlike=doubt or unlike
+            case=self.case,
+            output=masks_of(self.outputs),
+            read_mask=read_mask,
+            unlike=doubt or unlike,
+            quality=self.quality,
         )
         columns = {name: value for answer in answers for name, value in answer.items() if name != "findings"}
         findings = tuple(answer["findings"] for answer in answers if "findings" in answer)
@@ -101,7 +108,29 @@ class Prediction:
         from medvid.prediction.plotting import plot_prediction
 
         lines = [*(f"{name}: {value:.4g}" for name, value in self.numbers.items()), *self.findings, *self.cautions]
-        return plot_prediction(lines, self.stills or {}, self._collect_curves(), self.probabilities)
+        return plot_prediction(
+            lines, self.stills or {}, self._collect_curves(), self.probabilities, self._find_events()
+        )
+
+    def plot_curves(self) -> Figure:
+        """Draw only the curves over time, with the doubtful frames and the two that give the ejection fraction."""
+        from medvid.prediction.plotting import plot_prediction
+
+        return plot_prediction((), {}, self._collect_curves(), {}, self._find_events())
+
+    def _find_events(self) -> Events:
+        from medvid.prediction.plotting import Events
+
+        found, names = self.measurements, ("end_diastole", "end_systole")
+        ends = {name.replace("_", " "): found[f"{name}_frame"] for name in names if f"{name}_frame" in found}
+        cuts = self.quality.classes[0].cuts if self.quality and self.quality.classes else ()
+        return Events(ends, self.doubtful_frames, cuts)
+
+    @property
+    def doubtful_frames(self) -> list[int]:
+        """The frames in which the mask of some class should not be trusted."""
+        doubts = tabulate_quality(self.quality, list(self.areas)).get("doubt", ())
+        return [frame for frame, doubt in enumerate(doubts) if doubt]
 
     def _collect_curves(self) -> dict[str, Mapping[str, Floats]]:
         """Return the label of each axis over time, with its curves by name."""
@@ -152,6 +181,12 @@ class Prediction:
         return {o.name: values for o, values in self._arrays("frame") if task_of(o).located}
 
     @property
+    def confidence(self) -> dict[str, Floats]:
+        """The confidence in each of `points`, [T,K], from 0 to 1. A network that gives no maps has none."""
+        found = self.scored.predicted if self.scored else {}
+        return {name: found[name + CONFIDENCE][..., 0] for name in self.points if name + CONFIDENCE in found}
+
+    @property
     def frame_index(self) -> Sequence[int]:
         """The number of each frame in the video that was given; a preprocessor may leave some out."""
         return self.case.source_frames or range(self.case.frames)
@@ -161,6 +196,7 @@ class Prediction:
         """The video's row of ``prediction.csv``."""
         row: dict[str, Any] = {"case_id": self.case.case_id, "frames": self.case.frames}
         row |= self.quality.columns if self.quality else {}
+        row |= {"doubtful_frames": len(self.doubtful_frames)} if self.quality and self.quality.classes else {}
         for name, area in self._count_pixels().items():
             shown = area[area > 0]
             row |= {f"frames/{name}": len(shown), f"pixels/{name}": round(float(shown.mean()), 1) if len(shown) else 0}
@@ -179,7 +215,10 @@ class Prediction:
         if not (areas := self._area_columns()):
             return rows
         rows = rows or [self._identify_frame(frame) for frame in range(self.case.frames)]
-        return [row | {name: float(area[frame]) for name, area in areas.items()} for frame, row in enumerate(rows)]
+        columns = {name: area.tolist() for name, area in areas.items()} | tabulate_quality(
+            self.quality, list(self.areas)
+        )
+        return [row | {name: cells[frame] for name, cells in columns.items()} for frame, row in enumerate(rows)]
 
     def _identify_frame(self, frame: int) -> dict[str, Any]:
         case = self.case

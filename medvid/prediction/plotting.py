@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import io
+import itertools
 import textwrap
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 import matplotlib
+from matplotlib.artist import Artist
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from PIL import Image
@@ -16,6 +19,14 @@ from medvid_core.arrays import Floats
 
 MOST_NAMES = 12
 """A legend or a bar chart names at most this many classes."""
+
+
+class Events(NamedTuple):
+    """What is marked on the curves: some frames by name, the doubtful frames, and those that begin a stretch."""
+
+    named: Mapping[str, int]
+    doubtful: Sequence[int]
+    cuts: Sequence[int]
 
 
 class PredictionFigure(Figure):
@@ -32,10 +43,13 @@ def plot_prediction(
     stills: Mapping[int, bytes],
     curves: Mapping[str, Mapping[str, Floats]],
     answers: Mapping[str, Mapping[str, float]],
+    events: Events | None = None,
 ) -> Figure:
     """Return a figure with some lines of text, a row of stills, curves over the frames, and bars of probabilities."""
     count = max(1, bool(stills) + len(curves) + len(answers))
-    figure = PredictionFigure(figsize=(8, 0.8 + 2.3 * count), layout="constrained")
+    figure = PredictionFigure(
+        figsize=(8, 0.8 + 2.3 * count) if lines or stills or answers else (6, 2.2 * count), layout="constrained"
+    )
     grid = figure.add_gridspec(count, 1)
     rows = (grid[number] for number in range(count))
     if stills:
@@ -45,7 +59,7 @@ def plot_prediction(
             axes.imshow(Image.open(io.BytesIO(still)))
             axes.set_axis_off()
     for label, values in curves.items():
-        _draw_curves(figure.add_subplot(next(rows), ylabel=label), values)
+        _draw_curves(figure.add_subplot(next(rows), ylabel=label), values, events or Events({}, (), ()))
     for name, probabilities in answers.items():
         likeliest = dict(sorted(probabilities.items(), key=lambda item: item[1])[-MOST_NAMES:])
         axes = figure.add_subplot(next(rows), xlabel=f"probability of {name}", xlim=(0, 1))
@@ -55,7 +69,7 @@ def plot_prediction(
     return figure
 
 
-def _draw_curves(axes: Axes, curves: Mapping[str, Floats]) -> None:
+def _draw_curves(axes: Axes, curves: Mapping[str, Floats], events: Events) -> None:
     colours = palette(len(curves) + 1)[1:]
     marker = "." if max(map(len, curves.values())) <= 60 else ""
     lines = [
@@ -64,4 +78,18 @@ def _draw_curves(axes: Axes, curves: Mapping[str, Floats]) -> None:
     ]
     axes.set_xlabel("frame")
     axes.locator_params(axis="x", integer=True)
-    axes.legend(lines[:MOST_NAMES], list(curves)[:MOST_NAMES], loc="upper left", bbox_to_anchor=(1, 1), frameon=False)
+    legend = dict(zip(list(curves)[:MOST_NAMES], lines, strict=False)) | _mark_events(axes, events)
+    axes.legend(legend.values(), legend.keys(), loc="upper left", bbox_to_anchor=(1, 1), frameon=False)
+
+
+def _mark_events(axes: Axes, events: Events) -> dict[str, Artist]:
+    """Draw the events, and return an example of each kind by its name."""
+    marks: dict[str, Artist] = {}
+    for (name, frame), style in zip(events.named.items(), ("--", ":"), strict=False):
+        marks[f"{name} ({frame})"] = axes.axvline(frame, color="black", linestyle=style, linewidth=1)
+    for _, run in itertools.groupby(enumerate(events.doubtful), lambda pair: pair[1] - pair[0]):
+        frames = [frame for _, frame in run]
+        marks["doubtful"] = axes.axvspan(frames[0] - 0.5, frames[-1] + 0.5, color="tab:red", alpha=0.15, linewidth=0)
+    for frame in events.cuts:
+        marks["the picture changes"] = axes.axvline(frame - 0.5, color="grey", linewidth=2)
+    return marks

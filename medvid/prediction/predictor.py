@@ -28,6 +28,7 @@ from medvid.prediction.cautions import (
     on_rates,
     on_stage,
     unlike_training,
+    warn_of_points,
     warn_of_unused,
 )
 from medvid.prediction.loading import Loaded, load, unused_calibrations
@@ -37,6 +38,7 @@ from medvid.prediction.videos import Opened, open_videos, prepared
 from medvid.settings._adapt import parse_clip_settings
 from medvid.settings.datasets import check_words
 from medvid.settings.parsing import GivenSettings, to_words
+from medvid.system._private import open_private_folder
 from medvid.system.devices import choose_backends, create_accelerator, create_local_accelerator
 from medvid.system.header import scan_lines
 from medvid.system.open_files import release_files
@@ -52,7 +54,7 @@ from medvid_core.inference.ensemble import Ensemble
 from medvid_core.inference.pooling import merge_into_studies
 from medvid_core.inference.prompted import Pointing, Prompts
 from medvid_core.inference.windows import FrameBlock, Windows, predict_case, segment_case, stream_step
-from medvid_core.io.files import safe_names, scratch
+from medvid_core.io.files import safe_names
 from medvid_core.metrics.base import Integers
 from medvid_core.models.build import describe
 from medvid_core.models.info import POSITION_CAUTION, SYNTHETIC, ModelInfo, answers_for
@@ -179,7 +181,7 @@ class Predictor:
             for module in filter(lambda each: each.training, self.model.modules()):  # its owner went on training it
                 stack.callback(setattr, module, "training", True)
             self.model.eval()
-            folder = stack.enter_context(scratch())
+            folder = stack.enter_context(open_private_folder(cache))
             stack.callback(release_files)
             given = frames if isinstance(frames, os.PathLike | str) else [stack.enter_context(as_case(frames))]
             videos = alone.open(given, settings=settings, overlap=overlap, cache=cache or folder / "cache")
@@ -394,7 +396,8 @@ class Predictor:
         if quality and not others:  # the estimate speaks only for masks
             notes, differs = [*notes, note_unlike(differs)], ""
         cautions = tuple(filter(None, [differs, quality.caution if quality else ""]))
-        unused = tuple(warn_of_unused(self.info, case, windows.clip, adaptations))
+        of_points = filter(None, [warn_of_points(scored.predicted) if scored else ""])
+        unused = (*warn_of_unused(self.info, case, windows.clip, adaptations), *of_points)
         found = Prediction(
             case=case,
             outputs=self.info.outputs,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
@@ -23,6 +23,9 @@ class Adaptation:
         source_size: the height and width of the video; needed with ``matrix``.
         outline: the corners (x, y) of the polygon in the video outside which masks are background; empty for none.
         clip: values for ``stride`` and ``size`` that replace the model's own.
+        stretches: if the picture changes, an adaptation for each stretch of the video, in order. Masks and points are
+            then predicted as if each stretch were a video. The other attributes serve whatever needs the whole video.
+        frames: for one of these, the frames of its stretch. Its streams hold only these, and must replace all others.
     """
 
     steps: tuple[str, ...] = ()
@@ -31,11 +34,18 @@ class Adaptation:
     source_size: tuple[int, int] = (0, 0)
     outline: tuple[Point, ...] = ()
     clip: Mapping[str, Any] = field(default_factory=dict)
+    stretches: tuple[Adaptation, ...] = ()
+    frames: range = range(0)
 
     @property
     def summary(self) -> str:
         """The steps as a list in words; empty if there are none."""
         return " and ".join(filter(None, (", ".join(self.steps[:-1]), *self.steps[-1:])))
+
+    def shorten(self, video: Case) -> Case:
+        """Return the video with the length and the times of this stretch. `apply` then gives it the frames."""
+        times_s = video.times_s[self.frames.start : self.frames.stop]
+        return replace_fields(video, frames=len(self.frames), times_s=times_s) if self.frames else video
 
     def apply(self, video: Case) -> Case:
         """Return the video as the network sees it. Its masks and points are dropped, since they may no longer fit."""
@@ -52,4 +62,6 @@ class Adaptation:
 
     def to_dict(self) -> dict[str, Any]:
         """Return plain data for a record. The streams are left out, since their paths may name a patient."""
-        return {each.name: getattr(self, each.name) for each in fields(self) if each.name != "streams"}
+        data = {name: getattr(self, name) for name in ("steps", "matrix", "source_size", "outline", "clip")}
+        stretches = [{"first_frame": each.frames.start, **each.to_dict()} for each in self.stretches]
+        return data | ({"stretches": stretches} if stretches else {})

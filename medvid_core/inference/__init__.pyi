@@ -1,5 +1,6 @@
 """What other packages may import. Each name is loaded when it is first used."""
 
+from ._blocks import Estimate as Estimate
 from ._blocks import Quality as Quality
 from ._seam import Judge as Judge
 from ._seam import Preview as Preview
@@ -12,6 +13,7 @@ from .cutting import Windows as Windows
 from .pooling import merge_into_studies as merge_into_studies
 from .results import Predicted as Predicted
 from .results import Request as Request
+from .windows import CONFIDENCE as CONFIDENCE
 from .windows import Answers as Answers
 from .windows import Blend as Blend
 from .windows import FrameBlock as FrameBlock

@@ -54,16 +54,18 @@ class Preview:
         return self._begin(adaptation)[0]
 
     def segment_spread(self, adaptation: Adaptation) -> list[FrameBlock]:
-        """Return the masks of a few windows that are spread over the video."""
+        """Return the masks of a few windows that are spread over the video, or over the adaptation's stretch."""
         windows = self._windows.with_adaptation(adaptation)
-        starts = windows.starts(self._video.frames)
-        if len(starts) <= min(_SPREAD, windows.batch_size):
+        starts = windows.starts(len(adaptation.frames) or self._video.frames)
+        if len(starts) <= min(_SPREAD, windows.batch_size) and not adaptation.frames:
             return [self.segment_start(adaptation)]
         only = sorted({starts[len(starts) * (2 * number + 1) // (2 * _SPREAD)] for number in range(_SPREAD)})
         return list(self._segment(replace(windows, only=tuple(only))))
 
     def segment_all(self, adaptation: Adaptation) -> Iterator[FrameBlock]:
-        """Return all masks, and drop what was begun with other adaptations."""
+        """Return all masks, and drop what was begun with other adaptations. No state passes between stretches."""
+        if adaptation.stretches:
+            return itertools.chain.from_iterable(map(self.segment_all, adaptation.stretches))
         first, rest = self._begin(adaptation)
         self._begun.clear()
         return itertools.chain(iter([first]), rest)
@@ -107,14 +109,15 @@ def _find_description(model: nn.Module, windows: Windows) -> ModelInfo | None:
 
 def restore_block(block: FrameBlock, adaptation: Adaptation) -> FrameBlock:
     """Return the block for an upright rectangle of the video, with background wherever the network saw nothing."""
-    if not adaptation.matrix and not adaptation.outline:
+    own = next((each for each in adaptation.stretches if block.frames[0] in each.frames), adaptation)
+    if not own.matrix and not own.outline:
         return replace(block, adaptation=adaptation)
     maps = block.probabilities
     box, size = _find_seen_box(block)
     affine = crop_affine(box, size)
     grid = make_grid(block.affine @ affine.inverse(), size, maps.shape[-2:])
     maps = F.grid_sample(maps, grid.expand(len(maps), -1, -1, -1), padding_mode="border", align_corners=False)
-    seen = (grid.abs() <= 1).all(-1) & _fill_outline(adaptation, affine, size)
+    seen = (grid.abs() <= 1).all(-1) & _fill_outline(own, affine, size)
     background = torch.zeros(maps.shape[1], 1, 1)
     background[0] = float(len(background) > 1)
     maps = torch.where(seen, maps, background).contiguous()

@@ -10,7 +10,7 @@ import numpy as np
 from torch import Tensor
 
 from medvid_core.data.cases import Case
-from medvid_core.inference.windows import UNCALIBRATED
+from medvid_core.inference.windows import CONFIDENCE, UNCALIBRATED
 from medvid_core.metrics.base import (
     Floats,
     ScoredCase,
@@ -91,6 +91,10 @@ def frame_columns(case: ScoredCase, outputs: Sequence[OutputSpec]) -> list[dict[
         true = case.true_frames.get(name, np.full(len(predicted), math.nan))
         for row, value, known in zip(rows, predicted, true, strict=True):
             row |= task_of(output).frame_columns(output, value, known)
+        for row, rated in zip(rows, case.predicted.get(name + CONFIDENCE, ()), strict=False):
+            row |= zip(
+                (f"confidence/{name}/{each}" for each in output.classes), rated[:, 0].round(3).tolist(), strict=True
+            )
     return rows
 
 

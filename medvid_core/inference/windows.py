@@ -8,7 +8,7 @@ first adapt the video to the form of the training videos, and answer in the vide
 from __future__ import annotations
 
 import itertools
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -18,6 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from medvid_core.contract import Outputs, describe_batch_on_error
+from medvid_core.data._adaptation import Adaptation
 from medvid_core.data.batches import collate, select_clips, to_device
 from medvid_core.data.cases import Batch, Case
 from medvid_core.data.sampling import window
@@ -39,6 +40,9 @@ from medvid_core.tasks import task_of
 
 UNCALIBRATED = ":uncalibrated"
 """After the name of a calibrated output: its probabilities before calibration."""
+
+CONFIDENCE = ":confidence"
+"""After the name of an output of frames: what `Task.rate` says about its values."""
 
 _Keep = Callable[[Mapping[str, Tensor]], Mapping[str, Tensor]]
 
@@ -95,9 +99,10 @@ def segment_case(
         raise ConfigError(f"Output {output.name!r} is a {output.task}; this is for segmentation.")
     if prompts is None and get_temporal_stage(model, windows):  # the network itself sees each frame alone
         windows = replace(windows, clips=replace(windows.clips, config=replace(windows.clip, frames=1, overlap=0)))
-    preview = Preview(partial(_segment_by_all, model, output, case, prompts), case, windows)
+    preview = Preview(partial(_segment_stretch, model, output, case, prompts), case, windows)
     needs_all_windows = prompts is not None or tracks(model[0] if isinstance(model, Ensemble) else model, None)
     adaptation = choose_adaptation(model, case, windows, None if needs_all_windows else preview)
+    adaptation = replace(adaptation, stretches=()) if needs_all_windows or windows.only else adaptation
     for block in judge_blocks(model, case, windows, preview.segment_all(adaptation)):
         yield restore_block(block, adaptation)
 
@@ -106,6 +111,15 @@ def get_temporal_stage(model: nn.Module, windows: Windows) -> Any:
     """Return the network's ``temporal_stage`` (see `ModelSpec`) if it is to follow the whole video; otherwise None."""
     stage = getattr(model[0] if isinstance(model, Ensemble) else model, "temporal_stage", None)
     return stage if hasattr(stage, "follow_video") and windows.clip.blend == "mean" and not windows.only else None
+
+
+def _segment_stretch(
+    model: nn.Module, output: OutputSpec, case: Case, prompts: Prompts | None, windows: Windows
+) -> Iterator[FrameBlock]:
+    """Yield the blocks of the frames that the windows' adaptation covers, under their numbers in the whole video."""
+    adaptation = windows.clips.adaptation or Adaptation()
+    for block in _segment_by_all(model, output, adaptation.shorten(case), prompts, windows):
+        yield replace(block, frames=[adaptation.frames.start + frame for frame in block.frames])
 
 
 def _segment_by_all(
@@ -197,7 +211,12 @@ def predict_case(model: nn.Module, outputs: Sequence[OutputSpec], case: Case, wi
     if isinstance(model, Answers):
         return model.answer(case)
     if not case.clips:
-        windows = windows.with_adaptation(choose_adaptation(model, case, windows))
+        adaptation = choose_adaptation(model, case, windows)
+        if adaptation.stretches and all(task_of(output).located for output in outputs):
+            stretches = ((each.shorten(case), windows.with_adaptation(each)) for each in adaptation.stretches)
+            parts = [predict_case(model, outputs, *stretch) for stretch in stretches]
+            return {name: torch.cat([part[name] for part in parts]) for name in parts[0]}
+        windows = windows.with_adaptation(adaptation)
     if isinstance(model, Ensemble):
         each = [predict_case(one, outputs, case, windows) for one in model]
         shared = [name for name in each[0] if all(name in found for found in each)]  # some may lack a calibration
@@ -242,19 +261,19 @@ def stream_step(model: nn.Module, batch: Batch, state: Any) -> tuple[dict[str, T
 def _windowed(model: nn.Module, outputs: Sequence[OutputSpec], case: Case, windows: Windows) -> dict[str, Tensor]:
     """Return clip values averaged, and frame values blended, over the windows."""
     weights = windows.weights
-    blends = {output.name: Blend() for output in outputs if task_of(output).belongs_to == "frame"}
+    blends = defaultdict[str, Blend](Blend)
     sums: dict[str, Tensor] = {}
     count = 0
     for batch in _batches(model, case, windows, partial(_activated, outputs)):
         count += len(batch.starts)
         for output in outputs:
             values = batch.outputs[output.name]
-            if output.name not in blends:
+            if task_of(output).belongs_to != "frame":
                 sums[output.name] = sums.get(output.name, torch.zeros_like(values[0])) + values.sum(0)
                 continue
-            for start, value, sample in zip(batch.starts, values, batch.samples, strict=True):
-                value = task_of(output).to_recording(value, sample)
-                blends[output.name].add_window(start, value, weights, case.frames, windows.clip.stride)
+            for place, start in enumerate(batch.starts):
+                for name, value in _take_window(output, batch, place).items():
+                    blends[name].add_window(start, value, weights, case.frames, windows.clip.stride)
     found = {name: total / count for name, total in sums.items()}
     for name, blend in blends.items():
         _, values_of_all = blend.pop_before(case.frames)
@@ -268,12 +287,18 @@ def _streamed(model: nn.Module, outputs: Sequence[OutputSpec], case: Case, windo
     found: dict[str, Tensor] = {}
     for batch in _step_through(model, case, windows):
         indices, real = window(batch.starts[0], case.frames, windows.clip)
-        for output, values in zip(outputs, _activated(outputs, batch.outputs).values(), strict=True):
-            values = task_of(output).to_recording(values.cpu()[0], batch.samples[0])
-            if output.name not in found:
-                found[output.name] = values.new_zeros(case.frames, *values.shape[1:])
-            found[output.name][torch.from_numpy(indices[real])] = values
+        batch = _on_host(replace(batch, outputs=_activated(outputs, batch.outputs)))
+        for name, values in (pair for output in outputs for pair in _take_window(output, batch, 0).items()):
+            if name not in found:
+                found[name] = values.new_zeros(case.frames, *values.shape[1:])
+            found[name][torch.from_numpy(indices[real])] = values
     return found
+
+
+def _take_window(output: OutputSpec, batch: WindowBatch, place: int) -> dict[str, Tensor]:
+    """Return one window's values of an output of frames, in the pixels of the recording, and any confidence."""
+    found = {name: values[place] for name, values in batch.outputs.items() if name == output.name + CONFIDENCE}
+    return {output.name: task_of(output).to_recording(batch.outputs[output.name][place], batch.samples[place]), **found}
 
 
 def _step_through(model: nn.Module, case: Case, windows: Windows, rising: bool = False) -> Iterator[WindowBatch]:
@@ -292,7 +317,9 @@ def _step_through(model: nn.Module, case: Case, windows: Windows, rising: bool =
 
 
 def _activated(outputs: Sequence[OutputSpec], raw: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    return {output.name: task_of(output).activate(raw[output.name].float()) for output in outputs}
+    found = {output.name: task_of(output).activate(raw[output.name].float()) for output in outputs}
+    rated = {output.name + CONFIDENCE: task_of(output).rate(raw[output.name].float()) for output in outputs}
+    return found | {name: values for name, values in rated.items() if values is not None}
 
 
 def _batches(

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from medvid_core.config import AugmentConfig, ClipConfig, ResolvedConfig, RunConfig
     from medvid_core.data import Adaptation, Case, FrameCache, Index
     from medvid_core.evaluation import Matching, Scored
-    from medvid_core.inference import Judge, Predicted, Preview
+    from medvid_core.inference import Judge, Predicted, Preview, Quality
     from medvid_core.metrics import ScoredCase
     from medvid_core.models import Calibration, ModelInfo
     from medvid_core.plan import Plan, PlanRequest
@@ -286,16 +286,16 @@ def medvid_form(session: Session, videos: Sequence[Case]) -> Mapping[str, Any]:
 @hookimpl(trylast=True)
 def medvid_adapt(model: ModelInfo, video: Case, preview: Preview | None) -> Adaptation:
     """Match sector, colour, brightness, orientation, scale and frame rate to those of the training videos."""
-    from medvid_standard._adapting.orientation import adapt_and_orient
+    from medvid_standard._adapting.choosing import adapt_video
 
-    return adapt_and_orient(model, video, preview)
+    return adapt_video(model, video, preview)
 
 
 @hookimpl(trylast=True)
 def medvid_judge(model: ModelInfo, video: Case) -> Judge | None:
     """Estimate the Dice of masks from their confidence, shape and steadiness."""
     from medvid_standard._adapting.form import is_in_training
-    from medvid_standard._adapting.quality import MaskJudge
+    from medvid_standard._adapting.judging import MaskJudge
 
     return None if is_in_training(model) else MaskJudge(model, video)
 
@@ -326,12 +326,12 @@ def medvid_cautions(model: ModelInfo, video: Case, adapts: bool) -> list[str]:
 
 @hookimpl
 def medvid_measure(
-    case: Case, output: OutputSpec, read_mask: Callable[[int], Array], unlike: bool | str
+    case: Case, output: OutputSpec, read_mask: Callable[[int], Array], unlike: bool | str, quality: Quality | None
 ) -> dict[str, Any]:
     """Measure the scale of predicted masks, and the left ventricle."""
     from medvid_standard.measuring.predicted import measure_masks
 
-    return measure_masks(case, output, read_mask, unlike)
+    return measure_masks(case, output, read_mask, unlike, quality)
 
 
 @hookimpl(trylast=True)

@@ -79,8 +79,13 @@ def findings_of(predicted: Predicted, cines: Sequence[Cine], names: list[str]) -
         ventricle = [number for number, name in classes.items() if term(name) == term("lv")]
         if len(ventricle) == 1:
             distrust = predicted.doubt or predicted.unlike
-            measured = gate.ventricle(
-                cines[0].declared, lambda n: read_mask(predicted.masks[n]) == ventricle[0], distrust, coded=True
+            measured = gate.measure_cavity(
+                cines[0].declared,
+                lambda n: read_mask(predicted.masks[n]),
+                ventricle[0],
+                distrust,
+                predicted.quality,
+                coded=True,
             )
             found.beat, found.unmeasured = measured.beat.discs.tolist(), str(measured.beat.obstacle)
             found.beat_frames, found.in_pixels = [frame + 1 for frame in measured.beat.frames], not measured.in_mm

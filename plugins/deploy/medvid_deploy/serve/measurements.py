@@ -80,10 +80,12 @@ def ventricle(predicted: Predicted, masks: OutputSpec) -> Any:
     values = [value for value, name in foreground(masks.classes).items() if term(name) == term("lv")]
     if len(values) != 1:
         return None
-    return gate.ventricle(
+    return gate.measure_cavity(
         predicted.case,
-        lambda frame: read_mask(predicted.masks[frame]) == values[0],
+        lambda frame: read_mask(predicted.masks[frame]),
+        values[0],
         predicted.doubt or predicted.unlike,
+        predicted.quality,
     )
 
 

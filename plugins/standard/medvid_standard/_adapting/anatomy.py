@@ -30,11 +30,13 @@ class Anatomy(NamedTuple):
         in_one_piece: those of them that have one piece, and are known anatomy. A second lesion is no stray piece, even
             if no training patient had two.
         is_sided: whether the masks look like those of paired organs, or of one such organ.
+        areas: for each class, the share of each of these frames that it covers.
     """
 
     always: Sequence[int] = ()
     in_one_piece: Sequence[int] = ()
     is_sided: bool = False
+    areas: Sequence[Sequence[float]] = ()
 
 
 def names_sides(outputs: Iterable[OutputSpec]) -> bool:
@@ -60,16 +62,18 @@ def survey_anatomy(videos: Sequence[Case], output: OutputSpec) -> Anatomy:
     whole = [label for label in always if label in known and np.mean(classes[label][0] == 1) >= _NEARLY_ALL]
     others = [measured for label, measured in classes.items() if label not in known]
     has_pair = any(itertools.starmap(_are_paired, itertools.combinations(others, 2)))
-    return Anatomy(always, whole, has_pair or any(map(_keeps_to_one_half, others)))
+    areas = [measured[1].tolist() for measured in classes.values()]
+    return Anatomy(always, whole, has_pair or any(map(_keeps_to_one_half, others)), areas)
 
 
 def _measure_mask(mask: Array) -> tuple[float, ...]:
-    """Return the number of pieces, the area, x and y of the centre, and the share that lies in the left half."""
+    """Return the number of pieces, the share of the frame, x and y of the centre, and the share in the left half."""
     moments = cv2.moments(mask)
     if not (area := moments["m00"]):
         return (0.0,) * 5
     on_left = np.count_nonzero(mask[:, : mask.shape[1] // 2])
-    return cv2.connectedComponents(mask)[0] - 1, area, moments["m10"] / area, moments["m01"] / area, on_left / area
+    pieces = cv2.connectedComponents(mask)[0] - 1
+    return pieces, area / mask.size, moments["m10"] / area, moments["m01"] / area, on_left / area
 
 
 def _keeps_to_one_half(measured: Floats) -> bool:

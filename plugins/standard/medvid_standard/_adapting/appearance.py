@@ -32,6 +32,7 @@ class Appearance:
         is_grey: whether the picture has no colour.
         tone: the grey values, from 0 to 1, at the picture's median and near its brightest.
         moves: whether the picture differs between the frames.
+        is_on_plain_ground: whether most of what surrounds the picture has one grey value, unlike dark tissue.
     """
 
     size: tuple[int, int]
@@ -41,6 +42,7 @@ class Appearance:
     is_grey: bool
     tone: tuple[float, float]
     moves: bool
+    is_on_plain_ground: bool
 
     @property
     def edges(self) -> Floats:
@@ -54,9 +56,10 @@ class Appearance:
         return not self.moves and self.tone[1] - self.tone[0] < 1 / 255
 
 
-def spread_frames(video: Case, count: int) -> list[int]:
-    """Return the numbers of up to ``count`` frames, at uneven steps so that they meet several phases of a beat."""
-    return sorted({int(video.frames * ((number + 0.5) / count) ** 1.15) for number in range(count)})
+def spread_frames(video: Case, count: int, stretch: range | None = None) -> list[int]:
+    """Return up to ``count`` frames of a video or a stretch, at uneven steps that meet several phases of a beat."""
+    frames = stretch or range(video.frames)
+    return sorted({frames[int(len(frames) * ((number + 0.5) / count) ** 1.15)] for number in range(count)})
 
 
 def measure_video(video: Case, frames: Sequence[int], clip: ClipConfig) -> Appearance:
@@ -76,7 +79,8 @@ def measure_frames(frames: Iterable[Array], crop: Box | None = None) -> Appearan
         method = cv2.INTER_AREA if extent.max() > 2 * _SIDE else cv2.INTER_LINEAR
         small.append(cv2.resize(part, reduced.tolist(), interpolation=method))
     levels = [sum(cv2.mean(each)) for each in small]
-    least = 0.6 * sorted(levels)[len(levels) // 2]  # while a video fades in, its lettering would seem to move
+    # While a video fades in, its lettering would seem to move. While the probe is lifted, the picture seems small.
+    least = 0.6 * sorted(levels)[9 * len(levels) // 10]
     small = [each for each, level in zip(small, levels, strict=True) if level >= least]
     grey = np.stack([cv2.cvtColor(each, cv2.COLOR_RGB2GRAY) for each in small])
     picture = find_picture(grey)
@@ -89,6 +93,7 @@ def measure_frames(frames: Iterable[Array], crop: Box | None = None) -> Appearan
     median, bright = np.searchsorted(counts, counts[-1] * np.array([0.5, 0.99])) / 255
     outward = 0.5 * np.sign(picture.outline - picture.outline.mean(0))  # from the centres of pixels to their corners
     calm = [cv2.blur(plane, (3, 3)) for plane in grey]  # the noise of a recording is no movement
+    around = grey[0][~picture.inside]
     return Appearance(
         size=(image.shape[0], image.shape[1]),
         frame=box,
@@ -97,4 +102,5 @@ def measure_frames(frames: Iterable[Array], crop: Box | None = None) -> Appearan
         is_grey=colour < _GREY,
         tone=(float(median), float(bright)),
         moves=bool(np.mean(np.ptp(calm, axis=0)[picture.inside] > _STILL) > 0.002),
+        is_on_plain_ground=bool(around.size and np.median(abs(around - np.median(around))) < 1),
     )

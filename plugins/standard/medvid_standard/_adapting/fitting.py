@@ -23,9 +23,9 @@ from medvid_core.training import Session
 from medvid_standard._adapting.anatomy import survey_anatomy
 from medvid_standard._adapting.appearance import measure_video, spread_frames
 from medvid_standard._adapting.changes import CHANGES, change_case
-from medvid_standard._adapting.form import QualityFit, TrainingForm, summarise_form
+from medvid_standard._adapting.choosing import CLEAR_GAIN
+from medvid_standard._adapting.form import QualityFit, TrainingForm, find_span, summarise_form
 from medvid_standard._adapting.matching import TURNS, Match
-from medvid_standard._adapting.orientation import CLEAR_GAIN
 from medvid_standard._adapting.quality import estimate_dice, measure_symptoms
 from medvid_standard._adapting.reading import harmonise_all
 
@@ -78,6 +78,8 @@ def record_form(session: Session, videos: Sequence[Case]) -> dict[str, Any]:
     anatomy = survey_anatomy(training[:FAMILIAR_CLIPS], scorer.masks)
     trials = Trials(session.network, scorer.masks, scorer.windows, QualityFit(always=anatomy.always))
     form = replace(form, in_one_piece=anatomy.in_one_piece, is_sided=form.is_sided or anatomy.is_sided)
+    areas = {f"area/{label}": find_span(shares) for label, shares in enumerate(anatomy.areas, 1) if max(shares)}
+    form = replace(form, spans=form.spans | areas)
     try:
         form = fit_form(form, trials, training[:most], harmonise_all(info, unseen[:most]), min(most, CHANGED_CLIPS))
     except Exception as error:  # a plugin's code meets unusual videos here, and the run's results are still to come

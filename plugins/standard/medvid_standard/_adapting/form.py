@@ -73,7 +73,8 @@ class TrainingForm:
         turns: which of ``mirror``, ``invert`` and ``transpose`` the network notices, so that trying them can help.
         in_one_piece: the classes of which a mask has only one piece, so that small further pieces are removed.
         spans: the range of each measurement that is known: the picture's `EDGES`, its `TONES`, the frame's `FIELDS`
-            and ``aspect``, the sector's ``tilt``, the share of ``lettering``, and ``fps``.
+            and ``aspect``, the sector's ``tilt``, the share of ``lettering``, ``fps``, and the share
+            ``area/<number>`` of the frame that each class of the masks covers.
         quality: the estimate of the masks' quality.
     """
 
@@ -136,14 +137,12 @@ def summarise_form(videos: Sequence[tuple[Case, Appearance]], outputs: Sequence[
         moves=sum(not look.moves for video, look in videos if video.frames > 2) <= rare,
         is_sided=names_sides(outputs),
         spans={
-            name: _find_span(values)
-            for name, values in columns.items()
-            if 2 * len(values) > len(rows) or name == "tilt"
+            name: find_span(values) for name, values in columns.items() if 2 * len(values) > len(rows) or name == "tilt"
         },
     )
 
 
-def _find_span(values: Sequence[float]) -> Span:
+def find_span(values: Sequence[float]) -> Span:
     """Keep two digits only: the form is published, and an exact value could be traced to one recording."""
     return Span(*(float(f"{each:.2g}") for each in np.quantile(values, (0.01, 0.5, 0.99)).round(4)))
 

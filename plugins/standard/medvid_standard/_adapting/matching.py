@@ -37,17 +37,21 @@ _FIRST_FRAMES, _SPREAD_FRAMES = (0, 3), 12
 _EDGE, _LETTERING, _TILT_DEG, _TONE, _RATIO = 0.07, 0.002, 6.0, 1.15, 1.15
 """How far a video may exceed the training range: three margins, and the factors for tone and for scale or rate."""
 
+_MOST_GAIN = 4.0
+"""A darker picture holds mostly noise."""
+
 _HIDING_MARGIN, _MASK_MARGIN = 1.02, 1.04
 """The factors by which the outline of a sector is widened, since its faint rim is easily missed."""
 
 
-def match_video(info: ModelInfo, video: Case) -> Match:
-    """Measure a video, and compare it with the training videos. DataError: it cannot be read."""
-    first = sorted({min(frame, video.frames - 1) for frame in _FIRST_FRAMES})
+def match_video(info: ModelInfo, video: Case, stretch: range | None = None) -> Match:
+    """Measure a video or one of its stretches, and compare it with the training videos. DataError: it is unreadable."""
+    frames = stretch or range(video.frames)
+    first = sorted({frames[min(place, len(frames) - 1)] for place in _FIRST_FRAMES})
     match = Match(info, video, measure_video(video, first, info.clip_config()))
-    if len(first) == video.frames or not (match.adaptation.streams or match.look.is_blank):
+    if len(first) == len(frames) or not (match.adaptation.streams or match.look.is_blank):
         return match
-    return Match(info, video, measure_video(video, spread_frames(video, _SPREAD_FRAMES), info.clip_config()))
+    return Match(info, video, measure_video(video, spread_frames(video, _SPREAD_FRAMES, frames), info.clip_config()))
 
 
 @dataclass(frozen=True)
@@ -60,6 +64,7 @@ class Match:
         look: its appearance.
         turn: a flip or quarter turn [2,2] of (x, y), applied after the sector is set upright; None for none.
         padding: the factor by which the frame is padded, so that the network sees the structures smaller.
+        is_plain: whether the picture keeps its brightness, and also its place unless there is lettering around it.
     """
 
     info: ModelInfo
@@ -67,6 +72,7 @@ class Match:
     look: Appearance
     turn: Floats | None = None
     padding: float = 1.0
+    is_plain: bool = False
 
     @cached_property
     def form(self) -> TrainingForm:
@@ -168,17 +174,33 @@ class Match:
         spans, edges = self.form.spans, self.look.edges
         if EDGES[0] not in spans or self.info.preprocess:  # a preprocessor chooses the crop itself
             return False
+        has_lettering = self.look.picture.lettering > spans["lettering"].high + _LETTERING
+        if self.is_plain and not has_lettering:
+            return False
         left, top, right, bottom = (spans[name] for name in EDGES)
         if self.form.sector_deg is None:  # only if the picture always filled most of the frame
             least = max(0, right.low - left.high) * max(0, bottom.low - top.high)
-            return bool(least > 0.5 and np.prod(edges[2:] - edges[:2]) < 0.8 * least)
+            return bool(least > 0.5 and np.prod(edges[2:] - edges[:2]) < 0.8 * least) and self._lies_on_screen
         if self.look.picture.inside.all():
             return False
         return bool(
             not all(spans[name].holds(edge, margin=_EDGE) for name, edge in zip(EDGES, edges, strict=True))
-            or self.look.picture.lettering > spans["lettering"].high + _LETTERING
+            or has_lettering
             or np.count_nonzero(self._straightening) > 2
         )
+
+    @property
+    def _lies_on_screen(self) -> bool:
+        """Whether the dark parts are a screen: plain, and either all around, or adding to a picture of usual shape.
+
+        Fluid, a shadow and a lifted probe also darken one side of a picture, but leave the shape of its frame.
+        """
+        frame, edges, aspects = self.look.frame, self.look.edges, self.form.spans["aspect"]
+        whole = frame.width * self.video.shown_aspect / frame.height
+        width, height = edges[2:] - edges[:2]
+        is_surrounded = min(*edges[:2], *(1 - edges[2:])) > _EDGE / 2
+        is_widened = aspects.holds(whole * width / height, _RATIO) and not aspects.holds(whole, _RATIO)
+        return self.look.is_on_plain_ground and (is_surrounded or is_widened)
 
     @cached_property
     def _box(self) -> tuple[Floats, Floats]:
@@ -231,15 +253,19 @@ class Match:
 
     @cached_property
     def _tone(self) -> tuple[float, ...]:
-        """The gain and gamma that give the picture the usual brightness. Labels may depend on it, but outlines not."""
+        """The gain that gives the picture the usual brightness. Labels may depend on it, but outlines not.
+
+        A scanner's gain moves both the median and the brightest values, whereas a lesion or fluid moves only one of
+        them. So the one that asks for the smaller correction decides.
+        """
         spans, outputs = self.form.spans, without_masks(self.info.outputs)
         if TONES[0] not in spans or not self.form.is_grey or not all(task_of(each).located for each in outputs):
             return ()
-        if all(spans[name].holds(value, _TONE, 0.01) for name, value in zip(TONES, self.look.tone, strict=True)):
-            return ()
-        own, usual = np.log(np.maximum([self.look.tone, [spans[name].usual for name in TONES]], 1 / 255))
-        gamma = float(np.clip((np.ptp(usual) + 0.05) / (np.ptp(own) + 0.05), 0.5, 2))
-        return round(min(4.0, math.exp(usual[1] - gamma * own[1])), 3), round(gamma, 3)
+        tones = [(spans[name], value) for name, value in zip(TONES, self.look.tone, strict=True)]
+        least, most = sorted(max(span.usual, 1 / 255) / max(value, 1 / 255) for span, value in tones)
+        gain = least if least > 1 else min(most, 1)
+        is_usual = all(span.holds(value, _TONE, 0.01) for span, value in tones) or 1 / _TONE < gain < _TONE
+        return () if is_usual or self.is_plain else (round(min(gain, _MOST_GAIN), 3), 1.0)
 
     def _widen_outline(self, factor: float) -> tuple[tuple[float, float], ...]:
         if not self._reframes:

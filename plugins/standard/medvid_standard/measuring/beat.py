@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import itertools
 import re
-from collections.abc import Iterable
+import statistics
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -20,6 +21,13 @@ _JUMP, _FASTEST = 0.5, 8.0
 """No heart changes by this share of its largest volume between two frames, and by this many volumes a second."""
 _FAILED, _GAP_S = 0.1, 0.07
 """Frames whose mask has failed are left out, up to this share of a clip and this long in a row."""
+_MOST_FAILED, _MARGIN = 0.5, 2
+"""With more, up to this share, only those beats count that keep this many frames away from them, and from any cut."""
+_SYSTOLE_LIMITS_S, _LONGEST_BEAT_S = (0.13, 0.7), 2.0
+"""The shortest and the longest time from the largest to the smallest volume, and the longest time for a whole beat."""
+_DETOUR, _MOST_NOISE, _FEWEST_FOR_NOISE = 1.6, 0.2, 15
+"""As multiples of the stroke volume, the limits of the way from one end of a beat to the other, and of the median
+second difference. The latter holds only for curves of so many frames."""
 _DENSE_S, _ROUGH = 0.05, 0.6
 """Frames this close resemble their neighbours: their steps have less than this share of the power of white noise."""
 _STEADY = 5
@@ -35,6 +43,8 @@ _NOISE = 0.1
 _LEVEL = 0.65
 """The volume levels off where it changes by less than this share of its fastest change."""
 
+_Ends = tuple[int, int]
+
 
 @dataclass(frozen=True)
 class Beat:
@@ -44,11 +54,13 @@ class Beat:
         frames: their frames, counted from 0; empty if they were not measured.
         discs: their discs [2,DISCS+1], see `medvid_standard.measuring.ventricle.discs`; empty likewise.
         obstacle: why they were not measured.
+        fractions: the ejection fraction, in percent, of each beat among which this one was chosen.
     """
 
     frames: tuple[int, ...]
     discs: Floats
     obstacle: str = ""
+    fractions: tuple[float, ...] = ()
 
 
 def outline(mask: npt.NDArray[np.bool_], pixel: tuple[float, float]) -> tuple[Floats, str]:
@@ -65,32 +77,81 @@ def outline(mask: npt.NDArray[np.bool_], pixel: tuple[float, float]) -> tuple[Fl
     return found, Reason.CUT if along > _CUT * area**0.5 else ""
 
 
-def find_beat(masks: Iterable[npt.NDArray[np.bool_]], pixel: tuple[float, float], seconds: float | None = None) -> Beat:
-    """Find end diastole and end systole, unless too many masks have failed or the clip holds only part of a beat.
+def find_beat(
+    masks: Iterable[npt.NDArray[np.bool_]],
+    pixel: tuple[float, float],
+    seconds: float | None = None,
+    doubts: Sequence[str] = (),
+    cuts: Sequence[int] = (),
+) -> Beat:
+    """Find end diastole and end systole of a typical beat, in the stretch that has the most beats.
 
     Args:
         masks: the cavity [H,W] in every frame.
         pixel: a pixel's height and width.
         seconds: from the first frame to the last; None if unknown.
+        doubts: for each frame, why its mask is not trusted; empty if it is.
+        cuts: the frames with which a further stretch begins.
     """
     outlines = [outline(mask, pixel) for mask in masks]
     measured = np.array([each for each, _ in outlines])
     volumes = np.array([summed_discs(each, each) for each in measured])
-    faults = [fault for _, fault in outlines]
-    interval = (seconds or 0) / max(1, len(volumes) - 1)
-    failed = np.isin(faults, (Reason.MISSING, Reason.PIECES))
-    if not _can_be_left_out(failed, interval):
-        return Beat((), measured[:0], Reason.MISSING if Reason.MISSING in faults else Reason.PIECES)
-    failed |= _spikes(_bridged(volumes, failed), interval)
-    if not _can_be_left_out(failed, interval):
-        return Beat((), measured[:0], Reason.JUMPS)
-    curve, sound = _bridged(volumes, failed), np.flatnonzero(~failed)
-    obstacle = beat_obstacle(curve[sound[0] : sound[-1] + 1], seconds and seconds * np.ptp(sound) / (len(curve) - 1))
+    faults = [doubt or fault for (_, fault), doubt in itertools.zip_longest(outlines, doubts)]
+    interval, found = (seconds or 0) / max(1, len(volumes) - 1), []
+    for start, stop in itertools.pairwise([0, *cuts, len(volumes)]):
+        beats, obstacle = _list_beats(volumes[start:stop], faults[start:stop], interval, is_cut=bool(cuts))
+        found.append((len(beats), stop - start, np.add(beats, start), obstacle))
+    *_, ends, obstacle = max(found, key=lambda stretch: stretch[:2])
     if obstacle:
         return Beat((), measured[:0], obstacle)
-    ends = [int(sound[end]) for end in _ends(curve[sound], interval)]
-    obstacle = faults[ends[0]] or faults[ends[1]]
-    return Beat((), measured[:0], obstacle) if obstacle else Beat(tuple(ends), measured[ends])
+    fractions = ejected(*volumes[ends].T)
+    is_typical = abs(fractions - np.sort(fractions)[len(ends) // 2]) <= _STEADY
+    if is_typical.mean() < 0.5:
+        return Beat((), measured[:0], Reason.NO_BEAT)
+    large, small = max(ends[is_typical].tolist(), key=lambda beat: volumes[beat[0]])  # the least foreshortened
+    if obstacle := faults[large] or faults[small]:
+        return Beat((), measured[:0], obstacle)
+    return Beat((large, small), measured[[large, small]], fractions=tuple(fractions.tolist()))
+
+
+def _list_beats(volumes: Floats, faults: Sequence[str], interval: float, is_cut: bool) -> tuple[list[_Ends], str]:
+    """Return end diastole and end systole of each beat in a stretch, or else why it has none.
+
+    A clip of a single beat may begin and end anywhere in it. Beside a cut or a gap, an extreme may be hidden.
+    """
+    reasons = [fault for fault in faults if fault not in ("", Reason.CUT)]
+    failed, reason = np.isin(faults, reasons), statistics.mode(reasons or [Reason.JUMPS])
+    if failed.mean() > _MOST_FAILED:
+        return [], reason
+    failed |= _spikes(_bridged(volumes, failed), interval)
+    sound, has_gaps = np.flatnonzero(~failed), not _can_be_left_out(failed, interval)
+    curve = _bridged(volumes, failed)[sound[0] : sound[-1] + 1]
+    if obstacle := beat_obstacle(curve, interval * np.ptp(sound) or None):
+        return [], reason if has_gaps else obstacle
+    beats = [(int(sound[large]), int(sound[small])) for large, small in _find_contractions(volumes[sound], interval)]
+    if is_cut or has_gaps:
+        is_hidden = np.pad(failed & has_gaps, _MARGIN, constant_values=True)
+        beats = [(large, small) for large, small in beats if not is_hidden[large : small + 2 * _MARGIN + 1].any()]
+        is_one_beat = not (beats or has_gaps or beat_obstacle(curve, None))  # its curve must level off at the cut
+    else:
+        is_one_beat = len(beats) < 2
+    if is_one_beat:
+        beats = [(int(sound[volumes[sound].argmax()]), int(sound[volumes[sound].argmin()]))]
+    if not beats:
+        return [], reason if has_gaps else Reason.PARTIAL
+    possible = [ends for ends in beats if _is_heartbeat(curve, ends[0] - sound[0], ends[1] - sound[0], interval)]
+    is_regular = 4 * len(possible) >= 3 * len(beats) and (len(possible) + 1) * _LONGEST_BEAT_S > interval * len(sound)
+    return (possible, "") if is_regular else ([], Reason.NO_BEAT)
+
+
+def _is_heartbeat(curve: Floats, large: int, small: int, interval: float) -> bool:
+    """Whether the volume goes steadily from one of these frames to the other, in a time that a heart could take."""
+    first, last = sorted((large, small))
+    longest_s = _SYSTOLE_LIMITS_S[1] if large < small else _LONGEST_BEAT_S - _SYSTOLE_LIMITS_S[1]
+    is_timely = _SYSTOLE_LIMITS_S[0] <= (last - first) * interval <= longest_s if interval else last - first > 1
+    noise = np.median(np.abs(np.diff(curve, 2))) if len(curve) >= _FEWEST_FOR_NOISE else 0.0
+    stroke, path = curve[large] - curve[small], np.abs(np.diff(curve[first : last + 1])).sum()
+    return bool(is_timely and path < _DETOUR * stroke and noise < _MOST_NOISE * stroke)
 
 
 def _can_be_left_out(failed: npt.NDArray[np.bool_], interval: float) -> bool:
@@ -120,31 +181,19 @@ def _spikes(volumes: Floats, interval: float) -> npt.NDArray[np.bool_]:
     return found
 
 
-def _ends(volumes: Floats, interval: float) -> tuple[int, int]:
-    """Return the frames of the largest and the smallest volume [T], or those of a typical beat if these overstate it.
-
-    They do if they belong to different beats while the probe slides, and after a premature beat.
-    """
+def _find_contractions(volumes: Floats, interval: float) -> list[_Ends]:
+    """Return each peak of the volumes [T] with the trough that follows it."""
     from scipy.signal import find_peaks  # slow to import
 
-    extremes = int(volumes.argmax()), int(volumes.argmin())
     smooth = ndimage.uniform_filter1d(volumes, 2 * round(_DENSE_S / interval) + 1 if interval else 3)
-    floor = [smooth.min()]  # a clip may begin at end diastole
-    peaks = find_peaks(np.concatenate([floor, smooth]), prominence=np.ptp(smooth) / 4)[0] - 1
+    is_full = volumes[:2].max() >= volumes.max() - 2 * _NOISE * np.ptp(volumes)  # a clip may begin at end diastole
+    peaks = find_peaks(np.insert(smooth, 0, smooth.min() if is_full else smooth[0]), prominence=np.ptp(smooth) / 4)[0]
     troughs = find_peaks(-smooth, prominence=np.ptp(smooth) / 4)[0]
-    beats = []
-    for peak, following in itertools.pairwise([*peaks, len(volumes)]):
-        for trough in troughs[(peak < troughs) & (troughs < following)][:1]:
-            beats.append((_nearby(volumes, peak), _nearby(-volumes, trough)))
-    if len(beats) < 2:
-        return extremes
-
-    def fraction(beat: tuple[int, int]) -> float:
-        return ejected(float(volumes[beat[0]]), float(volumes[beat[1]]))
-
-    median = sorted(map(fraction, beats))[len(beats) // 2]
-    typical = [beat for beat in (extremes, *beats) if abs(fraction(beat) - median) <= _STEADY]
-    return max(typical, key=lambda beat: volumes[beat[0]])  # the least foreshortened
+    return [
+        (_nearby(volumes, peak), _nearby(-volumes, trough))
+        for peak, following in itertools.pairwise([*peaks - 1, len(volumes)])
+        for trough in troughs[(peak < troughs) & (troughs < following)][:1]
+    ]
 
 
 def _nearby(curve: Floats, frame: int) -> int:

@@ -16,8 +16,9 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from medvid_core.arrays import Floats
+from medvid_core.arrays import Array, Floats
 from medvid_core.data import Case
+from medvid_core.inference import Estimate, Quality
 from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import ends, task_of
@@ -28,7 +29,7 @@ from medvid_standard.measuring.ventricle import ejected, elongation, largest_pie
 from medvid_standard.quantities import QUANTITIES, quantity, split_unit
 from medvid_standard.vocabulary import term
 
-__all__ = ["judged", "learnt", "of_discs", "scale_of", "ventricle", "view_of", "words"]
+__all__ = ["judged", "learnt", "measure_cavity", "of_discs", "scale_of", "ventricle", "view_of", "words"]
 
 Mask = npt.NDArray[np.bool_]
 
@@ -150,7 +151,10 @@ class Ventricle:
 
     def list_caveats(self, case: Case) -> list[str]:
         """Return what a reader must know about the ejection fraction."""
+        fractions = self.beat.fractions
+        spread = f"{min(fractions, default=0):.0f} to {max(fractions, default=0):.0f} %"
         sentences = [
+            f"This is a typical one of {len(fractions)} beats, which give {spread}." if len(fractions) > 1 else "",
             _PART_OF_A_BEAT if self.may_be_partial(case) else "",
             "Single-plane method of discs. Valid only for a whole beat in an apical view, and if both outlines are "
             "right: check them.",
@@ -161,7 +165,13 @@ class Ventricle:
         return list(filter(None, sentences))
 
 
-def ventricle(case: Case, mask: Callable[[int], Mask], unlike: bool | str = False, coded: bool = False) -> Ventricle:
+def ventricle(
+    case: Case,
+    mask: Callable[[int], Mask],
+    unlike: bool | str = False,
+    coded: bool = False,
+    estimate: Estimate | None = None,
+) -> Ventricle:
     """Measure the left ventricle of a video by the method of discs.
 
     Args:
@@ -169,7 +179,9 @@ def ventricle(case: Case, mask: Callable[[int], Mask], unlike: bool | str = Fals
         mask: returns the cavity [H,W] in a frame.
         unlike: whether the video is unlike the model's training pictures, or else why its masks are not trusted.
         coded: whether the values get standard codes, which state that this is an A4C or A2C view by ultrasound.
+        estimate: that of the cavity's masks, with which only trusted frames of one stretch count.
     """
+    doubts, cuts = (estimate.doubts, estimate.cuts) if estimate else ((), ())
     view, named = view_of(case), named_frames(case)
     distrust = unlike if isinstance(unlike, str) else Reason.UNLIKE if unlike else ""
     reason = view_obstacle(case) or (_code_obstacle(case) if coded else "") or distrust
@@ -181,13 +193,36 @@ def ventricle(case: Case, mask: Callable[[int], Mask], unlike: bool | str = Fals
     if named:
         (large, fault), (small, other) = (outline(mask(frame), pixel) for frame in named)
         order = Reason.REVERSED if summed_discs(small, small) > summed_discs(large, large) else ""
-        beat = Beat(named, np.stack([large, small]), fault or other or order)
+        doubt = next(filter(None, (doubts[frame] for frame in named if doubts)), "")
+        apart = Reason.APART if any(min(named) < cut <= max(named) for cut in cuts) else ""
+        beat = Beat(named, np.stack([large, small]), doubt or apart or fault or other or order)
     else:
-        beat = find_beat(map(mask, range(case.frames)), pixel, duration(case))
+        beat = find_beat(map(mask, range(case.frames)), pixel, duration(case), doubts, cuts)
     if reason := beat.obstacle or ("" if view else shape_obstacle(elongation(mask(n), pixel) for n in beat.frames)):
         return _unmeasured(reason)
-    function = of_discs(beat.discs, beat.discs, spacing is not None)
-    return _unmeasured(function.ef.reason) if function.ef.reason else Ventricle(function, beat, spacing is not None)
+    in_mm = spacing is not None and not (cuts and beat.frames[0] >= cuts[0])
+    function = of_discs(beat.discs, beat.discs, in_mm)
+    if function.ef.reason:
+        return _unmeasured(function.ef.reason)
+    function = withheld(Reason.CHANGED)._replace(ef=function.ef) if spacing and not in_mm else function
+    return Ventricle(function, beat, in_mm)
+
+
+def measure_cavity(
+    case: Case,
+    read_mask: Callable[[int], Array],
+    label: int,
+    unlike: bool | str,
+    quality: Quality | None,
+    coded: bool = False,
+) -> Ventricle:
+    """Measure the class of predicted masks that is the left ventricle; see `ventricle`.
+
+    If the masks are doubted and ``quality`` says which, doubts about other classes and frames withhold nothing.
+    """
+    estimate = quality.classes[label - 1] if quality and quality.classes else None
+    unlike = False if quality and estimate and quality.doubt else unlike
+    return ventricle(case, lambda frame: read_mask(frame) == label, unlike, coded, estimate)
 
 
 def _place(mask: Callable[[int], Mask], frames: Sequence[int]) -> Mask:

@@ -7,6 +7,7 @@ from typing import Any
 
 from medvid_core.arrays import Array
 from medvid_core.data import Case
+from medvid_core.inference import Quality
 from medvid_core.specs import OutputSpec
 from medvid_standard.measuring import gate
 from medvid_standard.measuring.reasons import Reason
@@ -14,7 +15,11 @@ from medvid_standard.vocabulary import term
 
 
 def measure_masks(
-    case: Case, output: OutputSpec, read_mask: Callable[[int], Array], unlike: bool | str
+    case: Case,
+    output: OutputSpec,
+    read_mask: Callable[[int], Array],
+    unlike: bool | str,
+    quality: Quality | None = None,
 ) -> dict[str, Any]:
     """Return the columns of the hook ``medvid_measure``."""
     spacing, unscaled = gate.scale_of(case, (read_mask(frame) > 0 for frame in range(case.frames)))
@@ -22,10 +27,12 @@ def measure_masks(
     findings = [f"Areas are in pixels: {unscaled}."] if unscaled == Reason.REGIONS else []
     cavities = [value for value, name in enumerate(output.mask_classes) if value and term(name) == term("lv")]
     if len(cavities) == 1:
-        measured = gate.ventricle(case, lambda frame: read_mask(frame) == cavities[0], unlike)
+        measured = gate.measure_cavity(case, read_mask, cavities[0], unlike, quality)
         readings = zip(("ejection_fraction_percent", "edv_ml", "esv_ml"), measured.function, strict=True)
         columns |= {name: round(reading.value, 1) for name, reading in readings if not reading.reason}
         columns |= zip(("end_diastole_frame", "end_systole_frame"), map(int, measured.beat.frames), strict=False)
+        if len(fractions := measured.beat.fractions) > 1:
+            columns |= {"beats": len(fractions), "ejection_fraction_spread": round(max(fractions) - min(fractions), 1)}
         findings += _describe_ventricle(case, measured)
     return columns | ({"findings": " ".join(findings)} if findings else {})
 

@@ -25,6 +25,7 @@ _NUMBERS = {
     "edv_ml": ("End-diastolic volume", "{:.0f} ml"),
     "esv_ml": ("End-systolic volume", "{:.0f} ml"),
     "estimated_dice": ("Estimated Dice", "{:.2f}"),
+    "doubtful_frames": ("Doubtful frames", "{:.0f}"),
 }
 
 
@@ -56,13 +57,14 @@ def write_gallery(
 
 
 def _make_card(folder: Path, row: Mapping[str, str], caution: str, plays: bool, names_model: bool) -> str:
-    files = {"areas.svg": "areas over time", "frames.csv": "values of each frame", VIDEO: "video in full size"}
+    files = {"frames.csv": "values of each frame", VIDEO: "video in full size"}
     links = [tag("a", words, href=_link(folder, name)) for name, words in files.items() if (folder / name).is_file()]
     words = [
         tag("h3", esc(row["case_id"])),
         caution and tag("p", esc(caution), class_="bad"),
         facts([*_list_numbers(row), ("Adapted", row.get("adapted")), ("Model", row["model"] if names_model else "")]),
         tag("p", esc(row["findings"])) if row.get("findings") else "",
+        _show_curves(folder),
         tag("p", " · ".join(links)),
     ]
     return tag("article", _show_overlay(folder, row["case_id"], plays) + tag("div", "".join(words)))
@@ -79,6 +81,12 @@ def _show_overlay(folder: Path, name: str, plays: bool) -> str:
     shown = player(video, size, label, poster=poster, preload="none") if plays else tag("a", picture, href=video)
     classes = read_json(folder / "masks.json").get("classes", ())
     return tag("figure", shown + tag("ul", list_colours(classes, name_structure), class_="legend"))
+
+
+def _show_curves(folder: Path) -> str:
+    if not (folder / "areas.svg").is_file():
+        return ""
+    return f'<img loading="lazy" src="{_link(folder, "areas.svg")}" width="576" alt="The areas over time">'
 
 
 def _link(folder: Path, name: str) -> str:

@@ -32,3 +32,17 @@ def map_errors(maps: Tensor, places: Tensor) -> Tensor:
     )
     wanted = (-(down[..., None] + across[..., None, :])).flatten(-2).softmax(-1)
     return -(wanted * maps.flatten(-2).log_softmax(-1)).sum(-1)
+
+
+def rate_points(maps: Tensor) -> Tensor:
+    """Return the share of each map's softmax [...,K,H,W] that lies near its `expected_points`, [...,K,1].
+
+    Near is a tenth of the frame, and at least three pixels of the map. If the point is out of view, or two places
+    compete for it, most of the map lies elsewhere.
+    """
+    height, width = maps.shape[-2:]
+    across, down = (
+        (torch.arange(size, device=maps.device) + 0.5 - size * place[..., None]).abs() <= max(3, size / 10)
+        for size, place in zip((width, height), expected_points(maps).unbind(-1), strict=True)
+    )
+    return (maps.flatten(-2).softmax(-1) * (down[..., None] & across[..., None, :]).flatten(-2)).sum(-1, keepdim=True)

@@ -75,6 +75,12 @@ class Points(Task):
 
         return expected_points(raw) if raw.ndim == _MAPS else raw
 
+    def rate(self, raw: Tensor) -> Tensor | None:
+        """Return how much of each map lies near its point. Plain positions have no confidence."""
+        from medvid_standard.tasks.maps import rate_points
+
+        return rate_points(raw) if raw.ndim == _MAPS else None
+
     def to_recording(self, predicted: Tensor, sample: Sample) -> Tensor:
         """Return fractions of a clip [...,2] in pixels of the recording."""
         height, width = sample["video"].shape[-2:]
@@ -132,19 +138,22 @@ class Points(Task):
         return [f"{output.name}: {short(error)} {unit_of(case)} from the true points (crosses) on average"]
 
     def mark(self, output: OutputSpec, case: ScoredCase, frame: int, picture: Image.Image, scale: float) -> None:
-        """Draw predicted points as discs in the colours of their names, true ones as crosses."""
+        """Draw predicted points as discs, or as rings if they are doubtful, and true ones as crosses."""
         from PIL import ImageDraw
 
-        from medvid.prediction import palette
+        from medvid.prediction import LEAST_CONFIDENCE, palette
+        from medvid_core.inference import CONFIDENCE
         from medvid_standard.render.draw import font
 
         pen, true = ImageDraw.Draw(picture), case.true_frames.get(output.name)
-        for name, place, colour in zip(
-            output.classes, case.predicted[output.name][frame], palette(len(output.classes) + 1)[1:], strict=True
+        points, rated = case.predicted[output.name][frame], case.predicted.get(output.name + CONFIDENCE)
+        are_sure = np.full(len(points), True) if rated is None else rated[frame, :, 0] >= LEAST_CONFIDENCE
+        for name, place, colour, is_sure in zip(
+            output.classes, points, palette(len(output.classes) + 1)[1:], are_sure, strict=True
         ):
             x, y = ((place + 0.5) * scale).tolist()
             rgb = tuple(colour.tolist())
-            pen.ellipse((x - 4, y - 4, x + 4, y + 4), fill=rgb, outline=(0, 0, 0))
+            pen.ellipse((x - 4, y - 4, x + 4, y + 4), *((rgb, (0, 0, 0)) if is_sure else (None, rgb)))
             if len(output.classes) <= _NAMED:
                 pen.text((x + 7, y), name, fill=rgb, font=font(11), anchor="lm", stroke_width=1, stroke_fill=(0, 0, 0))
         for x, y in () if true is None else ((true[frame] + 0.5) * scale).tolist():

@@ -5,8 +5,10 @@ import math
 import numpy as np
 import pytest
 import torch
+from scipy import ndimage
 
 from medvid_core import Case, OutputSpec
+from medvid_core.inference import Estimate
 from medvid_core.inference.answers import case_columns, with_truth
 from medvid_core.tasks import task_of
 from medvid_standard.measuring import gate
@@ -124,8 +126,46 @@ def test_small_faults_of_masks_change_nothing(changed):
 
 
 def test_masks_that_hide_the_beat_are_not_measured():
-    assert function_with(dict.fromkeys(range(8, 13), np.zeros_like)).ef.reason == Reason.MISSING
+    hidden = dict.fromkeys(range(8, 13), np.zeros_like)
+    assert function_with(hidden, VOLUMES[:26]).ef.reason == Reason.MISSING
+    assert function_with(hidden).ef.value == pytest.approx(58.3, abs=2)  # from the later beats
     assert function_with({}, np.random.default_rng(0).normal(100, 4, 40)).ef.reason == Reason.JUMPS
+
+
+def measure(volumes, fps=30.0, doubtful=(), cuts=()):
+    doubts = tuple("it is doubted" * (frame in doubtful) for frame in range(len(volumes)))
+    video, estimate = case(frames=len(volumes), fps=fps, spacing=(2.0, 2.0)), Estimate((), doubts, cuts)
+    return gate.ventricle(video, lambda frame: sized(volumes[frame]), estimate=estimate)
+
+
+def test_several_beats_are_counted_with_their_spread():
+    volumes = np.concatenate([120 - stroke * (1 - np.cos(np.arange(24) * np.pi / 12)) / 2 for stroke in (68, 72, 84)])
+    found = measure(volumes)
+    assert found.beat.fractions == pytest.approx((56.7, 60, 70), abs=2.5)
+    assert found.function.ef.value < 62
+    assert found.list_caveats(case(frames=72))[0].startswith("This is a typical one of 3 beats, which give ")
+
+
+def test_no_extreme_is_taken_beside_doubted_frames():
+    systoles = np.flatnonzero(VOLUMES < 70).tolist()
+    assert measure(VOLUMES, doubtful=systoles).function.ef.reason == "it is doubted"
+    found = measure(VOLUMES, doubtful=[frame for frame in systoles if frame < 50])
+    assert (found.function.ef.value, found.beat.frames[1] > 50) == (pytest.approx(58.3, abs=2), True)
+
+
+def test_a_beat_after_a_cut_has_no_volumes_and_half_a_beat_is_none():
+    ef, edv, _ = measure(np.concatenate([VOLUMES[:6], 0.6 * VOLUMES[6:]]), cuts=(6,)).function
+    assert (ef.value, edv.reason) == (pytest.approx(58.3, abs=3), Reason.CHANGED)
+    assert measure(np.concatenate([VOLUMES[:7], 0.6 * VOLUMES[7:14]]), cuts=(7,)).function.ef.reason == Reason.PARTIAL
+
+
+def test_a_change_that_is_too_slow_or_too_fast_is_no_heartbeat():
+    assert [measure(VOLUMES, fps).function.ef.reason for fps in (10, 30, 150)] == [Reason.NO_BEAT, "", Reason.NO_BEAT]
+
+
+def test_smoothed_noise_rarely_passes_for_a_heartbeat():
+    curves = ndimage.gaussian_filter1d(np.random.default_rng(0).normal(100, 25, (40, 60)), 1)
+    assert sum(not measure(curve).function.ef.reason for curve in curves) <= 2
 
 
 def test_both_ends_are_of_one_beat_while_the_probe_slides():

@@ -1,8 +1,9 @@
-"""Bring a stream into the form of the training videos. The hook ``medvid_adapt`` sees its first frames as a video."""
+"""Bring a stream into the form of the training videos. The hook ``medvid_adapt`` sees a few frames as a video."""
 
 from __future__ import annotations
 
 import itertools
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
@@ -17,6 +18,7 @@ from medvid_core.errors import DataError
 from medvid_core.inference import FrameBlock, restore_block
 from medvid_core.models import ModelInfo
 from medvid_core.plugins import registry
+from medvid_standard._adapting.timeline import LASTING, CutFinder
 from medvid_standard.tools.stream.live import LiveFrame
 
 FIRST_FRAMES = 8
@@ -58,15 +60,27 @@ class StreamAdapter:
         self._chosen: tuple[Adaptation, _Buffer] | None = None
         self.stride: int = info.stride
         self.redrawn: Array | None = None
+        self._fps: float | None = None
+        self._cuts, self._latest = CutFinder(), deque[Array](maxlen=LASTING)
 
     def choose(self, images: Sequence[Array], fps: float | None = None) -> Adaptation:
         """Choose the adaptation from some frames, each uint8 [H,W,3]."""
-        buffer = _Buffer(images, images[0].shape[:2])
+        buffer, self._fps = _Buffer(images, images[0].shape[:2]), fps
         hook, video = registry().manager.hook.medvid_adapt, _as_case(buffer, fps)
         adaptation = (hook(model=self._info, video=video, preview=None) if self._is_on else None) or Adaptation()
         buffer.images = ()
         self._chosen, self.stride = (adaptation, buffer), adaptation.clip.get("stride", self._info.stride)
         return adaptation
+
+    def begins_stretch(self, image: Array) -> bool:
+        """Take in the next frame. If a change of the picture has now lasted, choose anew from the frames since."""
+        if not self._is_on:
+            return False
+        self._latest.append(image.copy())  # the caller may use its array again
+        if self._cuts.add(image) is None or self._chosen is None:
+            return False
+        self.choose(list(self._latest), self._fps)
+        return True
 
     def redraw(self, image: Array) -> tuple[Array, Tensor]:
         """Return a frame as the network is to see it, and the map [3,3] from its own pixels to those of the result."""

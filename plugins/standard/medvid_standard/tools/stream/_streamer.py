@@ -14,6 +14,7 @@ from medvid.prediction import Predictor
 from medvid_core.arrays import Array
 from medvid_core.data import Batch, normalise, resize_affine, resize_frames
 from medvid_core.errors import ConfigError
+from medvid_core.inference import CONFIDENCE
 from medvid_core.models import describe
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of
@@ -28,7 +29,7 @@ class Streamer:
         model: made by medvid, in evaluation mode.
         device: where it runs.
         trained: whether the model may change its scan backend if that is missing here; see `Predictor.load`.
-        adapt: ``clip.adapt``. `push` chooses the adaptation from the first frame that is not blank.
+        adapt: ``clip.adapt``. `push` chooses the adaptation anew for each stretch of the stream.
 
     Raises:
         ConfigError: the model cannot stream: its architecture does not support it, it looks ahead, or it needs streams
@@ -85,6 +86,8 @@ class Streamer:
             A mask is the class of each pixel of the image, uint8 [H,W].
         """
         size = image.shape[:2]
+        if self._adapter.begins_stretch(image) and all(map(_is_in_picture, self.info.outputs)):
+            self.state = self.model.initial_state(1)
         image, to_adapted = self._adapter.redraw(image)
         video = resize_frames(image[None], self.clip.size)
         taken = torch.tensor([[math.nan if time_s is None else time_s]], dtype=torch.float64)
@@ -99,6 +102,8 @@ class Streamer:
                 found[output.name] = torch.from_numpy(self._adapter.restore_mask(value, affine, size))
                 continue
             value = task_of(output).to_recording(value, {"video": pixels, "affine": affine})
+            if (rated := task_of(output).rate(outputs[output.name].float())) is not None:
+                found[output.name + CONFIDENCE] = rated.cpu()[0, 0]
             found[output.name] = value[0] if task_of(output).belongs_to == "frame" else value
         return self.predictor.calibrated(found)
 
@@ -115,6 +120,11 @@ class Streamer:
         if (output := masks_of(self.info.outputs)) is None:
             raise ConfigError(f"Model {self.info.spec.name!r} predicts no masks. Use the values that push returns.")
         return output
+
+
+def _is_in_picture(output: OutputSpec) -> bool:
+    """Whether an output has masks or points. Labels and numbers may need all that came before a cut."""
+    return task_of(output).located or task_of(output).belongs_to == "pixel"
 
 
 def count_areas(output: OutputSpec, mask: Tensor) -> dict[str, float]:

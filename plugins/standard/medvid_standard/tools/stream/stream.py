@@ -25,7 +25,7 @@ from torch import Tensor, nn
 from medvid.prediction import Predictor
 from medvid_core.data import Case
 from medvid_core.errors import ConfigError, DataError
-from medvid_core.inference import Decision
+from medvid_core.inference import CONFIDENCE, Decision
 from medvid_core.io import write_json
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of
@@ -148,6 +148,9 @@ def values(outputs: Iterable[OutputSpec], found: Mapping[str, Tensor]) -> dict[s
             columns |= {
                 f"{output.name}/{label}": n for label, n in zip(task_of(output).labels(output), numbers, strict=True)
             }
+        if (rated := found.get(output.name + CONFIDENCE)) is not None:
+            names = (f"confidence/{output.name}/{name}" for name in output.classes)
+            columns |= zip(names, rated.flatten().tolist(), strict=True)
     return columns
 
 
