@@ -52,7 +52,6 @@ if TYPE_CHECKING:
     from medvid_core.data.loader import FrameCache
     from medvid_core.evaluation.matching import Matching
     from medvid_core.evaluation.scored import Scored
-    from medvid_core.inference._blocks import Quality
     from medvid_core.inference._seam import Judge, Preview
     from medvid_core.inference.results import Predicted
     from medvid_core.metrics.base import ScoredCase
@@ -285,13 +284,13 @@ def medvid_cautions(model: ModelInfo, video: Case, adapts: bool) -> Sequence[str
 
 @hookspec
 def medvid_measure(
-    case: Case, output: OutputSpec, read_mask: Callable[[int], Array], unlike: bool | str, quality: Quality | None
+    case: Case, output: OutputSpec, read_mask: Callable[[int], Array], unlike: bool | str
 ) -> dict[str, Any]:
     """Measure the predicted masks of a video, and return columns for its row. The answers of all plugins are joined.
 
     ``read_mask`` returns the class of each pixel in a frame, [H,W]. Give no clinical value unless ``unlike`` is false.
     It is `Quality.doubt` if the masks are doubtful, and true if the video is cautioned as unlike the training pictures.
-    ``quality`` may narrow that doubt down to some frames and classes, and says where the video's stretches begin.
+    If ``read_mask`` has an attribute ``quality``, that may narrow the doubt down to some frames and classes.
     Two columns have a meaning: ``pixel_mm2`` scales the areas, and ``findings`` holds sentences.
     """
     raise NotImplementedError

@@ -1,13 +1,27 @@
-"""The estimates for the frames of a video, as columns of ``frames.csv``."""
+"""Hand the estimates for the frames of a video to the measurements, and to ``frames.csv``."""
 
 from __future__ import annotations
 
 import bisect
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import Any
 
+from medvid_core.arrays import Array
 from medvid_core.inference._blocks import Quality
+
+
+@dataclass(frozen=True)
+class JudgedMasks:
+    """The ``read_mask`` of the hook ``medvid_measure``: a function that also knows the quality of its masks."""
+
+    read: Callable[[int], Array]
+    quality: Quality | None
+
+    def __call__(self, frame: int) -> Array:
+        """Return the class of each pixel of a frame, [H,W]."""
+        return self.read(frame)
 
 
 def tabulate_quality(quality: Quality | None, names: Sequence[str]) -> dict[str, list[Any]]:

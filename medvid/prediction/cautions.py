@@ -67,7 +67,7 @@ def warn_of_unused(info: ModelInfo, case: Case, clip: ClipConfig, adaptations: S
 
 def warn_of_points(predicted: Mapping[str, Floats]) -> str:
     """Return the caution for predictions with a doubtful point; empty for any others."""
-    if not any((values < LEAST_CONFIDENCE).any() for name, values in predicted.items() if name.endswith(CONFIDENCE)):
+    if all((values >= LEAST_CONFIDENCE).all() for name, values in predicted.items() if name.endswith(CONFIDENCE)):
         return ""
     return "In some frames, a point has a low confidence: it may be out of view, or in the wrong place."
 

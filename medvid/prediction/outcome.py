@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from PIL import Image
 
-from medvid.prediction._doubts import tabulate_quality
+from medvid.prediction._doubts import JudgedMasks, tabulate_quality
 from medvid.prediction.colours import palette
 from medvid_core.data._adaptation import Adaptation
 from medvid_core.data.cases import Array, Case
@@ -95,9 +95,8 @@ class Prediction:
         answers = registry().manager.hook.medvid_measure(
             case=self.case,
             output=masks_of(self.outputs),
-            read_mask=read_mask,
+            read_mask=JudgedMasks(read_mask, self.quality),
             unlike=doubt or unlike,
-            quality=self.quality,
         )
         columns = {name: value for answer in answers for name, value in answer.items() if name != "findings"}
         findings = tuple(answer["findings"] for answer in answers if "findings" in answer)

@@ -395,6 +395,8 @@ class Predictor:
         notes = [note_adapted(case, summary) for summary in dict.fromkeys(each.summary for each in adaptations)]
         if quality and not others:  # the estimate speaks only for masks
             notes, differs = [*notes, note_unlike(differs)], ""
+        elif quality and quality.doubt and differs:  # no class is trusted then, whatever its own estimate
+            quality = replace(quality, classes=())
         cautions = tuple(filter(None, [differs, quality.caution if quality else ""]))
         of_points = filter(None, [warn_of_points(scored.predicted) if scored else ""])
         unused = (*warn_of_unused(self.info, case, windows.clip, adaptations), *of_points)

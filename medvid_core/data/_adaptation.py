@@ -43,9 +43,10 @@ class Adaptation:
         return " and ".join(filter(None, (", ".join(self.steps[:-1]), *self.steps[-1:])))
 
     def shorten(self, video: Case) -> Case:
-        """Return the video with the length and the times of this stretch. `apply` then gives it the frames."""
-        times_s = video.times_s[self.frames.start : self.frames.stop]
-        return replace_fields(video, frames=len(self.frames), times_s=times_s) if self.frames else video
+        """Return the video with the length, times and frame numbers of this stretch. `apply` adds the pictures."""
+        part = slice(self.frames.start, self.frames.stop)
+        kept = {"times_s": video.times_s[part], "source_frames": video.source_frames[part] or tuple(self.frames)}
+        return replace_fields(video, frames=len(self.frames), frame_targets={}, **kept) if self.frames else video
 
     def apply(self, video: Case) -> Case:
         """Return the video as the network sees it. Its masks and points are dropped, since they may no longer fit."""

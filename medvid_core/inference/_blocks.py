@@ -45,7 +45,8 @@ class Quality:
     @property
     def caution(self) -> str:
         """The doubt as a sentence; empty if there is none."""
-        return self.doubt and f"The masks cannot be trusted, because {self.doubt}."
+        which = "The" if all(doubt for each in self.classes for doubt in each.doubts) else "Some"
+        return self.doubt and f"{which} masks cannot be trusted, because {self.doubt}."
 
     @property
     def columns(self) -> dict[str, float | str]:

@@ -11,10 +11,7 @@ from torch import Tensor
 
 from medvid_core.data.cases import Case
 from medvid_core.inference.windows import CONFIDENCE, UNCALIBRATED
-from medvid_core.metrics.base import (
-    Floats,
-    ScoredCase,
-)
+from medvid_core.metrics.base import Floats, ScoredCase
 from medvid_core.specs import OutputSpec, PoolingSpec
 from medvid_core.tasks import task_of
 
@@ -91,9 +88,11 @@ def frame_columns(case: ScoredCase, outputs: Sequence[OutputSpec]) -> list[dict[
         true = case.true_frames.get(name, np.full(len(predicted), math.nan))
         for row, value, known in zip(rows, predicted, true, strict=True):
             row |= task_of(output).frame_columns(output, value, known)
-        for row, rated in zip(rows, case.predicted.get(name + CONFIDENCE, ()), strict=False):
+        for row, confidence in zip(rows, case.predicted.get(name + CONFIDENCE, ()), strict=False):
             row |= zip(
-                (f"confidence/{name}/{each}" for each in output.classes), rated[:, 0].round(3).tolist(), strict=True
+                (f"confidence/{name}/{each}" for each in output.classes),
+                confidence[:, 0].round(3).tolist(),
+                strict=True,
             )
     return rows
 

@@ -42,7 +42,7 @@ UNCALIBRATED = ":uncalibrated"
 """After the name of a calibrated output: its probabilities before calibration."""
 
 CONFIDENCE = ":confidence"
-"""After the name of an output of frames: what `Task.rate` says about its values."""
+"""After the name of an output of frames: what `Task.estimate_confidence` says about its values."""
 
 _Keep = Callable[[Mapping[str, Tensor]], Mapping[str, Tensor]]
 
@@ -318,8 +318,10 @@ def _step_through(model: nn.Module, case: Case, windows: Windows, rising: bool =
 
 def _activated(outputs: Sequence[OutputSpec], raw: Mapping[str, Tensor]) -> dict[str, Tensor]:
     found = {output.name: task_of(output).activate(raw[output.name].float()) for output in outputs}
-    rated = {output.name + CONFIDENCE: task_of(output).rate(raw[output.name].float()) for output in outputs}
-    return found | {name: values for name, values in rated.items() if values is not None}
+    confidence = {
+        output.name + CONFIDENCE: task_of(output).estimate_confidence(raw[output.name].float()) for output in outputs
+    }
+    return found | {name: values for name, values in confidence.items() if values is not None}
 
 
 def _batches(

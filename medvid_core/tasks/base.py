@@ -151,7 +151,7 @@ class Task:
         """Convert a model's raw output [...,K] to probabilities, numbers or scores."""
         return raw
 
-    def rate(self, raw: Tensor) -> Tensor | None:
+    def estimate_confidence(self, raw: Tensor) -> Tensor | None:
         """Return the confidence, from 0 to 1, in each class's value of a frame, [B,T,K,1]; None if there is none."""
         return None
 

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from medvid_core.config import AugmentConfig, ClipConfig, ResolvedConfig, RunConfig
     from medvid_core.data import Adaptation, Case, FrameCache, Index
     from medvid_core.evaluation import Matching, Scored
-    from medvid_core.inference import Judge, Predicted, Preview, Quality
+    from medvid_core.inference import Judge, Predicted, Preview
     from medvid_core.metrics import ScoredCase
     from medvid_core.models import Calibration, ModelInfo
     from medvid_core.plan import Plan, PlanRequest
@@ -326,12 +326,12 @@ def medvid_cautions(model: ModelInfo, video: Case, adapts: bool) -> list[str]:
 
 @hookimpl
 def medvid_measure(
-    case: Case, output: OutputSpec, read_mask: Callable[[int], Array], unlike: bool | str, quality: Quality | None
+    case: Case, output: OutputSpec, read_mask: Callable[[int], Array], unlike: bool | str
 ) -> dict[str, Any]:
     """Measure the scale of predicted masks, and the left ventricle."""
     from medvid_standard.measuring.predicted import measure_masks
 
-    return measure_masks(case, output, read_mask, unlike, quality)
+    return measure_masks(case, output, read_mask, unlike, getattr(read_mask, "quality", None))
 
 
 @hookimpl(trylast=True)

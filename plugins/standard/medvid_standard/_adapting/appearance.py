@@ -84,7 +84,9 @@ def measure_frames(frames: Iterable[Array], crop: Box | None = None) -> Appearan
     small = [each for each, level in zip(small, levels, strict=True) if level >= least]
     grey = np.stack([cv2.cvtColor(each, cv2.COLOR_RGB2GRAY) for each in small])
     picture = find_picture(grey)
-    inside = picture.inside.view(np.uint8)
+    around = grey[0][~picture.inside]
+    is_on_plain_ground = bool(around.size and np.median(abs(around - np.median(around))) < 1)
+    inside = (picture.inside | (not is_on_plain_ground)).view(np.uint8)  # it may be a lesion in dark tissue
     colour = max(
         sum(cv2.mean(cv2.absdiff(each, cv2.merge([plane] * 3)), inside))
         for each, plane in zip(small, grey, strict=True)
@@ -93,7 +95,6 @@ def measure_frames(frames: Iterable[Array], crop: Box | None = None) -> Appearan
     median, bright = np.searchsorted(counts, counts[-1] * np.array([0.5, 0.99])) / 255
     outward = 0.5 * np.sign(picture.outline - picture.outline.mean(0))  # from the centres of pixels to their corners
     calm = [cv2.blur(plane, (3, 3)) for plane in grey]  # the noise of a recording is no movement
-    around = grey[0][~picture.inside]
     return Appearance(
         size=(image.shape[0], image.shape[1]),
         frame=box,
@@ -102,5 +103,5 @@ def measure_frames(frames: Iterable[Array], crop: Box | None = None) -> Appearan
         is_grey=colour < _GREY,
         tone=(float(median), float(bright)),
         moves=bool(np.mean(np.ptp(calm, axis=0)[picture.inside] > _STILL) > 0.002),
-        is_on_plain_ground=bool(around.size and np.median(abs(around - np.median(around))) < 1),
+        is_on_plain_ground=is_on_plain_ground,
     )

@@ -40,7 +40,7 @@ class Flicker:
 
     def add(self, frame: int, mask: Array, classes: int) -> None:
         """Take in the mask [H,W] of a frame, which has so many classes besides the background."""
-        if frame != self._next_frame:
+        if frame != self._next_frame or any(earlier.shape != mask.shape for earlier in self._latest):
             for memory in (self._latest, self._earlier, self._counted, self._latest_excursions):
                 memory.clear()
         small = np.stack([_shrink(mask == label) for label in range(1, classes + 1)])

@@ -49,8 +49,8 @@ _UNKNOWN_AREA = Span(0.0, 0.0, 0.8)
 class MaskJudge:
     """The answer to the hook ``medvid_judge``.
 
-    Only known anatomy, such as a ventricle, must be in one piece and beside the other structures. A lesion may be
-    absent or one of several, and everything may leave the view for a while.
+    Only known anatomy, such as a ventricle, must be in one piece, and may leave the view only for a whole stretch. A
+    lesion may be absent, or one of several.
     """
 
     def __init__(self, info: ModelInfo, video: Case) -> None:
@@ -61,7 +61,7 @@ class MaskJudge:
     def review(self, block: FrameBlock) -> FrameBlock:
         """Take in some frames, and remove stray pieces. The estimate is of the masks as the network drew them."""
         self._symptoms.add(block)
-        if not self._form.in_one_piece:
+        if not (self._form.in_one_piece and self._symptoms.has_fragments):
             return block
         probabilities = block.probabilities.clone()
         for maps in probabilities.numpy():
@@ -80,7 +80,9 @@ class MaskJudge:
 
         flicker = weigh_symptoms(np.array([np.nan, np.nan, self._symptoms.flicker.share]), fit)[2]
         overall = float(apply_losses(losses.mean() + flicker, fit))
-        if fault := self._find_fault() or (_DOUBTS[2] if overall < fit.limit and flicker > losses.mean() else ""):
+        if fault := self._find_fault(timeline) or (
+            _DOUBTS[2] if overall < fit.limit and flicker > losses.mean() else ""
+        ):
             doubts[:], overall = fault, 0.0 if fault == _BLANK else overall
         has_failed = (of_frames < _FAILED) | np.isin(doubts, (_ALL_OVER, _BLANK)).any(1)
         is_cautioned = fault or overall < fit.limit or timeline.has_flow.any() or _lasts(has_failed)
@@ -103,7 +105,7 @@ class MaskJudge:
         """
         fit, areas = self._form.quality, self._symptoms.areas
         labels, total = np.arange(len(self._names)) + 1, areas.sum(1, keepdims=True)
-        is_in_view = (total > 0) | (not areas.any())  # a video without any of the anatomy is a failure
+        is_in_view = ~_find_out_of_view(total[:, 0] == 0, timeline)[:, None]
         is_expected = is_in_view & self._is_anatomy & np.isin(labels, fit.always)
         symptoms = np.pad(self._symptoms.tabulate(is_expected), ((0, 0), (0, 0), (0, 1)), constant_values=np.nan)
         symptoms[:, ~self._is_anatomy, 1] = np.nan
@@ -125,13 +127,19 @@ class MaskJudge:
         where = " in some frames" if 0 < 2 * is_doubted.any(1).sum() < len(doubts) else ""
         return reason + where + (f" ({', '.join(names)})" if 0 < len(names) < len(self._names) else "")
 
-    def _find_fault(self) -> str:
+    def _find_fault(self, timeline: Timeline) -> str:
         """Say if the whole video is blank or frozen: a network can be sure of its masks for both."""
-        video, clip = scale_video(self._video, stretches=False), self._info.clip_config()
-        if video.frames <= 2 or measure_video(video, (0, 2), clip).moves:
+        if self._video.frames <= 2 or timeline.moves:
             return ""
-        look = measure_video(video, [*spread_frames(video, 8), video.frames - 1], clip)
+        video = scale_video(self._video, stretches=False)
+        look = measure_video(video, spread_frames(video, 8), self._info.clip_config())
         return _BLANK if look.is_blank else _FROZEN if self._form.moves and not look.moves else ""
+
+
+def _find_out_of_view(is_unmarked: Bools, timeline: Timeline) -> Bools:
+    """Return which unmarked frames [T] lie in a stretch that is mostly unmarked, unless every stretch is."""
+    is_away = [is_unmarked[stretch.start : stretch.stop].mean() > 0.5 for stretch in timeline.stretches]
+    return is_unmarked & np.repeat(is_away, list(map(len, timeline.stretches))) & (not all(is_away))
 
 
 def _lasts(has_failed: Bools) -> bool:

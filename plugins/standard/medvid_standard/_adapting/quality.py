@@ -32,13 +32,15 @@ class Symptoms:
 
     def __init__(self) -> None:
         self._rows: list[list[tuple[float, float, float]]] = []
-        self.flicker = Flicker()
+        self.flicker, self.has_fragments = Flicker(), False
 
     def add(self, block: FrameBlock) -> None:
         """Take in some frames, which follow the earlier ones."""
-        for frame, maps in zip(block.frames, np.nan_to_num(block.probabilities.numpy()), strict=True):
+        for frame, maps in zip(block.frames, block.probabilities.numpy(), strict=True):
+            maps = maps if np.isfinite(maps).all() else np.full_like(maps, 0.5)  # empty, and as unsure as can be
             classes, of_classes = likeliest(maps), maps[1:] if len(maps) > 1 else maps
             self._rows.append([_measure_mask(each, classes == label) for label, each in enumerate(of_classes, 1)])
+            self.has_fragments |= any(fragments for *_, fragments in self._rows[-1])
             self.flicker.add(frame, classes, len(of_classes))
 
     @property

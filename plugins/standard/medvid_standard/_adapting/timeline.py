@@ -24,7 +24,8 @@ from medvid_standard._adapting.form import read_form
 from medvid_standard._adapting.levels import scale_video
 from medvid_standard._adapting.reading import Reading
 
-FLOW = "colour such as Doppler flow, which the model has not learnt, covers the picture"
+FLOW = "the model has never seen the colour, such as Doppler flow, that the picture shows"
+FLOW_CAUTION = f"The answer may be wrong, because {FLOW}."
 
 LASTING = 7
 """A change ends a stretch if it lasts for this many frames. The temporal stage bridges anything shorter."""
@@ -71,6 +72,11 @@ class CutFinder:
         self._after.append(_Glance(float(small.mean()), step, brightest <= _BLACK or brightest - darkest <= _NOISE))
         self._previous = small
         return self._decide() if len(self._after) == LASTING else None
+
+    @property
+    def has_moved(self) -> bool:
+        """Whether the latest frame clearly differs from the one before."""
+        return self._after[-1].step > _LEAST_JUMP
 
     @property
     def is_empty(self) -> bool:
@@ -145,11 +151,13 @@ class Timeline:
         stretches: the frames of each stretch.
         is_empty: which frames show nothing, [T].
         has_flow: which frames `shows_flow` finds, [T]. None does unless the model has learnt from grey videos.
+        moves: whether any frame clearly differs from the one before.
     """
 
     stretches: Sequence[range]
     is_empty: Bools
     has_flow: Bools
+    moves: bool = True
 
 
 _timelines: dict[tuple[int, bool, bool, bool], Timeline] = {}
@@ -168,13 +176,14 @@ def find_timeline(info: ModelInfo, video: Case) -> Timeline:
 
 
 def _follow(source: Source, count: int, finds_flow: bool) -> Timeline:
-    finder, cuts = CutFinder(), [0]
+    finder, cuts, moves = CutFinder(), [0], False
     is_empty, has_flow = np.zeros((2, count), bool)
     for frame, image in enumerate(_read_in_order(source, count)):
         cuts += filter(None, [finder.add(image)])
+        moves |= finder.has_moved
         is_empty[frame], has_flow[frame] = finder.is_empty, finds_flow and shows_flow(image)
     stretches = list(itertools.starmap(range, itertools.pairwise([*cuts, *finder.finish(), count])))
-    return Timeline(stretches, is_empty, has_flow)
+    return Timeline(stretches, is_empty, has_flow, moves)
 
 
 def _read_in_order(source: Source, count: int) -> Iterator[Array]:
@@ -184,11 +193,12 @@ def _read_in_order(source: Source, count: int) -> Iterator[Array]:
 
 def confine(adaptation: Adaptation, video: Case, stretch: range) -> Adaptation:
     """Return an adaptation whose streams hold only the frames of a stretch."""
-    streams = {
-        name: replace(source, reader=f"{__name__}:read_stretch", options=(source, stretch.start))
-        for name, source in {**video.streams, **adaptation.streams}.items()
-        if name not in ("mask", "fan") and source.kind != "numbers"
-    }
+    streams = {}
+    for name, source in {**video.streams, **adaptation.streams}.items():
+        if source.reader and name not in ("mask", "fan"):
+            paths = source.paths[stretch.start : stretch.stop] if len(source.paths) == video.frames else source.paths
+            options = source, stretch.start
+            streams[name] = replace(source, reader=f"{__name__}:read_stretch", paths=paths, options=options)
     return replace(adaptation, streams=streams, frames=stretch)
 
 

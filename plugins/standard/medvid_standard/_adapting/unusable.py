@@ -8,13 +8,13 @@ import numpy as np
 
 from medvid_core.data import Case, each_image, image_size, read_images
 from medvid_core.models import ModelInfo
-from medvid_core.tasks import masks_of
+from medvid_core.tasks import without_masks
 from medvid_standard._adapting.anatomy import names_sides
 from medvid_standard._adapting.appearance import spread_frames
 from medvid_standard._adapting.form import read_form
 from medvid_standard._adapting.levels import scale_video
 from medvid_standard._adapting.reading import AS_DISPLAYED, Reading, can_turn
-from medvid_standard._adapting.timeline import FLOW, find_timeline, shows_flow
+from medvid_standard._adapting.timeline import FLOW_CAUTION, find_timeline, shows_flow
 from medvid_standard.formats._recorded import VOLUME_READERS, find_pose
 
 _CHECKED, _BLACK = 12, 4
@@ -27,14 +27,12 @@ _OTHER_LEVEL = 25
 def list_cautions(info: ModelInfo, video: Case, adapts: bool) -> Iterator[str]:
     """Answer the hook ``medvid_cautions``. DataError: the video cannot be read."""
     reading, adapts = Reading.from_model(info), adapts and not info.preprocess
-    scaled = scale_video(video, reading.stretches)
-    if not (info.form and masks_of(info.outputs)):
-        yield from _check_frames(scaled, read_form(info).is_grey and bool(info.form))
-    elif find_timeline(info, video).is_empty.all():  # single frames are left to the estimate of quality
-        yield from _check_frames(scaled, is_grey=False)
+    is_judged = info.form and not without_masks(info.outputs)  # the estimate of quality then covers single frames
+    if not is_judged or find_timeline(info, video).is_empty.all():
+        yield from _check_frames(scale_video(video, reading.stretches), bool(info.form) and read_form(info).is_grey)
     yield from _check_axes(info, video)
-    if not adapts and video.streams["video"].reader in VOLUME_READERS and scaled is not video:
-        yield from _check_scaling(video, scaled)
+    if not adapts and video.streams["video"].reader in VOLUME_READERS:
+        yield from _check_scaling(video, scale_video(video, reading.stretches))
     yield from _check_orientation(info, video, reading, turns=adapts and can_turn(info))
 
 
@@ -42,7 +40,7 @@ def _check_frames(video: Case, is_grey: bool) -> Iterator[str]:
     frames = each_image(video.streams["video"], spread_frames(video, _CHECKED))
     black, flow = zip(*((image.max() <= _BLACK, is_grey and shows_flow(image)) for _, image in frames), strict=True)
     if any(flow):
-        yield f"The answer may be wrong, because {FLOW}."
+        yield FLOW_CAUTION
     if all(black):
         yield "The frames are black, so the answer means nothing. They may have been divided by 255 twice."
     elif any(black):
@@ -68,6 +66,8 @@ def _check_axes(info: ModelInfo, video: Case) -> Iterator[str]:
 
 
 def _check_scaling(video: Case, scaled: Case) -> Iterator[str]:
+    if scaled is video:
+        return
     if not scaled.streams["video"].options.measure().white:  # of deep values, only outliers matter
         scaled = scale_video(video, stretches=True)
     plain, robust = (read_images(each.streams["video"], [video.frames // 2]).astype(int) for each in (video, scaled))

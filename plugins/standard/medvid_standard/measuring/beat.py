@@ -25,7 +25,7 @@ _MOST_FAILED, _MARGIN = 0.5, 2
 """With more, up to this share, only those beats count that keep this many frames away from them, and from any cut."""
 _SYSTOLE_LIMITS_S, _LONGEST_BEAT_S = (0.13, 0.7), 2.0
 """The shortest and the longest time from the largest to the smallest volume, and the longest time for a whole beat."""
-_DETOUR, _MOST_NOISE, _FEWEST_FOR_NOISE = 1.6, 0.2, 15
+_DETOUR, _MOST_NOISE, _FEWEST_FOR_NOISE = 1.6, 0.17, 15
 """As multiples of the stroke volume, the limits of the way from one end of a beat to the other, and of the median
 second difference. The latter holds only for curves of so many frames."""
 _DENSE_S, _ROUGH = 0.05, 0.6
@@ -150,8 +150,9 @@ def _is_heartbeat(curve: Floats, large: int, small: int, interval: float) -> boo
     longest_s = _SYSTOLE_LIMITS_S[1] if large < small else _LONGEST_BEAT_S - _SYSTOLE_LIMITS_S[1]
     is_timely = _SYSTOLE_LIMITS_S[0] <= (last - first) * interval <= longest_s if interval else last - first > 1
     noise = np.median(np.abs(np.diff(curve, 2))) if len(curve) >= _FEWEST_FOR_NOISE else 0.0
+    most_noise = _MOST_NOISE + (interval / _SYSTOLE_S) ** 2 / 2  # between distant frames, a true beat bends sharply
     stroke, path = curve[large] - curve[small], np.abs(np.diff(curve[first : last + 1])).sum()
-    return bool(is_timely and path < _DETOUR * stroke and noise < _MOST_NOISE * stroke)
+    return bool(is_timely and path < _DETOUR * stroke and noise < most_noise * stroke)
 
 
 def _can_be_left_out(failed: npt.NDArray[np.bool_], interval: float) -> bool:

@@ -152,15 +152,15 @@ class Ventricle:
     def list_caveats(self, case: Case) -> list[str]:
         """Return what a reader must know about the ejection fraction."""
         fractions = self.beat.fractions
-        spread = f"{min(fractions, default=0):.0f} to {max(fractions, default=0):.0f} %"
+        spread = " to ".join(dict.fromkeys(f"{extreme(fractions or [0]):.0f}" for extreme in (min, max)))
         sentences = [
-            f"This is a typical one of {len(fractions)} beats, which give {spread}." if len(fractions) > 1 else "",
+            f"This is a typical one of {len(fractions)} beats, which give {spread} %." if len(fractions) > 1 else "",
             _PART_OF_A_BEAT if self.may_be_partial(case) else "",
             "Single-plane method of discs. Valid only for a whole beat in an apical view, and if both outlines are "
             "right: check them.",
             "" if view_of(case) else "The file does not name its view.",
             f"No volumes: {self.function.edv.reason}." if self.function.edv.reason else "",
-            "" if self.in_mm or case.shown_aspect != 1 else "Pixels are taken as square.",
+            "" if self.in_mm or case.spacing or case.shown_aspect != 1 else "Pixels are taken as square.",
         ]
         return list(filter(None, sentences))
 
@@ -200,12 +200,18 @@ def ventricle(
         beat = find_beat(map(mask, range(case.frames)), pixel, duration(case), doubts, cuts)
     if reason := beat.obstacle or ("" if view else shape_obstacle(elongation(mask(n), pixel) for n in beat.frames)):
         return _unmeasured(reason)
-    in_mm = spacing is not None and not (cuts and beat.frames[0] >= cuts[0])
+    in_mm = spacing is not None and not (estimate and any(cut <= beat.frames[0] for cut in list_changes(estimate)))
     function = of_discs(beat.discs, beat.discs, in_mm)
     if function.ef.reason:
         return _unmeasured(function.ef.reason)
     function = withheld(Reason.CHANGED)._replace(ef=function.ef) if spacing and not in_mm else function
     return Ventricle(function, beat, in_mm)
+
+
+def list_changes(estimate: Estimate) -> list[int]:
+    """Return the cuts at which the scale may change: all but those before which no mask of this class is trusted."""
+    is_trusted = np.isfinite(estimate.dice) & (np.array(estimate.doubts) == "")
+    return [cut for cut in estimate.cuts if is_trusted[:cut].any()]
 
 
 def measure_cavity(

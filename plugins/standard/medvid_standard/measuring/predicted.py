@@ -25,6 +25,8 @@ def measure_masks(
     spacing, unscaled = gate.scale_of(case, (read_mask(frame) > 0 for frame in range(case.frames)))
     columns: dict[str, Any] = {"pixel_mm2": spacing[0] * spacing[1]} if spacing else {}
     findings = [f"Areas are in pixels: {unscaled}."] if unscaled == Reason.REGIONS else []
+    if spacing and quality and any(map(gate.list_changes, quality.classes)):
+        findings.append("The picture changes, so the pixel spacing may not hold for the later areas.")
     cavities = [value for value, name in enumerate(output.mask_classes) if value and term(name) == term("lv")]
     if len(cavities) == 1:
         measured = gate.measure_cavity(case, read_mask, cavities[0], unlike, quality)

@@ -34,7 +34,7 @@ def map_errors(maps: Tensor, places: Tensor) -> Tensor:
     return -(wanted * maps.flatten(-2).log_softmax(-1)).sum(-1)
 
 
-def rate_points(maps: Tensor) -> Tensor:
+def measure_concentration(maps: Tensor) -> Tensor:
     """Return the share of each map's softmax [...,K,H,W] that lies near its `expected_points`, [...,K,1].
 
     Near is a tenth of the frame, and at least three pixels of the map. If the point is out of view, or two places

@@ -75,11 +75,11 @@ class Points(Task):
 
         return expected_points(raw) if raw.ndim == _MAPS else raw
 
-    def rate(self, raw: Tensor) -> Tensor | None:
+    def estimate_confidence(self, raw: Tensor) -> Tensor | None:
         """Return how much of each map lies near its point. Plain positions have no confidence."""
-        from medvid_standard.tasks.maps import rate_points
+        from medvid_standard.tasks.maps import measure_concentration
 
-        return rate_points(raw) if raw.ndim == _MAPS else None
+        return measure_concentration(raw) if raw.ndim == _MAPS else None
 
     def to_recording(self, predicted: Tensor, sample: Sample) -> Tensor:
         """Return fractions of a clip [...,2] in pixels of the recording."""
@@ -146,8 +146,8 @@ class Points(Task):
         from medvid_standard.render.draw import font
 
         pen, true = ImageDraw.Draw(picture), case.true_frames.get(output.name)
-        points, rated = case.predicted[output.name][frame], case.predicted.get(output.name + CONFIDENCE)
-        are_sure = np.full(len(points), True) if rated is None else rated[frame, :, 0] >= LEAST_CONFIDENCE
+        points, confidence = case.predicted[output.name][frame], case.predicted.get(output.name + CONFIDENCE)
+        are_sure = np.full(len(points), True) if confidence is None else confidence[frame, :, 0] >= LEAST_CONFIDENCE
         for name, place, colour, is_sure in zip(
             output.classes, points, palette(len(output.classes) + 1)[1:], are_sure, strict=True
         ):

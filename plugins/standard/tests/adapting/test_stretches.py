@@ -12,11 +12,13 @@ from PIL import Image
 
 import medvid as api
 from medvid.prediction.arrays import as_case
+from medvid_core.data import Adaptation, Case, Source, read_stream
 from medvid_core.specs import OutputSpec
 from medvid_standard._adapting.appearance import measure_frames
 from medvid_standard._adapting.form import QualityFit, Span, summarise_form
-from medvid_standard._adapting.timeline import FLOW, LASTING, CutFinder, shows_flow
+from medvid_standard._adapting.timeline import FLOW, LASTING, CutFinder, confine, shows_flow
 from medvid_standard.tools import Streamer
+from medvid_standard.tools.stream.watch import Watch
 
 Y, X = np.indices((64, 80))
 LESION = OutputSpec(name="mask", task="segmentation", classes=("lesion",))
@@ -147,7 +149,7 @@ def test_each_stretch_is_adapted_by_itself_and_no_window_spans_a_cut(tmp_path):
     assert np.array_equal(found.masks[:11], masks[:11])
     assert np.array_equal(found.masks[22:], masks[22:])
     assert dice(found.masks[11:22], masks[11:22]) > 0.95
-    assert max(int(batch["frame_index"].max()) for batch in predictor.model.batches) == 10
+    assert all(len((clip // 11).unique()) == 1 for batch in predictor.model.batches for clip in batch["frame_index"])
     assert [row["stretch"] for row in found.frame_rows] == [0] * 11 + [1] * 11 + [2] * 11
     assert found.cautions == ()
 
@@ -160,6 +162,30 @@ def test_each_stretch_is_adapted_by_itself_and_no_window_spans_a_cut(tmp_path):
     assert [each["first_frame"] for each in stretches] == [0, 11, 22]
     assert '<img loading="lazy" src="clip/areas.svg"' in (tmp_path / "out/predictions.html").read_text("utf-8")
     assert "the picture changes" in (folder / "areas.svg").read_text("utf-8")
+
+
+def test_stretches_may_have_different_clip_sizes():
+    predictor, (frames, masks) = build(width_mm=Span(80, 80, 80), height_mm=Span(64, 64, 64)), draw()
+    frames[12:], masks[12:] = put_on_screen(frames[12:]), put_on_screen(masks[12:])
+    assert dice(predictor(frames, spacing=1).masks, masks) > 0.95
+    assert len({batch["video"].shape[-2:] for batch in predictor.model.batches}) == 2
+
+
+def read_numbers(source, frames):
+    return np.array(frames)
+
+
+def test_numbers_of_frames_stay_with_their_frames(monkeypatch):
+    monkeypatch.setattr(json, "read_numbers", read_numbers, raising=False)  # a module that can be imported by name
+    video = Case(
+        case_id="a", group_id="a", frames=20, streams={"ecg": Source(reader="json:read_numbers", kind="numbers")}
+    )
+    assert read_stream(confine(Adaptation(), video, range(12, 20)).streams["ecg"], [0, 7]).tolist() == [12, 19]
+
+
+def test_a_network_that_answers_nan_is_not_taken_to_see_a_healthy_video(monkeypatch):
+    monkeypatch.setattr(Network, "forward", lambda self, batch: {"mask": batch["video"][:, :, :1] * torch.nan})
+    assert build()(draw()[0]).quality.doubt == UNSURE
 
 
 def test_a_stream_adapts_anew_and_forgets_once_a_change_has_lasted():
@@ -207,6 +233,8 @@ def test_a_heart_may_leave_the_view_but_not_be_missing_throughout():
     predictor, frames = build(HEART), draw(32, centres=((30, 30), (30, 70)))[0]
     frames[22:] = lift_probe(frames[22:])
     assert predictor(frames).cautions == ()
+    frames[8:11] = draw(centres=())[0][:3]
+    assert predictor(frames).doubtful_frames == [8, 9, 10]
     assert predictor(draw(centres=())[0]).quality.doubt == "a structure is missing or falls into pieces"
 
 
@@ -255,6 +283,7 @@ def test_colour_flow_is_cautioned_and_tints_and_logos_are_not():
     frames[8:12][masks[8:12] & (Y > 34)] = (40, 120, 250)
     found = build()(frames)
     assert (found.doubtful_frames, found.quality.doubt) == ([8, 9, 10, 11], f"{FLOW} in some frames")
+    assert FLOW in Watch(build().info).columns(frames[0], frames[8])["cautions"]
     classifier = api.create_model(
         "cnn", outputs=[OutputSpec(name="y", task="classification", classes=("a", "b"))], preset="tiny"
     )

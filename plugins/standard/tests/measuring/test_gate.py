@@ -5,7 +5,6 @@ import math
 import numpy as np
 import pytest
 import torch
-from scipy import ndimage
 
 from medvid_core import Case, OutputSpec
 from medvid_core.inference import Estimate
@@ -134,7 +133,10 @@ def test_masks_that_hide_the_beat_are_not_measured():
 
 def measure(volumes, fps=30.0, doubtful=(), cuts=()):
     doubts = tuple("it is doubted" * (frame in doubtful) for frame in range(len(volumes)))
-    video, estimate = case(frames=len(volumes), fps=fps, spacing=(2.0, 2.0)), Estimate((), doubts, cuts)
+    video, estimate = (
+        case(frames=len(volumes), fps=fps, spacing=(2.0, 2.0)),
+        Estimate((0.9,) * len(volumes), doubts, cuts),
+    )
     return gate.ventricle(video, lambda frame: sized(volumes[frame]), estimate=estimate)
 
 
@@ -159,13 +161,24 @@ def test_a_beat_after_a_cut_has_no_volumes_and_half_a_beat_is_none():
     assert measure(np.concatenate([VOLUMES[:7], 0.6 * VOLUMES[7:14]]), cuts=(7,)).function.ef.reason == Reason.PARTIAL
 
 
+def test_a_start_without_a_trusted_ventricle_costs_no_volumes():
+    assert measure(VOLUMES, doubtful=range(3), cuts=(3,)).function.edv.value == pytest.approx(184, rel=0.04)
+
+
+@pytest.mark.parametrize(("rate", "fps"), [(80, 10.0), (120, 15.0), (170, 50.0), (40, 30.0)])
+def test_fast_and_slow_hearts_are_measured_at_any_frame_rate(rate, fps):
+    volumes = 50 + 70 * volume_curve(np.arange(0, 4, 1 / fps), rate)
+    assert measure(volumes, fps).function.ef.value == pytest.approx(58.3, abs=4)
+
+
 def test_a_change_that_is_too_slow_or_too_fast_is_no_heartbeat():
     assert [measure(VOLUMES, fps).function.ef.reason for fps in (10, 30, 150)] == [Reason.NO_BEAT, "", Reason.NO_BEAT]
 
 
-def test_smoothed_noise_rarely_passes_for_a_heartbeat():
-    curves = ndimage.gaussian_filter1d(np.random.default_rng(0).normal(100, 25, (40, 60)), 1)
-    assert sum(not measure(curve).function.ef.reason for curve in curves) <= 2
+@pytest.mark.parametrize("fps", [15.0, 30.0, None])
+def test_noise_on_a_slow_drift_is_no_heartbeat(fps):
+    drift = 100 + 8 * np.sin(np.arange(60) / 7)
+    assert all(measure(curve, fps).function.ef.reason for curve in np.random.default_rng(0).normal(drift, 6, (8, 60)))
 
 
 def test_both_ends_are_of_one_beat_while_the_probe_slides():

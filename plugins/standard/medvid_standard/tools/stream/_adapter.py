@@ -77,7 +77,7 @@ class StreamAdapter:
         if not self._is_on:
             return False
         self._latest.append(image.copy())  # the caller may use its array again
-        if self._cuts.add(image) is None or self._chosen is None:
+        if self._cuts.add(image) is None or self._chosen is None or _is_blank(self._latest[0]):
             return False
         self.choose(list(self._latest), self._fps)
         return True

@@ -102,8 +102,8 @@ class Streamer:
                 found[output.name] = torch.from_numpy(self._adapter.restore_mask(value, affine, size))
                 continue
             value = task_of(output).to_recording(value, {"video": pixels, "affine": affine})
-            if (rated := task_of(output).rate(outputs[output.name].float())) is not None:
-                found[output.name + CONFIDENCE] = rated.cpu()[0, 0]
+            if (confidence := task_of(output).estimate_confidence(outputs[output.name].float())) is not None:
+                found[output.name + CONFIDENCE] = confidence.cpu()[0, 0]
             found[output.name] = value[0] if task_of(output).belongs_to == "frame" else value
         return self.predictor.calibrated(found)
 

@@ -148,9 +148,9 @@ def values(outputs: Iterable[OutputSpec], found: Mapping[str, Tensor]) -> dict[s
             columns |= {
                 f"{output.name}/{label}": n for label, n in zip(task_of(output).labels(output), numbers, strict=True)
             }
-        if (rated := found.get(output.name + CONFIDENCE)) is not None:
+        if (confidence := found.get(output.name + CONFIDENCE)) is not None:
             names = (f"confidence/{output.name}/{name}" for name in output.classes)
-            columns |= zip(names, rated.flatten().tolist(), strict=True)
+            columns |= zip(names, confidence.flatten().tolist(), strict=True)
     return columns
 
 
@@ -260,7 +260,7 @@ def stream(
                 predicted = values(streamer.info.outputs, found)
                 for decision in Decision.all_for(streamer.info, found):
                     predicted |= decision.columns
-                cautions = watch.columns(frame.image if adapter.redrawn is None else adapter.redrawn)
+                cautions = watch.columns(frame.image if adapter.redrawn is None else adapter.redrawn, frame.image)
                 now = time.perf_counter()
                 row = {
                     "frame": frame.number,

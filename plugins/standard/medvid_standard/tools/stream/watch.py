@@ -8,6 +8,8 @@ from collections.abc import Callable
 from medvid.prediction import unlike_in
 from medvid_core.arrays import Array
 from medvid_core.models import ModelInfo
+from medvid_standard._adapting.form import read_form
+from medvid_standard._adapting.timeline import FLOW_CAUTION, shows_flow
 from medvid_standard.analysis.pictures import differing, reduced, statistics
 
 SO_FAR = "the frames so far"
@@ -28,9 +30,19 @@ class Watch:
     def __init__(self, info: ModelInfo, say: Callable[[str], object] = lambda _: None) -> None:
         self.pictures, self.always, self.say = info.pictures, info.cautions(SO_FAR), say
         self.recent, self.count, self.unlike = deque[Array](maxlen=3), 0, ""
+        self._is_grey, self._has_seen_flow = bool(info.form) and read_form(info).is_grey, False
 
-    def columns(self, image: Array) -> dict[str, str]:
-        """Return the column ``cautions`` for the next frame, uint8 [H,W,3]; none if the model can have no cautions."""
+    def columns(self, image: Array, recorded: Array | None = None) -> dict[str, str]:
+        """Return the column ``cautions`` for the next frame; none if the model can have no cautions.
+
+        Args:
+            image: the frame as the network sees it, uint8 [H,W,3].
+            recorded: the frame before it was adapted, in which colour flow is looked for.
+        """
+        flow = FLOW_CAUTION if self._is_grey and recorded is not None and shows_flow(recorded) else ""
+        if flow and not self._has_seen_flow:
+            self._has_seen_flow = True
+            self.say(flow)
         if self.pictures and self.count % EVERY == 0:
             self.recent.append(reduced(image))
             aspects = differing(self.pictures, statistics(self.recent))
@@ -40,4 +52,5 @@ class Watch:
             if self.unlike and not before:
                 self.say(self.unlike)
         self.count += 1
-        return {"cautions": " ".join((*self.always, self.unlike)).strip()} if self.pictures or self.always else {}
+        cautions = " ".join(filter(None, (*self.always, self.unlike, flow)))
+        return {"cautions": cautions} if self.pictures or self.always or self._is_grey else {}
