@@ -171,3 +171,12 @@ def test_three_patients_are_all_trained_on_and_the_named_command_tests_each(tmp_
     main([*command.split(), *words, "--out", str(tmp_path / "cv")])
     assert sorted(row["case_id"] for row in medvid.StoredRun(tmp_path / "cv").cases) == ["v0", "v1", "v2"]
     assert len(medvid.StoredRun(tmp_path / "cv" / "final").splits["train"]) == 3
+
+
+def test_the_check_takes_rows_without_a_mask_for_no_problem(tmp_path, capsys):
+    manifest = write_patients(tmp_path / "data", 8) / "manifest.csv"
+    manifest.write_text(re.sub("masks/v[567]", "", manifest.read_text()))
+    main(["data", "check", str(manifest), "--out", str(tmp_path / "check")])
+    said = capsys.readouterr().out
+    assert "3 videos without masks, which a planned run can learn from: v5, v6, v7" in said
+    assert "problems:" not in said

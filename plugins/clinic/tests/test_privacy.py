@@ -289,7 +289,7 @@ def write_page(root: Path) -> None:
 def test_no_output_identifies_anyone_and_no_picture_leaves_the_cache(temporary_users, run, tmp_path, caplog, recwarn):
     run(PICTURES | OTHERS)
     assert '"changes"' in Path("prepared/run.json").read_text("utf-8")
-    assert temporary_users() == {"medvid_deploy.publish.push.push"}  # it holds only what is to be published
+    assert temporary_users() == {"medvid_deploy.publish.push.run"}  # it holds only what is to be published
     write_page(tmp_path)
     clara = tmp_path / "export/Later/FAKE_CLARA.dcm"
     search = Search(tmp_path)

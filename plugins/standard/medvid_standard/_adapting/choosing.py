@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from operator import itemgetter
 
 from medvid_core.data import Adaptation, Case
 from medvid_core.inference import FrameBlock, Preview
@@ -18,12 +17,12 @@ from medvid_standard._adapting.quality import estimate_dice, measure_symptoms
 from medvid_standard._adapting.reading import Reading, harmonise_video, refer_to_original
 from medvid_standard._adapting.timeline import confine, find_timeline
 
-CLEAR_GAIN = 0.02
-"""Another choice must raise the estimated Dice by this much, and close half the gap to the usual Dice."""
+CLEAR_GAIN, _SURE, _LARGE_GAIN = 0.02, 0.06, 0.1
+"""Another choice must raise the estimated Dice by the first. It must also come within the second of the usual Dice, or
+lead all others by the third."""
 
-_PADDING, _PADDING_GAIN = 1.4, 0.1
-"""A sector that stays doubtful may be zoomed in. It is padded by this factor if the estimate then gains this much."""
-
+_PADDING = 1.4
+"""A sector that stays doubtful may be zoomed in. It is padded by this factor if that brings a large gain."""
 
 _DIVIDED = "divided into stretches"
 
@@ -82,18 +81,19 @@ def _choose(match: Match, segment: Callable[[Match], Sequence[FrameBlock]]) -> M
     fit, dice = match.form.quality, _estimate(segment(match), match)
     if dice >= fit.unsure or not (dice or fit.always):
         return match
-
-    def improve(candidates: list[Match], least: float) -> tuple[float, Match]:
-        found = max(((_estimate(segment(each), each), each) for each in candidates), key=itemgetter(0), default=None)
-        return found if found and found[0] > least else (dice, match)
-
     plain = replace(match, is_plain=True)
     others = [*_list_orientations(match), *([plain] if plain.adaptation != match.adaptation else [])]
-    dice, match = improve(others, max(dice + CLEAR_GAIN, (dice + fit.dice) / 2))
+    ranked = sorted(((_estimate(segment(each), each), each) for each in others), key=lambda pair: -pair[0])
+    for best, candidate in ranked[:1]:
+        # Among many tries on a hard picture, one looks good by chance. A hard patient's right one stands out.
+        stands_out = best > max(dice, *(other for other, _ in ranked[1:]), 0) + _LARGE_GAIN
+        if best > max(dice + CLEAR_GAIN, fit.limit) and (stands_out or best > fit.dice - _SURE):
+            return candidate
     may_be_zoomed = match.form.sector_deg is not None and fit.always  # what may be absent could shrink away
     if dice >= fit.limit or not may_be_zoomed:
         return match
-    return improve([replace(match, padding=_PADDING)], dice + _PADDING_GAIN)[1]
+    smaller = replace(match, padding=_PADDING)
+    return smaller if _estimate(segment(smaller), smaller) > dice + _LARGE_GAIN else match
 
 
 def _list_orientations(match: Match) -> list[Match]:

@@ -114,6 +114,14 @@ def test_every_orientation_gives_the_same_masks(quarters, mirrored):
     assert bool(found.notes) == (mirrored or quarters > 0)
 
 
+def test_a_hard_patient_is_mirrored_if_that_is_far_better():
+    frames = draw(0)[0]
+    frames[:, 20:30, 56:62] = 220  # a patch in which the network is unsure either way
+    found = build(turns=["mirror"])(frames[:, :, ::-1])
+    assert found.adaptation.steps == ("mirrored",)
+    assert 0.8 < found.quality.dice < 0.89
+
+
 def test_a_model_of_a_named_side_is_cautioned_instead_of_mirrored():
     found = build(replace(MASKS, classes=("left_kidney",)))(draw(0)[0][:, :, ::-1])
     assert found.adaptation.steps == ()

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from medvid.cohort import (
     Remark,
+    UnlabelledRemark,
     case_notes,
     find_loose_videos,
     index_dataset,
@@ -202,7 +203,7 @@ def _look_at(index: Index, quick: bool, progress: Progress) -> tuple[list[Seen],
     looked = read_in_parallel(lambda case: read_case(case, index.outputs, quick), index.cases)
     with progress:
         seen = [each for _, each in zip(progress.track(index.cases, "checking"), looked, strict=True)]
-    skipped = [f"{name}: {reason}" for name, reason in index.skipped.items()]
+    skipped = [f"{name}: {why}" for name, why in index.skipped.items() if not isinstance(why, UnlabelledRemark)]
     return seen, [*skipped, *(f"{each.case.case_id}: {each.problem}" for each in seen if each.problem)]
 
 
@@ -216,6 +217,11 @@ def _remarks(index: Index, seen: Sequence[Seen], quick: bool) -> list[str]:
         raise DataError("No case can be used.")
     cases, contents = [each.case for each in seen], {each.case.case_id: each.content for each in seen}
     found = []
+    if names := [name for name, reason in index.skipped.items() if isinstance(reason, UnlabelledRemark)]:
+        found.append(
+            f"{counted(len(names), 'video')} without masks, which a planned run can learn from: {few(names)}. "
+            "The check has not read them"
+        )
     if bare := [case.case_id for case in cases if not any(case.has_target(output) for output in index.outputs)]:
         found.append(f"{counted(len(bare), 'case')} without annotation: {few(bare)}")
     return [*found, *try_splitting(cases, index.outputs, contents, quick and bool(masks_of(index.outputs)))]
