@@ -122,7 +122,7 @@ class MaskJudge:
     def _summarise(self, doubts: Array) -> str:
         """Return the commonest of the doubts [T,K], and say if it spares some classes or most frames."""
         is_doubted = doubts != ""
-        reason = statistics.mode(doubts[is_doubted].tolist() or _DOUBTS[:1])
+        reason: str = statistics.mode(doubts[is_doubted].tolist() or _DOUBTS[:1])
         names = [name for name, frames in zip(self._names, is_doubted.T, strict=True) if frames.any()]
         where = " in some frames" if 0 < 2 * is_doubted.any(1).sum() < len(doubts) else ""
         return reason + where + (f" ({', '.join(names)})" if 0 < len(names) < len(self._names) else "")
@@ -139,7 +139,7 @@ class MaskJudge:
 def _find_out_of_view(is_unmarked: Bools, timeline: Timeline) -> Bools:
     """Return which unmarked frames [T] lie in a stretch that is mostly unmarked, unless every stretch is."""
     is_away = [is_unmarked[stretch.start : stretch.stop].mean() > 0.5 for stretch in timeline.stretches]
-    return is_unmarked & np.repeat(is_away, list(map(len, timeline.stretches))) & (not all(is_away))
+    return np.asarray(is_unmarked & np.repeat(is_away, list(map(len, timeline.stretches))) & (not all(is_away)))
 
 
 def _lasts(has_failed: Bools) -> bool:
