@@ -363,9 +363,12 @@ def test_a_student_of_predicted_masks_is_not_tested_on_its_teachers_patients(med
     assert (tmp_path / "student" / StoredRun.INHERITED).is_file()
 
 
-def test_the_next_round_through_annotate_keeps_the_test_patients_and_can_be_compared(medvid, taught, data, tmp_path):
+def test_the_next_round_through_annotate_keeps_the_test_patients_and_can_be_compared(
+    medvid, taught, data, tmp_path, capsys
+):
     chosen, out = list(taught.run.record["to_outline"]["videos"])[:2], tmp_path / "annotated"
     medvid("annotate", data, "--model", taught.run, "--only", *chosen, "--out", out)
+    assert "has no mask" not in "".join(capsys.readouterr())
     assert (out / StoredRun.INHERITED).is_file()
     medvid(*TAUGHT, "--weights", taught.run, "--data", out, "train.max_steps=1", "--out", tmp_path / "next")
     after = StoredRun(tmp_path / "next")

@@ -167,7 +167,13 @@ class AnnotatedFolder:
             every = NewData.list_videos(spec, self.source, config)
         names, videos = {case.case_id for case in index.cases}, {case.streams["video"] for case in index.cases}
         more = [case for case in every.cases if case.case_id not in names and case.streams["video"] not in videos]
-        return replace(index, cases=(*index.cases, *more), paths={**every.paths, **index.paths})
+        added = {case.case_id for case in more}
+        skipped = {
+            name: why
+            for name, why in index.skipped.items()
+            if not (name in added and isinstance(why, UnlabelledRemark))
+        }
+        return replace(index, cases=(*index.cases, *more), paths={**every.paths, **index.paths}, skipped=skipped)
 
     def read_annotations(self, skipped: dict[str, str]) -> list[AnnotatedVideo] | None:
         """Return what the source's annotation files say; None if it has another layout. Errors: `annotated_videos`."""
