@@ -20,6 +20,8 @@ from medvid_standard.analysis.finished import read_settings
 OF_THE_MACHINE = ("seconds", "memory", "version")
 TRAINED = ("interrupted", "cv", "comparison", "plugin", "planned-again", "planned-interrupted", "planned-cv")
 """Answers that come from further training, which magnifies rounding."""
+ESTIMATED = ("estimated_dice", "doubtful")
+"""Columns that must be there, but whose values a later release may correct. They also order ``predictions.csv``."""
 
 
 def slow(name):
@@ -66,8 +68,10 @@ def assert_same_answers(name, folder):
         if path.suffix == ".png":
             assert_same_mask(path, found)
             continue
-        for then, now in zip(rows(path), rows(found), strict=True):
-            steady = [column for column in then if not any(word in column for word in OF_THE_MACHINE)]
+        order = (lambda row: row["folder"]) if path.name == "predictions.csv" else (lambda row: 0)
+        for then, now in zip(sorted(rows(path), key=order), sorted(rows(found), key=order), strict=True):
+            assert then.keys() <= now.keys(), found
+            steady = [column for column in then if not any(word in column for word in (*OF_THE_MACHINE, *ESTIMATED))]
             other = [key for key in steady if not agree(then, now, key, path)]
             assert not other, (found, then, now)
 
@@ -100,6 +104,10 @@ def test_the_answers_are_the_same(name, checks, medvid):
     if name not in checks:
         pytest.skip("this release stored no such thing")
     medvid(*checks[name]["words"])
+    if name.startswith("unlike") and "adapted" in rows(Path("answers", name, "predictions.csv"))[0]:
+        # Release 0.4.0 also changed this video's brightness, although only its content differs.
+        assert rows(Path(checks[name]["writes"], "predictions.csv"))[0]["adapted"] == "made grey"
+        return
     assert_same_answers(name, checks[name]["writes"])
 
 

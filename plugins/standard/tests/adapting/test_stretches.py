@@ -283,7 +283,8 @@ def test_colour_flow_is_cautioned_and_tints_and_logos_are_not():
     frames[8:12][masks[8:12] & (Y > 34)] = (40, 120, 250)
     found = build()(frames)
     assert (found.doubtful_frames, found.quality.doubt) == ([8, 9, 10, 11], f"{FLOW} in some frames")
-    assert FLOW in Watch(build().info).columns(frames[0], frames[8])["cautions"]
+    (watch := Watch(build().info)).look_for_flow(frames[8])
+    assert FLOW in watch.columns(frames[0])["cautions"]
     classifier = api.create_model(
         "cnn", outputs=[OutputSpec(name="y", task="classification", classes=("a", "b"))], preset="tiny"
     )

@@ -293,8 +293,8 @@ def _write_shard(root: str, shard: Shard, index: Index) -> dict[str, str]:
     """Make a shard in a file without a name, and store it unless it is empty; return why cases were left out."""
     rows, failed, bare = [], {}, {case.case_id for case in index.unlabelled}
     videos = shard.videos()  # before they are read
-    if folder := None if "://" in root else Path(root).expanduser():  # the pictures stay on the disk of their shard
-        folder.mkdir(parents=True, exist_ok=True)
+    place = Path(root).expanduser().absolute()  # the pictures stay on the disk of their shard
+    folder = None if "://" in root else next(filter(Path.is_dir, (place, *place.parents)))
     with tempfile.TemporaryFile(dir=folder, prefix=".") as tar:  # a kill leaves nothing of it
         for key, case in enumerate(shard.cases, shard.first):
             try:

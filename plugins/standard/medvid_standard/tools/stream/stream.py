@@ -260,7 +260,9 @@ def stream(
                 predicted = values(streamer.info.outputs, found)
                 for decision in Decision.all_for(streamer.info, found):
                     predicted |= decision.columns
-                cautions = watch.columns(frame.image if adapter.redrawn is None else adapter.redrawn, frame.image)
+                if isinstance(watch, Watch):  # a stand-in has only the columns
+                    watch.look_for_flow(frame.image)
+                cautions = watch.columns(frame.image if adapter.redrawn is None else adapter.redrawn)
                 now = time.perf_counter()
                 row = {
                     "frame": frame.number,

@@ -30,19 +30,18 @@ class Watch:
     def __init__(self, info: ModelInfo, say: Callable[[str], object] = lambda _: None) -> None:
         self.pictures, self.always, self.say = info.pictures, info.cautions(SO_FAR), say
         self.recent, self.count, self.unlike = deque[Array](maxlen=3), 0, ""
-        self._is_grey, self._has_seen_flow = bool(info.form) and read_form(info).is_grey, False
+        self._is_grey = bool(info.form) and read_form(info).is_grey
+        self._flow, self._has_seen_flow = "", False
 
-    def columns(self, image: Array, recorded: Array | None = None) -> dict[str, str]:
-        """Return the column ``cautions`` for the next frame; none if the model can have no cautions.
-
-        Args:
-            image: the frame as the network sees it, uint8 [H,W,3].
-            recorded: the frame before it was adapted, in which colour flow is looked for.
-        """
-        flow = FLOW_CAUTION if self._is_grey and recorded is not None and shows_flow(recorded) else ""
-        if flow and not self._has_seen_flow:
+    def look_for_flow(self, recorded: Array) -> None:
+        """Note whether the next frame shows colour flow. Give it as it was recorded, since adapting makes it grey."""
+        self._flow = FLOW_CAUTION if self._is_grey and shows_flow(recorded) else ""
+        if self._flow and not self._has_seen_flow:
             self._has_seen_flow = True
-            self.say(flow)
+            self.say(self._flow)
+
+    def columns(self, image: Array) -> dict[str, str]:
+        """Return the column ``cautions`` for the next frame, uint8 [H,W,3]; none if the model can have no cautions."""
         if self.pictures and self.count % EVERY == 0:
             self.recent.append(reduced(image))
             aspects = differing(self.pictures, statistics(self.recent))
@@ -52,5 +51,5 @@ class Watch:
             if self.unlike and not before:
                 self.say(self.unlike)
         self.count += 1
-        cautions = " ".join(filter(None, (*self.always, self.unlike, flow)))
+        cautions = " ".join(filter(None, (*self.always, self.unlike, self._flow)))
         return {"cautions": cautions} if self.pictures or self.always or self._is_grey else {}
