@@ -79,18 +79,19 @@ def _estimate(blocks: Sequence[FrameBlock], match: Match) -> float:
 def _choose(match: Match, segment: Callable[[Match], Sequence[FrameBlock]]) -> Match:
     """Return the match, unless the model is unsure of it and clearly surer without it, turned, or smaller."""
     fit, dice = match.form.quality, _estimate(segment(match), match)
-    if dice >= fit.unsure or not (dice or fit.always):
+    if dice >= fit.unsure:
         return match
+    may_be_healthy = not (dice or match.form.in_one_piece)  # no view is searched for a lesion that may not be there
     plain = replace(match, is_plain=True)
-    others = [*_list_orientations(match), *([plain] if plain.adaptation != match.adaptation else [])]
-    ranked = sorted(((_estimate(segment(each), each), each) for each in others), key=lambda pair: -pair[0])
-    for best, candidate in ranked[:1]:
-        # Among many tries on a hard picture, one looks good by chance. A hard patient's right one stands out.
-        stands_out = best > max(dice, *(other for other, _ in ranked[1:]), 0) + _LARGE_GAIN
-        if best > max(dice + CLEAR_GAIN, fit.limit) and (stands_out or best > fit.dice - _SURE):
+    others = [] if may_be_healthy else _list_orientations(match)
+    others += [plain] if plain.adaptation != match.adaptation else []
+    if ranked := sorted(((_estimate(segment(each), each), each) for each in others), key=lambda pair: -pair[0]):
+        # Among many tries on a hard picture, one looks good by chance. The right one for a hard patient stands out.
+        (best, candidate), second = ranked[0], max([dice, *(other for other, _ in ranked[1:])])
+        if best > max(dice + CLEAR_GAIN, fit.limit) and (best > fit.dice - _SURE or best > second + _LARGE_GAIN):
             return candidate
     may_be_zoomed = match.form.sector_deg is not None and fit.always  # what may be absent could shrink away
-    if dice >= fit.limit or not may_be_zoomed:
+    if dice >= fit.limit or may_be_healthy or not may_be_zoomed:
         return match
     smaller = replace(match, padding=_PADDING)
     return smaller if _estimate(segment(smaller), smaller) > dice + _LARGE_GAIN else match

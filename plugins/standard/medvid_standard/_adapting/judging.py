@@ -80,9 +80,8 @@ class MaskJudge:
 
         flicker = weigh_symptoms(np.array([np.nan, np.nan, self._symptoms.flicker.share]), fit)[2]
         overall = float(apply_losses(losses.mean() + flicker, fit))
-        if fault := self._find_fault(timeline) or (
-            _DOUBTS[2] if overall < fit.limit and flicker > losses.mean() else ""
-        ):
+        jumps = overall < fit.limit and flicker > losses.mean()
+        if fault := self._find_fault(timeline) or (_DOUBTS[2] if jumps else ""):
             doubts[:], overall = fault, 0.0 if fault == _BLANK else overall
         has_failed = (of_frames < _FAILED) | np.isin(doubts, (_ALL_OVER, _BLANK)).any(1)
         is_cautioned = fault or overall < fit.limit or timeline.has_flow.any() or _lasts(has_failed)

@@ -106,8 +106,6 @@ def find_beat(
         return Beat((), measured[:0], obstacle)
     fractions = ejected(*volumes[ends].T)
     is_typical = abs(fractions - np.sort(fractions)[len(ends) // 2]) <= _STEADY
-    if is_typical.mean() < 0.5:
-        return Beat((), measured[:0], Reason.NO_BEAT)
     large, small = max(ends[is_typical].tolist(), key=lambda beat: volumes[beat[0]])  # the least foreshortened
     if obstacle := faults[large] or faults[small]:
         return Beat((), measured[:0], obstacle)

@@ -15,7 +15,7 @@ from medvid.prediction.arrays import as_case
 from medvid_core.data import Adaptation, Case, Source, read_stream
 from medvid_core.specs import OutputSpec
 from medvid_standard._adapting.appearance import measure_frames
-from medvid_standard._adapting.form import QualityFit, Span, summarise_form
+from medvid_standard._adapting.form import QualityFit, Span, read_form, summarise_form
 from medvid_standard._adapting.timeline import FLOW, LASTING, CutFinder, confine, shows_flow
 from medvid_standard.tools import Streamer
 from medvid_standard.tools.stream.watch import Watch
@@ -207,6 +207,14 @@ def test_healthy_tissue_is_not_brightened_and_fluid_is_not_cut_off():
     assert not predictor(healthy // 2).masks.any()
     for fluid in (Y > 38, X > 52, (Y > 38) | (X > 60)):
         assert predictor(np.where(fluid[..., None], 0, draw()[0])).adaptation.steps == ()
+
+
+def test_a_healthy_video_is_not_turned_in_search_of_a_lesion():
+    predictor = build()
+    form = replace(read_form(predictor.info), turns=("mirror", "invert"))
+    predictor.model.medvid = replace(predictor.info, form=form.to_dict())
+    predictor(draw(centres=())[0])
+    assert all(batch["affine"][:, :2, :2].min() >= 0 for batch in predictor.model.batches)
 
 
 def test_an_adaptation_that_makes_the_model_unsure_is_dropped():

@@ -141,10 +141,10 @@ def measure(volumes, fps=30.0, doubtful=(), cuts=()):
 
 
 def test_several_beats_are_counted_with_their_spread():
-    volumes = np.concatenate([120 - stroke * (1 - np.cos(np.arange(24) * np.pi / 12)) / 2 for stroke in (68, 72, 84)])
+    volumes = np.concatenate([120 - stroke * (1 - np.cos(np.arange(24) * np.pi / 12)) / 2 for stroke in (60, 72, 84)])
     found = measure(volumes)
-    assert found.beat.fractions == pytest.approx((56.7, 60, 70), abs=2.5)
-    assert found.function.ef.value < 62
+    assert found.beat.fractions == pytest.approx((50, 60, 70), abs=2.5)
+    assert found.beat.frames == pytest.approx((24, 36), abs=1)
     assert found.list_caveats(case(frames=72))[0].startswith("This is a typical one of 3 beats, which give ")
 
 
