@@ -191,14 +191,14 @@ class Match:
 
     @property
     def _lies_on_screen(self) -> bool:
-        """Whether the dark parts are a screen: plain, and either all around, or adding to a picture of usual shape.
+        """Whether the dark parts are a screen: plain, and on three sides or beside a picture of the usual shape.
 
         Fluid, a shadow and a lifted probe also darken one side of a picture, but leave the shape of its frame.
         """
         frame, edges, aspects = self.look.frame, self.look.edges, self.form.spans["aspect"]
         whole = frame.width * self.video.shown_aspect / frame.height
         width, height = edges[2:] - edges[:2]
-        is_surrounded = min(*edges[:2], *(1 - edges[2:])) > _EDGE / 2
+        is_surrounded = np.count_nonzero(np.append(edges[:2], 1 - edges[2:]) > _EDGE / 2) >= 3
         is_widened = aspects.holds(whole * width / height, _RATIO) and not aspects.holds(whole, _RATIO)
         return self.look.is_on_plain_ground and (is_surrounded or is_widened)
 

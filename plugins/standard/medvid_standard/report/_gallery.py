@@ -86,7 +86,7 @@ def _show_overlay(folder: Path, name: str, plays: bool) -> str:
 def _show_curves(folder: Path) -> str:
     if not (folder / "areas.svg").is_file():
         return ""
-    return f'<img loading="lazy" src="{_link(folder, "areas.svg")}" width="576" alt="The areas over time">'
+    return f'<img loading="lazy" src="{_link(folder, "areas.svg")}" class="curves" alt="The areas over time">'
 
 
 def _link(folder: Path, name: str) -> str:

@@ -209,6 +209,10 @@ def test_healthy_tissue_is_not_brightened_and_fluid_is_not_cut_off():
         assert predictor(np.where(fluid[..., None], 0, draw()[0])).adaptation.steps == ()
 
 
+def test_a_smaller_picture_at_the_top_of_the_screen_is_found():
+    assert build()(np.roll(put_on_screen(draw()[0]), -14, 1)).adaptation.steps == ("cut to its picture",)
+
+
 def test_a_healthy_video_is_not_turned_in_search_of_a_lesion():
     predictor = build()
     form = replace(read_form(predictor.info), turns=("mirror", "invert"))
