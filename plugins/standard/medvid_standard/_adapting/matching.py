@@ -200,7 +200,7 @@ class Match:
         width, height = edges[2:] - edges[:2]
         is_surrounded = np.count_nonzero(np.append(edges[:2], 1 - edges[2:]) > _EDGE / 2) >= 3
         is_widened = aspects.holds(whole * width / height, _RATIO) and not aspects.holds(whole, _RATIO)
-        return self.look.is_on_plain_ground and (is_surrounded or is_widened)
+        return self.look.is_on_plain_ground and bool(is_surrounded or is_widened)
 
     @cached_property
     def _box(self) -> tuple[Floats, Floats]:
