@@ -158,7 +158,8 @@ def explain(
 def _choose_adaptation(predictor: Predictor, case: Case, windows: Windows) -> Adaptation:
     """Return the adaptation that ``predict`` chooses. If the model has masks too, they decide the orientation."""
     first = next(predictor.masks(case, windows), None) if predictor.info.form or windows.clip.adapt else None
-    return first.adaptation if first and first.adaptation else predictor.adapt(case, windows)[0]
+    adaptation = first.adaptation if first and first.adaptation else predictor.adapt(case, windows)[0]
+    return replace(adaptation, stretches=())  # an explanation covers the video as a whole
 
 
 def _list_notes(case: Case, found: Explanation) -> list[str]:
