@@ -25,6 +25,7 @@ __all__ = [
     "counted",
     "did_you_mean",
     "few",
+    "is_out_of_memory",
     "printable",
     "quoted",
     "raise_if_unavailable",
@@ -199,9 +200,13 @@ def printable(text: object) -> str:
 
 
 def is_out_of_memory(error: BaseException) -> bool:
-    """Whether a GPU's memory is full. Apple's GPU, cuBLAS and cuDNN report that with a plain RuntimeError."""
-    text = f"{type(error).__name__}: {error}"
-    return any(words in text for words in ("OutOfMemoryError", "out of memory", "_ALLOC_FAILED", "ALLOCATION_FAILED"))
+    """Whether a GPU's memory is full. Apple's GPU, cuBLAS and cuDNN report that with a plain RuntimeError.
+
+    PyTorch finds no engine if the workspace of each of cuDNN's is too large. Apple's allocator calls the size of a
+    single tensor invalid if it exceeds the largest buffer.
+    """
+    of_cuda = ("OutOfMemoryError", "out of memory", "_ALLOC_FAILED", "ALLOCATION_FAILED", "unable to find an engine")
+    return any(words in f"{type(error).__name__}: {error}" for words in (*of_cuda, "Invalid buffer size"))
 
 
 def counted(count: int, noun: str) -> str:

@@ -71,7 +71,8 @@ class PlanRequest:
         rehearse: ``(plan, a few cases, seconds) -> costs`` takes real steps for so many seconds, and leaves no trace.
             The costs are those of one process: ``training_s``, ``loading_s`` and ``clip_gb`` for a clip (infinite if
             the memory runs out), ``reading_s`` and ``forward_s`` for a window, ``encoding_s`` and ``preparing_s`` for
-            a frame, and ``weights_gb``. None if the settings are only printed.
+            a frame, ``weights_gb``, and ``compiling_s`` for what only the first steps have taken. All processes call it
+            together. None if the settings are only printed.
     """
 
     draft: ResolvedConfig

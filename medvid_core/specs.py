@@ -259,6 +259,12 @@ class Candidate:
             called only for the chosen candidate, and may read the videos.
         is_fallback: whether it is chosen only if it suits the user's ``model.…`` settings better than the other
             candidates with the same weights do.
+        is_published: whether it is the network as its paper describes it. Such candidates are chosen only if the user
+            asks for them, with ``train.published_network`` or by naming weights that no other candidate has.
+        encoder_share: the largest share of the budget that may go into ``encoder_cost``.
+        least_passes: if set, it is never chosen unless the budget pays for ``least_steps``, and for this many passes
+            over the clips as far as twice these steps go.
+        least_windows: if set, a video with one label is scored on all its windows or, if time is short, on this many.
         refine: a reference to ``(candidate, draft, outputs) -> Candidate``, for a network whose costs are known only
             once it is built. ``draft`` is that of the `PlanRequest`.
     """
@@ -283,6 +289,10 @@ class Candidate:
     inspect: str = ""
     is_fallback: bool = False
     refine: str = ""
+    is_published: bool = False
+    encoder_share: float = 0.75
+    least_passes: int = 0
+    least_windows: int = 0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -291,7 +301,8 @@ class ModelSpec:
 
     The network is an ``nn.Module`` that maps a `Batch` to a dict with a tensor for each `OutputSpec`. It may also have:
 
-    - a method ``after_step(step: int)``, which is called after each optimiser step;
+    - methods ``before_step(step: int, steps: int)`` and ``after_step(step: int)``, which get the number of optimiser
+      steps that are finished, and of those in the whole run. They may change which parameters require a gradient;
     - a method ``cached_clips``, to get cached features instead of frames (`medvid_core.data.loader.ClipPlan.adapt_to`);
     - a method ``training_clips(plan)``, which returns another `ClipPlan` for training alone, or None;
     - a layer ``temporal_stage``, such as the ``TemporalStage`` of medvid-standard. Videos are then segmented frame by
@@ -342,6 +353,8 @@ class ModelSpec:
         streaming: whether the network can run on live video, through the methods ``initial_state(clips: int)`` and
             ``step(batch, state) -> outputs, state``. Scoring and prediction then keep the state through a video too,
             unless the initial state is None.
+        variant: ``(config: Mapping) -> str`` says in one line how a network differs from the published one of this
+            name, and returns an empty text if it does not. The console, the report and the model card show that line.
         prompts: the module that reads the points, boxes and masks with which users mark an object; see
             `medvid_core.inference.prompted.Pointing`. It is empty if the model takes no prompts.
     """
@@ -370,6 +383,7 @@ class ModelSpec:
     prompts: str = ""
     card: Card = Card()
     needs_weights: bool = False
+    variant: str = ""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -423,7 +437,9 @@ class LossSpec:
         tasks: the tasks that it can train.
         build: ``(config, outputs) -> medvid_core.losses.Loss``. That is any object with two methods, which both return
             a dict of scalar tensors with a key for each part of the loss. ``counts(batch)`` gives the number of labels,
-            which may be 0, and ``__call__(outputs, batch)`` the loss summed over them, attached to the graph.
+            which may be 0, and ``__call__(outputs, batch)`` the loss summed over them, attached to the graph. If it is
+            an ``nn.Module``, it is moved to the device, trained and stored in checkpoints. Like a network, it may have
+            ``before_step`` and ``after_step``.
         config: a reference to the dataclass of its settings, ``loss.…``; see `ModelSpec.config`.
         streams: the streams that it reads besides the annotation and the model's own, such as a covariate.
         unlabelled: whether it also learns from videos without annotation. Training then samples these like all others.

@@ -12,6 +12,7 @@ from contextlib import ExitStack, suppress
 from typing import Any
 
 import medvid_core
+from medvid.cli._watch import watch_command
 from medvid.cli.usage import Parser, listing
 from medvid.settings.launcher import refuse_sharding
 from medvid.system._console import open_console
@@ -20,7 +21,6 @@ from medvid.system.open_files import release_files
 from medvid_core import plugins
 from medvid_core.errors import MedvidError, StoppedError, did_you_mean, printable, trouble
 from medvid_core.packages import how_to_get
-from medvid_core.runtime.stopping import watch_command
 from medvid_core.specs import CommandSpec, load_module
 
 __all__ = ["main"]

@@ -19,7 +19,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_options(parser, "device")
     parser.add_argument("--format", metavar="NAME", default="", help="also write this format: see medvid-run plugins")
     parser.add_argument("--no-video", action="store_true", help="write no overlay videos")
-    parser.add_argument("--overlap", metavar="N", type=int, default=0, help="frames that neighbouring windows share")
+    parser.add_argument(
+        "--overlap",
+        metavar="N",
+        type=int,
+        default=0,
+        help="frames that neighbouring windows share (default: as in the run)",
+    )
     parser.add_argument("--prompts", metavar="FILE", type=Path, help="points, boxes and masks (JSON), see the docs")
     parser.add_argument("--cache", metavar="DIR", help="where prepared videos are kept, for models that need them")
 

@@ -1,4 +1,5 @@
 """What other packages may import. Each name is loaded when it is first used."""
 
+from ._alarms import own_alarms as own_alarms
 from .evaluator import score_validation as score_validation
 from .selection import UNKNOWN as UNKNOWN

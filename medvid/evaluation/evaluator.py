@@ -18,6 +18,7 @@ from medvid.cohort.fingerprints import fingerprint
 from medvid.cohort.index import check_processes_have_same_data
 from medvid.cohort.preparation import PreparedCases
 from medvid.cohort.pseudonyms import key_fingerprint
+from medvid.evaluation._alarms import own_alarms
 from medvid.evaluation._exchanged import warn_of_exchanged_classes
 from medvid.evaluation._own_test import compare_with_own_test
 from medvid.evaluation._pointing import pointing_of
@@ -45,7 +46,7 @@ from medvid.system.nvidia import card_lines
 from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.data.cases import Case
 from medvid_core.errors import ConfigError, DataError, StoppedError, counted, few
-from medvid_core.evaluation.alarms import own_alarms, set_alarms
+from medvid_core.evaluation.alarms import set_alarms
 from medvid_core.evaluation.scored import Scored
 from medvid_core.evaluation.scoring import (
     CaseRow,

@@ -20,7 +20,7 @@ from medvid.own._probing import copy_for_trial, copy_module
 from medvid.own.network import AUXILIARY, refuse_lazy_layers
 from medvid.own.specs import get_object, set_direction
 from medvid_core.data.cases import UNLABELLED, Batch
-from medvid_core.errors import ConfigError, PluginError, few
+from medvid_core.errors import ConfigError, PluginError
 from medvid_core.metrics.base import CaseMetric, Metric, ScoredCase, ScoredFrames
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of
@@ -44,13 +44,18 @@ class FunctionLoss:
         self.name, self.function, self.output = name, get_object("loss", name), outputs[0]
         self.takes_batch = [argument.name for argument in list_arguments(self.function)[1:2]] == ["batch"]
         self.form: LossForm | None = None
-        if self.module is not None:
-            self.function = _prepare_for_training(self.module)
+        if self.module is not None and any(weight.requires_grad for weight in self.module.parameters()):
+            refuse_lazy_layers(self.module, "loss")
+            self.function = copy_module(self.module)  # so that every fold begins alike
         if not self.takes_batch and (len(outputs) > 1 or self.output.task not in _PLAIN_TASKS):
             raise ConfigError(
                 f"For {' and '.join(output.task for output in outputs)}, write your loss with the arguments (outputs, "
                 f"batch). One of (logits, target) suits a single output of {', '.join(_PLAIN_TASKS)}."
             )
+
+    @property
+    def __wrapped__(self) -> object:
+        return self.function
 
     @property
     def module(self) -> nn.Module | None:
@@ -87,14 +92,11 @@ class FunctionLoss:
 
     def check(self, outputs: Mapping[str, Tensor], batch: Batch) -> list[str]:
         """Return notes on the function, given a network's real outputs. ConfigError: it cannot take logits."""
-        weights = () if self.module is None else self.module.named_parameters()
-        trained = [name for name, weight in weights if weight.requires_grad]
-        notes = [f"the parameters of your loss are trained with the network: {few(trained)}"] if trained else []
-        if probe := self._make_probe(outputs, batch):
-            logits = outputs[self.output.name][self._find_labelled(batch)]
-            is_log_softmax = logits.shape[1] > 1 and logits.logsumexp(1).abs().max() < 0.05
-            notes += [] if is_log_softmax else probe.check(probe.choose_form())
-        return notes
+        if (probe := self._make_probe(outputs, batch)) is None:
+            return []
+        logits = outputs[self.output.name][self._find_labelled(batch)]
+        is_log_softmax = logits.shape[1] > 1 and logits.logsumexp(1).abs().max() < 0.05
+        return [] if is_log_softmax else probe.check(probe.choose_form())
 
     def has_gradient(self, outputs: Mapping[str, Tensor], batch: Batch) -> bool | None:
         """Whether the function would correct a wrong answer of this network; None if that cannot be tried."""
@@ -149,24 +151,6 @@ class FunctionLoss:
         unknown = mask == UNLABELLED
         logits, mask = torch.where(unknown[:, None], background, logits), mask.masked_fill(unknown, 0)
         return logits, mask[:, None].float() if is_binary else mask
-
-
-def _prepare_for_training(loss: nn.Module) -> nn.Module:
-    """Return a loss with its parts in ``eval()`` frozen; a copy if it can learn, so that every fold begins alike."""
-    refuse_lazy_layers(loss, "loss")
-    if any(weight.requires_grad for weight in loss.parameters()):
-        loss = copy_module(loss)
-    for part in loss.modules():
-        if not part.training:  # such as the network of a perceptual loss
-            part.requires_grad_(False)
-        part.register_load_state_dict_pre_hook(_resize_buffers)  # type: ignore[no-untyped-call]
-    return loss
-
-
-def _resize_buffers(module: nn.Module, stored: Mapping[str, Tensor], prefix: str, *_: object) -> None:
-    """Give buffers their stored shape: a loss may replace them as it runs, as MONAI's do with class weights."""
-    for name, buffer in list(module.named_buffers(recurse=False)):
-        setattr(module, name, stored.get(prefix + name, buffer).to(buffer.device, copy=True))
 
 
 def build_metric(name: str, outputs: tuple[OutputSpec, ...]) -> Metric | CaseMetric:

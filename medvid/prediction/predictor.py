@@ -67,7 +67,7 @@ WINDOWS = 4
 """Windows of a video computed together."""
 
 CROP, ADAPT = "clip.fan_crop", "clip.adapt"
-CLIP_WORDS = tuple(f"{key}=" for key in (CROP, ADAPT, "clip.windows"))
+CLIP_WORDS = tuple(f"{key}=" for key in (CROP, ADAPT, "clip.windows", "clip.overlap"))
 """The settings of clips that may differ between training and prediction."""
 
 

@@ -68,7 +68,7 @@ def open_videos(
     Args:
         info: the model.
         path: a video, a folder of frames, or a folder of either; or data in a layout that a data set reads; or cases.
-        overlap: frames that neighbouring windows share.
+        overlap: frames that neighbouring windows share; 0 for as many as in the model's run.
         batch_size: windows computed together.
         device: where they are computed.
         settings: words ``dataset=NAME`` and ``dataset.KEY=VALUE``, see `find_videos`.
@@ -80,7 +80,7 @@ def open_videos(
     """
     if not hasattr(overlap, "__index__") or overlap < 0 or overlap >= info.frames > 1:
         raise ConfigError(f"overlap={overlap} cannot be used: it must be from 0 to {info.frames - 1}.")
-    config = info.clip_config(overlap=overlap)  # before a long search
+    config = info.clip_config(overlap=overlap or info.overlap)  # before a long search
     if isinstance(path, os.PathLike | str):
         index = find_videos(info, os.fspath(path), settings, config_file)
     elif isinstance(path, Sequence) and all(isinstance(case, Case) for case in path):

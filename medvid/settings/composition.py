@@ -181,6 +181,8 @@ def compose(
         place = str(Path(further).expanduser().resolve())  # a run may be resumed from another folder
         layers.add({"train.unlabelled_data": place}, layers.origin("train.unlabelled_data"))
     composed = _build_config(layers, model_spec, dataset_spec, loss_spec, preprocess_config)
+    if composed.config.train.published_network and not (preset == AUTO_PRESET and can_be_planned(model_spec)):
+        raise ConfigError(f"train.published_network has no effect with preset={preset}. Leave one of the two out.")
     return dataclasses.replace(composed, weights=weights, original=original.name, plan=plan)
 
 

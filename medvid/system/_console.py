@@ -26,7 +26,7 @@ LOG_FILE = "log.txt"
 _LABEL = re.compile(r"[a-z][a-z: ]{7} (?=\S)")
 _VERBATIM = re.compile(r"medvid-run .*|^(watch|report|wrote|list|log|page)  .*")
 """Commands and paths, which could not be copied if they held a line break."""
-_SAID_ONCE = ("model ", "weights:", "terms ", "predicts ", "device ", "scan ", "plan ", "note ")
+_SAID_ONCE = ("model ", "variant ", "weights:", "terms ", "predicts ", "device ", "scan ", "plan ", "note ")
 """Such lines are not repeated word for word, as they would be for each fold of a cross-validation."""
 _ROUTINE = re.compile(r"scan +\w+: (preferred on this device|asked for by name)|frames +are kept .*\(train.cache_gb\)")
 """These lines are details. With any other reason, they say why a backend or the cache is not as the user wanted."""

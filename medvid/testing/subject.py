@@ -123,7 +123,18 @@ def subject_of(metafunc: pytest.Metafunc) -> Subject:
 def references(spec: Spec) -> Iterator[tuple[str, str]]:
     """Yield field and ``module:attribute`` of every reference a spec holds."""
     fields = ("config", "build", "index", "can_read", "hint", "unlabelled", "run", "prepare", "upstream_config", "task")
-    for name in (*fields, "recognises", "notes", "loose", "channels", "framing", "implies", "predict", "fit"):
+    for name in (
+        *fields,
+        "recognises",
+        "notes",
+        "loose",
+        "channels",
+        "framing",
+        "implies",
+        "predict",
+        "fit",
+        "variant",
+    ):
         value = getattr(spec, name, "")
         if value and isinstance(value, str):  # a loss has a flag named `unlabelled`
             yield name, value

@@ -30,6 +30,9 @@ def load_training(
         raise CheckpointError(f"{path} is not a training checkpoint; give the run directory to --resume.")
     try:
         model.load_state_dict(_unprefixed("model", tensors))
+        if "trainable" in tensors:  # the stage that the network had reached
+            for weight, is_trained in zip(model.parameters(), tensors["trainable"].tolist(), strict=True):
+                weight.requires_grad_(is_trained)
         if average is not None:
             average.load_state_dict(_unprefixed("average", tensors))
         if loss is not None and (of_loss := _unprefixed("loss", tensors)):  # earlier releases stored none

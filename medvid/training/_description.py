@@ -43,6 +43,7 @@ def model_info(
         outputs=tuple(standardise(output, training) for output in usable_outputs(spec, offered, config.outputs)),
         clip=composed.input_spec,
         **{name: getattr(config.clip, name) for name in OF_CLIPS},
+        overlap=config.clip.overlap,
         preprocess={**chosen, **dataclasses.asdict(preprocess.config)},
         fps=(min(rates), max(rates)) if rates else (),
         weights=terms_of(composed.weights),

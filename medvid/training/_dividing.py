@@ -16,6 +16,7 @@ from collections.abc import Callable
 from contextlib import nullcontext
 from typing import TypeVar
 
+from medvid.own._probing import quote_error
 from medvid_core.data.batches import select_clips
 from medvid_core.data.cases import Batch
 from medvid_core.errors import MedvidError, counted, is_out_of_memory, quoted
@@ -57,7 +58,7 @@ class BatchDivider:
         except RuntimeError as error:
             if not is_out_of_memory(error):
                 raise
-            self._lower_limit(clips, limit)
+            self._lower_limit(clips, limit, error)
         gc.collect()  # only now, because the error's traceback holds the activations
         session.optimizer.zero_grad()
         for module, buffers in zip(modules, before, strict=True):
@@ -80,7 +81,7 @@ class BatchDivider:
         self.session.note(note)
         return result
 
-    def _lower_limit(self, clips: int, limit: int) -> None:
+    def _lower_limit(self, clips: int, limit: int, error: RuntimeError) -> None:
         """Store a limit of about half of what has failed, and end the run if the step cannot be repeated."""
         step = self.session.state.step + 1
         problem = f"The GPU's memory is full at step {step}"
@@ -88,7 +89,7 @@ class BatchDivider:
         if limit == 1:
             raise MedvidError(
                 f"{problem}, even with one clip at a time. If other programs use the GPU, close them and resume "
-                f"({resume}). Otherwise, {_SAVE_MEMORY}."
+                f"({resume}). Otherwise, {_SAVE_MEMORY}. PyTorch said: {quote_error(error)}."
             )
         lower = 3 if limit == 4 and clips % 2 else math.ceil(limit / 2)  # pairs would leave a single clip over
         self.limits[str(step)] = lower

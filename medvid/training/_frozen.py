@@ -1,10 +1,11 @@
-"""Tell the parts of a network that are really frozen from those that ``after_step`` changes, such as a teacher."""
+"""Tell the parts of a network that are really frozen from those that it changes itself, such as a teacher."""
 
 from __future__ import annotations
 
 from torch import nn
 
 from medvid_core.models.build import weights_hash
+from medvid_core.training._method import has_stages
 from medvid_core.training.session import Session
 
 _RECORD_KEY = "frozen_parts"
@@ -12,7 +13,7 @@ _RECORD_KEY = "frozen_parts"
 
 def record_frozen_parts(session: Session) -> None:
     """Record the initial weights of the parts without gradients, if the network can change them by itself."""
-    if hasattr(type(session.network), "after_step") and (parts := _list_parts_without_gradients(session.network)):
+    if has_stages(session.network) and (parts := _list_parts_without_gradients(session.network)):
         session.run.update(**{_RECORD_KEY: {name: weights_hash(part) for name, part in parts.items()}})
 
 

@@ -1,7 +1,7 @@
 """Time the work of a run on a few real videos, before the run exists; see `PlanRequest.rehearse`.
 
 The network has random weights, all caches are temporary, and every random generator is restored afterwards. Each
-process rehearses alone, so that none waits for another that has failed.
+process takes real training steps as if it were alone. All take equally many, since a network may communicate.
 """
 
 from __future__ import annotations
@@ -10,17 +10,19 @@ import gc
 import itertools
 import math
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
+from functools import cached_property
 
 import torch
-from accelerate.utils import convert_to_fp32
-from torch import Tensor, nn
+from torch import Tensor
 
 from medvid.own._probing import leave_no_trace
 from medvid.system._memory import peak_bytes
 from medvid.system._private import open_private_folder
-from medvid.training._trial_session import build_trial_session
+from medvid.system.devices import create_accelerator
+from medvid.training._compiling import announce_compiling
+from medvid.training._trial_session import build_trial_session, isolate_session
 from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.data.batches import collate, expand_batch, to_device
 from medvid_core.data.cases import Batch, Case
@@ -28,9 +30,11 @@ from medvid_core.data.loader import ClipPlan
 from medvid_core.data.training_clips import TrainingClips, build_loader, choose_worker_count, start_loader
 from medvid_core.errors import is_out_of_memory
 from medvid_core.runtime.estimate import Clock, read_steady_clock
-from medvid_core.runtime.kernels import cuda_kernels
-from medvid_core.training.optim import update_average
+from medvid_core.runtime.processes import Accelerator
+from medvid_core.runtime.progress import Progress
+from medvid_core.training._method import notify
 from medvid_core.training.session import Session
+from medvid_core.training.step import compute_gradients, train_step
 
 _COPIES = {"sgd": 1, "madgrad": 3}
 """The size of an optimiser's state, in copies of the weights; Adam keeps two."""
@@ -44,7 +48,7 @@ _SECONDS_FOR_WORKERS = 5.0
 
 @dataclass(frozen=True)
 class TrialStep:
-    """A training step that this process takes alone."""
+    """A training step that this process takes alone, at a learning rate of 0. The run's record does not show it."""
 
     session: Session
 
@@ -68,49 +72,69 @@ class TrialStep:
 
     def compute_gradients(self, batch: Batch) -> None:
         """Pass a micro-batch forward and backward."""
-        with self.session.accelerator.autocast():
-            outputs = convert_to_fp32(self.session.network(batch))
-        torch.stack(list(self.session.loss(outputs, batch).values())).sum().backward()  # type: ignore[no-untyped-call]
+        compute_gradients(self._alone, [batch])
 
     def take(self, batch: Batch) -> None:
-        """Do the work of a whole step, with the same clips in each of its micro-batches."""
-        session = self.session
-        for _ in range(session.config.train.accumulate):
-            session.loss.counts(batch)
-            self.compute_gradients(batch)
-        nn.utils.clip_grad_norm_(session.network.parameters(), 1.0).item()
-        session.optimizer.step()
-        session.optimizer.zero_grad()
-        if session.average is not None:
-            update_average(session.average, session.network, session.config.train.ema)
+        """Take a whole step, with the same clips in each of its micro-batches."""
+        train_step(self._alone, [batch] * self.session.config.train.accumulate, lr=0.0, stop=False)
+
+    @cached_property
+    def _alone(self) -> Session:
+        return isolate_session(self.session)
+
+
+class _Lockstep:
+    """Keeps the processes of a rehearsal together: all of them end at the next meeting once one has given up."""
+
+    def __init__(self, accelerator: Accelerator) -> None:
+        self._accelerator, self._is_over = accelerator, False
+
+    def meet(self, is_done: bool = False) -> bool:
+        """Wait for the others, and return whether any is done. Raises InterruptedError if one has left."""
+        any_done, self._is_over = map(bool, self._accelerator.reduce_max([int(is_done), 0]))
+        if self._is_over:
+            raise InterruptedError
+        return any_done
+
+    def leave(self) -> None:
+        """Tell the others that this process has finished or failed, unless one of them has said so first."""
+        if not self._is_over:
+            self._accelerator.reduce_max([0, 1])
 
 
 def rehearse(composed: ResolvedConfig, cases: Sequence[Case], seconds: float) -> dict[str, float]:
     """Return what a run with these settings costs on this machine; see `PlanRequest.rehearse`."""
+    accelerator = create_accelerator(composed.config.train.precision)
+    lockstep, costs = _Lockstep(accelerator), dict[str, float]()
     try:
-        with leave_no_trace(), open_private_folder(composed.config.cache) as folder:
+        with leave_no_trace(), open_private_folder(composed.config.cache) as folder, suppress(InterruptedError):
             train = replace(composed.config.train, save="all", compile=False)
             composed = replace(composed, config=replace(composed.config, cache=str(folder), train=train))
-            return dict(_measure(build_trial_session(composed, cases), seconds))
+            costs.update(_measure(build_trial_session(composed, cases), seconds, lockstep))
+    except RuntimeError as error:
+        if not is_out_of_memory(error):
+            raise
+        costs["clip_gb"] = math.inf
     finally:
+        lockstep.leave()
         gc.collect()  # the next network needs the memory
         if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
             torch.cuda.empty_cache()
             torch.cuda.reset_peak_memory_stats()  # the run records its own peak
         elif torch.backends.mps.is_available():
             torch.mps.empty_cache()
+    return costs
 
 
-def _measure(session: Session, seconds: float) -> Iterator[tuple[str, float]]:
+def _measure(session: Session, seconds: float, lockstep: _Lockstep) -> Iterator[tuple[str, float]]:
     if session.prepared:
         yield "preparing_s", session.prepared["seconds_per_frame"]
-    cases, plain = session.training_cases, session.scorer.clips
+    cases, plain, device = session.training_cases, session.scorer.clips, session.accelerator.device
     window, turns = plain.read(cases[0], *plain.window(cases[0])), itertools.cycle(cases)
     yield "reading_s", _time(lambda: plain.read(case := next(turns), *plain.window(case), masks=False), seconds / 15)
     dataset, for_scoring = session.build_dataset(), plain.adapt_to(session.network.eval())
     if hasattr(for_scoring.features, "encode"):
-        video = window["video"][None].to(session.accelerator.device)
-        yield "encoding_s", _time_encoder(video, (for_scoring, dataset.clips), seconds / 2)
+        yield "encoding_s", _time_encoder(window["video"][None].to(device), (for_scoring, dataset.clips), seconds / 2)
     caching = session.registry.manager.hook.medvid_frame_caches(
         config=session.config, training=cases, validation=(), epochs=1000, accelerator=None, say=lambda _: None
     )
@@ -121,31 +145,34 @@ def _measure(session: Session, seconds: float) -> Iterator[tuple[str, float]]:
     yield "loading_s", loading_s
 
     def load() -> Batch:
-        moved = to_device(batch, session.accelerator.device)
+        moved = to_device(batch, device)
         return expand_batch(moved, dataset.clips.spec, plain.config.padding) if dataset.compact else moved
 
-    try:
-        yield from _time_steps(session, load, seconds)
-        windows = to_device(collate([for_scoring.read(cases[0], *plain.window(cases[0]))]), session.accelerator.device)
-        with torch.no_grad():
-            session.network.eval()(windows)
-            yield "forward_s", _time(lambda: session.network(windows), seconds / 15, session.accelerator.device)
-    except RuntimeError as error:
-        if not is_out_of_memory(error):
-            raise
-        yield "clip_gb", math.inf
+    yield from _time_steps(session, load, seconds, lockstep)
+    windows = to_device(collate([for_scoring.read(cases[0], *plain.window(cases[0]))]), device)
+    with torch.no_grad():
+        session.network.eval()(windows)
+        yield "forward_s", _time(lambda: session.network(windows), seconds / 15, device)
 
 
-def _time_steps(session: Session, load: Callable[[], Batch], seconds: float) -> Iterator[tuple[str, float]]:
-    step, train, clips = TrialStep(session), session.config.train, len(load()["case_id"])
+def _time_steps(
+    session: Session, load: Callable[[], Batch], seconds: float, lockstep: _Lockstep
+) -> Iterator[tuple[str, float]]:
+    step, clips, steps = TrialStep(session), len(load()["case_id"]), session.batches.last_step
+    notify(session.listeners, "before_step", steps - 1, steps)  # the last stage usually costs most
     gradients = sum(weight.nbytes for weight in session.network.train().parameters() if weight.requires_grad)
-    peak = step.measure_bytes(load)  # this also compiles the kernels
-    yield "weights_gb", (step.held_bytes + gradients) / 1e9
-    yield "clip_gb", max(peak - gradients, peak / 2) / clips / 1e9
-    with cuda_kernels(train.tf32, train.cudnn_benchmark):
+    lockstep.meet()
+    with announce_compiling(Progress(enabled=session.accelerator.is_main_process)):
+        clock, peak = Clock(), step.measure_bytes(load)
+        yield "weights_gb", (step.held_bytes + gradients) / 1e9
+        yield "clip_gb", max(peak - gradients, peak / 2) / clips / 1e9
+        lockstep.meet()
         step.take(load())  # the optimiser makes its state, and cuDNN chooses its kernels
-        step_s = _time(lambda: step.take(load()), seconds, session.accelerator.device)
-    yield "training_s", step_s / (clips * train.accumulate)
+        lockstep.meet()
+    first_steps_s = clock.seconds()
+    step_s = _time(lambda: step.take(load()), seconds, session.accelerator.device, lockstep.meet)
+    yield "training_s", step_s / (clips * session.config.train.accumulate)
+    yield "compiling_s", max(0.0, first_steps_s - 2 * step_s)
 
 
 @torch.no_grad()
@@ -179,8 +206,13 @@ def _time_loading(session: Session, dataset: TrainingClips, seconds: float) -> t
     return batch, _time(lambda: list(itertools.islice(loaded, max(1, workers))), seconds / 4) / clips
 
 
-def _time(work: Callable[[], object], seconds: float, device: torch.device | None = None) -> float:
-    """Repeat some work for about so many seconds, and return its mean duration without the filling of caches."""
+def _time(
+    work: Callable[[], object], seconds: float, device: torch.device | None = None, agree: Callable[[bool], bool] = bool
+) -> float:
+    """Repeat some work for about so many seconds, and return its mean duration without the filling of caches.
+
+    ``agree`` gets whether this process has had enough, and returns whether to end.
+    """
 
     def read_clock() -> float:
         if device is not None and device.type != "cpu":
@@ -188,7 +220,7 @@ def _time(work: Callable[[], object], seconds: float, device: torch.device | Non
         return read_steady_clock()
 
     began, clock, repeats, spent = read_clock(), Clock(), 0, 0.0
-    while not repeats or clock.seconds() * (1 + 0.5 / repeats) < seconds:
+    while not repeats or not agree(clock.seconds() * (1 + 0.5 / repeats) >= seconds):
         work()
         repeats, spent = repeats + 1, read_clock() - began
     return spent / repeats

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from medvid.own._probing import copy_module, describe_probabilities, find_leaves, leave_no_trace, quote_error
 from medvid.own.functions import NO_GRADIENT, FunctionLoss, FunctionMetric
 from medvid.own.specs import is_own
+from medvid.training._loss_module import UNTRAINED_PARAMETERS
 from medvid_core.data.batches import collate, to_device
 from medvid_core.data.cases import Batch
 from medvid_core.errors import ConfigError, MedvidError, few, is_out_of_memory
@@ -105,7 +106,7 @@ def _try_loss(session: Session, network: nn.Module, outputs: Mapping[str, Tensor
         notes.append("the gradient of the loss is 0 on a trial batch. If that is so on all, the network learns nothing")
     known = {*network.parameters(), *(own.module.parameters() if own and own.module else ())}
     if own and any(isinstance(leaf, nn.Parameter) for leaf in leaves - known):
-        notes.append("your loss uses parameters that are not trained. To train them, hold them in a torch.nn.Module")
+        notes.append(UNTRAINED_PARAMETERS)
     return notes
 
 

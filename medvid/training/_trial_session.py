@@ -26,8 +26,9 @@ from medvid_core.errors import DataError
 from medvid_core.plugins import Observers
 from medvid_core.runs.record import Run
 from medvid_core.runtime.estimate import Clock
+from medvid_core.runtime.processes import Accelerator
 from medvid_core.runtime.progress import Progress
-from medvid_core.training.session import Session
+from medvid_core.training.session import Session, State, Strategy
 
 
 def build_trial_session(composed: ResolvedConfig, cases: Sequence[Case]) -> Session:
@@ -64,6 +65,27 @@ def build_trial_session(composed: ResolvedConfig, cases: Sequence[Case]) -> Sess
     share = int(config.train.batch_size) // accelerator.num_processes
     session.batches = dataclasses.replace(session.plan_batches(share, 0, 1), last_step=10**9)
     return session
+
+
+class _LoneAccelerator(Accelerator):
+    """The device and the precision of a run, without its other processes."""
+
+    num_processes, process_index = 1, 0
+
+
+def isolate_session(session: Session) -> Session:
+    """Return a session with the same network, loss and optimiser, whose steps no process or listener hears of."""
+    alone = dataclasses.replace(
+        session,
+        accelerator=_LoneAccelerator(session.accelerator.device.type == "cpu", session.config.train.precision),
+        run=Run(Path(), {"notes": []}, main=False),
+        progress=Progress(enabled=False),
+        state=State(step=1),  # the checks of the first step are left to the run
+    )
+    alone.accelerator.scaler = None  # the optimiser is not prepared for scaled gradients
+    alone.model, alone.strategy, alone.listeners = session.network, Strategy(alone), []
+    alone.batches = session.plan_batches(1, 0, 1)
+    return alone
 
 
 def _prepare_for_trial(

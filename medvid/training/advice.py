@@ -20,7 +20,7 @@ from medvid.prediction.cautions import on_weights
 from medvid.prediction.studies import warn_of_pooling_choice
 from medvid.settings.composition import can_be_planned
 from medvid.training.start import Start
-from medvid_core.config.settings import SplitConfig
+from medvid_core.config.settings import FULL_PRESET, SplitConfig
 from medvid_core.data.cases import have_targets
 from medvid_core.data.readers.formats import format_notes
 from medvid_core.data.sampling import RankBatches, steps_per_epoch
@@ -145,6 +145,21 @@ def _suggest_cross_validation(session: Session) -> list[str]:
     ]
 
 
+def _explain_missing_plan(session: Session) -> list[str]:
+    """Say what a run on the user's data goes without, because a setting or its weights have turned the plan off."""
+    composed, origins = session.composed, session.composed.origins
+    if origins["preset"] != "default" or composed.config.preset != FULL_PRESET or not can_be_planned(composed.model):
+        return []
+    typed = [key for key, origin in origins.items() if origin == "command line" and not key.endswith(".name")]
+    causes = [key for key in typed if key.startswith("model.")] or [key for key in typed if key.startswith("loss.")]
+    if not composed.config.data_root or not (causes or composed.weights):
+        return []
+    has_lost_weights = not composed.weights_file and any(each.weights for each in composed.model.candidates)
+    lost = "time budget, planned sizes or pretrained weights" if has_lost_weights else "time budget or planned sizes"
+    cause = few(causes) if causes else "--weights"
+    return [f"because of {cause}, this run uses preset=full, and has no {lost}. To get these, add preset=auto"]
+
+
 def on_data(session: Session) -> list[str]:
     """Return notes on data and plugins before a new run starts."""
     composed, splits = session.composed, session.data.splits
@@ -155,6 +170,7 @@ def on_data(session: Session) -> list[str]:
             "no --data was given: this is the built-in phantom with preset=small. "
             "Full size: preset=full; your own data: --data FOLDER"
         )
+    notes += _explain_missing_plan(session)
     learns = composed.config.train.max_steps != 0
     large = learns and sum(parameter.numel() for parameter in session.network.parameters()) > LARGE
     if features := session.clips.adapt_to(session.network).features:

@@ -12,6 +12,7 @@ import torch
 from torch import nn
 
 from medvid.cohort._unlabelled import add_unlabelled
+from medvid.evaluation._alarms import alarms_of, need_alarms, own_alarms
 from medvid.evaluation.baselines import score_baselines
 from medvid.evaluation.tables import write_tables
 from medvid.prediction._positions import depends_on_position
@@ -21,9 +22,9 @@ from medvid.system.devices import choose_backends
 from medvid.system.environment import measure_peak_mib
 from medvid.training._frozen import find_unchanged_parts
 from medvid.training.frames_alone import score_frames_alone
+from medvid_core.config.settings import AUTO_PRESET
 from medvid_core.data.cases import Case
-from medvid_core.errors import DataError
-from medvid_core.evaluation.alarms import alarms_of, need_alarms, own_alarms
+from medvid_core.errors import DataError, quoted
 from medvid_core.evaluation.scored import Scored
 from medvid_core.evaluation.scoring import CaseRow
 from medvid_core.inference.pooling import Pooling, count_studies, get_pooling_spec
@@ -35,11 +36,15 @@ from medvid_core.specs import resolve
 from medvid_core.training.session import Session
 from medvid_core.training.validate import Alarms, score
 
+_MOST_TRAINING_CASES, _MOST_TRAINING_FRAMES = 8, 200
+
 
 def finish(session: Session) -> None:
     """Complete the best model, score it and the baselines on held-out cases, and write the results."""
     run, network, part = session.run, _restore_best(session), session.reported_split
     cases = session.list_cases_to_score(part)
+    if is_glimpse := part == "train" and session.config.preset == AUTO_PRESET:
+        cases = _sample_training_cases(session, cases)
     pooling = _fit_pooling(session)
     _calibrate(session)
     _check_positions(session, cases)
@@ -47,7 +52,7 @@ def finish(session: Session) -> None:
     rows, summary = score(session, network, cases, f"{part} cases", alarms, final=True)
     if remark := own_alarms(session.scorer.metrics, session.scorer.others, alarms, part):
         session.note(remark)
-    baselines = _baselines(session, cases)
+    baselines = {} if is_glimpse else _baselines(session, cases)
     rows_alone = score_frames_alone(session, cases)
     if not session.state.step and not session.info.weights:  # it is the untrained network that has been scored
         baselines = {"untrained": summary, **baselines}
@@ -56,7 +61,9 @@ def finish(session: Session) -> None:
     )
     run.update(  # not yet done: the tables that comparisons need are still missing
         split=part,
-        studies=count_studies(session.data.splits[part], pooling),
+        studies=count_studies(
+            [video for case in cases for video in case.videos] if is_glimpse else session.data.splits[part], pooling
+        ),
         results=summary,
         alarm_thresholds=alarms,
         baselines=baselines,
@@ -69,6 +76,16 @@ def finish(session: Session) -> None:
         _write_results(session, cases, rows, rows_alone)
         _say_result(session, summary, baselines)
     session.accelerator.wait_for_everyone()
+
+
+def _sample_training_cases(session: Session, cases: list[Case]) -> list[Case]:
+    """Return a few cases, evenly spread. Their scores say little, so a planned run spends its time on training."""
+    frames = sum(case.frames for case in cases) / len(cases)
+    count = min(len(cases), _MOST_TRAINING_CASES, math.ceil(_MOST_TRAINING_FRAMES / frames))
+    if count < len(cases):
+        command = f"medvid-run evaluate {quoted(session.run.directory)} --split train"
+        session.note(f"only {count} of {len(cases)} training cases are scored. For all, and for baselines: {command}")
+    return [cases[number * len(cases) // count] for number in range(count)]
 
 
 def _restore_best(session: Session) -> nn.Module:

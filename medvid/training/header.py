@@ -53,6 +53,7 @@ def header_lines(record: Mapping[str, Any]) -> list[str]:
     return [
         f"model    {model['name']} {model['version']}, preset {record['preset']}, "
         f"{_large(model['parameters'])} parameters ({_large(model['trained_parameters'])} trained{trained})",
+        *([f"variant  {model['variant']}"] if model.get("variant") else []),
         *weights_lines(record.get("weights")),
         f"data     {data['name']}{' at ' + data['root'] if data['root'] else ''}: {parts} cases",
         *([f"labels   {_describe_labels(data['unlabelled'])}"] if "unlabelled" in data else []),

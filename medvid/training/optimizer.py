@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fnmatch
+from typing import Any
 
 import torch
 from torch import nn
@@ -12,13 +13,15 @@ from medvid_core.config.settings import OptimizerConfig
 from medvid_core.errors import ConfigError, did_you_mean
 from medvid_core.packages import install_command
 from medvid_core.specs import ModelSpec
+from medvid_core.training._method import has_stages
 
 
 def build_optimizer(config: OptimizerConfig, model: nn.Module, loss: nn.Module | None = None) -> torch.optim.Optimizer:
     """Build the optimiser over the trained parameters, grouped by decay and learning-rate factor.
 
     A group's ``lr_scale`` is its factor; the training loop multiplies the rate of each step with it. The
-    parameters of a ``loss`` form the last group, which does not decay.
+    parameters of a ``loss`` form a group that does not decay. If the network trains in stages, its frozen parameters
+    are included too.
 
     Raises:
         ConfigError: ``optimizer.lr_scale`` names parameters that do not exist or are not trained; or the optimiser's
@@ -27,25 +30,19 @@ def build_optimizer(config: OptimizerConfig, model: nn.Module, loss: nn.Module |
     trained = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
     if not trained:
         raise ConfigError("The network has nothing to train. Call .requires_grad_(True) on the part that should learn.")
+    frozen = {name: parameter for name, parameter in model.named_parameters() if name not in trained}
+    late = frozen if has_stages(model) else {}
     for pattern in config.lr_scale:
-        if not any(_fits(name, pattern) for name in trained):
+        if not any(_fits(name, pattern) for name in (*trained, *late)):
             roots = list(dict.fromkeys(".".join(name.split(".")[:2]) for name in trained))
             raise ConfigError(
                 f"optimizer.lr_scale names {pattern!r}, which fits no trained parameter."
                 f"{did_you_mean(pattern, [*roots, *trained])} Their names begin: {', '.join(roots)}."
             )
-    groups: dict[tuple[float, float], list[nn.Parameter]] = {}
-    for name, parameter in trained.items():
-        factor = config.lr_scale.get(max((p for p in config.lr_scale if _fits(name, p)), key=len, default=""), 1.0)
-        # mamba-ssm's attribute marks parameters that must not decay, whatever their shape
-        decays = config.decay == "all" or (parameter.ndim > 1 and not getattr(parameter, "_no_weight_decay", False))
-        groups.setdefault((factor, config.weight_decay if decays else 0.0), []).append(parameter)
-    described = [
-        {"params": parameters, "lr_scale": factor, "weight_decay": decay}
-        for (factor, decay), parameters in groups.items()
-    ]
+    described = _group_parameters(config, trained)
     if loss is not None and (of_loss := [parameter for parameter in loss.parameters() if parameter.requires_grad]):
         described.append({"params": of_loss, "lr_scale": 1.0, "weight_decay": 0.0})
+    described += _group_parameters(config, late)  # last, because checkpoints know parameters by their number
     if config.name == "madgrad":
         try:
             from timm.optim.madgrad import MADGRAD
@@ -59,6 +56,16 @@ def build_optimizer(config: OptimizerConfig, model: nn.Module, loss: nn.Module |
         return torch.optim.SGD(described, lr=config.lr, momentum=config.momentum)
     kind = torch.optim.Adam if config.name == "adam" else torch.optim.AdamW
     return kind(described, lr=config.lr, betas=config.betas, fused=True)  # on a CPU, a fifth of the time
+
+
+def _group_parameters(config: OptimizerConfig, parameters: dict[str, nn.Parameter]) -> list[dict[str, Any]]:
+    groups: dict[tuple[float, float], list[nn.Parameter]] = {}
+    for name, parameter in parameters.items():
+        factor = config.lr_scale.get(max((p for p in config.lr_scale if _fits(name, p)), key=len, default=""), 1.0)
+        # mamba-ssm's attribute marks parameters that must not decay, whatever their shape
+        decays = config.decay == "all" or (parameter.ndim > 1 and not getattr(parameter, "_no_weight_decay", False))
+        groups.setdefault((factor, config.weight_decay if decays else 0.0), []).append(parameter)
+    return [{"params": group, "lr_scale": factor, "weight_decay": decay} for (factor, decay), group in groups.items()]
 
 
 def _fits(name: str, pattern: str) -> bool:

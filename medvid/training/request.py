@@ -219,12 +219,12 @@ class TrainingRequest:
         return rehearse(composed, cases, seconds)
 
     def wants_plan(self, chosen: bool = False) -> bool:
-        """Whether ``preset=auto`` is named, or data are and no architecture is; ``chosen``: weights or a file are."""
+        """Whether a plan is asked for, or data are named and no architecture is; ``chosen``: weights or a file are."""
         model, given = self._model(), self._given()
         if not can_be_planned(model):
             return False
-        if given.get("preset"):
-            return bool(given["preset"] == AUTO_PRESET)
+        if given.get("preset") or str(given.get("train.published_network")).lower() == "true":
+            return bool(given.get("preset", AUTO_PRESET) == AUTO_PRESET)
         architecture = any(key.startswith("model.") and key not in _SAME_NETWORK for key in given)
         # settings of the recipe's loss ask for the recipe, if a plan would take another loss
         losses = {each.settings.get("loss") for each in model.candidates} - {None, model.recipe.get("loss")}

@@ -28,11 +28,14 @@ from medvid.system import devices
 from medvid.system.environment import describe_environment, get_command_line, now
 from medvid.system.nvidia import card_lines
 from medvid.training._checkpoint import load_training
+from medvid.training._compiling import announce_first_call
 from medvid.training._description import model_info
 from medvid.training._dividing import BatchDivider
 from medvid.training._frozen import record_frozen_parts
+from medvid.training._loss_module import describe_loss_parameters, place_loss
 from medvid.training._pace import PaceWatcher
 from medvid.training._partial_loss import MarginalLoss
+from medvid.training._stages import Stages
 from medvid.training._trial import try_own_code
 from medvid.training.advice import on_data, on_training
 from medvid.training.header import say_header, say_import
@@ -102,11 +105,12 @@ def open_session(start: Start) -> Session:
     session.optimizer.zero_grad()  # the search for a batch size leaves gradients in a loss's parameters
     session.notes += on_training(session, start)
     if start.past is None:
-        session.notes += try_own_code(session)
+        session.notes += [*describe_loss_parameters(session.loss), *try_own_code(session)]
     if unknown := {case.case_id: case.unknown_classes for case in session.data.splits["train"] if case.unknown_classes}:
         session.loss = MarginalLoss(session.loss, segmentation_output(session.info.outputs).name, unknown)
     session.notes += warn_if_unfinished(start.weights and StoredRun.of_model(start.weights).path)
     # everything that can be refused has been refused by now: a retry with the same --out finds no half-made run
+    stages = Stages(session)
     if start.past is not None:
         _load_state(session)
     _write_start(session, new=start.past is None)
@@ -120,9 +124,9 @@ def open_session(start: Start) -> Session:
         session.run.update(base=dataclasses.asdict(session.base))
     for line in session.notes:
         session.note(line)
-    session.fit_into_memory = BatchDivider(session, is_new=start.past is None)
+    session.fit_into_memory = announce_first_call(BatchDivider(session, is_new=start.past is None), session.progress)
     accelerator.wait_for_everyone()
-    session.model = session.strategy.prepare()
+    session.model = stages.prepare_network()
     if accelerator.num_processes > 1:
         for weight in session.network.parameters():
             if type(weight) is nn.Parameter and weight.requires_grad and 1 in weight.shape:  # shards have another type
@@ -251,7 +255,7 @@ def _build(
     loss = build_loss(composed.loss, config.loss.config, info.outputs)
     if is_trial and isinstance(loss, FunctionLoss):
         loss = loss.copy()
-    loss_module = _place_loss(loss, accelerator, config, is_shared=not is_trial)
+    loss_module = place_loss(loss, accelerator, config, is_shared=not is_trial)
     return _Built(
         network=model,
         info=info,
@@ -272,18 +276,6 @@ def _build(
             pointing_of(composed.model, config.evaluate),
         ),
     )
-
-
-def _place_loss(loss: Loss, accelerator: Accelerator, config: RunConfig, is_shared: bool) -> nn.Module | None:
-    """Return the module of the user's loss on the device, with the main process's weights; None if it has none."""
-    if not isinstance(loss, FunctionLoss) or loss.module is None:
-        return None
-    module = loss.module.to(accelerator.device)
-    for weight in module.parameters() if is_shared and accelerator.num_processes > 1 else ():
-        if config.train.shard and weight.requires_grad:
-            raise ConfigError("train.shard cannot train the parameters of your loss. Leave it out, or freeze them.")
-        torch.distributed.broadcast(weight.detach(), src=0)
-    return module
 
 
 def _load_state(session: Session) -> None:
@@ -337,6 +329,7 @@ def _write_start(session: Session, new: bool) -> None:
             "parameters": sum(p.numel() for p in parameters),
             "trained_parameters": sum(p.numel() for p in parameters if p.requires_grad),
             "trainable": session.config.train.trainable,
+            **({"variant": variant} if (variant := session.info.variant) else {}),
         },
         dataset={
             "name": config.dataset.name,

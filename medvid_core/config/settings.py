@@ -430,6 +430,8 @@ class TrainConfig:
         unlabelled: whether a model of masks also learns from videos without any. null: ``preset=auto`` decides, and
             other presets do so only with ``unlabelled_data``.
         unlabelled_data: a further folder or manifest of such videos. Any labels in it are ignored.
+        published_network: whether ``preset=auto`` plans for the network as its paper describes it, instead of medvid's
+            variant. Clips, schedule and budget are planned as usual.
         partial_classes: the classes of the masks that were outlined in only some videos. In a video whose masks lack
             such a class, it is neither learnt as background nor scored.
     """
@@ -463,6 +465,7 @@ class TrainConfig:
     unlabelled: bool | None = None
     unlabelled_data: str = ""
     partial_classes: tuple[str, ...] = ()
+    published_network: bool = False
 
     @property
     def uses_unlabelled(self) -> bool:

@@ -1,6 +1,5 @@
 """What other packages may import. Each name is loaded when it is first used."""
 
-from .alarms import own_alarms as own_alarms
 from .alarms import set_alarms as set_alarms
 from .matching import Matching as Matching
 from .scored import Scored as Scored

@@ -1,7 +1,7 @@
 """Run a model over a video of any length: in overlapping windows, blended in time, or in one window for every frame.
 
 Masks are yielded as they are finished, in fixed memory (`segment_case`); everything else is small, and is returned at
-the end (`predict_case`). Evaluation and prediction both use these functions, so they cannot disagree. Both
+the end (`predict_case`). Evaluation and prediction both use these functions, so they agree. Both
 first adapt the video to the form of the training videos, and answer in the video's own pixels: see ``_seam.py``.
 """
 
@@ -17,7 +17,7 @@ from typing import Any, cast
 import torch
 from torch import Tensor, nn
 
-from medvid_core.contract import Outputs, describe_batch_on_error
+from medvid_core.contract import Outputs, describe_batch_on_error, require
 from medvid_core.data._adaptation import Adaptation
 from medvid_core.data.batches import collate, select_clips, to_device
 from medvid_core.data.cases import Batch, Case
@@ -253,8 +253,10 @@ def keeps_state(model: nn.Module, windows: Windows) -> bool:
 
 def stream_step(model: nn.Module, batch: Batch, state: Any) -> tuple[dict[str, Tensor], Any]:
     """Return outputs and next state of a streaming model (`ModelSpec.streaming`) for the next frames of a video."""
-    raw, after = cast(Any, model).step(batch, state)
+    with describe_batch_on_error(batch):
+        returned = cast(Any, model).step(batch, state)
     info = describe(model)
+    raw, after = require(returned, tuple | list, f"step of {info.name}", "a pair: a dict of outputs, and the state")
     return Outputs(info.name, info.outputs).read(raw, batch), after
 
 

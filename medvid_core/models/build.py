@@ -213,6 +213,8 @@ def save_model(
     model: nn.Module, path: Path | str, extra: Mapping[str, Any] | None = None, base: Base | None = None
 ) -> None:
     """Write weights and description to one safetensors file that `load_model` reads, without what ``base`` holds."""
+    model = getattr(model, "_orig_mod", model)  # as torch.compile has wrapped it
+    model = model.module if isinstance(model, nn.parallel.DistributedDataParallel | nn.DataParallel) else model
     header = {"kind": "model", **describe(model).to_header(), **(extra or {})}
     tensors = model.state_dict()
     if base is not None:
@@ -316,8 +318,9 @@ def load_model(run_or_file: os.PathLike[str] | str) -> nn.Module:
         import_weights(model, foreign, base.source)
         own = model.state_dict()
         tensors |= {name: own[name] for name in base.entries if name in own}
+    names = {name.replace("_orig_mod.", ""): name for name in model.state_dict()}  # any part may have been compiled
     try:
-        model.load_state_dict(tensors)
+        model.load_state_dict({names.get(name.replace("_orig_mod.", ""), name): tensors[name] for name in tensors})
     except RuntimeError as error:
         raise CheckpointError(f"The weights in {path} do not fit the model they name: {error}") from error
     return model.eval()

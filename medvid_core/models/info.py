@@ -14,7 +14,7 @@ from medvid_core.config.resolved import ResolvedConfig, derive_settings
 from medvid_core.config.settings import ClipConfig
 from medvid_core.errors import CheckpointError
 from medvid_core.io.json import restored
-from medvid_core.specs import ClipSpec, ModelSpec, OutputSpec, Weights
+from medvid_core.specs import ClipSpec, ModelSpec, OutputSpec, Weights, resolve
 from medvid_core.tasks import task_of
 
 if TYPE_CHECKING:
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 OF_CLIPS = ("frames", "size", "stride", "padding", "fan_crop", "blend", "black_out", "windows")
 """Clip settings that a model is trained with and keeps (`ModelInfo`, `ClipConfig`)."""
 
-OF_TRAINING = ("synthetic", "pictures", "form", "depends_on_position")
-"""Fields of `ModelInfo` about its training data. A file has them under ``training``, which older versions ignore."""
+OF_TRAINING = ("synthetic", "pictures", "form", "depends_on_position", "overlap")
+"""Fields of `ModelInfo` about its training. A file has them under ``training``, which older versions ignore."""
 
 SYNTHETIC = "The model was trained on synthetic clips: expect it to fail on real ones."
 
@@ -108,6 +108,7 @@ class ModelInfo:
         pictures: a summary of its training pictures, as plain data from a plugin; empty if there is none.
         form: the form of its training videos, and how the quality of its masks is estimated, likewise.
         depends_on_position: whether shifted windows give other answers for the same frames; None if not checked.
+        overlap: the frames that neighbouring windows shared when its run scored it, see `ClipConfig`.
     """
 
     name: str
@@ -132,11 +133,17 @@ class ModelInfo:
     pictures: Mapping[str, Any] = field(default_factory=dict, kw_only=True, repr=False)
     form: Mapping[str, Any] = field(default_factory=dict, kw_only=True, repr=False)
     depends_on_position: bool | None = field(default=None, kw_only=True)
+    overlap: int = field(default=0, kw_only=True)
 
     @property
     def spec(self) -> ModelSpec:
         """The architecture, as its plugin offers it. Raises PluginError if that is not installed."""
         return plugins.registry().get(ModelSpec, self.name)
+
+    @property
+    def variant(self) -> str:
+        """How it differs from the published network of its name, in one line; empty if it does not."""
+        return str(resolve(self.spec.variant)(self.config)) if self.spec.variant else ""
 
     @property
     def trained_clip(self) -> ClipSpec:
@@ -225,7 +232,7 @@ class ModelInfo:
             info = restored(ModelInfo, values)
             if not all(any(map(fit.suits, info.outputs)) for fit in info.calibration):
                 raise TypeError("its calibration does not suit its outputs")
-            info.clip_config(mean=info.clip.mean, std=info.clip.std)  # refuses sizes that no clip can have
+            info.clip_config(mean=info.clip.mean, std=info.clip.std, overlap=info.overlap)  # refuses impossible clips
             return info
         except (KeyError, TypeError, AttributeError) as error:
             raise CheckpointError(f"The model file's description is incomplete or unknown: {error}.") from error

@@ -50,7 +50,7 @@ class Watchdog:
 
     def __init__(self) -> None:
         self.signals: list[tuple[int, float]] = []
-        self._patience_s, self._busy_at = GRACE_S, 0.0
+        self.patience_s, self._busy_at = GRACE_S, 0.0
         self._previous: dict[int, Any] = {}
 
     def __enter__(self) -> Self:
@@ -78,7 +78,7 @@ class Watchdog:
 
     def take_over(self, number: int, patience_s: float) -> None:
         """Act as if a signal had just arrived, and end the process after ``patience_s`` seconds without computing."""
-        self._patience_s = patience_s
+        self.patience_s = patience_s
         self._outbox.send(bytes([number]))
 
     @classmethod
@@ -116,7 +116,7 @@ class Watchdog:
 
     def _check(self, now: float) -> None:
         """End the process if its time is up."""
-        if self._insisted(now) or now - self._busy_at > self._patience_s or now - self.signals[0][1] > LONGEST_S:
+        if self._insisted(now) or now - self._busy_at > self.patience_s or now - self.signals[0][1] > LONGEST_S:
             _end(130, sys.stdout.flush, _ECHO_S)
 
     def _insisted(self, now: float) -> bool:
@@ -242,26 +242,6 @@ def _end(code: int, last: Callable[[], object], patience_s: float, given_up: Cal
             os.write(2, b"\x1b[?25h\n")  # progress bars hide the cursor
     finally:
         os._exit(code)
-
-
-@contextmanager
-def watch_command() -> Iterator[None]:
-    """Make sure that this process ends on Ctrl-C and SIGTERM, even if Python would wait for a blocked thread.
-
-    The watch ends with the enclosed command, unless a signal has arrived. An interactive session is never ended.
-    """
-    if hasattr(sys, "ps1"):  # as with %run in a notebook
-        yield
-        return
-    if os.getpid() == 1:  # the first process of a container ignores signals that have no handler
-        signal.signal(signal.SIGTERM, signal.default_int_handler)
-    watchdog = Watchdog()
-    try:
-        with watchdog:
-            yield
-    finally:
-        if watchdog.signals:  # at its exit, Python waits for threads
-            Watchdog().__enter__().take_over(watchdog.signals[0][0], watchdog._patience_s)
 
 
 def end_with_parent(*_: object) -> None:

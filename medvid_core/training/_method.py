@@ -1,8 +1,8 @@
-"""The two places at which a plugin may change what a training step sees."""
+"""The places at which a plugin may take part in a training step."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from medvid_core.data.cases import Batch
 from medvid_core.data.sampling import ChosenClip
@@ -30,3 +30,15 @@ class TrainingMethod:
         them. With ``train.shard``, all processes must call a network equally often.
         """
         return batch
+
+
+def has_stages(network: object) -> bool:
+    """Whether a network is told about each step, and so may change which of its parameters learn."""
+    return hasattr(type(network), "before_step") or hasattr(type(network), "after_step")
+
+
+def notify(listeners: Iterable[object], method: str, *arguments: int) -> None:
+    """Call an optional method, such as ``before_step``, of those that have it. A submodule of that name is none."""
+    for listener in listeners:
+        if callable(getattr(type(listener), method, None)):
+            getattr(listener, method)(*arguments)

@@ -9,6 +9,7 @@
 from __future__ import annotations
 
 import fnmatch
+import inspect
 import math
 import operator
 from collections.abc import Callable, Mapping, Sequence
@@ -42,7 +43,7 @@ from medvid_core.runtime.progress import LineKind, Progress
 from medvid_core.runtime.stopping import StopRequest
 from medvid_core.specs import MetricSpec
 from medvid_core.training import checkpoint
-from medvid_core.training._method import TrainingMethod
+from medvid_core.training._method import TrainingMethod, has_stages
 from medvid_core.weights import ImportReport
 
 
@@ -107,6 +108,7 @@ class Session:
         notes: messages that are collected during set-up, and shown when the run starts.
         state: the progress so far.
         loss_module: holds the loss's parameters and buffers, which are trained and stored; None if it has none.
+        late_parameters: the network's parameters that begin frozen, if it may let them learn in a later stage.
         stop: handles Ctrl-C and SIGTERM. ``stop.asked`` tells whether one has arrived; the loop then finishes its step,
             saves and ends. Code inside ``stop.waiting()`` changes no weights, so a single process (``stop.alone``) is
             interrupted there at once, and `medvid.training.trainer` saves the last finished step. Code inside
@@ -140,6 +142,7 @@ class Session:
     notes: list[str]
     state: State = field(default_factory=State)
     loss_module: nn.Module | None = None
+    late_parameters: Sequence[nn.Parameter] = field(default=(), init=False)
     stop: StopRequest = field(default_factory=StopRequest, init=False)
     strategy: Strategy = field(init=False)
     batches: RankBatches = field(init=False)
@@ -161,6 +164,11 @@ class Session:
     def parameters(self) -> list[nn.Parameter]:
         """The parameters of ``model`` and the loss, listed once: walking through a large network takes time."""
         return [*self.model.parameters(), *(() if self.loss_module is None else self.loss_module.parameters())]
+
+    @cached_property
+    def listeners(self) -> list[object]:
+        """Those whose optional methods ``before_step`` and ``after_step`` are called: the network and the bare loss."""
+        return [self.network, inspect.unwrap(self.loss)]
 
     @property
     def training_clip_plan(self) -> ClipPlan:
@@ -262,7 +270,8 @@ class Strategy:
     def prepare(self) -> nn.Module:
         """Wrap network and optimiser, once any checkpoint is loaded, and return the module that a step calls."""
         session = self.session
-        self.accelerator.ddp_handler = DistributedDataParallelKwargs(find_unused_parameters=bool(self.unused))
+        may_skip_some = bool(self.unused) or has_stages(session.network)
+        self.accelerator.ddp_handler = DistributedDataParallelKwargs(find_unused_parameters=may_skip_some)
         model: nn.Module
         model, session.optimizer = self.accelerator.prepare(session.network, session.optimizer)
         # Accelerate has made every call of the network use mixed precision. Undo that, so that scoring uses float32.

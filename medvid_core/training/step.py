@@ -2,8 +2,8 @@
 
 `train_step` does the following:
 
-1. It lets the session's `TrainingMethod` change the clips, drops those that could not be read, and counts the labels in
-   what remains, over all processes.
+1. It tells the network and the loss which step begins, and lets the session's `TrainingMethod` change the clips. It
+   drops those that could not be read, and counts the labels in what remains, over all processes.
 2. It passes each micro-batch forward and backward, so that the gradients add up. If the GPU's memory runs out,
    `Session.fit_into_memory` begins again with smaller micro-batches.
 3. It limits the norm of the gradients if asked to, and ends the run if training has diverged.
@@ -20,10 +20,12 @@ sees one micro-batch at a time.)
 from __future__ import annotations
 
 import contextlib
+import itertools
 import math
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, NamedTuple, cast
+from functools import partial
+from typing import NamedTuple, cast
 
 import numpy as np
 import torch
@@ -36,6 +38,7 @@ from medvid_core.data.cases import Batch
 from medvid_core.errors import MedvidError, PluginError
 from medvid_core.runtime.kernels import cuda_kernels
 from medvid_core.runtime.transfers import send
+from medvid_core.training._method import notify
 from medvid_core.training.checkpoint import suggest_weights_option
 from medvid_core.training.optim import average_decay, update_average
 from medvid_core.training.session import Session, Strategy
@@ -69,26 +72,30 @@ def train_step(session: Session, micro_batches: list[Batch], lr: float, stop: bo
     config, step = session.config, session.state.step
     for group in session.optimizer.param_groups:
         group["lr"] = lr * group["lr_scale"]
+    notify(session.listeners, "before_step", step, session.batches.last_step)
     micro_batches = [_change_batch(session, batch, number) for number, batch in enumerate(micro_batches)]
-
-    def compute_gradients(batches: list[Batch]) -> tuple[dict[str, Tensor], dict[str, Tensor], bool]:
-        cleaned, counts, stop_requested = _synchronize_batches(session, batches, stop)
-        with cuda_kernels(config.train.tf32, config.train.cudnn_benchmark):
-            return _accumulate_gradients(session, cleaned, counts), counts, stop_requested
-
-    losses, counts, stop_requested = session.fit_into_memory(compute_gradients, micro_batches)
-    if session.loss_module is not None and session.accelerator.num_processes > 1:
-        _synchronize_loss(session, session.loss_module)
+    with cuda_kernels(config.train.tf32, config.train.cudnn_benchmark):
+        compute = partial(compute_gradients, session, stop=stop)
+        losses, counts, stop_requested = session.fit_into_memory(compute, micro_batches)
+    if session.accelerator.num_processes > 1:
+        _synchronize_unwrapped(session)
     gradient_norm = _limit_gradient_norm(session)
     values = _collect_logged_values(session, losses, list(counts), gradient_norm)
     _check_finite(session, values, micro_batches)
     session.optimizer.step()
     session.optimizer.zero_grad()
-    if callable(getattr(type(session.network), "after_step", None)):  # an optional method; see `ModelSpec.build`
-        cast(Any, session.network).after_step(step + 1)
+    notify(session.listeners, "after_step", step + 1)
     if session.average is not None:
         update_average(session.average, session.network, average_decay(config.train.ema, step))
     return values, stop_requested
+
+
+def compute_gradients(
+    session: Session, micro_batches: list[Batch], stop: bool = False
+) -> tuple[dict[str, Tensor], dict[str, Tensor], bool]:
+    """Add the gradients of a step. Return this process's parts of the loss, their counts, and whether any must stop."""
+    cleaned, counts, stop_requested = _synchronize_batches(session, micro_batches, stop)
+    return _accumulate_gradients(session, cleaned, counts), counts, stop_requested
 
 
 # -- 1. Agreeing on the clips and their counts -------------------------------------------------------------------------
@@ -230,12 +237,14 @@ def _set_seed(seed: int, device: torch.device) -> None:
 # -- 3. Before the update ----------------------------------------------------------------------------------------------
 
 
-def _synchronize_loss(session: Session, loss: nn.Module) -> None:
-    """Average the gradients of the loss's parameters, and share its buffers, as DDP does for the network."""
-    for weight in (each for each in loss.parameters() if each.requires_grad):
-        weight.grad = session.accelerator.reduce(
-            torch.zeros_like(weight) if weight.grad is None else weight.grad, "mean"
-        )
+def _synchronize_unwrapped(session: Session) -> None:
+    """Do for the loss, and for weights that were frozen at the start, what DDP does for the rest of the network."""
+    loss = nn.Module() if session.loss_module is None else session.loss_module
+    weights = [each for each in (*session.late_parameters, *loss.parameters()) if each.requires_grad]
+    are_used = weights and session.accelerator.reduce_max([int(each.grad is not None) for each in weights])
+    for weight in itertools.compress(weights, are_used):
+        own = torch.zeros_like(weight) if weight.grad is None else weight.grad
+        weight.grad = session.accelerator.reduce(own, "mean")
     Strategy.gather_weights(session.strategy, loss)
 
 

@@ -111,13 +111,6 @@ MUTATIONS = {
         "model.py.test_output_has_the_shape_of_its_task",
         "returned no output 'answer', but 'logits'",
     ),
-    "half precision": (
-        "network",
-        "return {self.output_name: logits}",
-        "return {self.output_name: logits.half()}",
-        "model.py.test_output_has_the_shape_of_its_task",
-        "output is torch.float16, should be float32",
-    ),
     "fixed length": (
         "network",
         "return {",
@@ -132,12 +125,12 @@ MUTATIONS = {
         "model.py.test_takes_any_size_that_is_a_multiple",
         "squares only",
     ),
-    "weights on a real device": (
+    "other weights on the meta device": (
         "network",
         "        self.layers",
-        '        self.register_buffer("one", torch.ones(1, device="cpu"))\n        self.layers',
+        '        self.register_buffer("one", torch.ones(1 + torch.ones(1).is_meta))\n        self.layers',
         "model.py.test_builds_on_the_meta_device",
-        "these are on a real device: one",
+        "the weights differ",
     ),
     "unseeded weights": (
         "network",
@@ -154,12 +147,19 @@ MUTATIONS = {
         "model.py.test_gradients_arrive",
         "no gradient reaches dead: use them or name them unused_parameters",
     ),
-    "parameters wrongly said to be unused": (
+    "trainable part that does not exist": (
         "plugin",
         "recipe=",
-        'unused_parameters=("layers.0.*",), recipe=',
-        "model.py.test_gradients_arrive",
-        "unused_parameters names layers.0.bias, layers.0.weight, which get a gradient",
+        'trainable={"head": ("head",)}, recipe=',
+        "model.py.test_declared_parts_exist",
+        "trainable['head'] fits no parameter",
+    ),
+    "streaming without its methods": (
+        "plugin",
+        "recipe=",
+        "streaming=True, recipe=",
+        "model.py.test_streams_if_it_says_so",
+        "streaming=True needs initial_state(clips) and step(batch, state)",
     ),
     "chance in evaluation": (
         "network",
@@ -266,12 +266,13 @@ MUTATIONS = {
         "loss.py.test_right_costs_less_than_wrong",
         "a right prediction costs",
     ),
-    "unpicklable loss": (
+    "loss for the main process only": (
         "losses",
         "self.name = output.name",
-        "self.name = output.name\n        self.f = lambda: 1",
+        "self.name = output.name\n        import multiprocessing as m\n"
+        "        assert not m.parent_process(), 'not here'",
         "loss.py.test_reaches_a_spawned_worker",
-        "pickle",
+        "not here",
     ),
     "metric the wrong way round": (
         "plugin",

@@ -12,9 +12,10 @@ from concurrent.futures import ThreadPoolExecutor
 import psutil
 import pytest
 
+from medvid.cli._watch import watch_command
 from medvid.cli.main import main
 from medvid_core.io import checkpoint
-from medvid_core.runtime.stopping import StopRequest, watch_command
+from medvid_core.runtime.stopping import StopRequest
 from medvid_core.training import step
 
 pytestmark = pytest.mark.posix

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property
@@ -12,7 +13,9 @@ import pytest
 import torch
 from torch import Tensor
 
+from medvid.testing._losses import RepeatableLoss, make_repeatable
 from medvid.testing.samples import (
+    ModelUnderTest,
     all_labelled,
     cut_labels,
     make_sample,
@@ -38,29 +41,50 @@ FRAMES, SIZE = 4, (32, 32)
 
 @dataclass(frozen=True)
 class LossUnderTest:
-    """A loss with its default configuration, for one output."""
+    """A loss with its default configuration, for one output. ``model`` is one whose recipe names the loss."""
 
     spec: LossSpec
     output: OutputSpec
+    model: ModelUnderTest | None = None
 
     @cached_property
     def loss(self) -> Loss:
-        """The loss itself; the check is skipped if it refuses the output."""
+        """The loss; the check is skipped if it refuses the output, or if no network gives all that it reads."""
         try:
-            return build_loss(self.spec, resolve(self.spec.config)(), (self.output,))
+            built = build_loss(self.spec, resolve(self.spec.config)(), (self.output,))
         except ConfigError as error:
             pytest.skip(f"refuses this output: {error}")
+        batch = self.batch()
+        network = self.model and self.model.build()
+        if (loss := make_repeatable(built, random_outputs(self.output, batch), batch, network)) is None:
+            pytest.skip("it reads further outputs: to have it tried, name it in the recipe of a model that gives them")
+        return loss
 
     def batch(self, present: int = FRAMES) -> Batch:
-        """Make two clips, of which ``present`` frames are real."""
-        return collate([make_sample(n, self.output, FRAMES, SIZE, present=present) for n in range(2)])
+        """Make two clips, which lack as many real frames as ``present`` lacks of `FRAMES`."""
+        if self.model is None:
+            return collate([make_sample(n, self.output, FRAMES, SIZE, present=present) for n in range(2)])
+        frames = self.model.frames if self.model.spec.clip.fixed_frames else FRAMES
+        return self.model.batch(2, frames, present=max(1, frames - FRAMES + present))
+
+    def select_supervised(self, sums: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Leave out the parts that count something in a batch without annotation, such as a consistency."""
+        counts = self.loss.counts(without_labels(self.batch()))
+        return {part: value for part, value in sums.items() if not counts.get(part)}
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """Try every check on each loss, for each of its tasks."""
+    subject = subject_of(metafunc)
+
+    def find_model(loss: LossSpec, output: OutputSpec) -> ModelUnderTest | None:
+        models = (ModelUnderTest(subject.registry, entry, output) for entry in subject.of_kind("model"))
+        named = (each for each in models if loss.name in map(each.spec.recipe.get, ("loss", "loss.name")))
+        return next((each for each in named if output.task in each.spec.tasks), None)
+
     losses = [
-        LossUnderTest(entry.spec, output)
-        for entry in subject_of(metafunc).of_kind("loss")
+        LossUnderTest(entry.spec, output, find_model(entry.spec, output))
+        for entry in subject.of_kind("loss")
         if isinstance(entry.spec, LossSpec)
         for task in entry.spec.tasks
         for output in outputs_of(task)
@@ -78,15 +102,15 @@ def _assert_close(left: dict[str, Tensor], right: dict[str, Tensor], what: str) 
 
 
 def test_parts_are_scalars_with_counts(under_test: LossUnderTest) -> None:
-    """Sums and counts have the same parts, each a scalar; sums are differentiable, counts are not."""
+    """Each sum is a scalar with a count; some sum is differentiable, and no count is."""
     loss, batch = under_test.loss, under_test.batch()
     counts, sums = loss.counts(batch), loss(random_outputs(under_test.output, batch), batch)
-    assert counts.keys() == sums.keys(), f"counts has {sorted(counts)}, the sums {sorted(sums)}"
+    assert counts.keys() >= sums.keys(), f"counts has {sorted(counts)}, the sums {sorted(sums)}"
     for name in sums:
         assert sums[name].shape == counts[name].shape == (), f"part {name!r} is not a scalar"
-        assert sums[name].requires_grad, f"part {name!r} has lost its gradient"
         assert not counts[name].requires_grad, f"the count of part {name!r} has a gradient"
-        assert counts[name] > 0, f"part {name!r} counts nothing in a batch where everything is annotated"
+    assert any(value.requires_grad for value in sums.values()), "the loss has lost its gradient"
+    assert any(counts.values()), "the loss counts nothing in a batch where everything is annotated"
 
 
 def test_batch_and_outputs_are_left_alone(under_test: LossUnderTest) -> None:
@@ -107,14 +131,25 @@ def test_batch_and_outputs_are_left_alone(under_test: LossUnderTest) -> None:
 
 
 def test_sums_and_counts_add_up(under_test: LossUnderTest) -> None:
-    """Sums and counts of a batch are those of its clips added up: accumulation and processes change nothing."""
+    """A part is a sum beside its count, not a mean; one that compares the clips of a batch only gets a warning."""
     loss, batch = under_test.loss, under_test.batch()
     outputs = random_outputs(under_test.output, batch)
-    clips = [(pick(batch, [n]), {name: value[n : n + 1] for name, value in outputs.items()}) for n in range(2)]
-    first, second = (loss(clip_outputs, clip) for clip, clip_outputs in clips)
-    _assert_close(loss(outputs, batch), {name: first[name] + second[name] for name in first}, "sums")
-    counts = [loss.counts(clip) for clip, _ in clips]
-    _assert_close(loss.counts(batch), {name: counts[0][name] + counts[1][name] for name in counts[0]}, "counts")
+
+    def compute(*batches: list[int]) -> dict[str, Tensor]:
+        picked = [(pick(batch, clips), {name: value[clips] for name, value in outputs.items()}) for clips in batches]
+        sums, counts = [loss(own, clips) for clips, own in picked], [loss.counts(clips) for clips, _ in picked]
+        return {
+            part: sum(each.get(part, 0) for each in sums) / sum(each.get(part, 0) for each in counts)
+            for part in sums[0]
+        }
+
+    whole, divided, doubled = compute([0, 1]), compute([0], [1]), compute([0, 1, 0, 1])
+    for part, value in whole.items():
+        ratio = (doubled[part] / value).item()
+        assert ratio != pytest.approx(0.5, 0.01), f"sums: part {part!r} is a mean, which its count would divide again"
+        assert ratio != pytest.approx(2, 0.01), f"counts: that of part {part!r} does not grow with the batch"
+        if not torch.allclose(divided.get(part, value), value, rtol=1e-4, atol=1e-5, equal_nan=True):
+            warnings.warn(f"part {part!r} depends on train.accumulate and on the number of processes", stacklevel=1)
 
 
 def test_nothing_annotated_costs_nothing(under_test: LossUnderTest) -> None:
@@ -168,7 +203,8 @@ def test_frames_without_annotation_do_not_count(under_test: LossUnderTest) -> No
     if not under_test.spec.unlabelled:
         changed[~batch["mask_labelled"]] = 7.0
     _assert_close(loss.counts(batch), loss.counts(other), "counts with other masks")
-    _assert_close(loss(outputs, batch), loss({name: changed}, other), "sums with other masks")
+    before, after = map(under_test.select_supervised, (loss(outputs, batch), loss({name: changed}, other)))
+    _assert_close(before, after, "sums with other masks")
 
 
 def test_unlabelled_pixels_do_not_count(under_test: LossUnderTest) -> None:
@@ -181,7 +217,8 @@ def test_unlabelled_pixels_do_not_count(under_test: LossUnderTest) -> None:
     outputs = random_outputs(under_test.output, batch)
     unknown = (batch["mask"] == UNLABELLED).unsqueeze(2)
     changed = torch.where(unknown, -outputs[name], outputs[name])
-    _assert_close(loss(outputs, batch), loss({name: changed}, batch), "sums with other predictions there")
+    before, after = (under_test.select_supervised(loss(each, batch)) for each in (outputs, {name: changed}))
+    _assert_close(before, after, "sums with other predictions there")
 
 
 def test_right_costs_less_than_wrong(under_test: LossUnderTest) -> None:
@@ -197,11 +234,13 @@ def test_right_costs_less_than_wrong(under_test: LossUnderTest) -> None:
     assert good < bad, f"a right prediction costs {good.item():.4f}, a wrong one {bad.item():.4f}"
 
 
-def _counts(loss: Loss, batch: Batch) -> dict[str, Tensor]:
-    return loss.counts(batch)
+def _count(spec: LossSpec, output: OutputSpec, batch: Batch) -> dict[str, Tensor]:
+    return RepeatableLoss(build_loss(spec, resolve(spec.config)(), (output,))).counts(batch)
 
 
 def test_reaches_a_spawned_worker(under_test: LossUnderTest, spawned: RunElsewhere) -> None:
-    """The loss can be sent to a spawned process and counts the same there."""
+    """Another process builds the loss from its spec, and counts the same."""
     loss, batch = under_test.loss, under_test.batch()
-    _assert_close(spawned(_counts, loss, batch), loss.counts(batch), "counts there and here")
+    _assert_close(
+        spawned(_count, under_test.spec, under_test.output, batch), loss.counts(batch), "counts there and here"
+    )

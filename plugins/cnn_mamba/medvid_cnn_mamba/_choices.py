@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from medvid_core.errors import counted
 from medvid_core.plan import Choice
-from medvid_standard.planning import LEAST_VALIDATION, Outline
+from medvid_standard.planning import HANDFUL, Outline
 
 
 def choose_validation(outline: Outline) -> Iterator[Choice]:
@@ -17,7 +17,7 @@ def choose_validation(outline: Outline) -> Iterator[Choice]:
         return
     who = counted(patients, "validation patient")
     reason = f"appearance and motion are both trained, and then weighed on about {who}"
-    if patients < LEAST_VALIDATION and not settings["train.calibrate"]:
+    if patients < HANDFUL and not settings["train.calibrate"]:
         reason += ". Afterwards, the linear probe also learns from them"
         yield Choice("validation", reason, {"train.refit_probe": True})
     else:

@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from medvid_cnn_mamba.config import NO_ENCODER
 from medvid_core.specs import Candidate, Settings
+from medvid_standard.planning import FEW_PATIENTS
 from medvid_standard.pretrained import DINOV2_S, RESNET18, RESNET50
 
 _DINOV2: Settings = {"model.encoder": "vit_small_patch14_dinov2", "model.encoder_size": 224, "clip.size": (224, 224)}
@@ -40,6 +41,11 @@ def implies(settings: Settings) -> Settings:
     return {"augment.preset": "none", "clip.sampling": "all"} if frozen else {}
 
 
+def describe_variant(config: Settings) -> str:
+    """Say whose design any CNN-Mamba is; see `ModelSpec.variant`."""
+    return "medvid's own design of CNN-Mamba: the project of that name has published a diagram, but no network"
+
+
 def on_encoder(small: Settings) -> tuple[Candidate, ...]:
     """Return the candidates of a network over frames, given the settings of its small temporal network."""
     tuned = Candidate(
@@ -50,7 +56,7 @@ def on_encoder(small: Settings) -> tuple[Candidate, ...]:
         frames=16,
         cost=4.6,
         least_steps=800,
-        least_patients=150,
+        least_patients=FEW_PATIENTS,
         memory=0.65,
     )
     one_path = (tuned, *_list_frozen(small), from_scratch({"model.encoder": "test_resnet", **small}, 0.75))
@@ -93,6 +99,9 @@ def _pair_with_encoders(motion: Candidate) -> Iterator[Candidate]:
                 trained_side=side,
                 inspect="medvid_cnn_mamba._choices:choose_validation",
                 least_steps=least_steps,
+                encoder_share=0.35,  # the network for motion needs the rest
+                least_passes=10,
+                least_windows=4,  # with fewer, that network does better alone
             )
             probed = replace(both, settings={**both.settings, "model.linear_probe": True})
             for stride in (4, 12):

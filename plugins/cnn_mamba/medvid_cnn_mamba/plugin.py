@@ -147,6 +147,7 @@ def _models() -> list[ModelSpec]:
             tasks=_TASKS,
             build=f"{network}:build_cnn_mamba",
             config=f"{config}:CNNMambaConfig",
+            variant="medvid_cnn_mamba.candidates:describe_variant",
             presets=_presets(layers=2),
             streaming=True,
             shard_units=_BLOCKS,

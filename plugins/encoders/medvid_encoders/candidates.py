@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from medvid_core.specs import Candidate
+from medvid_standard.planning import FEW_PATIENTS
 
 _DINOV2 = "dinov2-s-hub"
 
@@ -22,7 +23,7 @@ _ADAPTED = Candidate(
     cost=10.0,
     memory=1.5,
     least_steps=800,
-    least_patients=150,
+    least_patients=FEW_PATIENTS,
 )
 _TEMPORAL = Candidate(
     summary="DINOv2-S, frozen, with a linear probe and temporal convolutions",
@@ -32,7 +33,7 @@ _TEMPORAL = Candidate(
     cost=0.01,
     encoder_cost=4.4,
     least_steps=300,
-    least_patients=40,
+    least_patients=FEW_PATIENTS,
 )
 _LINEAR = Candidate(
     summary="DINOv2-S, frozen, with a linear probe alone",

@@ -5,15 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from medvid_core.plan import Choice
-from medvid_standard.planning import Outline, choose_temporal_stage
-
-_FEW_PATIENTS = 10
+from medvid_standard.planning import HANDFUL, Outline, choose_temporal_stage
 
 
 def choose_settings(outline: Outline) -> Iterator[Choice]:
     """Choose between grey and colour, how a few patients are learnt from, and whether a temporal stage follows."""
     yield from choose_colour(outline)
-    if outline.patients < _FEW_PATIENTS and outline.settings["augment.skip_encoder"]:
+    if outline.patients < HANDFUL and outline.settings["augment.skip_encoder"]:
         reason = "steps take single frames, and no variants are cached: the branch learns more from fresh changes"
         yield Choice("patients", reason, {"augment.variants": 0, "clip.frames": 1})
     if outline.settings["model.wiring"] == "sam" and outline.settings["model.temporal"]:

@@ -190,6 +190,17 @@ SAM_SOURCES = ("meta", "hf", "timm")
 """The importers of SAM's own weights."""
 
 
+def describe_variant(config: Settings) -> str:
+    """Say how a network differs from the published MediViSTA-SAM; see `ModelSpec.variant`."""
+    if config.get("variant") in ("tiny", "small"):
+        difference = "a small network of SAM's design"
+    elif config.get("wiring") == "sam":
+        difference = "with layers of our own around an intact SAM"
+    else:
+        return ""
+    return f"medvid's variant of MediViSTA-SAM, {difference}. For the published one, add train.published_network=true"
+
+
 def count_channels(config: MediViSTAConfig) -> int:
     """Return the channels of the frames that the network reads."""
     return 3 if config.colour else 1

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from medvid_core.hookspecs import hookimpl
-from medvid_core.specs import Candidate, Card, ClipSpec, ModelSpec, Settings, Weights
+from medvid_core.specs import Card, ClipSpec, ModelSpec, Settings, Weights
 
 MEDVID_PLUGIN_API = (2, 6)
 
@@ -60,105 +58,6 @@ _SMALL: Settings = {
 }
 
 _FULL: Settings = {"model.checkpointing": True}
-
-_INTACT: Settings = {
-    "model.wiring": "sam",
-    "model.prompt_rate": 0.1,
-    "loss.dice_weight": 1.0,
-    "optimizer.lr": 2e-3,
-}
-
-_GENTLY = {"prompt_encoder": 0.25, "mask_decoder.transformer": 0.25, "mask_decoder.output_*": 0.25}
-"""Factors of the learning rate: what SAM has learned changes more slowly than what is new."""
-
-_FROZEN: Settings = {**_INTACT, "model.frozen": True, "model.jitter": 0.7, "optimizer.lr_scale": _GENTLY}
-
-_BRANCHES: Settings = {
-    **_FROZEN,
-    "train.trainable": "branches",
-    "optimizer.name": "muon",
-    "optimizer.lr": 3e-3,
-    "optimizer.lr_scale": {"mask_decoder.output_*": 0.25},
-}
-"""Beside a convolutional branch, SAM's transformers stay as they are, and the time goes into the new layers."""
-
-_BRANCH_PATIENTS = 3
-"""The convolutional branch starts from random weights: from one or two patients it learns only their looks."""
-
-_DETAIL: Settings = {"model.full_resolution": True, "model.cross_branch": False, "optimizer.lr": 3e-3}
-
-_INSPECT = "medvid_medivista_sam._choices:choose_settings"
-
-_FINE = Candidate(
-    summary="SAM ViT-B, its encoder frozen, with a path at full resolution",
-    weights="sam-vit-base",
-    settings={**_BRANCHES, **_DETAIL, "model.jitter": 0.0},
-    sides=(),
-    frames=8,
-    cost=3.3,
-    encoder_cost=20.0,
-    least_steps=200,
-    if_still={"model.pixel_attention": True},
-)
-
-_CANDIDATES = (
-    Candidate(
-        summary="SAM ViT-B with adapters in its encoder",
-        weights="sam-vit-base",
-        settings={
-            **_INTACT,
-            "model.checkpointing": True,
-            "train.trainable": "adapters",
-            "optimizer.lr": 1e-3,
-            "optimizer.lr_scale": {**_GENTLY, "image_encoder": 0.15},
-        },
-        sides=(224, 448),  # whole windows of 14 patches
-        frames=4,
-        cost=57.0,
-        least_steps=1000,
-        output_stride=4,
-        least_patients=10,
-    ),
-    Candidate(
-        summary="SAM ViT-B, its encoder frozen, with a convolutional branch",
-        weights="sam-vit-base",
-        settings={**_BRANCHES, "augment.skip_encoder": 0.3},
-        sides=(224,),
-        frames=2,
-        cost=1.8,
-        encoder_cost=12.8,
-        least_steps=200,
-        output_stride=4,
-        least_patients=_BRANCH_PATIENTS,
-    ),
-    Candidate(
-        summary="SAM ViT-B, its encoder frozen",
-        weights="sam-vit-base",
-        settings={**_FROZEN, "model.cross_branch": False},
-        sides=(224,),
-        frames=2,
-        cost=1.1,
-        encoder_cost=12.8,
-        least_steps=100,
-        output_stride=4,
-    ),
-    Candidate(
-        summary="a small network of SAM's design",
-        settings={**_INTACT, "model.variant": "tiny", "optimizer.lr_scale": _GENTLY},
-        frames=2,
-        cost=1.4,
-        output_stride=4,
-    ),
-    _FINE,
-    replace(
-        _FINE,
-        summary="a small network of SAM's design, with a path at full resolution",
-        weights="",
-        settings={**_INTACT, **_DETAIL, "model.variant": "tiny"},
-        cost=3.9,
-        encoder_cost=0.0,
-    ),
-)
 
 _TRACKER_PRESETS: dict[str, Settings] = {
     "tiny": {
@@ -359,6 +258,8 @@ SAM2_WEIGHTS = (
 @hookimpl
 def medvid_models() -> list[ModelSpec]:
     """MediViSTA-SAM, and the video models of SAM 2 and 3 beside it."""
+    from medvid_medivista_sam._candidates import CANDIDATES
+
     importer = "medvid_medivista_sam.importer"
     return [
         ModelSpec(
@@ -370,7 +271,7 @@ def medvid_models() -> list[ModelSpec]:
             clip=ClipSpec(frames=10, size=(256, 256), multiple=16, channels=1, mean=(0.0,), std=(1.0,)),
             channels="medvid_medivista_sam.config:count_channels",
             presets={"tiny": _TINY, "small": _SMALL, "full": _FULL},
-            candidates=tuple(replace(each, inspect=_INSPECT) for each in _CANDIDATES),
+            candidates=CANDIDATES,
             implies="medvid_medivista_sam.config:implies",
             recipe=_RECIPE,
             importers={
@@ -381,13 +282,14 @@ def medvid_models() -> list[ModelSpec]:
                 "upstream-v2": f"{importer}:import_v2",
             },
             trainable=TRAINABLE,
+            variant="medvid_medivista_sam.config:describe_variant",
             unused_parameters=(*PROMPT_ONLY, "temporal_stage.*"),  # the stage is trained last
             shard_units=("SpatioTemporalBlock", "FusionBlock"),
             prompts="medvid_standard.prompts.follow",
             card=Card(
                 summary=(
                     "The Segment Anything Model for medical video, with attention across frames, a convolutional "
-                    "branch and a decoder that predicts a mask for each class. Prompts are optional."
+                    "branch and a mask for each class. Prompts are optional. Plans use medvid's variant, wiring=sam."
                 ),
                 paper=(
                     "Kim et al., MediViSTA-SAM, arXiv 2309.13539 (wiring=paper, released); MediViSTA, IEEE JBHI 2025, "

@@ -63,7 +63,7 @@ BACKENDS: Mapping[str, Backend] = MappingProxyType(
             devices=("cuda",),
             dtypes=_HALF_AND_SINGLE,
             module="selective_scan_cuda",
-            install='pip install --no-build-isolation "mamba-ssm>=2.3.2.post1,<2.4"',
+            install='MAMBA_KEEP_CUDA_BUILD=TRUE pip install --no-build-isolation "mamba-ssm>=2.3.2.post1,<2.4"',
         ),
     }
 )

@@ -118,7 +118,8 @@ def _how_to_install(name: str) -> str | None:
 
     if "installed" not in (absence(name) or ""):
         return None
-    return install_command(*shlex.split(BACKENDS[name].install.removeprefix("pip install ")))
+    variables, _, words = BACKENDS[name].install.partition("pip install ")
+    return variables + install_command(*shlex.split(words))
 
 
 def _check(check: Check) -> dict[str, Any]:

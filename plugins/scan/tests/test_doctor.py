@@ -12,7 +12,7 @@ from medvid_scan import backends, conv, doctor, scan
 
 CASES, SPEED = doctor.CASES, doctor._speed
 
-MAMBA_SSM = install_command("--no-build-isolation", "mamba-ssm>=2.3.2.post1,<2.4")
+MAMBA_SSM = "MAMBA_KEEP_CUDA_BUILD=TRUE " + install_command("--no-build-isolation", "mamba-ssm>=2.3.2.post1,<2.4")
 
 
 @pytest.fixture(autouse=True)

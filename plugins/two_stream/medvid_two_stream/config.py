@@ -308,6 +308,15 @@ def from_upstream(arguments: Mapping[str, Any]) -> TwoStreamConfig:
     )
 
 
+def describe_variant(config: Mapping[str, Any]) -> str:
+    """Say how a network differs from the published two-stream network; see `ModelSpec.variant`."""
+    trunk, is_usual = config.get("trunk", TrunkConfig.trunk), config.get("width", 64) == 64 and not config.get("blocks")
+    if trunk == TrunkConfig.trunk and is_usual:
+        return ""
+    difference = f"with the trunk {trunk}" + ("" if is_usual else " at another size")
+    return f"medvid's variant of two-stream, {difference}. For the published network, add train.published_network=true"
+
+
 def implies(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Let a trial with ``preset=tiny`` take only the phantom's first patients: drawing one takes most of a second.
 

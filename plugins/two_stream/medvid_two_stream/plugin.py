@@ -159,6 +159,7 @@ _WEIGHTS = (
 def medvid_models() -> list[ModelSpec]:
     """The two-stream network and its baselines."""
     network, config = "medvid_two_stream.network", "medvid_two_stream.config"
+    published = replace(_candidates(2, {})[0], sides=(64, 96, 128, 160, 192, 224), is_published=True)
     return [
         ModelSpec(
             name="two-stream",
@@ -166,7 +167,13 @@ def medvid_models() -> list[ModelSpec]:
             build=f"{network}:build_two_stream",
             config=f"{config}:TwoStreamConfig",
             presets={**_SLOW_PRESETS, "original": _ORIGINAL},
-            candidates=(*_candidates(2, {}, _COMPACT_TRUNK, 0.35), replace(_candidates(2, {})[-1], is_fallback=True)),
+            candidates=(
+                *_candidates(2, {}, _COMPACT_TRUNK, 0.35),
+                replace(_candidates(2, {})[-1], is_fallback=True),
+                replace(published, summary="the published network, from ImageNet's ResNet-50"),
+                replace(published, summary="the published network, from random weights", weights=""),
+            ),
+            variant=f"{config}:describe_variant",
             clip=_CLIP,
             inherits_clips=False,
             streams=f"{config}:two_stream_needs",

@@ -7,6 +7,7 @@ from dataclasses import replace
 from medvid_core.specs import Candidate, Settings, Weights
 from medvid_standard.unet import CANDIDATES as UNET_CANDIDATES
 from medvid_standard.unet import WEIGHTS as TIMM_WEIGHTS
+from medvid_vivim.config import VivimConfig
 
 _SEGFORMER = "nvidia/segformer-b3-finetuned-ade-512-512"
 
@@ -58,4 +59,42 @@ def _extend_unet(base: Candidate) -> Candidate:
     return _with_mamba(base, {}, frames=5, memory=2.52)
 
 
-CANDIDATES = tuple(map(_extend_unet, UNET_CANDIDATES))
+_PUBLISHED = Candidate(
+    summary="the published Vivim, on SegFormer-B3",
+    weights="segformer-b3",
+    settings={
+        "loss": "dice-ce",
+        "optimizer.name": "adamw",
+        "optimizer.lr": 2e-4,
+        "optimizer.weight_decay": 0.01,
+        "schedule.unit": "step",
+        "schedule.warmup": 0.05,
+    },
+    sides=(96, 128, 160, 192, 224, 256),
+    frames=5,
+    cost=16.0,
+    memory=7.0,
+    output_stride=4,
+    is_published=True,
+)
+
+CANDIDATES = (
+    *map(_extend_unet, UNET_CANDIDATES),
+    _PUBLISHED,
+    replace(_PUBLISHED, summary="the published Vivim, from random weights", weights=""),
+)
+
+
+def describe_variant(config: Settings) -> str:
+    """Say how a network differs from the published Vivim; see `ModelSpec.variant`."""
+    sizes = ("variant", "depths", "widths", "mamba_depths", "state_size", "expansion")
+    given = {name: tuple(value) if isinstance(value, list) else value for name, value in config.items()}
+    if config.get("encoder"):
+        difference = f"a U-Net on {config['encoder']} with Mamba layers"
+    elif config.get("details"):
+        difference = "with a detail branch"
+    elif any(given[name] != getattr(VivimConfig, name) for name in given.keys() & sizes):
+        difference = "of another size"
+    else:
+        return ""
+    return f"medvid's variant of Vivim, {difference}. For the published network, add train.published_network=true"

@@ -156,11 +156,12 @@ def medvid_models() -> list[ModelSpec]:
             # loss.edge=none does not read the edges, and the stage is trained last
             unused_parameters=("edgeocr_cls_head.*", "temporal_stage.*"),
             streaming=True,
+            variant="medvid_vivim.candidates:describe_variant",
             shard_units=("SegformerLayer", "MambaLayer", "BasicBlock", "Bottleneck"),
             card=Card(
                 summary=(
-                    "SegFormer encoder with Mamba layers over the whole clip at the end of every stage (scanned "
-                    "forwards, backwards and along time), all-MLP decoder; masks of every frame."
+                    "Masks of every frame, with Mamba layers over time. The published network has them in each stage "
+                    "of a SegFormer. Plans use medvid's variant: a U-Net on a ResNet, with light Mamba layers."
                 ),
                 paper=_PAPER,
                 upstream="https://github.com/scott-yjyang/Vivim",
@@ -171,9 +172,9 @@ def medvid_models() -> list[ModelSpec]:
                 ),
                 weights=WEIGHTS,
                 reproduced=(
-                    "outputs and gradients of the original code for the same weights, up to float32 rounding. The "
-                    "paper's scores are not reproduced, because its trained weights and the loaders of two of its "
-                    "data sets are not published"
+                    "for the published network only, the outputs and gradients of the original code for the same "
+                    "weights, up to float32 rounding. The paper's scores are not reproduced, because its trained "
+                    "weights and the loaders of two of its data sets are not published"
                 ),
             ),
         )

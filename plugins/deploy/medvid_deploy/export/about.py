@@ -45,7 +45,7 @@ def metadata(model: nn.Module, most_frames: int | None) -> dict[str, Any]:
     windowed = causal and most_frames is not None
     clip = info.clip_settings
     clip |= {"channels": info.clip.channels, "mean": info.clip.mean, "std": info.clip.std, "fps": info.fps}
-    clip |= {"overlap": int(windowed), "own_framing": bool(info.spec.framing)}
+    clip |= {"overlap": info.overlap or int(windowed), "own_framing": bool(info.spec.framing)}
     pictures = info.pictures.get(STATISTICS, {})
     if clip["own_framing"]:  # the script gets cropped frames, and the summary is of whole ones
         pictures = {aspect: known for aspect, known in pictures.items() if aspect == "colour"}

@@ -88,6 +88,7 @@ def card(facts: Facts) -> str:
     parts = [
         f"# {escape(info.name.partition('/')[2])}: {escape(predicts)}",
         escape(about.summary),
+        info.variant and f"**This network is** {escape(info.variant)}.",
         "**This is not a medical device.** No authority has approved it for diagnosis or treatment.",
         "## Intended use",
         *map(

@@ -104,7 +104,7 @@ def _unusual(how: Mapping[str, Any], overlap: int, info: ModelInfo) -> dict[str,
     return {
         f"The model got a {prompt} from the annotation as its prompt.": prompt != "none",
         "Masks were scored at the model's resolution, not the video's.": masks and how.get("at") == "model",
-        f"Measured with clip.overlap={overlap}.": bool(overlap),
+        f"Measured with clip.overlap={overlap}.": overlap != info.overlap,
     }
 
 

@@ -90,10 +90,12 @@ def climb(
     """
     assert request.rehearse is not None
     allowed_s, before_s = max(_LEAST_S, _SHARE * 60 * machine.minutes), 0.0 if machine.timings else machine.planning_s
+    compiling_s = 0.0  # only the first run on a machine compiles, so no plan pays for that
     while True:
         rung = _find_next_rung(machine, choose)
         # All processes stop together, even if their hosts or their data lead them to different plans.
-        spare_s = allowed_s - agree({"end_s": read_clock() + rung[0].rehearsal_s if rung else math.inf})["end_s"]
+        end_s = read_clock() - compiling_s + rung[0].rehearsal_s if rung else math.inf
+        spare_s = allowed_s - agree({"end_s": end_s})["end_s"]
         if rung is None or spare_s < 0:
             return machine
         schedule, plan = rung
@@ -105,12 +107,14 @@ def climb(
             costs, problem = {"failed": 1.0}, str(error).partition("\n")[0].rstrip(".") or type(error).__name__
         if "failed" in (costs := dict(agree(costs))):
             return replace(machine, problem=problem)
+        compiling_s += costs.pop("compiling_s", 0.0)
         if math.isinf(costs["clip_gb"]):
             costs["clip_gb"] = machine.memory_gb / schedule.clips_at_once
         network, batch = _identify(schedule)
         measured = {name: round_coarsely(cost) for name, cost in sorted(costs.items())}
         timing = Timing(network=network, batch=batch, declared=schedule.declared_costs, measured=measured)
-        planning_s = 5 * round((before_s + agree({"spent_s": read_clock()})["spent_s"]) / 5)
+        spent_s = min(allowed_s, agree({"spent_s": read_clock()})["spent_s"] - compiling_s)
+        planning_s = 5 * round((before_s + spent_s) / 5)
         machine = replace(machine, timings=(*machine.timings, timing), planning_s=planning_s)
 
 

@@ -1,4 +1,4 @@
-"""Released rules that plans no longer use. ``rules`` forwards to them."""
+"""Released rules that plans no longer use. ``rules`` and ``budget`` forward to them."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ from medvid_core.plan import Choice
 from medvid_core.specs import Candidate
 from medvid_standard.planning.rules import FEW_PATIENTS, LEAST_VALIDATION, STILL, choose_validation, has_dense_masks
 from medvid_standard.planning.survey import Survey
+
+ENCODING, ENCODING_BESIDE, LEAST_PASSES = 0.75, 0.35, 10
 
 
 def validation(data: Survey, needed: bool, calibrates: bool = False, weighs: bool = False) -> tuple[float, Choice]:

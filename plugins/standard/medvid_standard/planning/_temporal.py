@@ -38,8 +38,8 @@ class StageBudget(NamedTuple):
     seconds: float
 
 
-def budget_stage(fixed: Settings, budget_s: float, frame_s: float, slowness: float) -> StageBudget | None:
-    """Return the training of the temporal stage; None if there is no stage.
+def budget_stage(fixed: Settings, budget_s: float, frame_s: float, slowness: float) -> StageBudget:
+    """Return the training of the temporal stage; all zero if there is no stage.
 
     Args:
         fixed: the settings that are already chosen.
@@ -48,7 +48,7 @@ def budget_stage(fixed: Settings, budget_s: float, frame_s: float, slowness: flo
         slowness: see `Machine`.
     """
     if not fixed.get("model.temporal_stage"):
-        return None
+        return StageBudget(0, 0, 0.0)
 
     def get_count(key: str, otherwise: int) -> int:
         return count if isinstance(count := fixed.get(key), int) else otherwise

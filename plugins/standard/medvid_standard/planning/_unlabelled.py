@@ -5,8 +5,9 @@ from __future__ import annotations
 from medvid_core.config import ResolvedConfig
 from medvid_core.errors import counted
 from medvid_core.plan import Choice
+from medvid_standard.planning._patients import FEW_PATIENTS
 from medvid_standard.planning.budget import Schedule
-from medvid_standard.planning.rules import FEW_PATIENTS, is_for_detail
+from medvid_standard.planning.rules import is_for_detail
 
 _DECAY = 0.99
 """The decay of the teacher's moving average. A network with a frozen encoder is too large to average in every step."""

@@ -9,14 +9,12 @@ from medvid_core.plan import Choice
 from medvid_core.specs import Candidate
 from medvid_core.tasks import masks_of, task_of, without_masks
 from medvid_standard._adapting.anatomy import names_sides
+from medvid_standard.planning._patients import FEW_PATIENTS, HANDFUL
 from medvid_standard.planning.survey import Survey
 from medvid_standard.tasks.clips import has_findings
 
-LEAST_VALIDATION = 8
-"""Fewer validation patients choose a checkpoint by chance; they are worth more in training."""
-
-ENOUGH_VALIDATION = 30
-"""With a label for every pixel, more patients than this add time and no certainty."""
+LEAST_VALIDATION, ENOUGH_VALIDATION = HANDFUL, 30
+"""With a label for every pixel, more validation patients than the second number add time and no certainty."""
 
 SPAN_S = 2.0
 """A clip for an answer about the whole video usually spans this time: about two heartbeats or two strides."""
@@ -35,12 +33,6 @@ USUAL_FPS = 25.0
 
 SPARSE = 0.25
 """With a smaller share of labelled frames, a clip holds one labelled frame and its two neighbours."""
-
-FEW_PATIENTS = 50
-"""With fewer training patients, the augmentation of masks is stronger."""
-
-_HANDFUL = 8
-"""Fewer patients than this, in all parts together, are a handful."""
 
 STILL = 0.9
 """If the later masks of a video have at least this Dice with its first, the structures stand still."""
@@ -69,18 +61,14 @@ def choose_validation(data: Survey, needed: bool, calibrates: bool) -> Choice:
     if data.val_fixed or needed:
         some = f"about {who}" if patients else f"{100 * data.val:.0f} % of the data" if data.val else "none"
         return Choice("validation", f"{some}, as the data or your settings ask")
-    if calibrates and 1 < patients < LEAST_VALIDATION and any(map(has_findings, data.outputs)):
+    if calibrates and 1 < patients < HANDFUL and any(map(has_findings, data.outputs)):
         return Choice("validation", f"about {who} calibrate the last weights: too few to choose among others")
-    if patients < LEAST_VALIDATION:
-        enough = f"{LEAST_VALIDATION} validation patients"
-        reason = f"none, and the last weights are kept: choosing a checkpoint would need {enough}"
+    if patients < HANDFUL:
+        reason = f"none, and the last weights are kept: choosing a checkpoint would need {HANDFUL} validation patients"
         return Choice("validation", reason, {"split.val": 0.0})
     if data.level == "pixel" and patients > ENOUGH_VALIDATION:
-        share = round(ENOUGH_VALIDATION / data.patients, 4)
-        reason = (
-            f"about {ENOUGH_VALIDATION} patients choose the checkpoint, which is enough when every pixel has a label"
-        )
-        return Choice("validation", reason, {"split.val": share})
+        reason = f"about {ENOUGH_VALIDATION} patients choose the checkpoint: enough when every pixel has a label"
+        return Choice("validation", reason, {"split.val": round(ENOUGH_VALIDATION / data.patients, 4)})
     return Choice("validation", f"about {who} choose the checkpoint")
 
 
@@ -181,7 +169,7 @@ def augmentation(data: Survey, candidate: Candidate, patients: int, variants: in
         settings["horizontal_flip"] = 0.5
         if "wide" in settings and not data.shows_sectors:  # slices and endoscopes come at any angle
             settings["rotation_deg"] = 30.0
-            if data.patients < _HANDFUL:  # or the network learns what lay above and below in these few patients
+            if data.patients < HANDFUL:  # or the network learns what lay above and below in these few patients
                 settings["vertical_flip"] = 0.25
         reason += f"; mirrored, since {why}"
         reason += "; some are turned upside down, as the patients are so few" if "vertical_flip" in settings else ""
@@ -200,7 +188,7 @@ def _justify_mirroring(data: Survey) -> str:
         return ""
     if len(task_of(masks).classes(masks)) == 1:
         return "with a single class, left and right cannot be confused"
-    if data.patients < _HANDFUL and not data.shows_sectors:
+    if data.patients < HANDFUL and not data.shows_sectors:
         return "neither the names nor the masks of the classes show a left and a right one"
     return ""
 

@@ -26,6 +26,7 @@ def list_suitable(request: PlanRequest, data: Survey) -> Sequence[Candidate]:
     if not able:
         raise ConfigError(f"{model.name} has no plan for {' with '.join(sorted(tasks))}. Set preset=full or small.")
     able = [resolve(each.refine)(each, request.draft, data.outputs) if each.refine else each for each in able]
+    able = _choose_published_or_not(request, able)
     if theirs is not None and (trained := _get_trained_settings(request)):
         changed = {key: given[key] for key in trained if key in given}
         return match_candidates(model, _keep_trainable(able, given), {**trained, **changed}, theirs.name)
@@ -49,6 +50,18 @@ def list_suitable(request: PlanRequest, data: Survey) -> Sequence[Candidate]:
         return all(given.get(key, value) == value for key, value in needed.items() if key.startswith("model."))
 
     return [each for each in able if fits(each)] or able
+
+
+def _choose_published_or_not(request: PlanRequest, candidates: list[Candidate]) -> list[Candidate]:
+    """Return the candidates for the published network if the user asks for it or for its weights; else the others."""
+    published, others = ([each for each in candidates if each.is_published == flag] for flag in (True, False))
+    if request.draft.config.train.published_network:
+        if not published:
+            name = request.draft.model.name
+            raise ConfigError(f"The model {name} lists no published network. Leave train.published_network out.")
+        return published
+    its_weights = {each.weights for each in published} - {each.weights for each in others}
+    return published if not others or (request.draft.weights and request.draft.weights.name in its_weights) else others
 
 
 def _keep_trainable(candidates: list[Candidate], given: Settings) -> list[Candidate]:

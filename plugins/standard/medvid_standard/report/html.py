@@ -129,7 +129,7 @@ def subtitle(run: RunData) -> str:
     steps = [line["step"] for line in run.log if line.get("kind") == "train"]
     if steps:
         parts.append(f"{counted(int(max(steps)), 'step')} in {duration(as_float(run.record.get('seconds')))}")
-    return " · ".join(parts)
+    return " · ".join([*parts, model["variant"]] if model.get("variant") else parts)
 
 
 def _in_thousands(count: float) -> str:

@@ -8,7 +8,7 @@ from argparse import Namespace
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 
-from medvid_core.errors import MedvidError
+from medvid_core.errors import MedvidError, is_out_of_memory
 from medvid_standard.scaling.allocator import reuse_freed_memory
 
 _NO_TRAINING = ("evaluate", "predict", "stream", "explain", "calibrate", "features", "preprocess", "serve")
@@ -31,7 +31,7 @@ def launched(arguments: Namespace) -> Iterator[None]:
         with together(arguments) if several else nullcontext():
             yield
     except RuntimeError as error:
-        if type(error).__name__ != "OutOfMemoryError" and "out of memory" not in str(error):  # CUDA's, or Apple's
+        if not is_out_of_memory(error):
             raise
         raise MedvidError(
             "The GPU's memory is full. Close other programs that use it, or add --device cpu. In training, you can "

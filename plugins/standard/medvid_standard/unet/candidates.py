@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from medvid_core.specs import Candidate, Settings
+from medvid_standard.planning._patients import FEW_PATIENTS
 from medvid_standard.pretrained import RESNET18, RESNET50
 
 IMPORTER = "medvid_standard.layers.pyramid:import_timm"
@@ -34,7 +35,7 @@ LARGE = Candidate(
     memory=2.0,
     least_steps=10_000,
     output_stride=2,
-    least_patients=100,
+    least_patients=FEW_PATIENTS,
 )
 USUAL = Candidate(
     summary="ResNet-18 pretrained on ImageNet",

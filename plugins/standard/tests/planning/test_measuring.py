@@ -2,6 +2,7 @@
 
 import json
 import math
+import queue
 import random
 from dataclasses import replace
 from functools import partial
@@ -15,7 +16,7 @@ from safetensors.torch import load_file
 
 import medvid as package
 from medvid.settings.composition import compose
-from medvid.training import TrainingRequest, _pace, _rehearsal, setup
+from medvid.training import TrainingRequest, _compiling, _pace, _rehearsal, setup
 from medvid.training.start import Start
 from medvid_core import OutputSpec, plugins
 from medvid_core.data import Source
@@ -187,7 +188,8 @@ def test_a_rehearsal_measures_each_cost_and_leaves_no_trace(tmp_path, monkeypatc
         return torch.get_rng_state().tolist(), random.getstate(), np.random.get_state()[1].tolist()
 
     before, costs = read_generators(), rehearse()
-    assert costs.keys() == {"training_s", "forward_s", "loading_s", "reading_s", "clip_gb", "weights_gb", *more}
+    works = ("training", "forward", "loading", "reading", "compiling")
+    assert costs.keys() == {*(f"{work}_s" for work in works), "clip_gb", "weights_gb", *more}
     assert (read_generators(), list(tmp_path.iterdir())) == (before, [])
 
 
@@ -203,7 +205,7 @@ def test_a_rehearsal_passes_over_a_damaged_video_and_cuts_long_ones(tmp_path, mo
 
 
 def test_a_rehearsal_keeps_frames_on_the_chosen_disk(tmp_path, monkeypatch):
-    monkeypatch.setattr(_rehearsal, "_measure", lambda session, _: {"folder": Path(session.config.cache)})
+    monkeypatch.setattr(_rehearsal, "_measure", lambda session, *_: {"folder": Path(session.config.cache)})
     assert rehearse_tiny("unet", "dataset.cases=6", f"cache={tmp_path / 'new'}")()["folder"].parent == tmp_path / "new"
 
 
@@ -213,6 +215,31 @@ def test_a_rehearsal_reports_full_memory(monkeypatch):
 
     monkeypatch.setattr(_rehearsal.TrialStep, "compute_gradients", fail)
     assert rehearse_tiny("unet", "dataset.cases=6")()["clip_gb"] == math.inf
+
+
+@pytest.mark.parametrize("text", ["FIND was unable to find an engine to execute this", "Invalid buffer size: 9.00 GiB"])
+def test_a_frozen_encoder_that_fills_the_memory_is_reported(monkeypatch, text):
+    monkeypatch.setattr(_rehearsal, "_time_encoder", Mock(side_effect=RuntimeError(text)))
+    assert rehearse_tiny("cnn-mamba", "model.frozen=true", "dataset.patients=6")()["clip_gb"] == math.inf
+
+
+def test_no_plan_pays_for_compiling():
+    quick, compiling = Card(50, 8), Card(50, 8)
+
+    def rehearse(*arguments):
+        seconds = 0 if compiling.tried else 900
+        compiling.spent += seconds
+        return Card.rehearse(compiling, *arguments) | {"compiling_s": seconds}
+
+    compiling.rehearse = rehearse
+    assert compiling.plan() == quick.plan()
+
+
+def test_a_long_first_step_is_announced(monkeypatch):
+    monkeypatch.setattr(_compiling, "_PAUSE_S", 0.01)
+    lines = queue.Queue()
+    step = _compiling.announce_first_call(lambda: lines.get(timeout=60), Mock(say=lines.put))
+    assert step().startswith("waiting  0.01 s for the first step")
 
 
 class ScaledLoss(torch.nn.Module):

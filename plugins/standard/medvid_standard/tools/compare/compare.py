@@ -12,8 +12,8 @@ from pathlib import Path
 
 import torch
 
+from medvid.evaluation import own_alarms
 from medvid_core.errors import ConfigError, DataError
-from medvid_core.evaluation import own_alarms
 from medvid_core.runs import StoredRun
 from medvid_standard.analysis.contrast import (
     Difference,

@@ -30,6 +30,7 @@ from medvid.prediction import Predictor
 from medvid.settings import compose
 from medvid.system import Share, create_accelerator, measure_process_peak_mib
 from medvid_core.data import Batch, ClipPlan, Sample, collate, to_device
+from medvid_core.errors import is_out_of_memory
 from medvid_core.io import parse_json
 from medvid_core.plugins import registry
 from medvid_core.runs import StoredRun
@@ -286,7 +287,9 @@ def throughput(
         try:
             run = caller(model, to_device(collate([sample] * size), device), device)
             times = timed(run, 1, settings.runs, settings.seconds / len(settings.batch_sizes))
-        except torch.OutOfMemoryError:
+        except RuntimeError as error:
+            if not is_out_of_memory(error):
+                raise
             break
         rate = size / statistics.median(times)
         if rate > best_rate:

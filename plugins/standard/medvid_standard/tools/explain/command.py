@@ -27,7 +27,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--out", metavar="DIR", type=Path, default=Path("explanations"), help="default: explanations")
     add_options(parser, "device")
     parser.add_argument(
-        "--overlap", metavar="N", type=int, default=0, help="frames that neighbouring windows share (default: 0)"
+        "--overlap",
+        metavar="N",
+        type=int,
+        default=0,
+        help="frames that neighbouring windows share (default: as in the run)",
     )
     parser.add_argument(
         "--cache", metavar="DIR", default="", help="cache of prepared videos, for models that need them"

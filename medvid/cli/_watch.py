@@ -1,0 +1,31 @@
+"""End a command on a signal, whatever its threads do."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from medvid_core.runtime.stopping import Watchdog
+
+
+@contextmanager
+def watch_command() -> Iterator[None]:
+    """Make sure that this process ends on Ctrl-C and SIGTERM, even if Python would wait for a blocked thread.
+
+    The watch ends with the enclosed command, unless a signal has arrived. An interactive session is never ended.
+    """
+    if hasattr(sys, "ps1"):  # as with %run in a notebook
+        yield
+        return
+    if os.getpid() == 1:  # the first process of a container ignores signals that have no handler
+        signal.signal(signal.SIGTERM, signal.default_int_handler)
+    watchdog = Watchdog()
+    try:
+        with watchdog:
+            yield
+    finally:
+        if watchdog.signals:  # at its exit, Python waits for threads
+            Watchdog().__enter__().take_over(watchdog.signals[0][0], watchdog.patience_s)

@@ -1,0 +1,56 @@
+"""The parameters and buffers of a loss. They are trained and stored, whether a plugin or the user has brought it."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterator, Mapping
+
+import torch
+from torch import Tensor, nn
+
+from medvid.own.network import refuse_lazy_layers
+from medvid_core.config.settings import RunConfig
+from medvid_core.errors import ConfigError, few
+from medvid_core.losses.base import Loss
+from medvid_core.runtime.processes import Accelerator
+
+UNTRAINED_PARAMETERS = "your loss uses parameters that are not trained. To train them, hold them in a torch.nn.Module"
+
+
+def place_loss(loss: Loss, accelerator: Accelerator, config: RunConfig, is_shared: bool) -> nn.Module | None:
+    """Move a loss to the device, and return its module if that holds anything to train or to store.
+
+    Its parts in ``eval()`` are frozen. If it ``is_shared``, all processes get the weights of the main one.
+    """
+    module = inspect.unwrap(loss)
+    if not isinstance(module, nn.Module):
+        return None
+    refuse_lazy_layers(module, "loss")
+    for part in module.to(accelerator.device).modules():
+        if not part.training:  # such as the network of a perceptual loss
+            part.requires_grad_(False)
+        part.register_load_state_dict_pre_hook(_resize_buffers)  # type: ignore[no-untyped-call]
+    for weight in module.parameters() if is_shared and accelerator.num_processes > 1 else ():
+        if config.train.shard and weight.requires_grad:
+            raise ConfigError("train.shard cannot train the parameters of your loss. Leave it out, or freeze them.")
+        torch.distributed.broadcast(weight.detach(), src=0)
+    return module if module.state_dict() else None
+
+
+def _resize_buffers(module: nn.Module, stored: Mapping[str, Tensor], prefix: str, *_: object) -> None:
+    """Give buffers their stored shape: a loss may replace them as it runs, as MONAI's do with class weights."""
+    for name, buffer in list(module.named_buffers(recurse=False)):
+        setattr(module, name, stored.get(prefix + name, buffer).to(buffer.device, copy=True))
+
+
+def describe_loss_parameters(loss: Loss) -> Iterator[str]:
+    """Yield a note if a loss has parameters that require a gradient."""
+    bare = inspect.unwrap(loss)
+    if isinstance(bare, nn.Module):
+        if trained := [name for name, weight in bare.named_parameters() if weight.requires_grad]:
+            yield f"the parameters of your loss are trained with the network: {few(trained)}"
+        return
+    for held in getattr(bare, "__dict__", {}).values():
+        weights = held.parameters() if isinstance(held, nn.Module) else [held]
+        if any(isinstance(weight, nn.Parameter) and weight.requires_grad for weight in weights):
+            yield UNTRAINED_PARAMETERS

@@ -1,0 +1,189 @@
+"""Write an option down as settings, each with its reason."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Iterator
+from dataclasses import replace
+
+from medvid_core.errors import counted
+from medvid_core.plan import Choice, Plan, PlanRequest
+from medvid_core.plugins import registry
+from medvid_core.specs import Candidate, LossSpec, Settings, resolve
+from medvid_standard.planning import rules
+from medvid_standard.planning._inspection import inspects_videos
+from medvid_standard.planning._options import Option, omit_fixed
+from medvid_standard.planning._patients import HANDFUL
+from medvid_standard.planning.budget import Schedule
+from medvid_standard.planning.suitable import find_foreign_settings, find_given_backbone
+from medvid_standard.planning.survey import Machine
+
+
+def write_down(request: PlanRequest, chosen: Option, coarse: Schedule, outlook: str) -> Plan:
+    """Return the settings of an option, each with its reason."""
+    schedule = chosen.schedule
+    data, machine, candidate = schedule.data, schedule.machine, schedule.candidate
+    choices = [
+        resolve(candidate.inspect)(data.training, schedule.fixed) if inspects_videos(candidate) else None,
+        chosen.validation,
+        *_describe_clips(schedule, chosen.why_size),
+        _describe_patches(schedule, coarse) if candidate.patches else None,
+        rules.exploit_stillness(data, candidate),
+        rules.augmentation(data, candidate, chosen.patients, schedule.variants),
+        rules.class_weights(data) if _weighs_classes(request, candidate) else None,
+        _describe_steps(schedule, patient=request.draft.config.train.patience > 0),
+        _describe_stage(schedule),
+        _describe_memory(schedule),
+        *(_describe_checks(schedule) if data.test else ()),
+        *(_describe_cuda(machine) if machine.device == "cuda" and schedule.steps else ()),
+    ]
+    made = [omit_fixed(choice, schedule.fixed, request.given) for choice in choices if choice is not None]
+    weights = candidate.weights if request.obtain is not None else ""
+    return Plan((_describe_network(request, candidate, outlook), *chosen.own, *made), weights)
+
+
+def _describe_network(request: PlanRequest, candidate: Candidate, outlook: str) -> Choice:
+    """Name the network; ``outlook`` says what would lead to another."""
+    foreign, given, theirs = find_foreign_settings(request, candidate), request.given, request.draft.weights
+    own = {key: value for key, value in candidate.settings.items() if key not in foreign}
+    if "schedule.warmup_steps" in given:  # the two exclude each other
+        own.pop("schedule.warmup", None)
+    reason = candidate.summary + outlook
+    card = {each.name: each.settings for each in request.draft.model.card.weights}
+    usual = {**card.get(candidate.weights, {}), **candidate.settings}
+    backbones = [name for key, name in find_given_backbone(request).items() if name != usual.get(key)]
+    if (theirs is not None and theirs.name != candidate.weights) or backbones:
+        name = theirs.name if theirs else backbones[0]
+        reason = f"{name}, with the recipe and the time estimate of: {candidate.summary}"
+    elif theirs is not None and foreign:  # more time or more patients would not change it
+        reason = f"your trained model, with the recipe and the time estimate of: {candidate.summary}"
+    return omit_fixed(Choice("network", reason, {"metrics": ("auto",), **own}), given, given)
+
+
+def _describe_clips(schedule: Schedule, why_size: str) -> Iterator[Choice]:
+    data, frames = schedule.data, schedule.frames
+    height, width = schedule.size
+    yield Choice("size", f"{height} x {width} pixels: {why_size}", {"clip.size": schedule.size})
+    why = rules.clip_shape(data, replace(schedule.candidate, frames=frames))[2]
+    if {"clip.frames", "clip.stride"} <= schedule.fixed.keys():
+        why = "the network or your settings fix them"
+    sampling: Settings = {"clip.sampling": "random", "clip.per_case": schedule.per_case}
+    if schedule.has_fixed_clips:
+        sampling = {"clip.sampling": "all"}
+    settings = {"clip.frames": frames, "clip.stride": schedule.stride, **sampling}
+    yield Choice("clips", f"{counted(frames, 'frame')} at stride {schedule.stride}: {why}", settings)
+    if data.level == "clip":
+        yield _describe_windows(schedule)
+
+
+def _describe_windows(schedule: Schedule) -> Choice:
+    """Say on how many windows a video is scored, and how much of the longest one they leave out."""
+    most, longest = schedule.most_windows, max(schedule.data.longest, schedule.data.length)
+    covering = math.ceil(longest / (schedule.frames * schedule.stride))
+    if most < covering:
+        reason = (
+            f"at most {counted(most, 'window')} of each video, as the time allows: that spans "
+            f"{100 * most * schedule.frames * schedule.stride // longest} % of the longest video ({longest:,} frames), "
+            "and what happens between the windows is never seen. If a finding may be brief, raise train.minutes"
+        )
+    else:
+        reason = f"windows cover each video: the longest ({longest:,} frames) takes {covering}"
+        reason += (
+            ". Their answers are averaged, so a finding in only one window has little weight" if covering > 1 else ""
+        )
+    return Choice("scoring", reason, {"clip.windows": most})
+
+
+def _describe_patches(schedule: Schedule, on_frames: Schedule) -> Choice:
+    coarse = " x ".join(str(side // on_frames.candidate.output_stride) for side in on_frames.size)
+    reason = f"on whole frames, the output would be {coarse}, where the masks keep a Dice of {on_frames.ceiling:.2f}"
+    if rules.is_for_detail(on_frames.candidate):  # no network for whole frames was in question
+        reason = "this network is made for patches"
+    size = " x ".join(map(str, schedule.patch))
+    return Choice(
+        "patches", f"{size} pixels in training, and whole frames afterwards: {reason}", {"clip.patch": schedule.patch}
+    )
+
+
+def _weighs_classes(request: PlanRequest, candidate: Candidate) -> bool:
+    """Whether the loss is not one that the user chose, and takes class weights."""
+    if "loss.name" in request.given:
+        return False
+    name = candidate.settings.get("loss") or request.draft.config.loss.name
+    loss = registry().get(LossSpec, str(name))
+    return any(field.name == "class_weights" for field in dataclasses.fields(resolve(loss.config)))
+
+
+def _describe_steps(schedule: Schedule, patient: bool) -> Choice:
+    """Choose the length of training; ``patient``: early stopping counts evaluations, so there is one each epoch."""
+    machine, epochs, steps = schedule.machine, schedule.epochs, schedule.steps
+    few = round(schedule.val * schedule.data.patients) < HANDFUL  # then the last weights are kept
+    settings = {
+        "train.batch_size": schedule.batch_size,
+        "train.epochs": epochs,
+        "train.evaluate_every": 1 if patient else epochs if few else math.ceil(epochs / max(1, schedule.validations)),
+    }
+    is_cut = steps == schedule.fixed.get("train.max_steps")
+    if steps < epochs * schedule.epoch_steps and not is_cut:
+        settings["train.max_steps"] = steps
+    on = counted(machine.cores, "core") if machine.device == "cpu" else counted(machine.processes, "GPU")
+    limit = f"the budget is train.minutes={machine.minutes:g}"
+    why = (
+        limit
+        if schedule.affordable_steps < schedule.useful_steps
+        else f"a plan sets no more epochs than these, although {limit}"
+    )
+    what = f"{counted(epochs, 'epoch')}, about {steps:,} steps of {counted(schedule.batch_size, 'clip')}"
+    if not steps:
+        what, why = "no training steps", limit
+    elif is_cut:
+        what, why = f"{counted(steps, 'step')} of {counted(schedule.batch_size, 'clip')}", "train.max_steps is set"
+    return Choice("schedule", f"{what}, about {max(1, schedule.minutes):.0f} min in all on {on}: {why}", settings)
+
+
+def _describe_stage(schedule: Schedule) -> Choice | None:
+    if not schedule.fixed.get("model.temporal_stage"):
+        return None
+    stage = schedule.stage
+    reason = (
+        f"the temporal stage learns last, in {counted(stage.steps, 'step')} on up to {counted(stage.clips, 'clip')} "
+        f"with random disturbances: that takes about {stage.seconds:.0f} s"
+    )
+    return Choice("stage", reason, {"train.temporal_steps": stage.steps, "train.temporal_clips": stage.clips})
+
+
+def _describe_memory(schedule: Schedule) -> Choice | None:
+    """Divide the batch if it would not fit into the device's memory."""
+    if schedule.accumulate == 1 or not schedule.steps:
+        return None
+    reason = (
+        f"a batch is computed in {schedule.accumulate} parts: whole, it would take about "
+        f"{schedule.estimate_memory_gb(1):.1f} GB of the {schedule.machine.memory_gb:.1f} GB that the plan counts on"
+    )
+    return Choice("memory", reason, {"train.accumulate": schedule.accumulate})
+
+
+def _describe_checks(schedule: Schedule) -> Iterator[Choice]:
+    """Score test cases with each frame alone, and as if from other scanners, as far as the budget goes."""
+    too_slow = "that would take more than a tenth of the budget"
+    if schedule.frames > 1 or schedule.stage.seconds:
+        count = schedule.cases_alone
+        which = "the test cases" if count >= schedule.data.test * schedule.data.videos else f"{count} test cases"
+        reason = f"{which} are also scored with each frame alone, to show whether the model relies on other frames"
+        reason = reason if count else f"no case is scored with each frame alone: {too_slow}"
+        yield Choice("time", reason, {"evaluate.frames_alone": count})
+    count = schedule.changed_cases
+    reason = f"other scanners are imitated on {counted(count, 'test case')}, to show where the model breaks"
+    reason = reason if count else f"no case is scored as if from another scanner: {too_slow}"
+    yield Choice("changes", reason, {"evaluate.changed_cases": count})
+
+
+def _describe_cuda(machine: Machine) -> Iterator[Choice]:
+    """Choose how a GPU computes. TF32 is left alone: under bf16, what stays in float32 needs all of its digits."""
+    if machine.bf16:
+        yield Choice("precision", "bf16 in training steps: this GPU has it", {"train.precision": "bf16"})
+    else:
+        yield Choice("precision", "float32: this GPU has no bf16", {"train.precision": "no"})
+    reason = "cuDNN times its convolutions and takes the fastest: all clips have one size"
+    yield Choice("kernels", reason, {"train.cudnn_benchmark": True})

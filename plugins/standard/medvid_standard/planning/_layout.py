@@ -1,0 +1,135 @@
+"""How a candidate's clips are cut from the videos. Nothing here depends on what they cost."""
+
+from __future__ import annotations
+
+import math
+import statistics
+from dataclasses import dataclass, replace
+from functools import cached_property
+
+from medvid_core.specs import Candidate, Settings
+from medvid_standard.planning.rules import clip_shape
+from medvid_standard.planning.survey import Machine, Survey
+
+ALL_WINDOWS = 1000
+"""So many windows cover any usual video, also one that is longer than those of training."""
+
+MOST_WINDOWS, MOST_PER_CASE = 4, 16
+"""The default of `Layout.most_windows`, and the most clips that an epoch takes from one video."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Layout:
+    """A candidate at one frame size, with its clips and windows.
+
+    Attributes:
+        data: the survey.
+        machine: device and time budget.
+        candidate: the network.
+        fixed: settings that are not the plan's to choose.
+        val: share of the videos that validates.
+        size: height and width of the network's frames.
+        most_windows: on how many windows a video is scored at most.
+        patch: height and width of the patches that training sees; empty for whole frames.
+    """
+
+    data: Survey
+    machine: Machine
+    candidate: Candidate
+    fixed: Settings
+    val: float
+    size: tuple[int, int]
+    most_windows: int = MOST_WINDOWS
+    patch: tuple[int, ...] = ()
+
+    def _given(self, key: str, otherwise: int) -> int:
+        """Return a fixed count, or the plan's own; one that is no count is refused later, with its origin."""
+        value = self.fixed.get(key)
+        return value if isinstance(value, int) and value > 0 else otherwise
+
+    @property
+    def frozen(self) -> bool:
+        """Whether training reads nothing but cached features."""
+        return self.candidate.encoder_cost > 0 and not self.candidate.trained_side
+
+    @property
+    def reads_whole_videos(self) -> bool:
+        """Whether a clip is meant to span a whole video."""
+        return math.isinf(self.candidate.span_s)
+
+    @property
+    def has_fixed_clips(self) -> bool:
+        """Whether every epoch sees the same clips, so that it finds their features in the cache."""
+        return self.frozen or (self.reads_whole_videos and self.candidate.encoder_cost > 0)
+
+    @property
+    def has_teacher(self) -> bool:
+        """Whether a teacher draws masks for unlabelled videos."""
+        return self.fixed.get("train.unlabelled") is True and self.data.unlabelled_videos > 0
+
+    @property
+    def training_pixels(self) -> int:
+        """The pixels of a clip in training."""
+        return self.frames * (self.candidate.trained_side**2 or math.prod(self.patch or self.size))
+
+    @property
+    def training_videos(self) -> int:
+        """The videos that are trained on."""
+        return max(1, round(self.data.videos * (1 - self.data.test - self.val))) + self.data.unlabelled
+
+    @cached_property
+    def frames(self) -> int:
+        """Length of a clip."""
+        return self._given("clip.frames", clip_shape(self.data, self.candidate)[0])
+
+    @cached_property
+    def stride(self) -> int:
+        """Stride of a clip."""
+        return self._given("clip.stride", clip_shape(self.data, replace(self.candidate, frames=self.frames))[1])
+
+    @property
+    def ceiling(self) -> float:
+        """The Dice that the masks keep at the resolution of the network's output; 1 if that was not measured."""
+        if self.data.detail is None or self.data.prepared:
+            return 1.0
+        scale = math.sqrt(math.prod(self.size) / math.prod(self.data.size))
+        return self.data.detail.interpolate_ceiling(scale / self.candidate.output_stride)
+
+    @property
+    def has_context(self) -> bool:
+        """Whether training sees whole frames, or patches that are twice as wide as the thickest structure."""
+        thickness = self.data.detail.thickness * math.sqrt(math.prod(self.size)) if self.data.detail else 0.0
+        return not self.patch or min(self.patch) >= 2 * thickness
+
+    @property
+    def windows(self) -> int:
+        """Windows that a video of the mean length is scored on."""
+        return self._count_windows(self.data.mean_length)
+
+    @cached_property
+    def _mean_windows(self) -> float:
+        return statistics.fmean(map(self._count_windows, self.data.lengths or (self.data.mean_length,)))
+
+    def _count_windows(self, length: float) -> int:
+        if self.data.level != "clip" or self.fixed.get("clip.windows") == 0:
+            return math.ceil(length / self.frames)
+        covering = math.ceil(length / (self.frames * self.stride))
+        return min(covering, self._given("clip.windows", self.most_windows))
+
+    @property
+    def per_case(self) -> int:
+        """Clips of a video in an epoch."""
+        if self.has_fixed_clips:
+            return min(self.windows, math.ceil(self.data.labelled))
+        pieces = self.data.labelled / self.frames * math.prod(self.size) / math.prod(self.patch or self.size)
+        usual = self.windows if self.data.level == "clip" else math.ceil(pieces)
+        return self._given("clip.per_case", min(MOST_PER_CASE, usual))
+
+    def _count_fixed_clips(self) -> float:
+        """Return the mean number of labelled windows of a video. Each video has as many as its own length needs."""
+        is_sparse = self.data.level != "clip" and round(self.data.labelled) < round(self.data.mean_length)
+        repeats = max(1, self.frames / self.training_videos) if is_sparse else 1  # see `clip.balance_positions`
+        return repeats * statistics.fmean(
+            min(self._count_windows(length), math.ceil(self.data.labelled))
+            for length in self.data.lengths or (self.data.mean_length,)
+        )

@@ -1,0 +1,159 @@
+"""Fit each candidate to the data and the machine, and put the results in order."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from medvid_core.plan import Choice, PlanRequest
+from medvid_core.plugins import registry
+from medvid_core.specs import Candidate, PoolingSpec, Settings, resolve
+from medvid_core.tasks import task_of
+from medvid_standard.planning import rules
+from medvid_standard.planning._inspection import inspects_videos
+from medvid_standard.planning._outline import Outline
+from medvid_standard.planning._sizes import AMPLE_CEILING, LEAST_CEILING, fitted
+from medvid_standard.planning._unlabelled import choose_unlabelled
+from medvid_standard.planning.budget import Schedule
+from medvid_standard.planning.suitable import find_foreign_settings, find_given_backbone
+from medvid_standard.planning.survey import Machine, Survey
+
+MOST_OVERRUN = 3
+"""A pretrained network gives way to a quicker, random one if it needs more than this many times the budget."""
+
+
+@dataclass(frozen=True)
+class Option:
+    """A candidate, fitted to the data and the machine; ``own`` are the choices that it has made itself."""
+
+    schedule: Schedule
+    why_size: str
+    validation: Choice
+    own: tuple[Choice, ...] = ()
+
+    @property
+    def patients(self) -> int:
+        """The patients that it would train on."""
+        data = self.schedule.data
+        return max(1, round(data.patients * (1 - data.test - self.schedule.val)))
+
+    @property
+    def has_patients(self) -> bool:
+        return self.patients >= self.schedule.candidate.least_patients
+
+
+def list_options(
+    request: PlanRequest, candidates: Sequence[Candidate], data: Survey, machine: Machine
+) -> tuple[list[Option], Schedule]:
+    """Return the options for detail if the usual ones lose that, else the usual ones; and the best of the latter."""
+    options = [_fit_candidate(request, data, machine, candidate) for candidate in candidates]
+    on_frames = [each for each in options if not rules.is_for_detail(each.schedule.candidate)] or options
+    coarse = rank_options(on_frames)[0].schedule
+    return [each for each in options if _prefers_detail(request, each.schedule, coarse)] or on_frames, coarse
+
+
+def _fit_candidate(request: PlanRequest, data: Survey, machine: Machine, candidate: Candidate) -> Option:
+    """Fit a candidate, let it make its own choices, and fit it again with those."""
+
+    def fit(fixed: Settings, validation: Choice) -> Option:
+        clip, val = request.draft.config.clip, validation.settings.get("split.val", data.val)
+        size = clip.size if "clip.size" in request.given else fixed.get("clip.size", (1, 1))
+        draft = Schedule(data=data, machine=machine, candidate=candidate, fixed=fixed, val=val, size=(size[0], size[1]))
+        return Option(*fitted(replace(draft, patch=clip.patch), request.draft.model.clip.multiple), validation)
+
+    fixed = {**candidate.settings, **find_foreign_settings(request, candidate), **request.given}
+    is_needed = data.val_fixed or _needs_validation(request, data)
+    validation = rules.choose_validation(data, is_needed, str(fixed.get("train.calibrate")).lower() == "true")
+    option = fit(fixed, validation)
+    own = []
+    if candidate.inspect and not inspects_videos(candidate):
+        for choice in resolve(candidate.inspect)(_make_outline(request, option)):
+            if choice.topic != "validation":
+                own.append(omit_fixed(choice, fixed, request.given))
+            elif not is_needed:
+                validation = choice
+        fixed |= {key: value for choice in own for key, value in choice.settings.items()}
+        option = fit(fixed, validation)
+    if data.unlabelled_videos:
+        taught = fit(fixed | {"train.unlabelled": True}, validation)
+        own.append(choice := choose_unlabelled(taught.schedule, taught.patients, request.draft))
+        option = taught if choice.settings["train.unlabelled"] else option
+    return replace(option, own=tuple(own))
+
+
+def _make_outline(request: PlanRequest, option: Option) -> Outline:
+    schedule = option.schedule
+    fixed = {key: value for key, value in schedule.fixed.items() if key not in request.given}  # the draft has those
+    clips = {f"clip.{name}": getattr(schedule, name) for name in ("size", "frames", "stride", "patch")}
+    settings = request.draft.settings | fixed | clips
+    return Outline(data=schedule.data, patients=option.patients, settings=settings, fixed=frozenset(schedule.fixed))
+
+
+def _needs_validation(request: PlanRequest, data: Survey) -> bool:
+    """Whether the user, a search, a fitted pooling, alarm thresholds or the lack of test cases call for validation.
+
+    A single patient cannot stand in for a test, and is worth more in training.
+    """
+    config = request.draft.config
+    fits = config.study.pool not in ("auto", "none") and bool(registry().get(PoolingSpec, config.study.pool).fit)
+    asked = "split.val" in request.given or config.train.patience > 0 or request.searches
+    replaces_test = not data.test and round(data.val * data.patients) > 1
+    return asked or fits or replaces_test or any(task_of(output).alarms for output in data.outputs)
+
+
+def _prefers_detail(request: PlanRequest, schedule: Schedule, on_frames: Schedule) -> bool:
+    """Whether the usual frames would lose much of the masks' detail, which this schedule keeps."""
+    candidate = schedule.candidate
+    if not rules.is_for_detail(candidate) or _replaces_network(request, candidate):
+        return False
+    if candidate.patches and not schedule.patch:  # the user has set clip.patch=[]
+        return False
+    gain = schedule.ceiling - on_frames.ceiling
+    return on_frames.ceiling < LEAST_CEILING and gain >= AMPLE_CEILING - LEAST_CEILING and schedule.has_context
+
+
+def _replaces_network(request: PlanRequest, candidate: Candidate) -> bool:
+    """Whether the user's backbone or weights call for another architecture than the candidate's."""
+    backbone = find_given_backbone(request) if candidate.patches else {}  # a patch may be too small for another one
+    theirs = {**find_foreign_settings(request, candidate), **backbone}
+    return any(theirs.get(key, own) != own for key, own in candidate.settings.items() if key.startswith("model."))
+
+
+def rank_options(options: Sequence[Option]) -> list[Option]:
+    """Return the options in the order in which they are tried.
+
+    Pretrained ones that the budget pays for come first, in the model's order, unless they are down to their
+    fewest windows. Then, quickest first, come those that it nearly pays for: too few steps from pretrained weights
+    beat as few from random ones. Last come random weights.
+    """
+    able = [each for each in options if each.has_patients] or list(options[-1:])
+    if any(each.schedule.can_keep_budget for each in able):
+        able = [each for each in able if each.schedule.can_keep_budget or not each.schedule.candidate.weights]
+    pretrained = [each for each in able if each.schedule.candidate.weights]
+    random = [each for each in able if not each.schedule.candidate.weights]
+    quickest = min((each.schedule.needed_minutes for each in random), default=0.0)
+    budget = options[0].schedule.machine.minutes
+    most = max(quickest, MOST_OVERRUN * budget)
+    paid = [each for each in pretrained if each.schedule.affordable]
+    short = [each for each in pretrained if each.schedule.fits_memory and not each.schedule.affordable]
+    short = [each for each in short if each.schedule.needed_minutes <= most and each.schedule.least_minutes <= budget]
+    return [
+        *sorted(paid, key=lambda each: each.schedule.most_windows == each.schedule.candidate.least_windows),
+        *sorted(short, key=lambda each: (each.schedule.needed_minutes, each.schedule.step_s)),
+        *sorted(random, key=lambda each: 0 if each.schedule.affordable else each.schedule.needed_minutes),
+    ] or [min(able, key=lambda each: each.schedule.needed_minutes)]
+
+
+def omit_fixed(choice: Choice, fixed: Settings, given: Settings) -> Choice:
+    """Leave fixed settings out of a choice, and name those that the user has set."""
+    if choice.topic == "augmentation" and "augment.preset" in given:  # it sets all other keys
+        return Choice(choice.topic, "augment.preset as set by you")
+    if given.get("augment.backend", "opencv") != "opencv":
+        only_opencv = {f"augment.{key}" for key in ("wide", "sector", "deform", "scanner")}
+        choice = replace(choice, settings={k: v for k, v in choice.settings.items() if k not in only_opencv})
+    yours = [key for key in choice.settings if key in given or f"{key}.name" in given]
+    settings = {key: value for key, value in choice.settings.items() if key not in fixed and key not in yours}
+    if choice.settings and not settings:
+        by = "you" if yours else "the network"
+        return Choice(choice.topic, f"{', '.join(choice.settings)} as set by {by}")
+    return Choice(choice.topic, choice.reason + (f" (but you set {', '.join(yours)})" if yours else ""), settings)

@@ -1,0 +1,7 @@
+"""The two numbers of patients at which plans change. Imports no torch."""
+
+HANDFUL = 8
+"""Fewer patients than this choose a checkpoint by chance, and do not show in which ways anatomy may lie."""
+
+FEW_PATIENTS = 50
+"""Fewer training patients than this get more regularisation: stronger augmentation, a teacher, and no large network."""

@@ -1,0 +1,101 @@
+"""Choose the frame size, the patches and the windows that the budget pays for."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+
+from medvid_standard.planning._layout import ALL_WINDOWS
+from medvid_standard.planning.budget import Schedule
+from medvid_standard.planning.detail import SCALES
+from medvid_standard.planning.rules import fit_whole_videos, frame_shape, is_for_detail
+
+AMPLE = 3
+"""Larger frames are worth their cost once training has this many times the candidate's ``least_steps``."""
+
+LEAST_AREA = 150
+"""Frames that patches are cut from are not shrunk so far that the smallest class covers fewer pixels than this."""
+
+LEAST_CEILING, AMPLE_CEILING = 0.9, 0.95
+"""The Dice that masks keep at a size: below the first it loses much detail, and from the second on little."""
+
+MOST_CLIP_PIXELS = 2**21
+"""The pixels of the whole frames of a clip. Scoring holds several such clips, and with more it takes over 4 GB."""
+
+
+def fitted(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
+    """Return the schedule at the best frame size, and the reason for that size.
+
+    Args:
+        draft: all but ``size`` and ``most_windows``.
+        multiple: height and width must be multiples of this.
+    """
+    data, candidate, draft = draft.data, draft.candidate, replace(draft, most_windows=ALL_WINDOWS)
+    source = f"the videos are {data.size[0]} x {data.size[1]}"
+    if is_for_detail(candidate):
+        return _fit_patches(draft, multiple)
+    sides = [side for side in candidate.sides if side**2 <= 1.1 * math.prod(data.size)] or candidate.sides[:1]
+    sizes = [draft.size] if "clip.size" in draft.fixed else [frame_shape(data, candidate, s, multiple) for s in sides]
+    if draft.reads_whole_videos:
+        draft = _fit_length(replace(draft, size=sizes[0]))
+    options = [_fewer_windows(replace(draft, size=size)) for size in sizes]
+    if len(candidate.sides) == 1:
+        return options[0], f"the recipe is made for this size; {source}"
+    # where decoding takes most of the time, small frames buy hardly any steps
+    enough_steps = min(AMPLE * candidate.least_steps, options[0].useful_steps, 0.6 * options[0].affordable_steps)
+    ample = [each for each in options if each.affordable and each.affordable_steps >= enough_steps]
+    ample = [each for each in ample if each.windows == options[0].windows]  # seeing all comes before seeing it large
+    best = ample[-1] if ample else options[0]
+    larger = [each for each in options[options.index(best) + 1 :] if each.affordable]
+    if best.ceiling < LEAST_CEILING and larger:
+        finer = next((each for each in larger if each.ceiling >= LEAST_CEILING), larger[-1])
+        loss = f"the network's output would leave their masks a Dice of {best.ceiling:.2f}"
+        return finer, f"{source}, and at {best.size[0]} x {best.size[1]} {loss}"
+    if math.prod(best.size) > 1.2 * math.prod(data.size):
+        return best, f"{source}, and this network works on nothing smaller"
+    if best is not options[-1] and not options[options.index(best) + 1].fits_memory:
+        return best, f"{source}, but a larger size would not fit into the memory"
+    if best is not options[-1]:
+        return best, f"{source}, but a larger size would leave too few steps in the time budget"
+    return best, source + ("" if len(sides) < len(candidate.sides) else ", and this network is not made for more")
+
+
+def _fit_patches(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
+    """Choose the smallest frames that keep the masks' detail, and the largest patches that leave ample steps."""
+    data, candidate, step = draft.data, draft.candidate, math.lcm(16, multiple)
+    sizes = [
+        (step * max(1, round(s * data.size[0] / step)), step * max(1, round(s * data.size[1] / step))) for s in SCALES
+    ]
+    sizes = [size for size in sizes if draft.frames * math.prod(size) <= MOST_CLIP_PIXELS] or sizes[:1]
+    framed = [draft] if "clip.size" in draft.fixed else [replace(draft, size=size) for size in sizes]
+    large_enough = [each for each in framed if (data.smallest or 1.0) * math.prod(each.size) >= LEAST_AREA]
+    best = next((each for each in large_enough if each.ceiling >= AMPLE_CEILING), framed[-1])
+    if candidate.patches and "clip.patch" not in draft.fixed:
+        patches = [(min(side, best.size[0]), min(side, best.size[1])) for side in candidate.patches]
+        options = [replace(best, patch=patch) for patch in patches]
+        options = [each for each in options if each.has_context] or options[-1:]
+        ample = [each for each in options if each.affordable_steps >= AMPLE * candidate.least_steps]
+        best = ample[-1] if ample else options[0]
+    source = f"the videos are {data.size[0]} x {data.size[1]}"
+    return best, f"{source}, and at this size their masks keep a Dice of {best.ceiling:.2f}"
+
+
+def _fit_length(draft: Schedule) -> Schedule:
+    """Read whole videos with as many frames as the budget pays for, but with enough to span them."""
+    best, length = draft, max(draft.data.length, draft.data.long_length)
+    while not best.affordable and "clip.frames" not in draft.fixed and best.frames > 1:
+        frames, stride, _ = fit_whole_videos(draft.data, best.frames // 2)
+        if frames * stride < length:
+            break
+        best = replace(best, candidate=replace(best.candidate, frames=frames))
+    return best
+
+
+def _fewer_windows(schedule: Schedule) -> Schedule:
+    """Score fewer windows of each video while that takes more than half of the budget."""
+    if schedule.candidate.least_windows:
+        return schedule if schedule.affordable else replace(schedule, most_windows=schedule.candidate.least_windows)
+    is_free = schedule.data.level == "clip" and "clip.windows" not in schedule.fixed
+    while is_free and schedule.windows > 1 and schedule.windows_s > schedule.budget_s / 2:
+        schedule = replace(schedule, most_windows=schedule.windows * 3 // 4)
+    return schedule

@@ -1,0 +1,95 @@
+"""A run says when its network is medvid's variant, and the published one can be planned."""
+
+import json
+
+import pytest
+import torch
+
+import medvid as package
+from medvid.settings.composition import compose
+from medvid.training import TrainingRequest
+from medvid.training._description import model_info
+from medvid_core import OutputSpec, create_model, load_model, plugins, save_model
+from medvid_core.errors import ConfigError
+from medvid_core.io.tables import read_rows
+
+MASK = OutputSpec(name="mask", task="segmentation", classes=("a",))
+LABEL = OutputSpec(name="label", task="classification", classes=("a", "b"))
+PHANTOMS = {
+    "segmentation": ("echo-phantom", "dataset.cases=4"),
+    "classification": ("gait-phantom", "dataset.patients=4"),
+}
+
+
+def plan(model, output, *words):
+    """Return the settings of a planned command, and what its model says about itself."""
+    data, size = PHANTOMS[output.task]
+    request = TrainingRequest(model=model, data=data, settings=[size, *words], print_config=True)
+    composed = request._composed()[0]
+    return composed, model_info(composed, plugins.registry(), (output,), ()).variant
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("model", "output", "weights"),
+    [("vivim", MASK, "segformer-b3"), ("medivista-sam", MASK, "sam-vit-base"), ("two-stream", LABEL, "resnet50")],
+)
+def test_the_command_that_a_variant_names_plans_the_published_network(model, output, weights):
+    variant = plan(model, output)[1]
+    assert variant.startswith("medvid's variant of")
+    composed, variant = plan(model, output, variant.rpartition(" ")[2], "train.minutes=600")
+    assert (variant, composed.config.preset, composed.weights.name) == ("", "auto", weights)
+
+
+@pytest.mark.parametrize(("model", "output"), [("vivim", MASK), ("medivista-sam", MASK), ("two-stream", LABEL)])
+def test_the_preset_full_is_no_variant(model, output):
+    composed = compose(plugins.registry(), model, None, ("preset=full",))
+    assert model_info(composed, plugins.registry(), (output,), ()).variant == ""
+
+
+def test_the_published_network_is_refused_where_it_cannot_be_planned():
+    with pytest.raises(ConfigError, match="has no effect with preset=small"):
+        plan("vivim", MASK, "train.published_network=true", "preset=small")
+    with pytest.raises(ConfigError, match="unet lists no published network"):
+        plan("unet", MASK, "train.published_network=true")
+
+
+@pytest.mark.slow
+def test_a_run_names_its_variant_and_what_a_setting_has_cost(medvid, capsys, vtus, tmp_path):
+    words = ("model.encoder=test_resnet", "clip.size=[32,32]", "clip.frames=2", "train.max_steps=1", "loss=dice-ce")
+    medvid("--model", "vivim", "--data", vtus(), *words, "evaluate.overlays=0", "--out", tmp_path / "run")
+    shown = capsys.readouterr().err
+    assert "variant  medvid's variant of Vivim, a U-Net on test_resnet with Mamba layers. For the published" in shown
+    assert "because of model.encoder, this run uses preset=full, and has no time budget, planned sizes or pre" in shown
+    assert "variant of Vivim, a U-Net on test_resnet" in (tmp_path / "run" / "report.html").read_text("utf-8")
+
+
+@pytest.mark.parametrize("part", ["whole", "inner"])
+def test_a_compiled_model_is_saved_and_loaded(tmp_path, part):
+    model = create_model("unet", outputs=(MASK,), preset="tiny")
+    weights = model.state_dict()
+    if part == "inner":
+        model.net = torch.compile(model.net, backend="eager")
+    save_model(torch.compile(model, backend="eager") if part == "whole" else model, tmp_path / "model.safetensors")
+    torch.testing.assert_close(load_model(tmp_path / "model.safetensors").state_dict(), weights, rtol=0, atol=0)
+
+
+@pytest.mark.slow
+def test_prediction_overlaps_its_windows_as_the_run_did(medvid, vtus, tmp_path):
+    words = ("preset=tiny", "clip.overlap=2", "train.max_steps=1", "evaluate.overlays=0")
+    medvid("--model", "vivim", "--data", (data := vtus()), *words, "--out", tmp_path / "run")
+    predictor = package.Predictor.load((tmp_path / "run" / "model.safetensors").rename(tmp_path / "m.safetensors"))
+    asked = ({}, {"overlap": 1}, {"settings": ["clip.overlap=0"]})
+    assert [predictor.open(data, **each).windows.clip.overlap for each in asked] == [2, 1, 0]
+    medvid("evaluate", tmp_path / "m.safetensors", "--data", data, "--out", tmp_path / "scores")
+    assert json.loads((tmp_path / "scores" / "summary.json").read_text("utf-8"))["overlap"] == 2
+
+
+@pytest.mark.slow
+def test_a_planned_run_without_held_out_cases_scores_few_and_no_baselines(medvid, tmp_path):
+    data = ("dataset.cases=12", "dataset.frames=2", "dataset.size=[32,32]", "split.test=0", "split.val=0")
+    words = ("preset=auto", "--weights", "random", "train.max_steps=1", "clip.size=[32,32]", "evaluate.overlays=0")
+    medvid("--model", "unet", *data, *words, "--out", tmp_path / "run")
+    record = json.loads((tmp_path / "run" / "run.json").read_text("utf-8"))
+    assert (len(read_rows(tmp_path / "run" / "cases.csv")), record["baselines"]) == (8, {})
+    assert any(note.startswith("only 8 of 12 training cases are scored") for note in record["notes"])

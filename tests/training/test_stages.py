@@ -1,0 +1,100 @@
+"""A network may train in stages and communicate, and a plugin's loss is trained like the user's own."""
+
+import os
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from medvid.testing.installed import install
+
+PLUGIN = """
+from medvid_core import LossSpec, ModelSpec, hookimpl
+
+MEDVID_PLUGIN_API = (2, 6)
+TINY = {"clip.frames": 2, "clip.size": (16, 16), "train.batch_size": 2, "optimizer.lr": 0.05, "loss": "weighed"}
+
+@hookimpl
+def medvid_models():
+    return [ModelSpec(name="staged", tasks=("segmentation",), build="staged_code:Network", recipe=TINY)]
+
+@hookimpl
+def medvid_losses():
+    return [LossSpec(name="weighed", tasks=("segmentation",), build="staged_code:Loss")]
+"""
+
+CODE = """
+import datetime, os, time
+import torch
+from torch import distributed, nn
+import medvid
+
+class Network(nn.Module):
+    def __init__(self, config, outputs):
+        super().__init__()
+        self.name, self.layer = outputs[0].name, nn.Conv3d(3, len(outputs[0].classes), 1)
+        self.early, self.late = nn.Parameter(torch.ones(1)), nn.Parameter(torch.ones(1), requires_grad=False)
+        self.calls = 0
+
+    def forward(self, batch):
+        if self.training and distributed.is_initialized():
+            self.calls += 1
+            distributed.all_reduce(torch.ones(1), async_op=True).wait(datetime.timedelta(seconds=120))
+            time.sleep(0.3 * (self.calls == 3) * distributed.get_rank())
+        return {self.name: self.early * self.late * self.layer(batch["video"].transpose(1, 2)).transpose(1, 2)}
+
+    def after_step(self, step):
+        if step == 2:
+            self.early.requires_grad_(False), self.late.requires_grad_(True)
+        if step == 5 and os.environ.get("KILL"):
+            raise SystemExit(9)
+        values = torch.cat([self.early, self.late]).tolist()
+        with open(f"values{os.environ.get('RANK', 0)}.txt", "a") as file:
+            print(step, *values, file=file)
+
+class Loss(nn.Module):
+    def __init__(self, config, outputs):
+        super().__init__()
+        self.plain, self.log_scale = medvid.create_loss("dice-ce", outputs), nn.Parameter(torch.zeros(()))
+        self.register_buffer("steps", torch.zeros(2))
+
+    def before_step(self, step, steps):
+        self.steps = torch.tensor([float(step), steps])
+
+    def counts(self, batch):
+        return self.plain.counts(batch)
+
+    def forward(self, outputs, batch):
+        return {part: self.log_scale.exp() * value for part, value in self.plain(outputs, batch).items()}
+"""
+
+DATA = ("dataset.cases=5", "dataset.frames=2", "dataset.size=[32,32]")
+WORDS = ("-m", "medvid", "--model", "staged", *DATA, "evaluate.overlays=0")
+LENGTH = ("train.epochs=6", "train.max_steps=6", "train.save_every_s=0.000001")
+
+
+@pytest.fixture
+def place(tmp_path):
+    site = install(tmp_path / "site", "medvid-staged", {"staged.py": PLUGIN, "staged_code.py": CODE}, {"s": "staged"})
+    return {"cwd": tmp_path, "env": {"PYTHONPATH": os.pathsep.join([str(site), os.environ.get("PYTHONPATH", "")])}}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("processes", [1, 2])
+def test_stages_and_the_loss_learn_and_resume_to_the_bit(forked, place, tmp_path, processes):
+    run = forked.run if processes == 1 else forked.run_two
+    planned = ("preset=auto", "train.measure=true", "train.minutes=1") if processes == 2 else ()
+    run(*WORDS, *LENGTH, *planned, "--out", "whole", **place)
+    texts = {path.read_text("utf-8") for path in tmp_path.glob("values*.txt")}
+    (text,) = texts  # all processes have the same weights
+    steps, early, late = zip(*(map(float, line.split()) for line in text.splitlines()), strict=True)
+    assert steps == (1, 2, 3, 4, 5, 6)  # a rehearsal calls no after_step
+    assert early[0] != early[1] == early[5]
+    assert 1 == late[1] != late[2]
+    whole = load_file(tmp_path / "whole/checkpoints/last.safetensors")
+    assert (whole["loss/log_scale"] < 0, whole["loss/steps"].tolist()) == (True, [5, 6])
+
+    killing = {**place, "env": {**place["env"], "KILL": "1"}}
+    assert run("-m", "medvid", "--config", "whole/config.yaml", "--out", "killed", check=False, **killing).returncode
+    run("-m", "medvid", "train", "--resume", "killed", **place)
+    torch.testing.assert_close(load_file(tmp_path / "killed/checkpoints/last.safetensors"), whole, rtol=0, atol=0)
