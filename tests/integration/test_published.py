@@ -91,5 +91,5 @@ def test_a_planned_run_without_held_out_cases_scores_few_and_no_baselines(medvid
     words = ("preset=auto", "--weights", "random", "train.max_steps=1", "clip.size=[32,32]", "evaluate.overlays=0")
     medvid("--model", "unet", *data, *words, "--out", tmp_path / "run")
     record = json.loads((tmp_path / "run" / "run.json").read_text("utf-8"))
-    assert (len(read_rows(tmp_path / "run" / "cases.csv")), record["baselines"]) == (8, {})
+    assert (len([*read_rows(tmp_path / "run" / "cases.csv")]), record["baselines"]) == (8, {})
     assert any(note.startswith("only 8 of 12 training cases are scored") for note in record["notes"])

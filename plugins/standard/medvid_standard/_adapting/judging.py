@@ -33,6 +33,10 @@ _ALL_OVER = "far more of the picture is marked than in any training frame"
 _FAILED, _FAILED_FRAMES = 0.7, 3
 """A mask with a lower estimate has failed. So many failed frames in a row give the whole video a caution."""
 
+_UNFITTED_LIMIT = 0.75
+"""The highest limit without validation patients. The usual symptoms are then those of patients whom the network has
+learnt by heart, and even good masks of others exceed them."""
+
 _SPARED = 0.05
 """In a doubtful frame, a class is still trusted if its estimate lies within this of the usual Dice."""
 
@@ -73,18 +77,18 @@ class MaskJudge:
         fit, areas, timeline = self._form.quality, self._symptoms.areas, self._find_timeline()
         losses, reasons, counts = self._weigh_masks(timeline)
         dice, of_frames = apply_losses(losses, fit), apply_losses(losses.mean(1), fit)
-        is_shown = counts | (areas > 0)
-        shares_doubt = is_shown & (dice < fit.dice - _SPARED) & (of_frames < fit.limit)[:, None]
+        is_shown, limit = counts | (areas > 0), fit.limit if fit.patients else min(fit.limit, _UNFITTED_LIMIT)
+        shares_doubt = is_shown & (dice < fit.dice - _SPARED) & (of_frames < limit)[:, None]
         doubts = np.where((counts & (dice < _FAILED)) | shares_doubt, reasons, "")
         doubts[timeline.has_flow] = FLOW
 
         flicker = weigh_symptoms(np.array([np.nan, np.nan, self._symptoms.flicker.share]), fit)[2]
         overall = float(apply_losses(losses.mean() + flicker, fit))
-        jumps = overall < fit.limit and flicker > losses.mean()
+        jumps = overall < limit and flicker > losses.mean()
         if fault := self._find_fault(timeline) or (_DOUBTS[2] if jumps else ""):
             doubts[:], overall = fault, 0.0 if fault == _BLANK else overall
         has_failed = (of_frames < _FAILED) | np.isin(doubts, (_ALL_OVER, _BLANK)).any(1)
-        is_cautioned = fault or overall < fit.limit or timeline.has_flow.any() or _lasts(has_failed)
+        is_cautioned = fault or overall < limit or timeline.has_flow.any() or _lasts(has_failed)
 
         cuts = tuple(stretch.start for stretch in timeline.stretches[1:])
         columns = zip(np.where(is_shown, dice, np.nan).T.round(3).tolist(), doubts.T.tolist(), strict=True)

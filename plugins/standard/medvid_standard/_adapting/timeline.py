@@ -24,7 +24,7 @@ from medvid_standard._adapting.form import read_form
 from medvid_standard._adapting.levels import scale_video
 from medvid_standard._adapting.reading import Reading
 
-FLOW = "the model has never seen the colour, such as Doppler flow, that the picture shows"
+FLOW = "the picture shows colour, such as Doppler flow, and the model knows only grey videos"
 FLOW_CAUTION = f"The answer may be wrong, because {FLOW}."
 
 LASTING = 7
@@ -166,9 +166,9 @@ _timelines: dict[tuple[int, bool, bool, bool], Timeline] = {}
 
 def find_timeline(info: ModelInfo, video: Case) -> Timeline:
     """Return the timeline of a video, as a model reads it. DataError: the video cannot be read."""
-    stretches, is_grey = Reading.from_model(info).stretches, read_form(info).is_grey
-    if (key := (id(video), stretches, is_grey, info.black_out)) not in _timelines:
-        source = scale_video(video, stretches).streams["video"]
+    scales_robustly, is_grey = Reading.from_model(info).stretches, read_form(info).is_grey
+    if (key := (id(video), scales_robustly, is_grey, info.black_out)) not in _timelines:
+        source = scale_video(video, scales_robustly).streams["video"]
         source = source if info.black_out else replace(source, as_recorded=True)
         _timelines[key] = _follow(source, video.frames, is_grey)
         weakref.finalize(video, _timelines.pop, key, None)
