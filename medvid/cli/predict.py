@@ -24,7 +24,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="N",
         type=int,
         default=0,
-        help="frames that neighbouring windows share (default: as in the run)",
+        help="frames that neighbouring windows share (default: 0, which means as in the run)",
     )
     parser.add_argument("--prompts", metavar="FILE", type=Path, help="points, boxes and masks (JSON), see the docs")
     parser.add_argument("--cache", metavar="DIR", help="where prepared videos are kept, for models that need them")

@@ -198,8 +198,9 @@ def _score(plan: EvaluationPlan, predictor: Predictor, folder: Path) -> Scored:
         notes.append(note)
         progress.say(f"note     {note}")
     results, run = summarise(rows, scorer.metrics), StoredRun(loaded.home).training_record
-    if plan.own and plan.part == run.get("split") and _repeats(results, run.get("results") or {}):
-        baselines = {"baselines": run.get("baselines", {})}
+    is_repeated = plan.own and plan.part == run.get("split") and _repeats(results, run.get("results") or {})
+    if is_repeated and run.get("baselines"):
+        baselines = {"baselines": run["baselines"]}
     else:
         readable = [case for case, row in zip(cases, rows, strict=True) if row["scored_frames"]]
         found = _score_baselines(plan, readable, scorer, accelerator, progress)
@@ -207,6 +208,7 @@ def _score(plan: EvaluationPlan, predictor: Predictor, folder: Path) -> Scored:
     record = {
         **requested,
         "weights": loaded.initial_weights,
+        **({"variant": variant} if (variant := plan.info.variant) else {}),
         "mapping": plan.matching.record(rows) if plan.matching else {},
         "scan": scan,
         "preprocess": prepared.record,

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import math
+import os
 from contextlib import suppress
 from dataclasses import replace
 
 import torch
 
 from medvid.own.cost import count_cost
+from medvid.system._compiling import announce_compiling
 from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.contract import Outputs
 from medvid_core.models.build import build_network
+from medvid_core.runtime.progress import Progress
 from medvid_core.specs import Candidate, ClipSpec, OutputSpec
 
 _KEPT = ("metrics", "loss.class_weights", "train.accumulate", "train.calibrate", "train.max_steps")
@@ -30,7 +33,8 @@ def derive_candidate(candidate: Candidate, draft: ResolvedConfig, outputs: tuple
         with suppress(Exception), torch.random.fork_rng(devices=()):  # libraries refuse a shape with any kind of error
             network = build_network(draft.model, config.model.config, outputs, clip)
             network.register_forward_hook(Outputs(draft.model.name, outputs))
-            return count_cost(candidate, network, clip)
+            with announce_compiling(Progress(enabled=os.environ.get("RANK", "0") == "0")):
+                return count_cost(candidate, network, clip)
         return None
 
     step, side = math.lcm(16, clip.multiple), math.isqrt(math.prod(clip.size))

@@ -161,7 +161,7 @@ class Predictor:
             fps: frames per second, in place of what a file says.
             spacing: mm per pixel, likewise: one number, or (row, column).
             prompts: for models that take them: a file of prompts, or its list, in which a ``mask`` may be an array.
-            overlap: frames that neighbouring windows share; they are blended.
+            overlap: frames that neighbouring windows share; 0 for as many as in the model's run.
             mask_probabilities: whether to keep the probabilities of every pixel too, which take much memory.
             cache: folder in which prepared videos and features are kept; empty: nothing is kept.
             settings: as for `open`, such as ``{"clip.fan_crop": "auto"}``.
@@ -299,7 +299,7 @@ class Predictor:
                 ``clip.fan_crop=auto`` to crop ultrasound to its sector, whatever the model was trained with;
                 ``clip.adapt=false`` to show the videos to the network as they are; ``clip.windows=0`` to cover
                 every frame.
-            overlap: frames that neighbouring windows share.
+            overlap: frames that neighbouring windows share; 0 for as many as in the model's run.
             batch_size: windows computed together.
             cache: folder of prepared videos and features; empty: in the user's cache folder.
 

@@ -92,7 +92,7 @@ def predict(
         out: folder to write to.
         video: whether to write ``<case>/overlay.webm`` as well.
         format: the name of a plugin's writer, whose format is written as well.
-        overlap: frames that neighbouring windows share; they are blended. Not for models with ``clip.blend=centre``.
+        overlap: frames that neighbouring windows share; 0 for as many as in the model's run.
         prompts: a file of prompts, for models that take them.
         cache: folder of prepared videos, for models whose videos are prepared; empty: in the user's cache folder.
         settings: ``dataset=NAME`` and ``dataset.KEY=VALUE``, if the layout alone does not say how ``path`` is read;

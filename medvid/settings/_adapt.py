@@ -21,5 +21,6 @@ def parse_adapt(words: Sequence[str]) -> bool | None:
 def parse_clip_settings(words: Sequence[str]) -> dict[str, Any]:
     """Return the values of some words ``clip.KEY=VALUE``, by key. ConfigError: one cannot be used."""
     asked = {key.removeprefix("clip."): value for key, value in parse_overrides(words).items()}
-    clip = build_section(f"{ClipConfig.__module__}:ClipConfig", "clip", asked)
+    any_length = {"frames": 2**16, "size": (1, 1)}  # an overlap is checked later, against the model's own clips
+    clip = build_section(f"{ClipConfig.__module__}:ClipConfig", "clip", {**any_length, **asked})
     return {key: getattr(clip, key) for key in asked}

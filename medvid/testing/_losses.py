@@ -18,6 +18,15 @@ STEPS = 10_000
 """Networks and losses that ask for the step are tried in the last of so many."""
 
 
+class _MissingOutputError(KeyError):
+    """A loss has asked for an output that it was not given."""
+
+
+class _Outputs(dict[str, Any]):
+    def __missing__(self, name: str) -> Any:
+        raise _MissingOutputError(name)
+
+
 @dataclass(frozen=True)
 class RepeatableLoss:
     """Calls a fresh copy of a loss with the same seed, since a loss may keep a memory or draw random numbers.
@@ -37,7 +46,7 @@ class RepeatableLoss:
     def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
         """Return the sums for these outputs and the network's further ones."""
         further = self._run_network(batch)
-        return self._copy()({**further, **outputs}, batch)
+        return self._copy()(_Outputs({**further, **outputs}), batch)
 
     def _copy(self) -> Loss:
         loss = copy_for_trial(self.loss)
@@ -61,6 +70,6 @@ def make_repeatable(loss: Loss, outputs: Mapping[str, Tensor], batch: Batch, net
     """Return the loss with the network only if it asks for more than these outputs; None if there is none to ask."""
     try:
         RepeatableLoss(loss)(outputs, batch)
-    except KeyError:
+    except _MissingOutputError:
         return None if network is None else RepeatableLoss(loss, network)
     return RepeatableLoss(loss)

@@ -12,9 +12,11 @@ _RECORD_KEY = "frozen_parts"
 
 
 def record_frozen_parts(session: Session) -> None:
-    """Record the initial weights of the parts without gradients, if the network can change them by itself."""
-    if has_stages(session.network) and (parts := _list_parts_without_gradients(session.network)):
-        session.run.update(**{_RECORD_KEY: {name: weights_hash(part) for name, part in parts.items()}})
+    """Record the initial weights of each part, if the network can change or freeze its parts by itself."""
+    if has_stages(session.network):
+        session.run.update(
+            **{_RECORD_KEY: {name: weights_hash(part) for name, part in session.network.named_children()}}
+        )
 
 
 def find_unchanged_parts(session: Session) -> dict[str, nn.Module]:

@@ -18,10 +18,10 @@ import torch
 from torch import Tensor
 
 from medvid.own._probing import leave_no_trace
+from medvid.system._compiling import announce_compiling
 from medvid.system._memory import peak_bytes
 from medvid.system._private import open_private_folder
 from medvid.system.devices import create_accelerator
-from medvid.training._compiling import announce_compiling
 from medvid.training._trial_session import build_trial_session, isolate_session
 from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.data.batches import collate, expand_batch, to_device
@@ -58,6 +58,11 @@ class TrialStep:
         config, weights = self.session.config, self.session.network.parameters()
         copies: int = _COPIES.get(config.optimizer.name, 2) + (self.session.accelerator.num_processes > 1)
         return sum(weight.nbytes * (1 + bool(config.train.ema) + copies * weight.requires_grad) for weight in weights)
+
+    def enter_last_stage(self) -> None:
+        """Tell the network and the loss that the last step begins, which usually costs most."""
+        steps = max(1, self._alone.batches.last_step)
+        notify(self.session.listeners, "before_step", steps - 1, steps)
 
     def measure_bytes(self, load: Callable[[], Batch]) -> float:
         """Return the peak of what a micro-batch and its gradients take; infinite if the GPU runs out."""
@@ -158,8 +163,8 @@ def _measure(session: Session, seconds: float, lockstep: _Lockstep) -> Iterator[
 def _time_steps(
     session: Session, load: Callable[[], Batch], seconds: float, lockstep: _Lockstep
 ) -> Iterator[tuple[str, float]]:
-    step, clips, steps = TrialStep(session), len(load()["case_id"]), session.batches.last_step
-    notify(session.listeners, "before_step", steps - 1, steps)  # the last stage usually costs most
+    step, clips = TrialStep(session), len(load()["case_id"])
+    step.enter_last_stage()
     gradients = sum(weight.nbytes for weight in session.network.train().parameters() if weight.requires_grad)
     lockstep.meet()
     with announce_compiling(Progress(enabled=session.accelerator.is_main_process)):

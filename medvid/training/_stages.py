@@ -10,7 +10,7 @@ from medvid_core.training.session import Session
 
 
 class Stages:
-    """Remembers which parameters a network has begun with. Make it before a checkpoint is loaded."""
+    """Remembers which parameters a network has begun with. Make it before any step or checkpoint."""
 
     def __init__(self, session: Session) -> None:
         self.session = session

@@ -84,7 +84,7 @@ def isolate_session(session: Session) -> Session:
     )
     alone.accelerator.scaler = None  # the optimiser is not prepared for scaled gradients
     alone.model, alone.strategy, alone.listeners = session.network, Strategy(alone), []
-    alone.batches = session.plan_batches(1, 0, 1)
+    alone.batches = session.plan_batches(session.config.train.accumulate, 0, 1)
     return alone
 
 

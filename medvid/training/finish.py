@@ -23,7 +23,7 @@ from medvid.system.environment import measure_peak_mib
 from medvid.training._frozen import find_unchanged_parts
 from medvid.training.frames_alone import score_frames_alone
 from medvid_core.config.settings import AUTO_PRESET
-from medvid_core.data.cases import Case
+from medvid_core.data.cases import Case, have_targets
 from medvid_core.errors import DataError, quoted
 from medvid_core.evaluation.scored import Scored
 from medvid_core.evaluation.scoring import CaseRow
@@ -43,7 +43,7 @@ def finish(session: Session) -> None:
     """Complete the best model, score it and the baselines on held-out cases, and write the results."""
     run, network, part = session.run, _restore_best(session), session.reported_split
     cases = session.list_cases_to_score(part)
-    if is_glimpse := part == "train" and session.config.preset == AUTO_PRESET:
+    if is_sampled := part == "train" and session.config.preset == AUTO_PRESET:
         cases = _sample_training_cases(session, cases)
     pooling = _fit_pooling(session)
     _calibrate(session)
@@ -52,7 +52,7 @@ def finish(session: Session) -> None:
     rows, summary = score(session, network, cases, f"{part} cases", alarms, final=True)
     if remark := own_alarms(session.scorer.metrics, session.scorer.others, alarms, part):
         session.note(remark)
-    baselines = {} if is_glimpse else _baselines(session, cases)
+    baselines = {} if is_sampled else _baselines(session, cases)
     rows_alone = score_frames_alone(session, cases)
     if not session.state.step and not session.info.weights:  # it is the untrained network that has been scored
         baselines = {"untrained": summary, **baselines}
@@ -61,9 +61,8 @@ def finish(session: Session) -> None:
     )
     run.update(  # not yet done: the tables that comparisons need are still missing
         split=part,
-        studies=count_studies(
-            [video for case in cases for video in case.videos] if is_glimpse else session.data.splits[part], pooling
-        ),
+        studies=count_studies(session.data.splits[part], pooling),
+        **({"sampled": len(cases)} if is_sampled else {}),
         results=summary,
         alarm_thresholds=alarms,
         baselines=baselines,
@@ -80,8 +79,10 @@ def finish(session: Session) -> None:
 
 def _sample_training_cases(session: Session, cases: list[Case]) -> list[Case]:
     """Return a few cases, evenly spread. Their scores say little, so a planned run spends its time on training."""
+    known = zip(cases, have_targets(cases, session.info.outputs), strict=True)
+    cases = [case for case, has_target in known if has_target and case.case_id not in session.state.damaged] or cases
     frames = sum(case.frames for case in cases) / len(cases)
-    count = min(len(cases), _MOST_TRAINING_CASES, math.ceil(_MOST_TRAINING_FRAMES / frames))
+    count = min(len(cases), _MOST_TRAINING_CASES, max(3, math.ceil(_MOST_TRAINING_FRAMES / frames)))
     if count < len(cases):
         command = f"medvid-run evaluate {quoted(session.run.directory)} --split train"
         session.note(f"only {count} of {len(cases)} training cases are scored. For all, and for baselines: {command}")

@@ -20,7 +20,7 @@ def build_optimizer(config: OptimizerConfig, model: nn.Module, loss: nn.Module |
     """Build the optimiser over the trained parameters, grouped by decay and learning-rate factor.
 
     A group's ``lr_scale`` is its factor; the training loop multiplies the rate of each step with it. The
-    parameters of a ``loss`` form a group that does not decay. If the network trains in stages, its frozen parameters
+    parameters of a ``loss`` form a group that does not decay. If either trains in stages, its frozen parameters
     are included too.
 
     Raises:
@@ -40,7 +40,9 @@ def build_optimizer(config: OptimizerConfig, model: nn.Module, loss: nn.Module |
                 f"{did_you_mean(pattern, [*roots, *trained])} Their names begin: {', '.join(roots)}."
             )
     described = _group_parameters(config, trained)
-    if loss is not None and (of_loss := [parameter for parameter in loss.parameters() if parameter.requires_grad]):
+    if of_loss := [
+        each for each in (() if loss is None else loss.parameters()) if each.requires_grad or has_stages(loss)
+    ]:
         described.append({"params": of_loss, "lr_scale": 1.0, "weight_decay": 0.0})
     described += _group_parameters(config, late)  # last, because checkpoints know parameters by their number
     if config.name == "madgrad":

@@ -25,10 +25,10 @@ from medvid.hub.runs import warn_if_unfinished
 from medvid.media.fan import check_fans
 from medvid.own.functions import FunctionLoss
 from medvid.system import devices
+from medvid.system._compiling import announce_first_call
 from medvid.system.environment import describe_environment, get_command_line, now
 from medvid.system.nvidia import card_lines
 from medvid.training._checkpoint import load_training
-from medvid.training._compiling import announce_first_call
 from medvid.training._description import model_info
 from medvid.training._dividing import BatchDivider
 from medvid.training._frozen import record_frozen_parts
@@ -96,7 +96,7 @@ def check_data(composed: ResolvedConfig, plugins: Registry) -> ModelInfo:
 def open_session(start: Start) -> Session:
     """Build everything the loop needs, and write the first record."""
     session = build_session(start)
-    accelerator = session.accelerator
+    accelerator, stages = session.accelerator, Stages(session)
     session.strategy = start.registry.manager.hook.medvid_strategy(session=session) or Strategy(session)
     recorded = None if start.past is None else StoredRun(start.directory).training_record.get("batch_size")
     size = recorded or session.strategy.choose_batch_size()
@@ -110,7 +110,6 @@ def open_session(start: Start) -> Session:
         session.loss = MarginalLoss(session.loss, segmentation_output(session.info.outputs).name, unknown)
     session.notes += warn_if_unfinished(start.weights and StoredRun.of_model(start.weights).path)
     # everything that can be refused has been refused by now: a retry with the same --out finds no half-made run
-    stages = Stages(session)
     if start.past is not None:
         _load_state(session)
     _write_start(session, new=start.past is None)

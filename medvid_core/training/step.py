@@ -213,6 +213,7 @@ def freeze_batch_norms(network: nn.Module) -> Iterator[list[nn.Module]]:
     The block must include the backward pass, in which gradient checkpointing repeats the forward pass.
     """
     norms = [each for each in network.modules() if isinstance(each, nn.modules.batchnorm._BatchNorm) and each.training]
+    norms = [each for each in norms if not isinstance(each, nn.SyncBatchNorm)]  # the other processes wait in these
     try:
         yield [norm.eval() for norm in norms]
     finally:

@@ -1,12 +1,15 @@
 """A network may train in stages and communicate, and a plugin's loss is trained like the user's own."""
 
 import os
+from types import SimpleNamespace
 
 import pytest
 import torch
 from safetensors.torch import load_file
 
 from medvid.testing.installed import install
+from medvid.training._frozen import find_unchanged_parts, record_frozen_parts
+from medvid_core.runs.record import Run
 
 PLUGIN = """
 from medvid_core import LossSpec, ModelSpec, hookimpl
@@ -98,3 +101,17 @@ def test_stages_and_the_loss_learn_and_resume_to_the_bit(forked, place, tmp_path
     assert run("-m", "medvid", "--config", "whole/config.yaml", "--out", "killed", check=False, **killing).returncode
     run("-m", "medvid", "train", "--resume", "killed", **place)
     torch.testing.assert_close(load_file(tmp_path / "killed/checkpoints/last.safetensors"), whole, rtol=0, atol=0)
+
+
+class TwoParts(torch.nn.ModuleDict):
+    def before_step(self, step, steps):
+        self.requires_grad_(False)
+
+
+def test_a_part_that_has_learnt_before_it_froze_stays_out_of_the_untrained_baseline(tmp_path):
+    network = TwoParts({"early": torch.nn.Linear(1, 1), "encoder": torch.nn.Linear(1, 1).requires_grad_(False)})
+    session = SimpleNamespace(network=network, run=Run(tmp_path, main=False))
+    record_frozen_parts(session)
+    network.before_step(1, 2)
+    network["early"].weight += 1
+    assert list(find_unchanged_parts(session)) == ["encoder"]

@@ -68,9 +68,9 @@ class LossUnderTest:
         return self.model.batch(2, frames, present=max(1, frames - FRAMES + present))
 
     def select_supervised(self, sums: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Leave out the parts that count something in a batch without annotation, such as a consistency."""
+        """Leave out parts that count something without annotation, such as a consistency, unless all parts do."""
         counts = self.loss.counts(without_labels(self.batch()))
-        return {part: value for part, value in sums.items() if not counts.get(part)}
+        return {part: value for part, value in sums.items() if not counts.get(part)} or dict(sums)
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -203,6 +203,7 @@ def test_frames_without_annotation_do_not_count(under_test: LossUnderTest) -> No
     if not under_test.spec.unlabelled:
         changed[~batch["mask_labelled"]] = 7.0
     _assert_close(loss.counts(batch), loss.counts(other), "counts with other masks")
+    _assert_close(loss(outputs, batch), loss(outputs, other), "sums with other masks")
     before, after = map(under_test.select_supervised, (loss(outputs, batch), loss({name: changed}, other)))
     _assert_close(before, after, "sums with other masks")
 

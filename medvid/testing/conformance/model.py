@@ -128,6 +128,7 @@ def test_gradients_arrive(model: ModelUnderTest) -> None:
     for seed in range(3):  # dropped paths and layers differ
         torch.manual_seed(seed)
         outputs = [value for value in tree_leaves(network(batch)) if torch.is_tensor(value) and value.requires_grad]
+        assert outputs, "no output has a gradient in the last step of training: leave out detach() and no_grad()"
         torch.autograd.backward(torch.stack([(value * torch.rand_like(value)).sum() for value in outputs]).sum())
         without = {name for name, parameter in parameters.items() if parameter.requires_grad and parameter.grad is None}
         undeclared = sorted(without - declared)

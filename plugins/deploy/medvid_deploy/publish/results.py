@@ -63,7 +63,7 @@ def of_run(run: Path, record: Mapping[str, Any], info: ModelInfo) -> list[Result
         "Some cases of the run could not be read.": bool(record.get("damaged")),
         **_unusual(how, settings.get("clip.overlap", 0), info),
     }
-    asked = (record.get("studies") or {}).get("studies", record["dataset"]["cases"][part])
+    asked = record.get("sampled") or (record.get("studies") or {}).get("studies", record["dataset"]["cases"][part])
     return [_result(run, record, part, asked, caveats)]
 
 

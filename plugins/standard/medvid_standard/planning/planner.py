@@ -35,10 +35,11 @@ def make_plan(request: PlanRequest) -> Plan:
     began, train = time.monotonic(), request.draft.config.train
     accelerator = create_accelerator(train.precision)
     data, machine = survey(request.draft, request.folds), Machine.of(accelerator, train.minutes)
-    candidates = list_suitable(request, data)
+    surveying_s = time.monotonic() - began
+    candidates = list_suitable(request, data)  # this may call the network, and no plan pays for compiling
     if not _explain_estimates(request, machine):
         Progress(enabled=accelerator.is_main_process).say("timing   a few steps on this machine")
-        machine = replace(machine, planning_s=time.monotonic() - began)
+        machine = replace(machine, planning_s=surveying_s)
         machine = measure_machine(request, machine, partial(draft_plan, request, candidates, data), accelerator)
     return accelerator.gather_objects(_plan_among(request, candidates, data, machine))[0]
 
@@ -141,7 +142,8 @@ def _describe_outlook(
         problem = f"train.minutes={machine.minutes:g} is too little for a pretrained network on these data"
         return "", (f"{problem}: it needs about train.minutes={found[0]}",)
     for least in sorted({each.least_patients for each in candidates}):
-        if (factor := (least + 1) / chosen.patients) > 1 and least > chosen.patients:
+        if least > chosen.patients:
+            factor = (least + 1) / chosen.patients
             more = replace(data, patients=math.ceil(factor * data.patients), videos=math.ceil(factor * data.videos))
             if (other := plan_again(more, machine)).least_patients == least and other.summary != own:
                 return f". With {least} training patients it would be {other.summary}", ()

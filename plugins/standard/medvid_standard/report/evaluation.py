@@ -37,6 +37,8 @@ def write_evaluation(
     cases = f"{counted(len(run.scored), 'case')} of {data['cases']} scored, split {data['split']}"
     if weights := scored.record.get("weights"):
         cases += f" · weights: {weights['name']}"
+    if variant := run.record.get("variant"):
+        cases += f" · {variant}"
     parts = [
         _mapping_section(run.record["mapping"].get("said", ())),
         *list_sections(run, evidence_of(run, scored), *map(breakdown_section, breakdowns)),

@@ -23,7 +23,7 @@ FEWEST_STEPS = 8
 def largest_batch(session: Session) -> int:
     """Return the batch size over all processes, and note how it was chosen.
 
-    Each process doubles its micro-batch while the memory of a trial step suggests that twice as much will fit. The
+    All processes double their micro-batch while the memory of a trial step suggests that twice as much will fit. The
     limit is a share of all memory, not of what is free, so that the same machine always gives the same answer.
     """
     accelerator, config = session.accelerator, session.config
@@ -32,15 +32,18 @@ def largest_batch(session: Session) -> int:
     session.progress.say("trying batch sizes")
     sample = session.build_dataset()[ClipKey(0, 0, 0)]
     session.network.to(accelerator.device).train()
-    room, size = usable_bytes(accelerator.device) - TrialStep(session).held_bytes, 1
-    while 2 * size <= most and (needed := step_bytes(session, sample, 2 * size)) <= room:
+    (step := TrialStep(session)).enter_last_stage()
+    room, size = min(accelerator.gather_objects(usable_bytes(accelerator.device) - step.held_bytes)), 1
+    while 2 * size <= most:
+        if (needed := max(accelerator.gather_objects(step_bytes(session, sample, 2 * size)))) > room:
+            break
         size *= 2
         if 2 * needed > room:  # not tried: on a CPU, the system would kill the process
             break
     has_batch_norm = any(isinstance(each, torch.nn.modules.batchnorm._BatchNorm) for each in session.network.modules())
     if has_batch_norm and (most < 2 or accelerator.device.type != "cpu"):
         size = max(size, 2)  # if a GPU cannot hold two clips, the run divides them and freezes the statistics
-    chosen: int = parts * min(accelerator.gather_objects(size))
+    chosen: int = parts * size
     why = "not fit into memory" if 2 * chosen <= parts * most else f"leave fewer than {FEWEST_STEPS} steps in an epoch"
     session.notes.append(f"train.batch_size=auto chose {chosen}: twice as much would {why}")
     return chosen

@@ -16,7 +16,8 @@ from safetensors.torch import load_file
 
 import medvid as package
 from medvid.settings.composition import compose
-from medvid.training import TrainingRequest, _compiling, _pace, _rehearsal, setup
+from medvid.system import _compiling
+from medvid.training import TrainingRequest, _pace, _rehearsal, setup
 from medvid.training.start import Start
 from medvid_core import OutputSpec, plugins
 from medvid_core.data import Source
@@ -174,7 +175,7 @@ def rehearse_tiny(model, *words):
 @pytest.mark.parametrize(
     ("words", "more"),
     [
-        (("unet", "dataset.cases=6"), set()),
+        (("unet", "dataset.cases=6", "train.accumulate=2"), set()),
         (("cnn-mamba", "model.frozen=true", "dataset.patients=6"), {"encoding_s"}),
         pytest.param(("two-stream",), {"preparing_s"}, marks=pytest.mark.slow),
         pytest.param(("vivim", "train.checkpointing=true", "train.workers=1"), set(), marks=pytest.mark.slow),

@@ -113,6 +113,7 @@ def _scored(groups: Mapping[str, Sequence[FinishedRun]], resamples: int, say: Sa
             label=label,
             model=group[0].info.name,
             version=group[0].info.version,
+            variant=group[0].record.get("model", {}).get("variant", ""),
             preset=str(group[0].settings.get("preset", "")),
             runs=tuple(str(run.directory) for run in group),
             seeds=tuple(run.seed for run in group),

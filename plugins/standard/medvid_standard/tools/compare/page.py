@@ -26,6 +26,7 @@ def page(comparison: Comparison) -> str:
     """Return the whole page; every text in it is escaped."""
     data = comparison.data
     subtitle = f"{counted(data['cases'], 'case')} of {counted(data['patients'], 'patient')} · {data['part']} part"
+    subtitle = " · ".join([subtitle, *dict.fromkeys(entry.variant for entry in comparison.entries if entry.variant)])
     pictures = section("Metrics", intervals_plot(comparison), accuracy_against_time(comparison))
     first, *rest = [table_section(found) for found in tables(comparison)]
     parts = [first, pictures, *rest, _runs(comparison)]

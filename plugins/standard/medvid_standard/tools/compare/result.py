@@ -28,6 +28,7 @@ class Entry:
         differences: from the first entry, by name of metric; empty for the first itself.
         untrained: the result of its untrained network, by name of metric, from the first of its runs.
         cost: of the first of its runs; None if it was not measured.
+        variant: how its network differs from the published one of its name.
     """
 
     label: str
@@ -40,6 +41,7 @@ class Entry:
     differences: Mapping[str, Difference] = field(default_factory=dict)
     untrained: Mapping[str, float] = field(default_factory=dict)
     cost: Cost | None = None
+    variant: str = ""
 
 
 @dataclass(frozen=True)

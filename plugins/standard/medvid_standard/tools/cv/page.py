@@ -28,7 +28,7 @@ def page(found: CrossValidation) -> str:
     subtitle = (
         f"{len(found.folds)} of {found.of} folds · {counted(data['cases'], 'case')} of "
         f"{counted(data['patients'], 'patient')} · preset {found.preset} · weights: {found.weights}"
-    )
+    ) + (found.variant and f" · {found.variant}")
     sections = [table_section(table) for table in tables(found)]
     results = 1 + bool(found.rivals) + len(measurement_tables(found.measurements))
     parts = [

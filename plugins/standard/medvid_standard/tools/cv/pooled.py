@@ -149,6 +149,7 @@ class CrossValidation:
         measurements: slope and error by range of every number, pooled.
         shortcuts: the columns that predict a label.
         rivals: the strongest of them as baselines.
+        variant: how the network differs from the published one of its name.
     """
 
     model: str
@@ -177,6 +178,7 @@ class CrossValidation:
     measurements: tuple[Measurement, ...] = ()
     shortcuts: tuple[Shortcut, ...] = ()
     rivals: tuple[Rival, ...] = ()
+    variant: str = ""
 
 
 @dataclass(frozen=True)
@@ -232,6 +234,7 @@ def pool(runs: Sequence[FinishedRun], divided: Divided, out: Path, resamples: in
     return CrossValidation(
         model=first.info.name,
         version=first.info.version,
+        variant=first.record.get("model", {}).get("variant", ""),
         preset=str(first.settings.get("preset", "")),
         weights=combine_initial_weights([run.stored.initial_weights(run.info.weights) for run in runs])["name"],
         data={

@@ -31,7 +31,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="N",
         type=int,
         default=0,
-        help="frames that neighbouring windows share (default: as in the run)",
+        help="frames that neighbouring windows share (default: 0, which means as in the run)",
     )
     parser.add_argument(
         "--cache", metavar="DIR", default="", help="cache of prepared videos, for models that need them"

@@ -104,7 +104,7 @@ def explain(
             for each video.
         output: the output to explain; empty: the only one that can be explained.
         method: ``grad-cam`` or ``integrated-gradients``.
-        overlap: frames that neighbouring windows share; they are blended.
+        overlap: frames that neighbouring windows share; 0 for as many as in the model's run.
         cache: folder of prepared videos, for models whose videos are prepared; empty: the user's own.
         settings: ``dataset=NAME`` and ``dataset.KEY=VALUE``, if the layout alone does not determine how ``path`` is
             read; ``clip.adapt=false`` to show the videos to the network as they are.
