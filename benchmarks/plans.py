@@ -29,7 +29,8 @@ from medvid.settings.composition import compose
 from medvid_core import plugins
 from medvid_core.plan import Plan, PlanRequest
 from medvid_standard.planning._measuring import climb
-from medvid_standard.planning.budget import FIXED_GB, Schedule
+from medvid_standard.planning._workload import FIXED_GB
+from medvid_standard.planning.budget import Schedule
 from medvid_standard.planning.planner import draft_plan
 from medvid_standard.planning.suitable import list_suitable
 from medvid_standard.planning.survey import GPU_CORES, Machine, Survey, survey

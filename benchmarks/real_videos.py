@@ -30,7 +30,7 @@ from medvid_standard.render.text import in_brackets
 
 ROOT = Path(__file__).parents[1]
 PAGE = ROOT / "benchmarks" / "results" / "real-videos.md"
-BUDGETS = {"short": "three minutes ↑", "bare": "bare command ↑"}
+BUDGETS = ("short", "bare")
 MINUTES, RIVAL_S, RESAMPLES = 3, 170, 500
 
 
@@ -157,25 +157,10 @@ def merge_rows(out: Path, budget: str, published: str) -> list[list[str]]:
 
 
 def format_tables(out: Path) -> Iterator[tuple[Path, str, str]]:
-    """Yield the page, name and text of each table: one for each budget, and the README's."""
-    scores = {}
+    """Yield the page, name and text of the table for each budget."""
     for budget in BUDGETS:
         rows = merge_rows(out, budget, split_page(PAGE, budget)[1])
         yield PAGE, budget, table(["question", "model", "seeds", "score ↑", "CPU minutes"], rows)
-        scores |= {(title, entrant, budget): score.split()[0] for title, entrant, _, score, _ in rows}
-    headline = [
-        [
-            question.title,
-            entrant,
-            *(scores.get((question.title, entrant, budget), "not run") for budget in BUDGETS),
-            scores.get((question.title, f"`{question.rival}`", "short"), "no rival"),
-        ]
-        for question in QUESTIONS.values()
-        for entrant in question.entrants
-        if (question.title, entrant, "short") in scores
-    ]
-    head = ["question", "model", *BUDGETS.values(), "simple rival, three minutes ↑"]
-    yield ROOT / "README.md", "headline", table(head, headline)
 
 
 def main() -> None:
@@ -187,7 +172,7 @@ def main() -> None:
     parser.add_argument("--entrants", metavar="PATTERN", default="", help="only those whose names match")
     parser.add_argument("--seeds", type=int, default=1)
     parser.add_argument("--table", action="store_true", help="train nothing; show the runs that are finished")
-    parser.add_argument("--publish", action="store_true", help="write the tables into the results page and the README")
+    parser.add_argument("--publish", action="store_true", help="write the tables into the results page")
     arguments = parser.parse_args()
     for budget in () if arguments.table else arguments.budget:
         for seed in range(arguments.seeds):

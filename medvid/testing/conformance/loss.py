@@ -55,7 +55,7 @@ class LossUnderTest:
         except ConfigError as error:
             pytest.skip(f"refuses this output: {error}")
         batch = self.batch()
-        network = self.model and self.model.build()
+        network = self.model.build() if self.model else None
         if (loss := make_repeatable(built, random_outputs(self.output, batch), batch, network)) is None:
             pytest.skip("it reads further outputs: to have it tried, name it in the recipe of a model that gives them")
         return loss
@@ -139,7 +139,7 @@ def test_sums_and_counts_add_up(under_test: LossUnderTest) -> None:
         picked = [(pick(batch, clips), {name: value[clips] for name, value in outputs.items()}) for clips in batches]
         sums, counts = [loss(own, clips) for clips, own in picked], [loss.counts(clips) for clips, _ in picked]
         return {
-            part: sum(each.get(part, 0) for each in sums) / sum(each.get(part, 0) for each in counts)
+            part: torch.as_tensor(sum(each.get(part, 0) for each in sums) / sum(each.get(part, 0) for each in counts))
             for part in sums[0]
         }
 

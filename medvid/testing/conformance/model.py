@@ -257,7 +257,7 @@ def test_overfits_two_clips(model: ModelUnderTest) -> None:
     for step in range(OVERFIT_STEPS + 1):
         notify([network, loss], "before_step", step, OVERFIT_STEPS + 1)
         counts, outputs = loss.counts(batch), network(batch)
-        parts = {part: value / max(1, counts[part]) for part, value in loss(outputs, batch).items()}
+        parts = {part: value / max(1, float(counts[part])) for part, value in loss(outputs, batch).items()}
         if not step:
             check_logits([model.output], outputs)
             first = {part: value.item() for part, value in parts.items()}

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from medvid_core.plan import Choice
 from medvid_core.specs import Candidate
-from medvid_standard.planning.rules import FEW_PATIENTS, LEAST_VALIDATION, STILL, choose_validation, has_dense_masks
+from medvid_standard.planning._patients import FEW_PATIENTS
+from medvid_standard.planning.rules import LEAST_VALIDATION, STILL, choose_validation, has_dense_masks
 from medvid_standard.planning.survey import Survey
 
 ENCODING, ENCODING_BESIDE, LEAST_PASSES = 0.75, 0.35, 10
