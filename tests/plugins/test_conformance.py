@@ -152,7 +152,7 @@ MUTATIONS = {
         "recipe=",
         'trainable={"head": ("head",)}, recipe=',
         "model.py.test_declared_parts_exist",
-        "trainable['head'] fits no parameter",
+        "no choice of trainable fits any parameter",
     ),
     "streaming without its methods": (
         "plugin",
