@@ -83,7 +83,7 @@ def place(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("processes", [1, 2])
+@pytest.mark.parametrize("processes", [pytest.param(1, marks=pytest.mark.exhaustive), 2])
 def test_stages_and_the_loss_learn_and_resume_to_the_bit(forked, place, tmp_path, processes):
     run = forked.run if processes == 1 else forked.run_two
     planned = ("preset=auto", "train.measure=true", "train.minutes=1") if processes == 2 else ()
