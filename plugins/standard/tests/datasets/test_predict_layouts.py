@@ -168,8 +168,8 @@ def test_explain_reads_them_likewise(medvid, refused, tmp_path):
     words = ("dataset=class-folders", "dataset.classes=[other,q]")
     medvid("explain", tmp_path / "run", tmp_path / "data", *words, "--out", tmp_path / "f")
     assert explained(tmp_path / "f") == ["other_a", "other_b", "q_a"]
-    assert refused("explain", tmp_path / "run", tmp_path / "data", "clip.overlap=2").startswith(
-        "clip.overlap cannot be set here."
+    assert refused("explain", tmp_path / "run", tmp_path / "data", "clip.stride=2").startswith(
+        "clip.stride cannot be set here."
     )
 
 
@@ -205,8 +205,8 @@ def test_several_layouts_and_other_settings(refused, model, vtus):
     text = refused("predict", model, root)
     assert text.startswith(f"--data {root} can be read as ")
     assert text.endswith("Say which: dataset=vtus.")
-    assert refused("predict", model, root, "clip.overlap=2") == (
-        "clip.overlap cannot be set here. Settings that can: dataset=NAME and dataset.KEY=VALUE, which say how PATH is "
+    assert refused("predict", model, root, "clip.stride=2") == (
+        "clip.stride cannot be set here. Settings that can: dataset=NAME and dataset.KEY=VALUE, which say how PATH is "
         "read."
     )
 
