@@ -14,9 +14,7 @@ import csv
 import itertools
 import json
 import random
-import re
 import shutil
-import subprocess
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
@@ -25,9 +23,9 @@ from typing import NamedTuple
 import numpy as np
 import torch
 from elsewhere import HELD
-from measuring import RIVALS, measured, table
+from measuring import measured, table
 from real_patients import HOLD_SEED
-from whole_videos import HEART, YORK_HELD, pool_dice, remember_embeddings
+from whole_videos import HEART, YORK_HELD, pool_dice, remember_embeddings, run_taught_rival
 
 import medvid
 from medvid_core.data import read_case_masks, read_images
@@ -129,10 +127,11 @@ def score_run(run: Path, test: Path, data: str) -> dict[str, float]:
 
 
 def run_variant(name: str, model: str, variant: str, arguments: argparse.Namespace) -> None:
-    """Train and score one run, unless that has been done. The rival gets the CPU time of the taught run."""
+    """Train and score one run, unless that has been done. The rival gets the CPU time of our run."""
     row, patients, home = ROWS[name], arguments.patients.resolve(), arguments.out / name
     folder, target = home / model / variant, row.target or row.data
-    if (folder / "result.json").exists() or (variant != "masks-alone" and not (row.labelled or row.target)):
+    has_unlabelled = bool(row.labelled or row.target)
+    if (folder / "result.json").exists() or (variant == "taught" and not has_unlabelled):
         return
     shutil.rmtree(folder, ignore_errors=True)
     training, (in_target, held) = divide_patients(row.data, patients)[0], divide_patients(target, patients)
@@ -140,21 +139,11 @@ def run_variant(name: str, model: str, variant: str, arguments: argparse.Namespa
     others = in_target if row.target else [each for each in training if each not in labelled]
     test = write_data(target, patients, folder / "test", held)
     if variant == "rival":
-        seconds = json.loads((home / model / "taught" / "result.json").read_text())["cpu_s"]
+        ours = home / model / ("taught" if has_unlabelled else "masks-alone")
+        seconds = json.loads((ours / "result.json").read_text())["cpu_s"]
         with_masks = write_data(row.data, patients, folder / "labelled", labelled)
-        without = write_data(target, patients, folder / "unlabelled", (), others)
-        words = (
-            sys.executable,
-            RIVALS / "taught_unet.py",
-            seconds,
-            with_masks,
-            "--unlabelled",
-            without,
-            "--test",
-            test,
-        )
-        printed = subprocess.check_output(["env", "OMP_NUM_THREADS=1", *map(str, words)], encoding="utf-8")
-        result = {"cpu_s": seconds, "dice": float(re.findall(r"Dice ([\d.]+);", printed)[0])}
+        without = write_data(target, patients, folder / "unlabelled", (), others) if has_unlabelled else None
+        result = {"cpu_s": seconds, "dice": run_taught_rival(seconds, with_masks, test, without)}
     else:
         data = write_data(row.data, patients, folder / "data", labelled, () if row.target else others)
         settings = [*READING[row.data], "split.test=0", f"train.minutes={arguments.minutes}", "train.measure=false"]

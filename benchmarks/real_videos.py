@@ -59,7 +59,12 @@ WALKERS = ("p04", "p14", "p18", "p23")
 VESSELS = ("g02", "g04", "g12", "g13", "g30", "g32", "g33", "g37")
 QUESTIONS = {
     "dias": Question(
-        "DIAS, Dice", "dias-angiography/manifest.csv", VESSELS, "dice", ("vivim", "medivista-sam"), "small_unet.py time"
+        "DIAS, Dice",
+        "dias-angiography/manifest.csv",
+        VESSELS,
+        "dice",
+        ("vivim", "medivista-sam", "unet"),
+        "small_unet.py time",
     ),
     "backwards": Question(
         "KTH backwards, accuracy",

@@ -13,7 +13,9 @@ import argparse
 import csv
 import itertools
 import json
+import re
 import shutil
+import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -25,7 +27,7 @@ import cv2
 import numpy as np
 import torch
 from elsewhere import CLASSES, LARYNX, compute_dice, run_rival
-from measuring import measured, table
+from measuring import RIVALS, measured, table
 from PIL import Image
 from real_videos import Question, write_data
 
@@ -51,7 +53,9 @@ MODELS = {
 }
 """The causal Vivim takes the network of the finished run of ``vivim``, and trains only its stage."""
 
-RIVAL = "varied_unet.py"
+RIVAL = "rival"
+"""It is ``taught_unet.py`` on York, and ``varied_unet.py`` elsewhere. Each counts Dice as we do on those data."""
+
 DISTURBANCES = ("shadow", "glare", "smear", "instrument", "stripes")
 """Training has blots that are dark, bright, flat, noisy or out of focus. It has no smear, rod or stripes."""
 
@@ -92,6 +96,14 @@ def pool_dice(found: Array, true: Array) -> float:
     """Return the Dice over all pixels of some frames, as a mean over the classes that they show."""
     pairs = [(found == label, true == label) for label in np.unique(true[true > 0])]
     return float(np.mean([2 * (one & other).sum() / (one.sum() + other.sum()) for one, other in pairs]))
+
+
+def run_taught_rival(seconds: float, labelled: Path, test: Path, unlabelled: Path | None = None) -> float:
+    """Train ``taught_unet.py`` on one thread, and return its score, which is that of `pool_dice`."""
+    words = [sys.executable, RIVALS / "taught_unet.py", seconds, labelled, "--test", test]
+    words += ["--unlabelled", unlabelled] if unlabelled else []
+    printed = subprocess.check_output(["env", "OMP_NUM_THREADS=1", *map(str, words)], encoding="utf-8")
+    return float(re.findall(r"Dice ([\d.]+);", printed)[0])
 
 
 def score_heartbeat(found: Array, true: Array) -> dict[str, float]:
@@ -166,12 +178,14 @@ def run_model(name: str, model: str, seed: int, arguments: argparse.Namespace) -
     data, folder = prepare_data(name, arguments), arguments.out / name / model / str(seed)
     cost_file, scores_file = folder / "cost.json", folder / "scores.json"
     of_vivim = arguments.out / name / "vivim" / str(seed)
-    if scores_file.exists() or (model == RIVAL and (seed or name in YORK_TABLES)):
+    if scores_file.exists() or (model == RIVAL and (seed or name in ("york-first", "york-ends"))):
         return
     if model == RIVAL:
         folder.mkdir(parents=True, exist_ok=True)
         seconds = json.loads((of_vivim / "cost.json").read_text())["cpu_s"]
-        scores_file.write_text(json.dumps({"Dice": run_rival(data, seconds), "CPU minutes": seconds / 60}))
+        parts = (data / "train" / "manifest.csv", data / "test" / "manifest.csv")
+        dice = run_taught_rival(seconds, *parts) if name == "york" else run_rival(data, seconds)
+        scores_file.write_text(json.dumps({"Dice": dice, "CPU minutes": seconds / 60}))
         return
     if not cost_file.exists():
         shutil.rmtree(folder, ignore_errors=True)

@@ -1,7 +1,7 @@
 """The simple rival for few labels: a U-Net on a ResNet-18, whose moving average labels the frames without masks.
 
 Data are a folder of CAMUS patients, or a manifest of frame folders and mask folders. Dice is taken over all labelled
-frames of a case, and then averaged over cases and classes.
+frames of a case, and then averaged over cases and classes. Without ``--unlabelled``, it learns from the masks alone.
 """
 
 import argparse
@@ -88,7 +88,7 @@ def exchange_boxes(x: Tensor, y: Tensor) -> None:
             box[[one, one + HALF]] = box[[one + HALF, one]]
 
 
-def train(seconds: float, frames: Tensor, masks: Tensor, others: Tensor) -> UNet:
+def train(seconds: float, frames: Tensor, masks: Tensor, others: list[Tensor]) -> UNet:
     """Train for so much CPU time, and return the moving average."""
     classes = int(masks.max()) + 1
     network = UNet(classes).to(memory_format=torch.channels_last)
@@ -98,8 +98,8 @@ def train(seconds: float, frames: Tensor, masks: Tensor, others: Tensor) -> UNet
         optimiser.param_groups[0]["lr"] = 3e-3 * min(done * 20 + 0.01, 1 - done)
         chosen = torch.randint(len(frames), (BATCH,))
         x, y = frames[chosen], masks[chosen]
-        if is_teaching := done > 0.3:
-            x[HALF:] = others[torch.randint(len(others), (HALF,))]
+        if is_teaching := bool(others) and done > 0.3:
+            x[HALF:] = torch.stack([others[each] for each in torch.randint(len(others), (HALF,))])
             with torch.no_grad():
                 y[HALF:] = teacher(x[HALF:]).argmax(1)
         x, y = augment(x, y)
@@ -122,14 +122,15 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("seconds", type=float)
     parser.add_argument("labelled", type=Path)
-    parser.add_argument("--unlabelled", type=Path, required=True)
+    parser.add_argument("--unlabelled", type=Path)
     parser.add_argument("--test", type=Path, required=True)
     arguments = parser.parse_args()
     torch.manual_seed(0)
     np.random.seed(0)
     labelled = list(read_cases(arguments.labelled))
     masks = torch.cat([F.interpolate(y[:, None].float(), SIDE, mode="nearest-exact")[:, 0].long() for _, y in labelled])
-    others = torch.cat([x for x, _ in read_cases(arguments.unlabelled, has_masks=False)])
+    unlabelled = read_cases(arguments.unlabelled, has_masks=False) if arguments.unlabelled else ()
+    others = [frame for frames, _ in unlabelled for frame in frames]
     teacher, scores = train(arguments.seconds, torch.cat([x for x, _ in labelled]), masks, others), []
     for x, true in read_cases(arguments.test):
         with torch.inference_mode():
