@@ -11,10 +11,13 @@ from medvid_standard.planning import HANDFUL, Outline, choose_temporal_stage
 def choose_settings(outline: Outline) -> Iterator[Choice]:
     """Choose between grey and colour, how a few patients are learnt from, and whether a temporal stage follows."""
     yield from choose_colour(outline)
-    if outline.patients < HANDFUL and outline.settings["augment.skip_encoder"]:
+    settings = outline.settings
+    if outline.patients < HANDFUL and settings["augment.skip_encoder"]:
         reason = "steps take single frames, and no variants are cached: the branch learns more from fresh changes"
         yield Choice("patients", reason, {"augment.variants": 0, "clip.frames": 1})
-    if outline.settings["model.wiring"] == "sam" and outline.settings["model.temporal"]:
+    # The stage learns from masks that are too coarse to show thin structures.
+    is_too_fine = settings["model.full_resolution"] and not settings["model.temporal_stage"]
+    if settings["model.wiring"] == "sam" and settings["model.temporal"] and not is_too_fine:
         yield from choose_temporal_stage(outline)
 
 

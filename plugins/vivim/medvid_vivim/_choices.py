@@ -20,7 +20,8 @@ def choose_settings(outline: Outline) -> Iterator[Choice]:
         return
     is_required = settings["model.causal"] or settings["model.temporal_stage"]
     needs_clips = not is_required and any(settings[key] for key in _OF_CLIPS)
-    stage = [] if needs_clips else list(choose_temporal_stage(outline, settings["model.causal"]))
+    is_too_fine = not is_required and settings["model.full_resolution"]  # the stage learns from coarse masks
+    stage = [] if needs_clips or is_too_fine else list(choose_temporal_stage(outline, is_required))
     yield from stage
     if settings["clip.patch"]:  # these candidates have their own clips and layers
         return

@@ -12,12 +12,13 @@ from medvid_core.plan import Choice, Plan, PlanRequest
 from medvid_core.plugins import registry
 from medvid_core.specs import Candidate, LossSpec, Settings, resolve
 from medvid_standard.planning import rules
-from medvid_standard.planning._inspection import inspects_videos
-from medvid_standard.planning._options import Option, omit_fixed
+from medvid_standard.planning._options import Option, inspects_videos, omit_fixed
 from medvid_standard.planning._patients import HANDFUL
 from medvid_standard.planning.budget import Schedule
 from medvid_standard.planning.suitable import find_foreign_settings, find_given_backbone
 from medvid_standard.planning.survey import Machine
+
+_ONLY_IN_OPENCV = ("augment.wide", "augment.sector", "augment.deform", "augment.scanner")
 
 
 def write_down(request: PlanRequest, chosen: Option, coarse: Schedule, outlook: str) -> Plan:
@@ -30,10 +31,10 @@ def write_down(request: PlanRequest, chosen: Option, coarse: Schedule, outlook: 
         *_describe_clips(schedule, chosen.why_size),
         _describe_patches(schedule, coarse) if candidate.patches else None,
         rules.exploit_stillness(data, candidate),
-        rules.augmentation(data, candidate, chosen.patients, schedule.variants),
+        _describe_augmentation(chosen, request.given),
         rules.class_weights(data) if _weighs_classes(request, candidate) else None,
         _describe_steps(schedule, patient=request.draft.config.train.patience > 0),
-        _describe_stage(schedule),
+        _describe_stage(schedule) if schedule.has_stage else None,
         _describe_memory(schedule),
         *(_describe_checks(schedule) if data.test else ()),
         *(_describe_cuda(machine) if machine.device == "cuda" and schedule.steps else ()),
@@ -106,6 +107,15 @@ def _describe_patches(schedule: Schedule, on_frames: Schedule) -> Choice:
     )
 
 
+def _describe_augmentation(chosen: Option, given: Settings) -> Choice:
+    if "augment.preset" in given:  # it sets all other keys
+        return Choice("augmentation", "augment.preset as set by you")
+    schedule = chosen.schedule
+    choice = rules.augmentation(schedule.data, schedule.candidate, chosen.patients, schedule.variants)
+    impossible = () if given.get("augment.backend", "opencv") == "opencv" else _ONLY_IN_OPENCV
+    return replace(choice, settings={key: value for key, value in choice.settings.items() if key not in impossible})
+
+
 def _weighs_classes(request: PlanRequest, candidate: Candidate) -> bool:
     """Whether the loss is not one that the user chose, and takes class weights."""
     if "loss.name" in request.given:
@@ -142,9 +152,7 @@ def _describe_steps(schedule: Schedule, patient: bool) -> Choice:
     return Choice("schedule", f"{what}, about {max(1, schedule.minutes):.0f} min in all on {on}: {why}", settings)
 
 
-def _describe_stage(schedule: Schedule) -> Choice | None:
-    if not schedule.fixed.get("model.temporal_stage"):
-        return None
+def _describe_stage(schedule: Schedule) -> Choice:
     stage = schedule.stage
     reason = (
         f"the temporal stage learns last, in {counted(stage.steps, 'step')} on up to {counted(stage.clips, 'clip')} "
@@ -166,10 +174,10 @@ def _describe_memory(schedule: Schedule) -> Choice | None:
 
 def _describe_checks(schedule: Schedule) -> Iterator[Choice]:
     """Score test cases with each frame alone, and as if from other scanners, as far as the budget goes."""
-    too_slow = "that would take more than a tenth of the budget"
-    if schedule.frames > 1 or schedule.stage.seconds:
+    too_slow = "that would take too much of the budget"
+    if schedule.sees_other_frames:
         count = schedule.cases_alone
-        which = "the test cases" if count >= schedule.data.test * schedule.data.videos else f"{count} test cases"
+        which = "the test cases" if count >= schedule.test_videos else f"{count} test cases"
         reason = f"{which} are also scored with each frame alone, to show whether the model relies on other frames"
         reason = reason if count else f"no case is scored with each frame alone: {too_slow}"
         yield Choice("time", reason, {"evaluate.frames_alone": count})

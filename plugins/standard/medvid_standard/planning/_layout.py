@@ -68,6 +68,21 @@ class Layout:
         return self.fixed.get("train.unlabelled") is True and self.data.unlabelled_videos > 0
 
     @property
+    def has_stage(self) -> bool:
+        """Whether a temporal stage is trained after the network."""
+        return bool(self.fixed.get("model.temporal_stage"))
+
+    @property
+    def sees_other_frames(self) -> bool:
+        """Whether the answer for a frame can depend on other frames."""
+        return self.frames > 1 or self.has_stage
+
+    @property
+    def test_videos(self) -> int:
+        """The videos that are tested."""
+        return math.ceil(self.data.test * self.data.videos)
+
+    @property
     def training_pixels(self) -> int:
         """The pixels of a clip in training."""
         return self.frames * (self.candidate.trained_side**2 or math.prod(self.patch or self.size))

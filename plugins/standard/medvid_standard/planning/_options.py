@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
@@ -10,7 +11,6 @@ from medvid_core.plugins import registry
 from medvid_core.specs import Candidate, PoolingSpec, Settings, resolve
 from medvid_core.tasks import task_of
 from medvid_standard.planning import rules
-from medvid_standard.planning._inspection import inspects_videos
 from medvid_standard.planning._outline import Outline
 from medvid_standard.planning._sizes import AMPLE_CEILING, LEAST_CEILING, fitted
 from medvid_standard.planning._unlabelled import choose_unlabelled
@@ -81,6 +81,11 @@ def _fit_candidate(request: PlanRequest, data: Survey, machine: Machine, candida
     return replace(option, own=tuple(own))
 
 
+def inspects_videos(candidate: Candidate) -> bool:
+    """Whether a candidate's function takes the training cases and the settings, instead of an outline."""
+    return bool(candidate.inspect) and list(inspect.signature(resolve(candidate.inspect)).parameters) != ["outline"]
+
+
 def _make_outline(request: PlanRequest, option: Option) -> Outline:
     schedule = option.schedule
     fixed = {key: value for key, value in schedule.fixed.items() if key not in request.given}  # the draft has those
@@ -146,11 +151,6 @@ def rank_options(options: Sequence[Option]) -> list[Option]:
 
 def omit_fixed(choice: Choice, fixed: Settings, given: Settings) -> Choice:
     """Leave fixed settings out of a choice, and name those that the user has set."""
-    if choice.topic == "augmentation" and "augment.preset" in given:  # it sets all other keys
-        return Choice(choice.topic, "augment.preset as set by you")
-    if given.get("augment.backend", "opencv") != "opencv":
-        only_opencv = {f"augment.{key}" for key in ("wide", "sector", "deform", "scanner")}
-        choice = replace(choice, settings={k: v for k, v in choice.settings.items() if k not in only_opencv})
     yours = [key for key in choice.settings if key in given or f"{key}.name" in given]
     settings = {key: value for key, value in choice.settings.items() if key not in fixed and key not in yours}
     if choice.settings and not settings:

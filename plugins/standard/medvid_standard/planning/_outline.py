@@ -1,10 +1,13 @@
-"""What a candidate knows when it makes its own choices."""
+"""What a candidate knows when it makes its own choices, and a choice that several networks share."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 
+from medvid_core.plan import Choice
 from medvid_core.specs import Settings
+from medvid_standard.layers._temporal_stage import LEAST_FRAMES
 from medvid_standard.planning.survey import Survey
 
 
@@ -24,3 +27,12 @@ class Outline:
     patients: int
     settings: Settings
     fixed: frozenset[str] = frozenset()
+
+
+def choose_temporal_stage(outline: Outline, is_required: bool = False) -> Iterator[Choice]:
+    """Train on single frames and add ``model.temporal_stage``, if the videos and the user's settings allow that."""
+    data, settings = outline.data, outline.settings
+    is_free = not outline.fixed & {"clip.frames", "model.temporal_stage"} and settings["clip.blend"] == "mean"
+    if is_required or settings["model.temporal_stage"] or (is_free and data.even and data.length >= LEAST_FRAMES):
+        reason = "the network learns from single frames, and a temporal stage then follows each video frame by frame"
+        yield Choice("motion", reason, {"model.temporal_stage": True, "clip.frames": 1})

@@ -1,4 +1,4 @@
-"""The two numbers of patients at which plans change. Imports no torch."""
+"""The numbers of patients that count as a handful and as few, in the rules of all models. Imports no torch."""
 
 HANDFUL = 8
 """Fewer patients than this choose a checkpoint by chance, and do not show in which ways anatomy may lie."""

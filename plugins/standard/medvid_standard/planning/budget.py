@@ -5,11 +5,12 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 from functools import cached_property
+from typing import NamedTuple
 
 from medvid_standard._adapting.fitting import CHANGED_CLIPS, TURNED_CLIPS
 from medvid_standard._adapting.matching import TURNS
 from medvid_standard._teaching.suggestions import TIME_SHARE
-from medvid_standard.planning._temporal import StageBudget, budget_stage
+from medvid_standard.layers._temporal_stage import CLIP_FRAMES
 from medvid_standard.planning._workload import FRAME_S, Workload
 from medvid_standard.planning.rules import is_for_detail
 from medvid_standard.planning.survey import SCALING
@@ -27,21 +28,45 @@ _TAUGHT = 10
 ALONE, FRAMES_ALONE = 0.1, 8
 """The share of the budget for scoring each frame alone, and the frames that then stand for a video with one label."""
 
-_CHANGES, _MOST_CHANGED, _SCORINGS = 0.06, 24, 11
-"""For scoring under changes: the share of the budget, the most cases, and how often each is scored."""
+_SCORINGS = 11
+"""A test case is scored this often under changes."""
 
-_VARIANTS, _MOST_VARIANTS = 0.5, 8
-"""Augmented variants are added to the cache of features until that takes this share of the budget, up to so many."""
+_STAGE_STEP_S = 0.05
+"""The seconds in which a core trains the temporal stage for one step. More cores hardly help."""
+
+_ALLOWANCES = {
+    "validations": (0.05, 1, MOST_VALIDATIONS),
+    "augment.variants": (0.5, 0, 8),
+    "train.temporal_steps": (0.07, 300, 1500),
+    "train.temporal_clips": (0.035, 6, 96),
+    "evaluate.frames_alone": (ALONE, 0, 1_000_000),
+    "evaluate.changed_cases": (0.06, 0, 24),
+}
+"""For each kind of work beside training: its share of the budget, and the least and the most times that it is done."""
+
+
+class StageBudget(NamedTuple):
+    """The values of ``train.temporal_steps`` and ``train.temporal_clips``, and the seconds that they take."""
+
+    steps: int
+    clips: int
+    seconds: float
 
 
 @dataclass(frozen=True, kw_only=True)
 class Schedule(Workload):
     """A workload within the time budget."""
 
+    def _allow(self, name: str, each_s: float, spent_s: float = 0.0) -> int:
+        """Return how often a kind of work is done: as the user has set it, or as often as its share pays for."""
+        share, least, most = _ALLOWANCES[name]
+        given, affordable = self.fixed.get(name), int((share * self.budget_s - spent_s) / each_s)
+        return given if isinstance(given, int) and given >= 0 else max(least, min(most, affordable))
+
     @property
     def validations(self) -> int:
-        """How often the validation cases are scored: for at most a twentieth of the budget, but at least once."""
-        return max(1, min(MOST_VALIDATIONS, int(self.budget_s / 20 / self._scoring_s(self.val)))) if self.val else 0
+        """How often the validation cases are scored."""
+        return self._allow("validations", self._scoring_s(self.val)) if self.val else 0
 
     @property
     def windows_s(self) -> float:
@@ -59,12 +84,10 @@ class Schedule(Workload):
     @property
     def variants(self) -> int:
         """How many augmented variants of each training clip a frozen encoder for masks or points gets to see."""
-        if not self.frozen or self.data.level != "pixel" or is_for_detail(self.candidate):
+        can_vary = self.frozen and self.data.level == "pixel" and not is_for_detail(self.candidate)
+        if not can_vary or self.fixed.get("clip.sampling") == "random":
             return 0
-        if self.fixed.get("clip.sampling") == "random" or self.fixed.get("augment.variants") == 0:
-            return 0
-        affordable = int((_VARIANTS * self.budget_s - self.encoding_s) / self._variant_s)
-        return self._given("augment.variants", max(0, min(_MOST_VARIANTS, affordable)))
+        return self._allow("augment.variants", self._variant_s, self.encoding_s)
 
     @property
     def _changed_s(self) -> float:
@@ -77,8 +100,8 @@ class Schedule(Workload):
     @property
     def changed_cases(self) -> int:
         """How many test cases are also scored under changes. A single one may take a tenth of the budget."""
-        affordable = int(_CHANGES * self.budget_s / self._changed_s) or int(self._changed_s <= self.budget_s / 10)
-        return min(affordable, _MOST_CHANGED, math.ceil(self.data.test * self.data.videos))
+        count = self._allow("evaluate.changed_cases", self._changed_s) or int(self._changed_s <= self.budget_s / 10)
+        return min(count, self.test_videos)
 
     @property
     def _alone_s(self) -> float:
@@ -91,9 +114,8 @@ class Schedule(Workload):
     @property
     def cases_alone(self) -> int:
         """How many test cases are also scored with each frame alone: all, as far as their share of the budget goes."""
-        affordable = int(ALONE * self.budget_s / self._alone_s)
-        sees_other_frames = self.frames > 1 or self.stage.seconds > 0
-        return affordable if sees_other_frames and self.data.test and affordable > 1 else 0
+        count = self._allow("evaluate.frames_alone", self._alone_s) if self.sees_other_frames and self.data.test else 0
+        return count if count > 1 else 0
 
     @property
     def _fitting_s(self) -> float:
@@ -104,12 +126,18 @@ class Schedule(Workload):
         turned = min(TURNED_CLIPS, self.training_videos) * (1 if self.data.shows_sectors else len(TURNS))
         return turned * clip_s + (min(CHANGED_CLIPS * clip_s, self.budget_s / 20) if self.val else 0.0)
 
-    @property
+    @cached_property
     def stage(self) -> StageBudget:
-        """The training of the network's temporal stage, if it has one. Only labelled frames are encoded already."""
-        encoding_s = self._encoder_s * max(0.0, 1 - self.data.labelled / self.data.mean_length)
-        frame_s = (2 * self._costs["forward_s"] + self._costs["reading_s"] + encoding_s) / self.frames
-        return budget_stage(self.fixed, self.budget_s, frame_s, self.machine.slowness)
+        """The training of the network's temporal stage; all zero if it has none."""
+        if not self.has_stage:
+            return StageBudget(0, 0, 0.0)
+        encoding_s = self._encoder_s * max(0.0, 1 - self.data.labelled / self.data.mean_length)  # the rest is cached
+        clip_s = CLIP_FRAMES * (2 * self._costs["forward_s"] + self._costs["reading_s"] + encoding_s) / self.frames
+        step_s = _STAGE_STEP_S * self.machine.slowness
+        steps, clips = self._allow("train.temporal_steps", step_s), self._allow("train.temporal_clips", clip_s)
+        if isinstance(most := self.fixed.get("train.max_steps"), int) and "train.temporal_steps" not in self.fixed:
+            steps = min(steps, most)
+        return StageBudget(steps, clips, steps * step_s + min(steps, clips) * clip_s)
 
     @cached_property
     def other_s(self) -> float:
@@ -117,7 +145,7 @@ class Schedule(Workload):
         machine = self.machine
         preparers = min(machine.cores, 8) ** SCALING if machine.device == "cpu" else machine.processes
         preparing = self._costs["preparing_s"] * self.data.videos * self.data.mean_length / preparers
-        alone = min(self.cases_alone, self.data.test * self.data.videos) * self._alone_s
+        alone = min(self.cases_alone, self.test_videos) * self._alone_s
         start = machine.planning_s + START_S * machine.slowness
         suggesting = TIME_SHARE * self.budget_s if self.data.unlabelled_videos else 0.0
         robustness = self.variants * self._variant_s + self._fitting_s + self.changed_cases * self._changed_s

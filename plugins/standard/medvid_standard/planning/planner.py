@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import math
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -121,34 +122,26 @@ def _describe_timing(request: PlanRequest, machine: Machine) -> Choice:
 def _describe_outlook(
     request: PlanRequest, candidates: Sequence[Candidate], chosen: Option, options: Sequence[Option]
 ) -> tuple[str, tuple[str, ...]]:
-    """Say which other network more patients or more time would bring, by planning for them.
+    """Say which other network more patients would allow, or more time would bring.
 
     Returns:
         A sentence for the choice of the network, or else a note if only the time keeps it from being pretrained.
     """
-    data, machine, own = chosen.schedule.data, chosen.schedule.machine, chosen.schedule.candidate.summary
-
-    def plan_again(data: Survey, machine: Machine) -> Candidate:
-        return rank_options(list_options(request, candidates, data, machine)[0])[0].schedule.candidate
-
-    def find_minutes(is_wanted: Callable[[Candidate], object], doublings: int) -> tuple[int, Candidate] | None:
-        budgets = (math.ceil(machine.minutes * factor * 2**n) for n in range(doublings) for factor in (1.5, 2))
-        others = ((minutes, plan_again(data, replace(machine, minutes=minutes))) for minutes in budgets)
-        return next((other for other in others if is_wanted(other[1])), None)
-
-    could_be_pretrained = any(each.schedule.candidate.weights and each.has_patients for each in options)
-    is_random = could_be_pretrained and not chosen.schedule.candidate.weights
-    if is_random and (found := find_minutes(lambda other: other.weights, 10)):
-        problem = f"train.minutes={machine.minutes:g} is too little for a pretrained network on these data"
-        return "", (f"{problem}: it needs about train.minutes={found[0]}",)
-    for least in sorted({each.least_patients for each in candidates}):
-        if least > chosen.patients:
-            factor = (least + 1) / chosen.patients
-            more = replace(data, patients=math.ceil(factor * data.patients), videos=math.ceil(factor * data.videos))
-            if (other := plan_again(more, machine)).least_patients == least and other.summary != own:
-                return f". With {least} training patients it would be {other.summary}", ()
-    found = find_minutes(lambda other: other.summary != own, 4)
-    return f". With train.minutes={found[0]} it would be {found[1].summary}" if found else "", ()
+    data, machine, own = chosen.schedule.data, chosen.schedule.machine, chosen.schedule.candidate
+    lacks_weights = not own.weights and any(each.schedule.candidate.weights and each.has_patients for each in options)
+    for better in options[: options.index(chosen)]:
+        if not lacks_weights and not better.has_patients and better.schedule.affordable:
+            other = better.schedule.candidate
+            return f". With {other.least_patients} training patients it could be {other.summary}", ()
+    for doublings, factor in itertools.product(range(10 if lacks_weights else 4), (1.5, 2)):
+        longer = replace(machine, minutes=math.ceil(machine.minutes * factor * 2**doublings))
+        other = rank_options(list_options(request, candidates, data, longer)[0])[0].schedule.candidate
+        if lacks_weights and other.weights:
+            problem = f"train.minutes={machine.minutes:g} is too little for a pretrained network on these data"
+            return "", (f"{problem}: it needs about train.minutes={longer.minutes}",)
+        if not lacks_weights and other.summary != own.summary:
+            return f". With train.minutes={longer.minutes} it would be {other.summary}", ()
+    return "", ()
 
 
 def _warn_of_limits(request: PlanRequest, chosen: Option, options: Sequence[Option]) -> Iterator[str]:

@@ -22,7 +22,6 @@ from medvid_core.tasks import masks_of, task_of
 from medvid_standard._adapting.anatomy import survey_anatomy
 from medvid_standard._adapting.appearance import Appearance, measure_video
 from medvid_standard._adapting.form import find_sector_direction
-from medvid_standard.planning._inspection import inspects_videos
 from medvid_standard.planning._timing import Timing
 from medvid_standard.planning.detail import Detail, measure_detail
 
@@ -217,7 +216,7 @@ def survey(draft: ResolvedConfig, folds: int = 0) -> Survey:
     seen = [case for case in cases if case.split != "test"] or cases
     rates = [case.fps for case in seen if case.fps]
     size, aspect = _shape(seen) or (config.clip.size, 1.0)
-    looks = masks_of(outputs) is not None or any(map(inspects_videos, draft.model.candidates))
+    looks = masks_of(outputs) is not None or any(candidate.inspect for candidate in draft.model.candidates)
     training = _select_drawn(_select_training_cases(draft, index, seen, folds)) if looks else ()
     step = getattr(config.preprocess.config, "stride", 1)  # a preprocessor may keep only every n-th frame
     lengths = sorted(math.ceil(case.frames / step) for case in seen)

@@ -318,7 +318,7 @@ def test_the_network_that_more_time_would_bring_is_the_one_that_it_brings(model)
         richer = planned(data, model=model, machine=replace(LAPTOP, minutes=int(minutes[1])))[0]
         assert reason(richer, "network").partition(". With ")[0] == minutes[2] != own
     else:
-        assert not outlook or outlook.startswith("50 training patients")
+        assert not outlook or outlook.startswith("50 training patients it could be")
 
 
 def test_fixed_clips_are_counted_for_each_video():
