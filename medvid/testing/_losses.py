@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from medvid.own._probing import copy_for_trial
+from medvid.testing.samples import without_labels
 from medvid_core.data.cases import Batch
 from medvid_core.losses.base import Loss
 from medvid_core.training._method import notify
@@ -64,6 +65,12 @@ class RepeatableLoss:
             layer.training = layer is network or any(True for _ in layer.children())
         torch.manual_seed(0)
         return dict(network({**batch, "video": batch["video"] * batch["frame_real"][..., None, None, None]}))
+
+
+def select_supervised(loss: Loss, sums: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
+    """Leave out parts that count something without annotation, such as a consistency, unless all parts do."""
+    counts = loss.counts(without_labels(batch))
+    return {part: value for part, value in sums.items() if not counts.get(part)} or dict(sums)
 
 
 def make_repeatable(loss: Loss, outputs: Mapping[str, Tensor], batch: Batch, network: nn.Module | None) -> Loss | None:

@@ -22,7 +22,7 @@ from medvid.system._compiling import announce_compiling
 from medvid.system._memory import peak_bytes
 from medvid.system._private import open_private_folder
 from medvid.system.devices import create_accelerator
-from medvid.training._trial_session import build_trial_session, isolate_session
+from medvid.training._trial_session import ENDLESS, build_trial_session, isolate_session
 from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.data.batches import collate, expand_batch, to_device
 from medvid_core.data.cases import Batch, Case
@@ -61,8 +61,7 @@ class TrialStep:
 
     def enter_last_stage(self) -> None:
         """Tell the network and the loss that the last step begins, which usually costs most."""
-        steps = max(1, self._alone.batches.last_step)
-        notify(self.session.listeners, "before_step", steps - 1, steps)
+        notify(self.session.listeners, "before_step", ENDLESS - 1, ENDLESS)
 
     def measure_bytes(self, load: Callable[[], Batch]) -> float:
         """Return the peak of what a micro-batch and its gradients take; infinite if the GPU runs out."""

@@ -30,6 +30,9 @@ from medvid_core.runtime.processes import Accelerator
 from medvid_core.runtime.progress import Progress
 from medvid_core.training.session import Session, State, Strategy
 
+ENDLESS = 10**9
+"""The steps that a trial claims its run to have. The true number is not yet known."""
+
 
 def build_trial_session(composed: ResolvedConfig, cases: Sequence[Case]) -> Session:
     """Return a session of this process alone, on a few cases and with random weights. It shows and records nothing."""
@@ -63,7 +66,7 @@ def build_trial_session(composed: ResolvedConfig, cases: Sequence[Case]) -> Sess
     if config.train.checkpointing:  # making the strategy turns it on
         registry.manager.hook.medvid_strategy(session=session)
     share = int(config.train.batch_size) // accelerator.num_processes
-    session.batches = dataclasses.replace(session.plan_batches(share, 0, 1), last_step=10**9)
+    session.batches = dataclasses.replace(session.plan_batches(share, 0, 1), last_step=ENDLESS)
     return session
 
 

@@ -13,7 +13,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from medvid.testing._losses import RepeatableLoss, make_repeatable
+from medvid.testing._losses import RepeatableLoss, make_repeatable, select_supervised
 from medvid.testing.samples import (
     ModelUnderTest,
     all_labelled,
@@ -61,16 +61,11 @@ class LossUnderTest:
         return loss
 
     def batch(self, present: int = FRAMES) -> Batch:
-        """Make two clips, which lack as many real frames as ``present`` lacks of `FRAMES`."""
+        """Make two clips. With ``present`` below `FRAMES`, their last frames are padding."""
         if self.model is None:
             return collate([make_sample(n, self.output, FRAMES, SIZE, present=present) for n in range(2)])
         frames = self.model.frames if self.model.spec.clip.fixed_frames else FRAMES
         return self.model.batch(2, frames, present=max(1, frames - FRAMES + present))
-
-    def select_supervised(self, sums: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Leave out parts that count something without annotation, such as a consistency, unless all parts do."""
-        counts = self.loss.counts(without_labels(self.batch()))
-        return {part: value for part, value in sums.items() if not counts.get(part)} or dict(sums)
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -204,7 +199,9 @@ def test_frames_without_annotation_do_not_count(under_test: LossUnderTest) -> No
         changed[~batch["mask_labelled"]] = 7.0
     _assert_close(loss.counts(batch), loss.counts(other), "counts with other masks")
     _assert_close(loss(outputs, batch), loss(outputs, other), "sums with other masks")
-    before, after = map(under_test.select_supervised, (loss(outputs, batch), loss({name: changed}, other)))
+    before, after = (
+        select_supervised(loss, sums, batch) for sums in (loss(outputs, batch), loss({name: changed}, other))
+    )
     _assert_close(before, after, "sums with other masks")
 
 
@@ -218,7 +215,7 @@ def test_unlabelled_pixels_do_not_count(under_test: LossUnderTest) -> None:
     outputs = random_outputs(under_test.output, batch)
     unknown = (batch["mask"] == UNLABELLED).unsqueeze(2)
     changed = torch.where(unknown, -outputs[name], outputs[name])
-    before, after = (under_test.select_supervised(loss(each, batch)) for each in (outputs, {name: changed}))
+    before, after = (select_supervised(loss, loss(each, batch), batch) for each in (outputs, {name: changed}))
     _assert_close(before, after, "sums with other predictions there")
 
 

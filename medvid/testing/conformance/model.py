@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fnmatch
+import warnings
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -12,7 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
-from medvid.testing._losses import STEPS, make_repeatable
+from medvid.testing._losses import STEPS, make_repeatable, select_supervised
 from medvid.testing.samples import ModelUnderTest, all_labelled, pick, random_outputs, run, with_other_padding
 from medvid.testing.subject import outputs_of, subject_of
 from medvid.testing.worker import RunElsewhere
@@ -20,7 +21,7 @@ from medvid.training.optimizer import freeze
 from medvid_core.config.resolved import get_preset_settings
 from medvid_core.contract import check_logits
 from medvid_core.data.cases import Batch
-from medvid_core.errors import ConfigError
+from medvid_core.errors import ConfigError, few
 from medvid_core.inference.windows import stream_step
 from medvid_core.models.build import build_model, describe, load_model, save_model
 from medvid_core.models.info import ModelInfo
@@ -118,23 +119,23 @@ def test_initialisation_is_seeded(model: ModelUnderTest) -> None:
 
 
 def test_gradients_arrive(model: ModelUnderTest) -> None:
-    """Gradients are finite, and reach all that is trained, unless unused_parameters or stages explain it."""
+    """Gradients are finite, and reach all that is trained and not among the unused_parameters."""
     network, batch = model.build().train(), model.batch()
-    notify([network], "before_step", STEPS - 1, STEPS)
-    parameters = dict(network.named_parameters())
-    patterns = ("*",) if has_stages(network) else model.spec.unused_parameters
+    parameters, patterns = dict(network.named_parameters()), model.spec.unused_parameters
     declared = {name for name in parameters if any(fnmatch.fnmatchcase(name, pattern) for pattern in patterns)}
-    undeclared: list[str] = []
-    for seed in range(3):  # dropped paths and layers differ
-        torch.manual_seed(seed)
+    for step in (STEPS - 1, 0, STEPS // 2):  # stages, dropped paths and layers differ
+        notify([network], "before_step", step, STEPS)
+        torch.manual_seed(step)
         outputs = [value for value in tree_leaves(network(batch)) if torch.is_tensor(value) and value.requires_grad]
-        assert outputs, "no output has a gradient in the last step of training: leave out detach() and no_grad()"
+        assert outputs, f"no output has a gradient in step {step} of {STEPS}: leave out detach() and no_grad()"
         torch.autograd.backward(torch.stack([(value * torch.rand_like(value)).sum() for value in outputs]).sum())
         without = {name for name, parameter in parameters.items() if parameter.requires_grad and parameter.grad is None}
-        undeclared = sorted(without - declared)
-        if not undeclared:
+        if without <= declared:
             break
-    assert not undeclared, f"no gradient reaches {', '.join(undeclared[:5])}: use them or name them unused_parameters"
+    else:
+        problem = f"no gradient reaches {few(sorted(without - declared))}: use them or name them unused_parameters"
+        assert has_stages(network), problem
+        warnings.warn(problem, stacklevel=1)  # they may belong to a stage that was not tried
     bad = [name for name, weight in parameters.items() if weight.grad is not None and not weight.grad.isfinite().all()]
     assert not bad, f"the gradient of {', '.join(bad[:5])} is not finite"
 
@@ -247,7 +248,7 @@ def _assert_logits(output: OutputSpec, outputs: Mapping[str, Tensor]) -> None:
 
 
 def test_overfits_two_clips(model: ModelUnderTest) -> None:
-    """Trained on two clips, a part of the recipe's loss falls by half in 60 steps of Adam; and outputs are logits."""
+    """On two clips, a supervised part of the recipe's loss halves in 60 steps of Adam; and outputs are logits."""
     loss = model.loss(_loss_spec(model))
     network, batch = model.build().train(), model.batch(2)
     lr = float(get_preset_settings(model.spec, "tiny").get("optimizer.lr", OVERFIT_LR))
@@ -262,7 +263,7 @@ def test_overfits_two_clips(model: ModelUnderTest) -> None:
         parts = {part: value / max(1, float(counts[part])) for part, value in loss(outputs, batch).items()}
         if not step:
             check_logits([model.output], outputs)
-            first = {part: value.item() for part, value in parts.items()}
+            first = {part: value.item() for part, value in select_supervised(loss, parts, batch).items()}
         values.append((value := torch.stack(list(parts.values())).sum()).item())
         if any(first.get(part, 0) > 0 and parts[part] <= first[part] / 2 for part in parts):
             _assert_logits(model.output, outputs)
