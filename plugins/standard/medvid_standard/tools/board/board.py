@@ -180,6 +180,8 @@ def _trained(
 
 def _written(answered: Mapping[str, Comparison], tables: Sequence[Table], notes: Sequence[str], out: Path) -> str:
     """Write ``board.md``; return its text."""
+    variants = {each.variant: None for found in answered.values() for each in found.entries if each.variant}
+    notes = [*notes, *(f"One network is {variant}." for variant in variants)]
     text = as_markdown("The board", notes, [_overview(answered), *tables] if len(answered) > 1 else tables)
     write_text(out / "board.md", text)
     return text
