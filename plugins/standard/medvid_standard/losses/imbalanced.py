@@ -19,7 +19,7 @@ from medvid_core.errors import ConfigError
 from medvid_core.losses import segmentation_output
 from medvid_core.specs import OutputSpec
 from medvid_standard.losses.config import BoundaryCEConfig, FocalConfig, FocalTverskyConfig, RecallConfig, TverskyConfig
-from medvid_standard.losses.segmentation import at_least_float32
+from medvid_standard.losses.segmentation import Weighted, at_least_float32
 
 _FOCAL_EPS = 1e-6
 """Added to probabilities inside a logarithm, as in the published code."""
@@ -162,19 +162,12 @@ class Tversky:
         return {"tversky": ((1 - index).mean(1) * frames.valid.flatten(1).amax(1)).sum()}
 
 
-class FocalTversky:
+class FocalTversky(Weighted):
     """A weighted sum of the focal and the Tversky loss."""
 
     def __init__(self, config: FocalTverskyConfig, output: OutputSpec) -> None:
-        self.terms = ((config.focal_weight, Focal(config, output)), (config.tversky_weight, Tversky(config, output)))
-
-    def counts(self, batch: Batch) -> dict[str, Tensor]:
-        """Return the counts of both parts."""
-        return {name: count for _, loss in self.terms for name, count in loss.counts(batch).items()}
-
-    def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
-        """Return the weighted sums of both parts."""
-        return {name: weight * total for weight, loss in self.terms for name, total in loss(outputs, batch).items()}
+        focal, tversky = Focal(config, output), Tversky(config, output)
+        super().__init__((config.focal_weight, focal), (config.tversky_weight, tversky))
 
 
 class Recall:

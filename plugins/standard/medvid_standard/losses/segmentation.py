@@ -11,7 +11,7 @@ from torch import Tensor
 from medvid_core import send
 from medvid_core.data import UNLABELLED, Batch
 from medvid_core.errors import ConfigError
-from medvid_core.losses import segmentation_output
+from medvid_core.losses import Loss, segmentation_output
 from medvid_core.specs import OutputSpec
 from medvid_standard.losses.config import CrossEntropyConfig, DiceCEConfig, DiceConfig
 
@@ -107,7 +107,7 @@ class Dice:
 class Weighted:
     """A weighted sum of losses."""
 
-    def __init__(self, *terms: tuple[float, CrossEntropy | Dice]) -> None:
+    def __init__(self, *terms: tuple[float, Loss]) -> None:
         self.terms = terms
 
     def counts(self, batch: Batch) -> dict[str, Tensor]:
