@@ -86,7 +86,7 @@ def probe(path: str) -> CineInfo:
         DataError: if the file is missing, is not a DICOM file, holds no pixels, is truncated, or is compressed in a way
             that nothing installed can read.
     """
-    found = _header(*_signature(path), key_fingerprint())
+    found = _header(*stat_dicom(path), key_fingerprint())
     if isinstance(found.info, str):
         raise DataError(found.info)
     return found.info
@@ -101,7 +101,7 @@ def layout(path: str) -> tuple[Frame, ...]:
     Raises:
         DataError: if the file is missing or its header is damaged.
     """
-    return _header(*_signature(path), key_fingerprint()).frames
+    return _header(*stat_dicom(path), key_fingerprint()).frames
 
 
 def stored_frames(path: str) -> tuple[Frame, ...]:
@@ -121,7 +121,7 @@ def stored_frames(path: str) -> tuple[Frame, ...]:
 def is_segmentation(path: str) -> bool:
     """Whether a file is a DICOM Segmentation; not if its header cannot be read."""
     try:
-        return _header(*_signature(path), key_fingerprint()).segmentation
+        return _header(*stat_dicom(path), key_fingerprint()).segmentation
     except DataError:
         return False
 
@@ -202,7 +202,7 @@ def size(path: str) -> tuple[int, int]:
         DataError: if the file is missing or not an image.
     """
     with _reading(path):
-        dataset, _ = _parsed(*_signature(path))
+        dataset, _ = _parsed(*stat_dicom(path))
         return int(dataset.Rows), int(dataset.Columns)
 
 
@@ -266,7 +266,7 @@ def marks(paths: Sequence[str]) -> Marks | None:
     Raises:
         DataError: a file cannot be read; or text cannot be told from tissue, as in a screenshot.
     """
-    return _marks(*(_signature(paths[number]) for number in looked_at(len(paths))))
+    return _marks(*(stat_dicom(paths[number]) for number in looked_at(len(paths))))
 
 
 @functools.lru_cache(maxsize=65536)  # about a kilobyte each
@@ -317,7 +317,7 @@ def window(paths: Sequence[str], stored: Sequence[int] = ()) -> Window | None:
     Raises:
         DataError: if a file is missing or damaged.
     """
-    return _window(_signature(paths[0]), tuple(paths), tuple(stored))
+    return _window(stat_dicom(paths[0]), tuple(paths), tuple(stored))
 
 
 @functools.lru_cache(maxsize=256)
@@ -326,7 +326,7 @@ def _window(first: Signature, paths: tuple[str, ...], stored: tuple[int, ...]) -
         dataset, _ = _parsed(*first)
         described = range(len(dataset.get("PerFrameFunctionalGroupsSequence") or ()))
         frames = zip(paths, stored, strict=True) if stored else ((paths[0], number) for number in described)
-        rescales = (header.rescale(header.of_frame(_parsed(*_signature(path))[0], number)) for path, number in frames)
+        rescales = (header.rescale(header.of_frame(_parsed(*stat_dicom(path))[0], number)) for path, number in frames)
         found = cine_window(dataset, stored[0] if stored else 0, rescales)
         if found is None and needs_window(dataset):
             every = zip(paths, stored, strict=True) if stored else ((paths[0], n) for n in range(_frames(dataset)))
@@ -338,7 +338,7 @@ def _measure_window(frames: Iterable[tuple[str, int]]) -> Window:
     """Return a window from the lowest to the highest value of these frames, each given as its file and number."""
     low, high = np.inf, -np.inf
     for path, own in itertools.groupby(frames, key=lambda frame: frame[0]):
-        dataset, start = _parsed(*_signature(path))
+        dataset, start = _parsed(*stat_dicom(path))
         numbers = sorted({number for _, number in own})
         for number, pixels in zip(numbers, decode(path, start, dataset, numbers, _of(path)), strict=True):
             values = rescale_frame(pixels, dataset, number)
@@ -349,7 +349,7 @@ def _measure_window(frames: Iterable[tuple[str, int]]) -> Window:
 def is_deep(path: str) -> bool:
     """Whether a file holds grey values that need a window, and no text to hide. DataError: it cannot be read."""
     with _reading(path):
-        dataset, _ = _parsed(*_signature(path))
+        dataset, _ = _parsed(*stat_dicom(path))
         is_grey = str(dataset.PhotometricInterpretation).startswith("MONOCHROME")
         is_screenshot = _frames(dataset) == 1 and header.is_screenshot(dataset)
         return is_grey and not (is_shown_as_stored(dataset) or header.is_ultrasound(dataset) or is_screenshot)
@@ -358,7 +358,7 @@ def is_deep(path: str) -> bool:
 def read_values(path: str, frame: int) -> Array:
     """Read a grey frame before any window, float [H,W], with larger values brighter. DataError: it is damaged."""
     with _reading(path):
-        dataset, start = _parsed(*_signature(path))
+        dataset, start = _parsed(*stat_dicom(path))
         (pixels,) = decode(path, start, dataset, [frame], _of(path))
         values = rescale_frame(pixels, dataset, frame).astype(float)
         return -values if dataset.PhotometricInterpretation == "MONOCHROME1" else values
@@ -386,7 +386,7 @@ def _gather(path: str, frames: Sequence[int], raw: bool, grey: Window | None = N
         places.setdefault(number, []).append(position)
     out: Array | None = None
     with _reading(path):
-        dataset, start = _parsed(*_signature(path))
+        dataset, start = _parsed(*stat_dicom(path))
         check_range("a DICOM file", wanted, _frames(dataset))
         convert = None if raw else converter(dataset, _of(path), grey)
         for number, pixels in zip(wanted, decode(path, start, dataset, wanted, _of(path)), strict=True):
@@ -464,7 +464,8 @@ def _reading(path: str) -> Iterator[None]:
         ) from None
 
 
-def _signature(path: str) -> Signature:
+def stat_dicom(path: str) -> Signature:
+    """Return the signature of a file. DataError: it does not exist; the message does not name it."""
     try:
         return signature(path, "DICOM file")
     except DataError as error:
@@ -482,7 +483,7 @@ def raise_if_out_of_reach(error: BaseException | None) -> None:
 
 def _of(path: str) -> str:
     """Tell a file from the others of its case without naming it."""
-    return f"of {_signature(path)[1]:,} bytes"
+    return f"of {stat_dicom(path)[1]:,} bytes"
 
 
 def _found_syntax(dataset: Dataset) -> UID:

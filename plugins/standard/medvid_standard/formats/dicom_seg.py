@@ -15,7 +15,7 @@ import numpy as np
 
 from medvid.cohort import key_fingerprint, pseudonym
 from medvid_core.arrays import Array
-from medvid_core.data import Signature, signature
+from medvid_core.data import Signature
 from medvid_core.errors import DataError
 from medvid_standard.formats import dicom, dicom_frames
 from medvid_standard.formats.dicom_header import numbers
@@ -107,7 +107,7 @@ def header(path: str) -> Segmentation:
     Raises:
         DataError: it is damaged, does not describe its frames, or exceeds the limits.
     """
-    return _header(_signature(path), key_fingerprint())
+    return _header(dicom.stat_dicom(path), key_fingerprint())
 
 
 @functools.lru_cache(maxsize=1024)
@@ -202,7 +202,7 @@ def read_layers(path: str, frames: Sequence[int]) -> Iterator[Array]:
         yield from (_bits(stored, frame, found.size) for frame in frames)
         return
     with _guarded():
-        dataset = _whole(_signature(path))
+        dataset = _whole(dicom.stat_dicom(path))
         if dataset.BitsAllocated == 1 and not dataset.file_meta.TransferSyntaxUID.is_encapsulated:
             layers = [_bits(np.frombuffer(dataset.PixelData, np.uint8), frame, found.size) for frame in frames]
         else:
@@ -236,11 +236,3 @@ def _guarded() -> Iterator[None]:
     except Exception as error:  # pydicom raises nearly anything on damaged data, and quotes values
         dicom.raise_if_out_of_reach(error)
         raise DataError(_DAMAGED) from None
-
-
-def _signature(path: str) -> Signature:
-    try:
-        return signature(path, "DICOM file")
-    except DataError as error:
-        dicom.raise_if_out_of_reach(error.__cause__)
-        raise DataError("The DICOM file does not exist. Restore it, or remove its case from the data.") from None
