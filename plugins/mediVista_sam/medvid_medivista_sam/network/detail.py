@@ -8,6 +8,7 @@ from torch import Tensor, nn
 
 from medvid_medivista_sam.network.attention import Clip
 from medvid_medivista_sam.network.branch import conv_block, silent
+from medvid_standard.layers import resized
 
 FULL, HALF = 16, 32
 """The channels at full and at half resolution."""
@@ -61,15 +62,11 @@ class DetailPath(nn.Module):
 
     def forward(self, frames: Tensor, logits: Tensor, clip: Clip) -> Tensor:
         """Frames [M,C,H,W] and logits [M,K,H,W] -> logits [M,K,H,W]."""
-        surroundings = _resize(F.avg_pool2d(frames, NEIGHBOURHOOD), frames)
+        surroundings = resized(F.avg_pool2d(frames, NEIGHBOURHOOD), frames)
         full = self.full(frames - surroundings).contiguous(memory_format=torch.channels_last)
         half = self.half_size(full)
         if self.attention is not None:
             full, half = (attend(x, clip) for attend, x in zip(self.attention, (full, half), strict=True))
-        half = self.up(half + self.context(_resize(logits, half).tanh()))
-        correction: Tensor = self.merge(full + _resize(half, full))
+        half = self.up(half + self.context(resized(logits, half).tanh()))
+        correction: Tensor = self.merge(full + resized(half, full))
         return logits + correction
-
-
-def _resize(x: Tensor, like: Tensor) -> Tensor:
-    return F.interpolate(x, like.shape[2:], mode="bilinear", align_corners=False)

@@ -148,7 +148,8 @@ def pair(
         remedy = f"number the masks from {1 if shift > 0 else 0}, as the frames are" if shift else "remove these masks"
         raise DataError(
             f"{where}: {len(stray)} of {len(masks)} masks match none of the {len(frames)} frames, first "
-            f"{_names(stray)}. Give mask and frame files the same names (except the ending), or {remedy}."
+            f"{few([path.name for path in stray], 3)}. Give mask and frame files the same names (except the ending), "
+            f"or {remedy}."
         )
     paired = tuple(str(mask_of[key]) if key in mask_of else "" for key in frame_of)
     if not sparse and "" in paired:
@@ -209,11 +210,6 @@ def _shift(frames: Sequence[Path], masks: Sequence[Path]) -> int:
         return 0
     shift = min(ours) - min(theirs)
     return shift if {number + shift for number in theirs} <= ours else 0
-
-
-def _names(paths: Sequence[Path], most: int = 3) -> str:
-    """The first few file names."""
-    return ", ".join(path.name for path in paths[:most]) + (", …" if len(paths) > most else "")
 
 
 def labelled_frames(masks: Sequence[str]) -> tuple[int, ...] | None:

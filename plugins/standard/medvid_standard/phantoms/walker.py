@@ -20,6 +20,8 @@ from dataclasses import dataclass, replace
 import numpy as np
 import numpy.typing as npt
 
+from medvid_standard.phantoms.heart import smooth
+
 Doubles = npt.NDArray[np.float64]
 Joints = dict[str, Doubles]
 
@@ -87,11 +89,6 @@ class Style:
         return _pelvis(self.reach).stride
 
 
-def _smooth(u: Doubles) -> Doubles:
-    u = np.clip(u, 0.0, 1.0)
-    return np.asarray(u * u * (3.0 - 2.0 * u))
-
-
 def leg_angles(phase: Doubles, reach: float = 1.0) -> tuple[Doubles, Doubles, Doubles]:
     """Hip flexion, knee flexion and ankle dorsiflexion in degrees, according to the curves."""
     knee = np.maximum(_KNEE.mean + _KNEE.swing(phase), 0.0)
@@ -149,7 +146,7 @@ def _pelvis(reach: float) -> _Pelvis:
     hanging, tilt = _hanging_leg(phase, reach)
     carried = _rolling_ankle(tilt) - hanging  # hips, relative to the foothold
     half = _SAMPLES // 2
-    weight = _smooth(phase[:half] / DOUBLE)
+    weight = smooth(phase[:half] / DOUBLE)
     speed = np.gradient(carried[:, 0]) * _SAMPLES
     bearing = weight * speed[:half] + (1 - weight) * speed[half:]
     stride = float(bearing.mean())
@@ -197,11 +194,11 @@ def _leg(phase: Doubles, reach: float, hips: Doubles, late: float = 0.0) -> Join
         free, foot = _hanging_leg(moment % 1.0, reach)
         stands = _rolling_ankle(foot)[0] + [pelvis.foothold + ahead, 0.0]
         errors.append(stands - _hips(pelvis.place(moment), moment)[0] - free[0])
-    share = _smooth((within - STANCE) / (1.0 - STANCE))[:, None]
+    share = smooth((within - STANCE) / (1.0 - STANCE))[:, None]
     swung = hips + hanging + errors[0] * (1.0 - share) + errors[1] * share
     swung[:, 1] += _CLEARANCE * np.sin(np.pi * np.clip((within - STANCE) / (1.0 - STANCE), 0.0, 1.0))
     in_swing = within >= STANCE
-    toes = np.where(in_swing, tilt * _smooth((within - STANCE) / 0.12), np.maximum(tilt, 0.0))
+    toes = np.where(in_swing, tilt * smooth((within - STANCE) / 0.12), np.maximum(tilt, 0.0))
     ball = _turned(BALL, -ANKLE, tilt)
     tip = ball + TOE * np.stack([np.cos(toes), np.sin(toes)], -1)
     heel = _turned(-HEEL_BACK, -ANKLE, tilt)

@@ -21,7 +21,7 @@ from typing import Any
 
 from medvid_core.data import plain
 from medvid_core.errors import CacheError, ConfigError, DataError, UnavailableError
-from medvid_core.io import NoLocksError, locked, parse_json, whole
+from medvid_core.io import NoLocksError, locked, parse_json, write_text
 
 _RECORD = "entry.json"
 _YOUNG_NS = 2_000_000_000
@@ -268,8 +268,7 @@ def _write(path: Path, content: Mapping[str, Any]) -> None:
     """Write JSON atomically; failure is ignored, since it only costs time."""
     with suppress(OSError):
         path.parent.mkdir(parents=True, exist_ok=True)
-        with whole(path) as temporary:
-            temporary.write_text(json.dumps(content), "utf-8")
+        write_text(path, json.dumps(content))
 
 
 def _sync(path: Path) -> None:

@@ -6,9 +6,9 @@ from itertools import pairwise
 from typing import cast
 
 import torch
-import torch.nn.functional as F
 from torch import Tensor, nn
 
+from medvid_standard.layers import resized
 from medvid_vivim.network.segformer import EPS
 
 LEVELS = 4
@@ -99,7 +99,7 @@ class Outlines(nn.Module):
         """
         features = self.merge(fused, details)
         sharper = self.heads["frame"](features)
-        logits = (_resized(coarse, details) + sharper).contiguous()
+        logits = (resized(coarse, details) + sharper).contiguous()
         masks = logits.sigmoid() if logits.shape[1] == 1 else logits.softmax(1)
         maps = torch.cat([masks, _FEATURE_GAIN * features.contiguous()], 1)
         motion = self.motion(torch.unflatten(maps, 0, real.shape), real)
@@ -117,7 +117,7 @@ class Merge(nn.Module):
 
     def forward(self, coarse: Tensor, fine: Tensor) -> Tensor:
         """[M,C',h',w'] and [M,C,h,w] -> [M,C,h,w]."""
-        return cast(Tensor, self.join(fine + _resized(self.narrow(coarse), fine)))
+        return cast(Tensor, self.join(fine + resized(self.narrow(coarse), fine)))
 
 
 class InstanceNorm(nn.GroupNorm):
@@ -152,10 +152,6 @@ def add_to_frames(frames: Tensor, clips: Tensor) -> Tensor:
 
 def _channels_last(x: Tensor) -> Tensor:
     return x.contiguous(memory_format=torch.channels_last)
-
-
-def _resized(x: Tensor, like: Tensor) -> Tensor:
-    return F.interpolate(x, size=like.shape[2:], mode="bilinear", align_corners=False)
 
 
 def _halving(inputs: int, outputs: int) -> nn.Module:
