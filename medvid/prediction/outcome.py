@@ -128,8 +128,8 @@ class Prediction:
     @property
     def doubtful_frames(self) -> list[int]:
         """The frames in which the mask of some class should not be trusted."""
-        doubts = tabulate_quality(self.quality, list(self.areas)).get("doubt", ())
-        return [frame for frame, doubt in enumerate(doubts) if doubt]
+        estimates = self.quality.classes if self.quality else ()
+        return sorted({frame for each in estimates for frame, doubt in enumerate(each.doubts) if doubt})
 
     def _collect_curves(self) -> dict[str, Mapping[str, Floats]]:
         """Return the label of each axis over time, with its curves by name."""
