@@ -47,15 +47,12 @@ class FunctionLoss:
         if self.module is not None and any(weight.requires_grad for weight in self.module.parameters()):
             refuse_lazy_layers(self.module, "loss")
             self.function = copy_module(self.module)  # so that every fold begins alike
+        self.__wrapped__ = self.function
         if not self.takes_batch and (len(outputs) > 1 or self.output.task not in _PLAIN_TASKS):
             raise ConfigError(
                 f"For {' and '.join(output.task for output in outputs)}, write your loss with the arguments (outputs, "
                 f"batch). One of (logits, target) suits a single output of {', '.join(_PLAIN_TASKS)}."
             )
-
-    @property
-    def __wrapped__(self) -> Any:
-        return self.function
 
     @property
     def module(self) -> nn.Module | None:
@@ -66,7 +63,7 @@ class FunctionLoss:
     def copy(self) -> FunctionLoss:
         """Return a loss that shares no state with this one."""
         other = copy.copy(self)
-        other.function = copy_for_trial(self.function)
+        other.function = other.__wrapped__ = copy_for_trial(self.function)
         return other
 
     def counts(self, batch: Batch) -> dict[str, Tensor]:
