@@ -26,7 +26,7 @@ def medvid_readers() -> list[ReaderSpec]:
             name="video",
             suffixes=(*files, *streams),
             module="medvid.media.video",
-            card=Card(summary="Whatever FFmpeg decodes.", code_license="Apache-2.0"),
+            card=Card(summary="Video files, which FFmpeg decodes.", code_license="Apache-2.0"),
         )
     ]
 

@@ -273,7 +273,11 @@ def _repeated(config_file: Path, needs_weights: bool) -> Plan:
             f"Name the weights to start from with --weights NAME, or --weights random: {config_file} is of a planned "
             f"run, and the {StoredRun.RECORD} that names its weights is not beside it."
         )
-    return Plan((Choice("settings", f"those of {config_file}"),), before.weights)
+    plan = Plan((Choice("settings", f"those of {config_file}"),), before.weights)
+    if needs_weights and not before.weights and StoredRun(config_file.parent).training_record.get("begun_from"):
+        note = "the earlier run began from weights that you gave, and this one begins from random ones"
+        return replace(plan, notes=(f"{note}. To repeat that run, give its --weights again",))
+    return plan
 
 
 def _plan_of(run: Path) -> Plan | None:

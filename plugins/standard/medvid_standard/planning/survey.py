@@ -247,7 +247,7 @@ def survey(draft: ResolvedConfig, folds: int = 0) -> Survey:
         aspect=aspect,
         prepared=config.prepares_videos,
         compressed=seen[0].streams["video"].reader == "video",
-        smallest=_smallest(seen, outputs),
+        smallest=_smallest(training or seen, outputs),
         counts=_counts(seen, outputs),
         detail=measure_detail(training, size) if masks_of(outputs) else None,
         longest=lengths[-1],

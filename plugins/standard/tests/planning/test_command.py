@@ -90,6 +90,10 @@ def test_a_planned_run_starts_from_its_weights_and_can_be_repeated(medvid, refus
     medvid("--config", run / "config.yaml", "--out", again)
     torch.testing.assert_close(load_model(again).state_dict(), trained, rtol=0, atol=0)
     assert json.loads((again / "run.json").read_text("utf-8"))["plan"]["weights"] == "resnet18"
+    assert "give its --weights again" not in capsys.readouterr().err
+    (again / "run.json").write_text(json.dumps(record | {"plan": record["plan"] | {"weights": ""}}), "utf-8")
+    medvid("--config", again / "config.yaml", "--out", tmp_path / "third")
+    assert "begins from random ones. To repeat that run, give its --weights again" in capsys.readouterr().err
     (tmp_path / "copy.yaml").write_text((run / "config.yaml").read_text("utf-8"))
     assert refused("--config", tmp_path / "copy.yaml").startswith("Name the weights to start from")
     medvid("evaluate", run, "--out", tmp_path / "scores")

@@ -402,7 +402,9 @@ def _notes(
     notes += [f"{name} has no result per patient: {reason}." for name, reason in left_out.items()]
     for number, missing in lacking(folds, divided.contents, "test").items():
         if number < len(runs):
-            notes.append(f"Fold {number}: no test case holds {', '.join(missing)}; its own values leave that out.")
+            notes.append(
+                f"Fold {number}: no test case holds {', '.join(missing)}; its own values say nothing about that."
+            )
     for number, run in enumerate(runs):
         if remark := own_alarms(pooled.metrics, run.info.outputs, run.record.get("alarm_thresholds") or {}, "test"):
             notes.append(f"Fold {number}: {remark}.")

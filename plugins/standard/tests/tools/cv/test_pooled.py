@@ -219,7 +219,7 @@ def test_what_was_left_out_and_noted_is_told(tmp_path):
     notes = pool(runs, Divided(folds, contents, lost), tmp_path, 100).notes
     assert "3 case(s) are left out (2 × gait: healthy): they cannot be used, e.g. 'lost': no person is seen." in notes
     assert "All folds: patient names 4 for 9 cases." in notes
-    assert "Fold 0: no test case holds gait: ill; its own values leave that out." in notes
+    assert "Fold 0: no test case holds gait: ill; its own values say nothing about that." in notes
     assert not any("only of fold" in note for note in notes)
 
 
