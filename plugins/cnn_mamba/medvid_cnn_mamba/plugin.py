@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import partial
 
 from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import Card, ClipSpec, ModelSpec, Settings
@@ -142,16 +141,19 @@ def medvid_models() -> list[ModelSpec]:
 
 def _models() -> list[ModelSpec]:
     network, config = "medvid_cnn_mamba.network", "medvid_cnn_mamba.config"
-    declare = partial(ModelSpec, tasks=_TASKS, clip=_CLIP, recipe=_RECIPE)
-    declare_with_encoder = partial(declare, shard_units=_BLOCKS, importers=_IMPORTERS)
     return [
-        declare_with_encoder(
+        ModelSpec(
             name="cnn-mamba",
+            tasks=_TASKS,
             build=f"{network}:build_cnn_mamba",
             config=f"{config}:CNNMambaConfig",
             variant="medvid_cnn_mamba.candidates:describe_variant",
             presets=_presets(layers=2),
             streaming=True,
+            shard_units=_BLOCKS,
+            clip=_CLIP,
+            recipe=_RECIPE,
+            importers=_IMPORTERS,
             card=Card(
                 summary=(
                     "An image network on each frame, optionally a second one on the changes between frames, and Mamba "
@@ -164,45 +166,65 @@ def _models() -> list[ModelSpec]:
                 reproduced="nothing: there is nothing published to reproduce",
             ),
         ),
-        declare_with_encoder(
+        ModelSpec(
             name="cnn",
+            tasks=_TASKS,
             build=f"{network}:build_cnn",
             config=f"{config}:CNNConfig",
             presets=_presets(),
             streaming=True,
+            shard_units=_BLOCKS,
+            clip=_CLIP,
+            recipe=_RECIPE,
+            importers=_IMPORTERS,
             card=Card(
                 summary="An image network on each frame and the mean over frames: a baseline that ignores frame order.",
                 code_license="Apache-2.0",
             ),
         ),
-        declare_with_encoder(
+        ModelSpec(
             name="cnn-gru",
+            tasks=_TASKS,
             build=f"{network}:build_cnn_gru",
             config=f"{config}:CNNGRUConfig",
             presets=_presets(layers=1),
             streaming=True,
+            shard_units=_BLOCKS,
+            clip=_CLIP,
+            recipe=_RECIPE,
+            importers=_IMPORTERS,
             card=Card(
                 summary="An image network on each frame and gated recurrent units over the sequence.",
                 paper="Cho et al., EMNLP 2014",
                 code_license="Apache-2.0",
             ),
         ),
-        declare_with_encoder(
+        ModelSpec(
             name="cnn-transformer",
+            tasks=_TASKS,
             build=f"{network}:build_cnn_transformer",
             config=f"{config}:CNNTransformerConfig",
             presets=_presets(layers=2, heads=4),
+            shard_units=_BLOCKS,
+            clip=_CLIP,
+            recipe=_RECIPE,
+            importers=_IMPORTERS,
             card=Card(
                 summary="An image network on each frame and a Transformer encoder over the sequence.",
                 paper="Vaswani et al., NeurIPS 2017",
                 code_license="Apache-2.0",
             ),
         ),
-        declare_with_encoder(
+        ModelSpec(
             name="cnn-tcn",
+            tasks=_TASKS,
             build=f"{network}:build_cnn_tcn",
             config=f"{config}:CNNTCNConfig",
             presets=_presets(layers=6, stages=2, stage_width=32),
+            shard_units=_BLOCKS,
+            clip=_CLIP,
+            recipe=_RECIPE,
+            importers=_IMPORTERS,
             card=Card(
                 summary=(
                     "An image network on each frame and temporal convolutions in several stages, each of which "
@@ -212,7 +234,7 @@ def _models() -> list[ModelSpec]:
                 code_license="Apache-2.0",
             ),
         ),
-        declare(
+        ModelSpec(
             name="r2plus1d",
             tasks=_CLIP_TASKS,
             build=f"{network}:build_r2plus1d",
@@ -222,6 +244,8 @@ def _models() -> list[ModelSpec]:
                 "echonet": _ECHONET,
             },
             shard_units=_BLOCKS,
+            clip=_CLIP,
+            recipe=_RECIPE,
             importers={
                 "kinetics": "medvid_cnn_mamba.importer:import_kinetics",
                 "echonet": "medvid_cnn_mamba.importer:import_echonet",
@@ -233,11 +257,14 @@ def _models() -> list[ModelSpec]:
                 code_license="Apache-2.0",
             ),
         ),
-        declare(
+        ModelSpec(
             name="snn",
+            tasks=_TASKS,
             build=f"{network}:build_snn",
             config=f"{config}:SNNConfig",
             presets=_without_encoder(_TINY_SPIKING, _SMALL_SPIKING),
+            clip=_CLIP,
+            recipe=_RECIPE,
             streaming=True,
             card=Card(
                 summary="Spiking network: leaky integrate-and-fire neurons, with one time step per frame.",
@@ -245,11 +272,14 @@ def _models() -> list[ModelSpec]:
                 code_license="Apache-2.0",
             ),
         ),
-        declare(
+        ModelSpec(
             name="cnn-snn",
+            tasks=_TASKS,
             build=f"{network}:build_cnn_snn",
             config=f"{config}:CNNSNNConfig",
             presets=_without_encoder(_TINY_SPIKING, _SMALL_SPIKING),
+            clip=_CLIP,
+            recipe=_RECIPE,
             streaming=True,
             card=Card(
                 summary="Hybrid: non-spiking (analog) convolutions on each frame, followed by spiking layers.",

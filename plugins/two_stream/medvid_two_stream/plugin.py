@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import partial
 
 from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import Candidate, Card, ClipSpec, LossSpec, ModelSpec, PreprocessorSpec, Settings
@@ -161,18 +160,10 @@ def medvid_models() -> list[ModelSpec]:
     """The two-stream network and its baselines."""
     network, config = "medvid_two_stream.network", "medvid_two_stream.config"
     published = replace(_candidates(2, {})[0], sides=(64, 96, 128, 160, 192, 224), is_published=True)
-    declare = partial(
-        ModelSpec,
-        tasks=("classification",),
-        clip=_CLIP,
-        inherits_clips=False,
-        recipe=_RECIPE,
-        embedded=_EMBEDDED,
-        implies=f"{config}:implies",
-    )
     return [
-        declare(
+        ModelSpec(
             name="two-stream",
+            tasks=("classification",),
             build=f"{network}:build_two_stream",
             config=f"{config}:TwoStreamConfig",
             presets={**_SLOW_PRESETS, "original": _ORIGINAL},
@@ -183,7 +174,12 @@ def medvid_models() -> list[ModelSpec]:
                 replace(published, summary="the published network, from random weights", weights=""),
             ),
             variant=f"{config}:describe_variant",
+            clip=_CLIP,
+            inherits_clips=False,
             streams=f"{config}:two_stream_needs",
+            recipe=_RECIPE,
+            embedded=_EMBEDDED,
+            implies=f"{config}:implies",
             importers={**_TRUNK_WEIGHTS, "upstream": "medvid_two_stream.importer:import_upstream"},
             upstream_config=f"{config}:from_upstream",
             trainable={"heads": ("streams.*.head.*", "streams.*.blocks.5.*", "joint", "weights")},
@@ -205,8 +201,9 @@ def medvid_models() -> list[ModelSpec]:
                 ),
             ),
         ),
-        declare(
+        ModelSpec(
             name="cnn-lstm",
+            tasks=("classification",),
             build=f"{network}:build_cnn_lstm",
             config=f"{config}:CNNLSTMConfig",
             presets={
@@ -222,7 +219,12 @@ def medvid_models() -> list[ModelSpec]:
                 "full": {},
             },
             candidates=_candidates(1, _SMALL_LSTM, {"model.trunk": "resnet18", "optimizer.lr": 1e-3}, 4.2),
+            clip=_CLIP,
+            inherits_clips=False,
             streams=f"{config}:single_needs",
+            recipe=_RECIPE,
+            embedded=_EMBEDDED,
+            implies=f"{config}:implies",
             importers={source: _TRUNK_WEIGHTS[source] for source in ("torchvision", "timm")},
             card=Card(
                 summary="An image network on each frame and an LSTM, which answers for every frame: a baseline.",
@@ -234,13 +236,19 @@ def medvid_models() -> list[ModelSpec]:
                 reproduced="logits of the upstream code on random weights",
             ),
         ),
-        declare(
+        ModelSpec(
             name="attention-branch",
+            tasks=("classification",),
             build=f"{network}:build_attention_branch",
             config=f"{config}:AttentionBranchConfig",
             presets=_SLOW_PRESETS,
             candidates=_candidates(1, {}),
+            clip=_CLIP,
+            inherits_clips=False,
             streams=f"{config}:single_needs",
+            recipe=_RECIPE,
+            embedded=_EMBEDDED,
+            implies=f"{config}:implies",
             importers=_TRUNK_WEIGHTS,
             shard_units=("Block",),
             card=Card(
@@ -253,13 +261,19 @@ def medvid_models() -> list[ModelSpec]:
                 reproduced="number and shapes of the parameters of the upstream code",
             ),
         ),
-        declare(
+        ModelSpec(
             name="cross-attention",
+            tasks=("classification",),
             build=f"{network}:build_cross_attention",
             config=f"{config}:CrossAttentionConfig",
             presets=_SLOW_PRESETS,
             candidates=_candidates(1, {"model.context": "flow"}),
+            clip=_CLIP,
+            inherits_clips=False,
             streams=f"{config}:cross_attention_needs",
+            recipe=_RECIPE,
+            embedded=_EMBEDDED,
+            implies=f"{config}:implies",
             importers=_TRUNK_WEIGHTS,
             shard_units=("Block",),
             card=Card(

@@ -20,7 +20,7 @@ from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of, without_masks
 from medvid_standard.measuring import Reason, gate
-from medvid_standard.render import INK, UNDEFINED, esc, in_legend, number, plot, section, shortened, table, tag
+from medvid_standard.render import INK, UNDEFINED, esc, in_legend, number, plot, shortened, table, tag
 from medvid_standard.vocabulary import term
 
 MOST = 8
@@ -36,15 +36,15 @@ def blocks(predicted: Predicted) -> Iterator[str]:
         assert predicted.scored is not None
         parts = _answer(output, predicted.scored, predicted.doubt or predicted.unlike)
         parts += _course(output, predicted.scored, predicted.case)
-        yield section(output.name.replace("_", " "), parts or _quiet("Shown in the video."))
+        yield _card(output.name.replace("_", " "), parts or _quiet("Shown in the video."))
     if masks := masks_of(predicted.outputs):
         if (measured := ventricle(predicted, masks)) is not None:
-            yield section("Left ventricle", _ventricle(predicted.case, measured))
+            yield _card("Left ventricle", _ventricle(predicted.case, measured))
         if quality := predicted.quality:
             estimate = f"Estimated Dice {quality.dice:.2f}{', doubtful' if quality.doubt else ''}"
             caveat = _quiet("A Dice of 1 is a perfect outline. This estimate comes from the masks alone: check them.")
-            yield section("Quality of the masks", tag("p", estimate, class_="answer") + caveat)
-        yield section("Area", _areas(predicted, masks))
+            yield _card("Quality of the masks", tag("p", estimate, class_="answer") + caveat)
+        yield _card("Area", _areas(predicted, masks))
 
 
 def count_pixels(predicted: Predicted) -> Array:
@@ -201,3 +201,7 @@ def _colour(place: int) -> str:
 
 def _quiet(text: str) -> str:
     return tag("p", esc(text), class_="quiet")
+
+
+def _card(title: str, content: str) -> str:
+    return tag("section", tag("h2", esc(title)) + content)

@@ -21,7 +21,6 @@ from .text import esc as esc
 from .text import joined as joined
 from .text import metric_name as metric_name
 from .text import number as number
-from .text import section as section
 from .text import shortened as shortened
 from .text import table as table
 from .text import tag as tag
