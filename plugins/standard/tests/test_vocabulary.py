@@ -23,4 +23,5 @@ def test_spelling_does_not_matter_but_signs_do():
 
 def test_a_kind_narrows_the_search():
     assert term("4") is term("lv", "view") is term("polyp") is None
-    assert term("4", "view") is term("a4c")
+    assert term("4", "view") is term("four-chamber", "view") is term("4-chamber", "view") is term("a4c")
+    assert term("two-chamber", "view") is term("a2c")
