@@ -123,17 +123,20 @@ def test_gradients_arrive(model: ModelUnderTest) -> None:
     network, batch = model.build().train(), model.batch()
     parameters, patterns = dict(network.named_parameters()), model.spec.unused_parameters
     declared = {name for name in parameters if any(fnmatch.fnmatchcase(name, pattern) for pattern in patterns)}
+    trained: set[str] = set()
     for step in (STEPS - 1, 0, STEPS // 2):  # stages, dropped paths and layers differ
         notify([network], "before_step", step, STEPS)
         torch.manual_seed(step)
+        trained |= {name for name, parameter in parameters.items() if parameter.requires_grad}
         outputs = [value for value in tree_leaves(network(batch)) if torch.is_tensor(value) and value.requires_grad]
-        assert outputs, f"no output has a gradient in step {step} of {STEPS}: leave out detach() and no_grad()"
-        torch.autograd.backward(torch.stack([(value * torch.rand_like(value)).sum() for value in outputs]).sum())
-        without = {name for name, parameter in parameters.items() if parameter.requires_grad and parameter.grad is None}
-        if without <= declared:
+        assert outputs or step < STEPS - 1, "no output has a gradient at the end: leave out detach() and no_grad()"
+        if outputs:
+            torch.autograd.backward([(value * torch.rand_like(value)).sum() for value in outputs])
+        dead = sorted(name for name in trained - declared if parameters[name].grad is None)
+        if not dead:
             break
     else:
-        problem = f"no gradient reaches {few(sorted(without - declared))}: use them or name them unused_parameters"
+        problem = f"no gradient reaches {few(dead)}: use them or name them unused_parameters"
         assert has_stages(network), problem
         warnings.warn(problem, stacklevel=1)  # they may belong to a stage that was not tried
     bad = [name for name, weight in parameters.items() if weight.grad is not None and not weight.grad.isfinite().all()]

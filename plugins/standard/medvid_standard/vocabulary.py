@@ -60,7 +60,12 @@ _TABLE: dict[Kind, tuple[tuple[str, str, str, str], ...]] = {
     "view": (
         ("a4c", "Apical four chamber", "399214001", "4ch ap4 a4ch apical_4_chamber four_chamber 4_chamber"),
         ("a2c", "Apical two chamber", "399232001", "2ch ap2 a2ch apical_2_chamber two_chamber 2_chamber"),
-        ("a3c", "Apical long axis", "399339008", "3ch ap3 a3ch alax apical_3_chamber apical_three_chamber"),
+        (
+            "a3c",
+            "Apical long axis",
+            "399339008",
+            "3ch ap3 a3ch alax apical_3_chamber apical_three_chamber three_chamber 3_chamber",
+        ),
         ("plax", "Parasternal long axis", "399139001", "parasternal_long"),
         ("psax", "Parasternal short axis", "399306005", "parasternal_short sax"),
         ("psax_mv", "Parasternal short axis at the mitral valve level", "399036006", "psax_mitral"),

@@ -23,6 +23,13 @@ class TwoHeads(nn.Module):
         return {"answer": self.heads[self.stage](batch)}
 
 
+class Thawing(nn.Linear):
+    """Is frozen as a whole at first."""
+
+    def before_step(self, step, steps):
+        self.requires_grad_(step >= steps // 4)
+
+
 def check_gradients(network):
     spec = SimpleNamespace(unused_parameters=())
     checks.test_gradients_arrive(SimpleNamespace(spec=spec, build=lambda: network, batch=lambda: torch.ones(1, 2)))
@@ -33,8 +40,9 @@ def test_a_parameter_needs_a_gradient_in_one_stage_only(recwarn):
     assert not recwarn.list
 
 
-def test_a_parameter_that_no_stage_uses_is_named():
-    network = TwoHeads()
+@pytest.mark.parametrize("build", [TwoHeads, lambda: Thawing(2, 1)])
+def test_a_parameter_that_no_stage_uses_is_named(build):
+    network = build()
     network.dead = nn.Parameter(torch.zeros(1))
     with pytest.warns(UserWarning, match="no gradient reaches dead"):
         check_gradients(network)

@@ -80,7 +80,7 @@ class Layout:
     @property
     def test_videos(self) -> int:
         """The videos that are tested."""
-        return math.ceil(self.data.test * self.data.videos)
+        return math.ceil(round(self.data.test * self.data.videos, 6))
 
     @property
     def training_pixels(self) -> int:

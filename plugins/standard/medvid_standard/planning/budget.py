@@ -100,7 +100,9 @@ class Schedule(Workload):
     @property
     def changed_cases(self) -> int:
         """How many test cases are also scored under changes. A single one may take a tenth of the budget."""
-        count = self._allow("evaluate.changed_cases", self._changed_s) or int(self._changed_s <= self.budget_s / 10)
+        count = self._allow("evaluate.changed_cases", self._changed_s)
+        if "evaluate.changed_cases" not in self.fixed and self._changed_s <= self.budget_s / 10:
+            count = max(1, count)
         return min(count, self.test_videos)
 
     @property
@@ -115,7 +117,7 @@ class Schedule(Workload):
     def cases_alone(self) -> int:
         """How many test cases are also scored with each frame alone: all, as far as their share of the budget goes."""
         count = self._allow("evaluate.frames_alone", self._alone_s) if self.sees_other_frames and self.data.test else 0
-        return count if count > 1 else 0
+        return count if count > 1 or "evaluate.frames_alone" in self.fixed else 0
 
     @property
     def _fitting_s(self) -> float:

@@ -180,8 +180,8 @@ def _trained(
 
 def _written(answered: Mapping[str, Comparison], tables: Sequence[Table], notes: Sequence[str], out: Path) -> str:
     """Write ``board.md``; return its text."""
-    variants = {each.variant: None for found in answered.values() for each in found.entries if each.variant}
-    notes = [*notes, *(f"One network is {variant}." for variant in variants)]
+    entries = (each for found in answered.values() for each in found.entries if each.variant)
+    notes = [*notes, *dict.fromkeys(f"{each.label} is {each.variant}." for each in entries)]
     text = as_markdown("The board", notes, [_overview(answered), *tables] if len(answered) > 1 else tables)
     write_text(out / "board.md", text)
     return text
