@@ -8,9 +8,14 @@ from pathlib import Path
 import pytest
 
 ARCHIVES = sorted(Path(__file__).with_name("stored").glob("*.tar.xz"))
+_IN_BETWEEN = [pytest.param(path, marks=pytest.mark.slow) for path in ARCHIVES[1:-1]]
 
 
-@pytest.fixture(scope="session", params=ARCHIVES, ids=lambda path: path.name.removesuffix(".tar.xz"))
+@pytest.fixture(
+    scope="session",
+    params=[ARCHIVES[0], *_IN_BETWEEN, ARCHIVES[-1]],
+    ids=lambda path: path.name.removesuffix(".tar.xz"),
+)
 def unpacked(request, tmp_path_factory):
     folder = tmp_path_factory.mktemp("stored")
     with tarfile.open(request.param) as archive:

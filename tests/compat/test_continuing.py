@@ -38,12 +38,14 @@ def plans(checks, *more):
     }
 
 
+@pytest.mark.slow
 @STUDIES
 def test_other_recordings_in_the_new_place_are_refused(study, checks, refused):
     Image.fromarray(np.eye(32, dtype=np.uint8)).save("data/masks/JPEGImages/case3/0.png")
     assert "was trained on other recordings of case3" in refused(*checks[study]["words"])
 
 
+@pytest.mark.slow
 @STUDIES
 def test_other_annotations_in_the_new_place_are_refused(study, checks, refused):
     Path("data/masks/Annotations/case3/1.png").unlink()

@@ -111,6 +111,7 @@ def test_the_answers_are_the_same(name, checks, medvid):
     assert_same_answers(name, checks[name]["writes"])
 
 
+@pytest.mark.slow
 def test_a_cross_validation_continues_and_its_folds_predict_together(checks, medvid):
     finished = Path("cv/fold0/run.json").read_bytes()
     medvid(*checks["cv"]["words"])

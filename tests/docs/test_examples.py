@@ -99,6 +99,7 @@ def test_the_walk_through_writes_what_the_home_page_says(docs, walked):
     assert [row["case_id"] for row in read_rows(table)] == ["patient01", "patient02"]
 
 
+@pytest.mark.slow
 def test_python_blocks_run(text_with_python, run_blocks):
     assert len(run_blocks(text_with_python)) > 2  # more than __name__ and __builtins__
 

@@ -85,6 +85,7 @@ def test_everything_it_offers_is_listed_without_torch(installed, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_its_own_tests_pass(home, installed, tmp_path):
     python(installed, "-m", "pytest", "-q", "-p", "no:cacheprovider", str(home / "tests"), cwd=tmp_path)
 

@@ -94,6 +94,7 @@ def test_a_step_waits_for_the_gpu_once(seen, name):
     assert seen[name]["summed_on"] == ["cuda"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", PLANS)
 def test_plans_take_bf16_and_the_autotuner(seen, folder, name):
     record = json.loads((folder / name / "run.json").read_text("utf-8"))
@@ -122,6 +123,7 @@ with standin.cuda():
 """
 
 
+@pytest.mark.exhaustive
 def test_a_rehearsal_takes_the_kernels_of_the_run_and_waits_for_the_gpu(tmp_path):
     settings = f"preset=tiny {SHORT} {MOTION} model.frozen=true train.precision=bf16 train.cudnn_benchmark=true"
     costs, products, waits = on_standin(tmp_path, "-c", REHEARSAL, *settings.split())

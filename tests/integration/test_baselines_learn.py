@@ -92,6 +92,7 @@ def solved(output: OutputSpec, answer: Tensor, batch: Batch) -> bool:
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("model", "settings"), baselines())
 def test_a_baseline_learns_a_few_clips_by_heart(model, settings):
     output, steps = model.output, STEPS

@@ -113,6 +113,7 @@ def train(kind, labelled, **settings):
     return np.mean(right), measure_disagreement(network, list(cases.values()), windows)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", OUTPUTS)
 @pytest.mark.parametrize("pattern", PATTERNS)
 def test_every_frame_is_right_wherever_the_labels_lay(kind, pattern):

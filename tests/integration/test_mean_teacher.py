@@ -12,6 +12,8 @@ from safetensors.torch import load_file
 
 from medvid.testing.installed import install
 
+pytestmark = pytest.mark.slow
+
 HERE = Path(__file__).with_name("teacher")
 COMMANDS = """
 from medvid.cli.main import main
@@ -65,7 +67,6 @@ def done(tmp_path_factory, forked) -> Path:
     return home
 
 
-@pytest.mark.slow
 def test_videos_without_annotation_are_drawn_and_said(done):
     parts = json.loads((done / "run" / "splits.json").read_text("utf-8"))
     assert len(parts["train"]) == LABELLED + BARE

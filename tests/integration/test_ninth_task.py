@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 from safetensors.torch import load_file
 
+pytestmark = pytest.mark.slow
+
 HERE = Path(__file__).with_name("ninth")
 COMMANDS = """
 import numpy as np
@@ -54,7 +56,6 @@ def table(path: Path) -> list[dict[str, str]]:
         return list(csv.DictReader(file))
 
 
-@pytest.mark.slow
 def test_it_is_trained_and_scored_with_its_own_loss_and_metric(done):
     """The metric is what the task measures by default."""
     record = json.loads((done / "run" / "run.json").read_text("utf-8"))
@@ -116,7 +117,6 @@ def test_models_are_compared_in_it(done):
     assert "deaf-meter" in text
 
 
-@pytest.mark.slow
 def test_its_command_is_one_of_medvid_run(done):
     program = ("-m", "medvid")
     rows = table(done / "run" / "frames.csv")

@@ -52,6 +52,7 @@ def test_they_are_learnt(done):
     assert "Distance to the true points" in (done[0] / "run" / "report.html").read_text("utf-8")
 
 
+@pytest.mark.slow
 def test_they_are_found_in_a_new_video(done):
     home, truth = done
     with open(home / "predicted" / "clip" / "frames.csv", newline="") as file:

@@ -190,6 +190,7 @@ def synthetic():
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("spec", "source"), list(synthetic()))
 def test_synthetic_weights(spec, source):
     make, settings = FILES.get((spec.name, source)) or FILES[spec.build.partition(".")[0], source]

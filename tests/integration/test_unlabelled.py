@@ -167,6 +167,7 @@ def assert_same_weights(one, other):
     torch.testing.assert_close(*(load_file(run / "model.safetensors") for run in (one, other)), rtol=0, atol=0)
 
 
+@pytest.mark.slow
 def test_a_killed_run_ends_with_the_same_weights_even_if_videos_are_added(medvid, taught, data, tmp_path, monkeypatch):
     moved = shutil.copytree(data, tmp_path / "data")
     with monkeypatch.context() as patch:
@@ -353,6 +354,7 @@ def test_evaluate_tells_patients_seen_without_labels_from_labelled_ones(medvid, 
     assert any("2 case(s) in training, but without labels: u0a, u1a" in note for note in summary["notes"])
 
 
+@pytest.mark.slow
 def test_a_student_of_predicted_masks_is_not_tested_on_its_teachers_patients(medvid, taught, tmp_path):
     trained = taught.run.splits["train"]
     videos = write_videos(tmp_path / "videos", [], [*trained, *OTHERS[:2], "n0a", "n1a"])
@@ -363,6 +365,7 @@ def test_a_student_of_predicted_masks_is_not_tested_on_its_teachers_patients(med
     assert (tmp_path / "student" / StoredRun.INHERITED).is_file()
 
 
+@pytest.mark.slow
 def test_the_next_round_through_annotate_keeps_the_test_patients_and_can_be_compared(
     medvid, taught, data, tmp_path, capsys
 ):
@@ -419,6 +422,7 @@ def test_a_class_that_was_not_outlined_costs_no_more_than_background():
     assert compute_loss([0.0, 0.0, 9.0], "whole") > 8
 
 
+@pytest.mark.slow
 def test_a_partial_class_is_scored_only_where_it_was_outlined(medvid, refused, tmp_path):
     both = DISC.copy()
     both[:4] = 2

@@ -422,19 +422,7 @@ def mutated(file, old, new):
     return {**SOURCES, path: SOURCES[path].replace(old, new)}
 
 
-@pytest.fixture(scope="module")
-def outcomes(tmp_path_factory):
-    """Run everything in one process: the sound plugins whole, each mutation with its own check."""
-    folder = tmp_path_factory.mktemp("conformance")
-    sound = plant(folder / "sound", SOURCES)
-    jobs = [
-        {"name": "sound", "site": sound, "distribution": "acme-video", "select": ""},
-        {"name": "core", "site": sound, "distribution": "medvid-standard", "select": ""},
-    ]
-    for number, (name, (file, old, new, check, _)) in enumerate(MUTATIONS.items()):
-        site = plant(folder / str(number), mutated(file, old, new))
-        select = check.partition(".py.")[2]
-        jobs.append({"name": name, "site": site, "distribution": "acme-video", "select": select})
+def run_jobs(folder, jobs):
     (folder / "jobs.json").write_text(json.dumps(jobs), "utf-8")
     words = [sys.executable, str(HERE / "run_conformance.py"), "jobs.json", "outcomes.json"]
     done = subprocess.run(words, cwd=folder, capture_output=True, text=True, check=False)
@@ -442,17 +430,37 @@ def outcomes(tmp_path_factory):
     return json.loads((folder / "outcomes.json").read_text("utf-8"))
 
 
+@pytest.fixture(scope="module")
+def outcomes(tmp_path_factory):
+    """Run everything in one process: the sound plugin whole, each mutation with its own check."""
+    folder = tmp_path_factory.mktemp("conformance")
+    jobs = [{"name": "sound", "site": plant(folder / "sound", SOURCES), "distribution": "acme-video", "select": ""}]
+    for number, (name, (file, old, new, check, _)) in enumerate(MUTATIONS.items()):
+        site = plant(folder / str(number), mutated(file, old, new))
+        select = check.partition(".py.")[2]
+        jobs.append({"name": name, "site": site, "distribution": "acme-video", "select": select})
+    return run_jobs(folder, jobs)
+
+
 def functions(path):
     tree = ast.parse(path.read_text("utf-8"))
     return [node for node in tree.body if isinstance(node, ast.FunctionDef) and node.name.startswith("test_")]
 
 
-@pytest.mark.parametrize("name", ["sound", "core"])
-def test_sound_plugin_passes(outcomes, name):
-    ran = outcomes[name]
+def assert_passed(ran):
     assert {check: text for check, (outcome, text) in ran.items() if outcome == "failed"} == {}
     assert ran[""][0] == 0
     assert len(ran) > 20
+
+
+def test_sound_plugin_passes(outcomes):
+    assert_passed(outcomes["sound"])
+
+
+@pytest.mark.exhaustive
+def test_the_standard_plugin_passes(tmp_path):
+    job = {"name": "standard", "site": str(tmp_path), "distribution": "medvid-standard", "select": ""}
+    assert_passed(run_jobs(tmp_path, [job])["standard"])
 
 
 def test_sound_plugin_runs_every_check(outcomes):

@@ -169,6 +169,7 @@ def test_a_run_leaves_what_it_promises(asked):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_evaluation_repeats_the_table_and_takes_another_phantom(asked, tmp_path):
     """The run's own test cases give the run's table; another seed draws other patients, of whom none was learnt."""
     question, run = asked
@@ -184,6 +185,7 @@ def test_evaluation_repeats_the_table_and_takes_another_phantom(asked, tmp_path)
     assert summary["results"].keys() == record_of(run)["results"].keys()
 
 
+@pytest.mark.slow
 def test_predictions_on_a_video(asked, video, tmp_path):
     """The columns of the run's tables, ground truth empty; a row per frame; a video to look at."""
     question, run = asked

@@ -104,6 +104,7 @@ def test_the_final_model_weighs_the_paths_as_its_folds_did(medvid, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_planned_run_finds_two_seconds_in_a_minute(medvid, tmp_path):
     def draw(random, label):
         first = random.integers(116)

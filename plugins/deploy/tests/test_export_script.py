@@ -135,6 +135,7 @@ def column(file, *names):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("name", "changes", "words"),
     [("unet", {"stride": 2}, ("--overlap", "1")), ("vivim", {"blend": "centre"}, ()), ("medivista-sam", {}, ())],

@@ -198,6 +198,7 @@ def test_a_broken_torchaudio_is_named(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_transformers_and_spikingjelly_work_in_one_environment():
     pytest.importorskip("spikingjelly")
     code = "import spikingjelly.activation_based.neuron, torchaudio, peft; from transformers import VJEPA2Model"

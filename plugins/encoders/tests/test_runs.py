@@ -144,6 +144,7 @@ def test_a_run_encodes_each_window_once_and_resumes_to_the_bit(echonet, monkeypa
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_one_answer_per_study_from_the_view_that_holds_it(refused):
     """View A is noise, and often missing; only B is bright or dark."""
     rows = ["file,study_id,view,label"]
@@ -251,6 +252,7 @@ def test_folds_and_processes_share_the_cache_and_explanations_bypass_it(echonet,
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("sampling", ["random", "all"])
 def test_features_computes_exactly_what_the_training_reads(refused, sampling):
     words = ("--model", "probe", *TINY, "dataset.patients=5", f"clip.sampling={sampling}")

@@ -231,6 +231,7 @@ def test_the_path_at_full_resolution_starts_silent_and_reads_other_frames_only_b
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_planned_run_tells_structures_apart_by_colour_alone(tmp_path):
     rng, equally_bright = np.random.default_rng(0), np.uint8([[60, 131, 60], [200, 60, 60]])
     for case in range(8):

@@ -98,6 +98,7 @@ def test_released_holds_what_reaches_the_output(variant):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 @WIRING
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_meta_device(wiring, variant):

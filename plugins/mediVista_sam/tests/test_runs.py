@@ -78,6 +78,7 @@ def test_what_was_trained_alone_is_kept(adapted, sam):
     assert all(torch.equal(state[name], tensor) for name, tensor in best.items())
 
 
+@pytest.mark.slow
 def test_the_published_file_must_be_at_hand(adapted, sam, tmp_path):
     """Beside the model file it is found; without it, or with another one, it is asked for."""
     shutil.copy(adapted / "model.safetensors", tmp_path)

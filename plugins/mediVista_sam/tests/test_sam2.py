@@ -138,6 +138,7 @@ PROMPTS = {
 kinds = pytest.mark.parametrize("kind", PROMPTS)
 
 
+@pytest.mark.slow
 @kinds
 @pytest.mark.parametrize("frame", [0, 2, 5])
 def test_equals_the_library_by_hand(one, kind, frame):

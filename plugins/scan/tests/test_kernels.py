@@ -86,7 +86,7 @@ class Scans(torch.utils.data.Dataset[str]):
     [
         pytest.param("fork", marks=pytest.mark.posix),
         pytest.param("spawn", marks=pytest.mark.slow),
-        pytest.param("forkserver", marks=[pytest.mark.slow, pytest.mark.posix]),
+        pytest.param("forkserver", marks=[pytest.mark.slow, pytest.mark.exhaustive, pytest.mark.posix]),
     ],
 )
 @pytest.mark.usefixtures("forked")  # there is one fork server, and that fixture says what it imports

@@ -193,6 +193,7 @@ def test_any_strides(backend: str, layout: str) -> None:
     assert_same(run(inputs, backend), wanted, 1e-6)
 
 
+@pytest.mark.slow
 def test_gradcheck() -> None:
     inputs = problem(2, 2, 2, 2, 70)
     names = list(inputs)

@@ -276,6 +276,7 @@ def interpret(*options: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.skipif(interpreted(), reason="this is it")
 def test_in_the_interpreter() -> None:
     interpret()

@@ -62,6 +62,7 @@ def test_a_class_of_which_nothing_is_left(tmp_path, capsys):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_folds_are_drawn_from_what_is_left(tmp_path):
     """A model that could use the others is compared on the same folds, without them."""
     data, out = videos(tmp_path / "data", autism="weww", normal="weww"), tmp_path / "cv"

@@ -81,6 +81,7 @@ NETWORKS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("frames", [1, 2, 5])
 @pytest.mark.parametrize("name", NETWORKS)
 @torch.no_grad()
@@ -129,6 +130,7 @@ def test_builds_without_memory(trunk):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("trunk", TORCHVISION_VIDEO)
 @pytest.mark.parametrize(("frames", "size"), [(1, 40), (5, 64)])
 @torch.no_grad()

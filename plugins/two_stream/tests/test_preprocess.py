@@ -81,6 +81,7 @@ def test_the_phantom_is_found_followed_and_told_from_the_wall(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_patient_is_followed_not_the_assistant(tmp_path):
     """Both walk together, now beside one another, now as one blob; the assistant is taller and a step behind."""
     cases = open_dataset("gait-phantom", patients=6, assistants=1.0, videos_per_patient=[1, 1]).cases
@@ -429,6 +430,7 @@ def test_every_detector_loads_a_file_of_its_layout(no_cache):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_detector_that_sees_nobody_leaves_the_case_out(no_cache, tmp_path):
     """Through the whole stage, with a network from a file the test writes."""
     published = Published("person", "fasterrcnn_mobilenet_v3_large_fpn", ("background",))

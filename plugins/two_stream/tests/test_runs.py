@@ -40,6 +40,7 @@ def test_the_original_is_not_normalised():
     assert (clip.mean, clip.std) == ((0.0,) * 3, (1.0,) * 3)
 
 
+@pytest.mark.slow
 def test_both_streams_by_default_and_again_from_the_cache(tmp_path, capsys):
     """With nothing but the model's name: the phantom is prepared without weights, once."""
     for name in ("one", "two"):

@@ -261,6 +261,7 @@ def test_several_classes_as_released_are_refused():
     assert str(error.value) == test_several_classes_as_released_are_refused.__doc__
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prefix", ["", "criterion.inverse_distance.inversenet."])
 def test_the_regressor_is_read_from_its_file(tmp_path, regressor, prefix):
     """From its own, or from a checkpoint in which it is one part."""

@@ -91,6 +91,7 @@ def test_the_log_goes_on_after_a_stop_and_scripts_keep_their_lines(medvid, capsy
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.posix
 def test_two_processes_print_and_log_once(tmp_path):
     launch = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]

@@ -121,6 +121,7 @@ if __name__ == "__main__":
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_every_command_runs_without_what_only_posix_has(tmp_path):
     """Through the entry point, with all plugins and a loading process, on a console without ≤ and →."""
     (tmp_path / "sitecustomize.py").write_text(BLOCK)

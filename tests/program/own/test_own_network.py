@@ -35,6 +35,7 @@ def adapted(network, output, frames=5, size=(30, 21)):
         return build_network("own-trial", None, (output,), ClipSpec(frames=frames, size=size))
 
 
+@pytest.mark.slow
 def test_a_planned_run_with_functions_for_everything(vtus, capsys, monkeypatch):
     def on_validation(step, summary):
         print(step, sorted(summary)[0])
@@ -178,6 +179,7 @@ medvid.train(network, sys.argv[1], settings, out=sys.argv[2], loss=lambda x, y: 
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_two_processes_with_loader_workers(vtus, forked, tmp_path):
     (tmp_path / "script.py").write_text(SCRIPT)
     forked.run_two(tmp_path / "script.py", vtus(), tmp_path / "run")

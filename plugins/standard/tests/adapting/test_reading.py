@@ -89,6 +89,7 @@ def build(cases=(), output=SIDES, **changes):
     return api.Predictor.load(network)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["nii.gz", "nrrd", "dcm"])
 @pytest.mark.parametrize(("learnt", "kinds"), [(BYTES[3], BYTES), (DEEP[1], BYTES + DEEP)], ids=["bytes", "deep"])
 def test_one_cine_gives_the_same_pictures_and_masks_however_it_is_saved(tmp_path, ending, learnt, kinds):

@@ -446,6 +446,7 @@ def test_predictions_for_dicom_come_with_frames_and_find_their_cine_again(medvid
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_an_export_is_checked_packed_trained_on_and_cross_validated(medvid, root, tmp_path, capsys):
     rows = ["case_id,group_id"]
     for number, name in enumerate("abcdefgh"):

@@ -134,6 +134,7 @@ def cases(tmp_path_factory):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(9))
 def test_kept_frames_give_the_same_bits(cases, tmp_path, seed):
     rng = np.random.default_rng(seed)

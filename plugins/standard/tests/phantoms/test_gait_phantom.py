@@ -142,6 +142,7 @@ def test_the_mask_is_where_the_patient_differs_from_the_room():
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_walker_faces_where_he_goes_and_stays_in_the_picture():
     seen = set()
     for walk in walks(8):
@@ -308,6 +309,7 @@ def test_the_dynamic_cue_is_in_the_order_of_the_frames_and_not_in_the_frames(fra
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_with_the_dynamic_cue_alone_all_that_a_frame_shows_is_drawn_alike():
     made = walks(600, cue="dynamic", videos_per_patient=(1, 1))
     label = np.array([walk.label for walk in made])
@@ -348,6 +350,7 @@ def test_with_the_static_cue_alone_only_the_lean_differs():
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_both_cues_are_there_by_default_and_less_of_them_where_it_is_difficult():
     easy, hard = (walks(300, videos_per_patient=(1, 1), difficulty=level) for level in (0.0, 1.0))
     assert accuracy([steps(walk) for walk in easy], easy) > 0.95

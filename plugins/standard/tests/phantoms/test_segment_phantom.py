@@ -23,6 +23,7 @@ def test_one_segment_stands_still(still):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_what_stands_still_is_as_wide_and_thick_as_the_others_are_on_average():
     """Over many patients; else its size would betray it."""
     rng, ratios = np.random.default_rng(0), []

@@ -135,6 +135,7 @@ def test_a_cross_validation_keeps_its_plan_on_another_machine(medvid, vtus, serv
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_comparison_plans_each_model_on_the_same_split(medvid, vtus, served, tmp_path):
     words = ("compare", "--models", "vivim,unet", "--data", vtus(), *QUICK, "--no-cost", "--out", tmp_path / "both")
     medvid(*words)

@@ -12,7 +12,8 @@ from medvid.settings.layers import user_settings
 from medvid_core import OutputSpec, plugins
 from medvid_core.errors import CheckpointError
 from medvid_core.plan import Plan, PlanRequest
-from medvid_core.specs import ModelSpec, Weights
+from medvid_core.specs import Candidate, ModelSpec, Weights
+from medvid_standard.planning.budget import Schedule
 from medvid_standard.planning.detail import SCALES, Detail
 from medvid_standard.planning.planner import plan_for
 from medvid_standard.planning.survey import Machine, Survey
@@ -431,6 +432,7 @@ def test_sam_reads_colour_but_not_the_tint_of_a_sector(has_colour, shows_sectors
 WITH_CANDIDATES = [spec for spec in plugins.registry().specs(ModelSpec) if spec.candidates]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", WITH_CANDIDATES, ids=lambda spec: spec.name)
 @settings(max_examples=4, derandomize=True)
 @given(
@@ -619,3 +621,14 @@ def test_unlabelled_videos_count_in_an_epoch():
 def test_a_single_patient_does_not_stand_in_for_a_test(patients, validates):
     config = planned(replace(MASKS, videos=patients, patients=patients, test=0.0))[1]
     assert (config.split.val > 0) == validates
+
+
+def test_the_budget_counts_the_checks_as_the_user_has_set_them():
+    def count_checks(**given):
+        fixed = {f"evaluate.{name}": count for name, count in given.items()}
+        candidate, machine = Candidate(summary="any"), replace(LAPTOP, minutes=120)
+        schedule = Schedule(data=MASKS, machine=machine, candidate=candidate, fixed=fixed, val=0.0, size=(64, 64))
+        return schedule.changed_cases, schedule.cases_alone
+
+    assert min(count_checks()) > 1
+    assert count_checks(changed_cases=0, frames_alone=1) == (0, 1)

@@ -323,6 +323,7 @@ def test_untrained_network_alone_is_not_beaten(run_files):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "words", [("unet",), ("cnn", "dataset.question=order"), ("cnn", "dataset.question=stall"), ("unet-points",)]
 )

@@ -150,6 +150,7 @@ def test_watching_changes_no_weight(eager, tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("model", "settings", "shown", "missing"),
     [

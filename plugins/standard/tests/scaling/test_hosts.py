@@ -211,6 +211,7 @@ def numbers(table):
         return {row["case_id"]: float(row["dice"]) for row in csv.DictReader(file)}
 
 
+@pytest.mark.exhaustive
 def test_three_processes_on_two_hosts_give_the_tables_of_one(hosts):
     """Three processes are more than there are cases to predict, or to validate on."""
     alone = [sys.executable, "driver.py", *commands("one")]

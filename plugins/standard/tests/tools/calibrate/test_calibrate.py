@@ -166,6 +166,7 @@ def test_classes_are_mapped_after_calibration(model, medvid, refused):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_labels_and_grades_through_the_commands(model, medvid):
     for name, task in (("labels", "dataset.multilabel=true"), ("grades", "dataset.ordinal=true")):
         medvid("--model", "cnn", "--data", "data.csv", task, "dataset.labels=[a,b,c]", *SMALL, "--out", name)
@@ -192,6 +193,7 @@ def test_the_page_says_what_does_not_hold(model, medvid):
     assert "Decision curve of" not in page
 
 
+@pytest.mark.slow
 def test_a_stream_is_calibrated(model):
     network, image = load_model(model), np.array(Image.open("0A.png").convert("RGB"))
     after, info = Streamer(network, torch.device("cpu")).push(image)["label"], describe(network)

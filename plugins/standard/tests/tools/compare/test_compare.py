@@ -689,6 +689,7 @@ def test_finished_runs_are_kept_and_stopped_ones_go_on(trained):
     assert (runs[1] / "cases.csv").read_bytes() == before[1]
 
 
+@pytest.mark.slow
 def test_trackers_may_differ(trained):
     """They change nothing of what is learnt: the runs are kept, and are still seeds of one model."""
     out, runs, _ = trained

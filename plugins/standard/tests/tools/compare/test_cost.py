@@ -149,6 +149,7 @@ def test_batches_that_do_not_fit_are_not_tried(sample, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_cost_of_a_run_on_its_own_data(tiny_run):
     """Everything the table shows, from the run directory alone."""
     found = measure_cost(tiny_run, CPU, QUICK, load_average=0.3)
