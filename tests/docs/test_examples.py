@@ -104,6 +104,7 @@ def test_python_blocks_run(text_with_python, run_blocks):
     assert len(run_blocks(text_with_python)) > 2  # more than __name__ and __builtins__
 
 
+@pytest.mark.slow
 def test_the_command_of_the_plugin_guide_works(docs, run_blocks):
     names, parser = run_blocks(docs.text("docs/write-a-plugin.md")), argparse.ArgumentParser()
     names["add_arguments"](parser)

@@ -122,6 +122,7 @@ def test_every_frame_is_right_wherever_the_labels_lay(kind, pattern):
     assert disagreement < LIMIT
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", OUTPUTS)
 @pytest.mark.parametrize("pattern", PATTERNS)
 def test_shifted_windows_catch_a_model_that_has_learnt_only_some_positions(kind, pattern):

@@ -135,6 +135,7 @@ def test_a_failure_while_writing_leaves_the_old_file_alone(tmp_path, monkeypatch
     assert os.listdir(tmp_path) == ["x.safetensors"]
 
 
+@pytest.mark.slow
 @pytest.mark.posix
 def test_a_kill_while_writing_leaves_a_whole_file(tmp_path, forked):
     """SIGKILL at any moment of endless writing: what is there can be read."""

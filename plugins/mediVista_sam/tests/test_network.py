@@ -168,6 +168,7 @@ def test_nothing_but_padding_is_finite(wiring):
     assert logits(medivista(wiring), clips(1), frame_real=torch.zeros(1, 3, dtype=torch.bool)).isfinite().all()
 
 
+@pytest.mark.slow
 @WIRING
 @pytest.mark.parametrize("value", [0.0, 0.3, 1.0])
 def test_a_constant_clip_is_finite(wiring, value):

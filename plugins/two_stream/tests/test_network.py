@@ -92,6 +92,7 @@ def test_any_number_of_frames(name, frames):
     assert all(key == "gait" or key.startswith("gait/") for key in outputs)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NETWORKS)
 def test_gradients_reach_every_parameter(name):
     """Of what is trained; and of the decision, which another loss may be of."""

@@ -51,6 +51,7 @@ def test_both_streams_by_default_and_again_from_the_cache(tmp_path, capsys):
     assert one == two
 
 
+@pytest.mark.slow
 def test_one_stream_from_training_to_a_model_file(tmp_path):
     """Every case gets probabilities that sum to 1, and the network is left in a file that loads."""
     main(["--model", "two-stream", "--out", str(tmp_path / "run"), "model.inputs=[rgb]", *PHANTOM])

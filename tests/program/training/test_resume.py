@@ -102,6 +102,7 @@ def assert_same_run(run, whole):
     assert json.loads((run / "run.json").read_text("utf-8"))["status"] == "done"
 
 
+@pytest.mark.slow
 @pytest.mark.posix
 def test_a_killed_run_goes_on_to_the_bit(medvid, whole, tmp_path, forked):
     """SIGKILL in the middle, then --resume: weights, moments, average, every loss and the table are the same."""

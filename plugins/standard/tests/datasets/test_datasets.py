@@ -82,6 +82,7 @@ def test_natural_order():
     assert sorted(names, key=natural_key) == ["9", "10", "a", "F1", "f01", "f2", "f2b", "f10"]
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(st.lists(st.text(st.characters(codec="utf-8"), max_size=12), max_size=8))
 def test_natural_order_is_total_and_stable(names):

@@ -327,6 +327,7 @@ with folder.frame_caches(config, cases, (), 5, None, print) as caches:
 """
 
 
+@pytest.mark.slow
 def test_no_picture_outlives_a_killed_process(forked, tmp_path):
     (tmp_path / "killed.py").write_text(KILLED)
     assert forked.run(str(tmp_path / "killed.py"), str(tmp_path / "cache"), check=False).returncode == 9

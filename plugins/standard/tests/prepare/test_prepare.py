@@ -153,6 +153,7 @@ def test_other_processors_fill_the_same_cache(tmp_path):
     assert found.record["from_cache"] == len(cases)
 
 
+@pytest.mark.slow
 def test_helpers_end_with_the_process_that_started_them(tmp_path, forked):
     code = """
         import os, sys
