@@ -34,7 +34,7 @@ def write_down(request: PlanRequest, chosen: Option, coarse: Schedule, outlook: 
         _describe_augmentation(chosen, request.given),
         rules.class_weights(data) if _weighs_classes(request, candidate) else None,
         _describe_steps(schedule, patient=request.draft.config.train.patience > 0),
-        _describe_stage(schedule) if schedule.has_stage else None,
+        _describe_stage(schedule) if schedule.has_temporal_stage else None,
         _describe_memory(schedule),
         *(_describe_checks(schedule) if data.test else ()),
         *(_describe_cuda(machine) if machine.device == "cuda" and schedule.steps else ()),

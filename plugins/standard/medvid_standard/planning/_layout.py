@@ -68,14 +68,14 @@ class Layout:
         return self.fixed.get("train.unlabelled") is True and self.data.unlabelled_videos > 0
 
     @property
-    def has_stage(self) -> bool:
+    def has_temporal_stage(self) -> bool:
         """Whether a temporal stage is trained after the network."""
         return bool(self.fixed.get("model.temporal_stage"))
 
     @property
     def sees_other_frames(self) -> bool:
         """Whether the answer for a frame can depend on other frames."""
-        return self.frames > 1 or self.has_stage
+        return self.frames > 1 or self.has_temporal_stage
 
     @property
     def test_videos(self) -> int:

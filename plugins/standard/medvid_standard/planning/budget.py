@@ -131,7 +131,7 @@ class Schedule(Workload):
     @cached_property
     def stage(self) -> StageBudget:
         """The training of the network's temporal stage; all zero if it has none."""
-        if not self.has_stage:
+        if not self.has_temporal_stage:
             return StageBudget(0, 0, 0.0)
         encoding_s = self._encoder_s * max(0.0, 1 - self.data.labelled / self.data.mean_length)  # the rest is cached
         clip_s = CLIP_FRAMES * (2 * self._costs["forward_s"] + self._costs["reading_s"] + encoding_s) / self.frames
