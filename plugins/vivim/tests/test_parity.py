@@ -10,7 +10,7 @@ from medvid.testing.parity import load_module, rows_of
 
 golden = load_module(Path(__file__).with_name("golden.py"))
 
-SLOW = ("edge terms", "full network (B3), gradients with ReLU decisions fitted")
+SLOW = ("edge terms", "full network (B3), gradients with ReLU decisions fitted")  # large networks
 MISSED = "full network (B3), 5x64x64"  # by its gradients, and no other fixture; `golden.NOTES` says why
 
 
