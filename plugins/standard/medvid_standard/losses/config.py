@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 
+from medvid_core.config import check_setting
 from medvid_core.errors import ConfigError
 
 
@@ -62,8 +63,7 @@ class FocalConfig:
     balance: str = "alpha"
 
     def __post_init__(self) -> None:
-        if self.balance not in ("alpha", "frequency"):
-            raise ConfigError(f"loss.balance={self.balance!r} cannot be used: it must be alpha or frequency.")
+        check_setting(self.balance in ("alpha", "frequency"), "loss.balance", self.balance, "alpha or frequency")
         if self.balance == "frequency" and self.alpha:
             raise ConfigError("loss.alpha has no effect with loss.balance=frequency. Leave one of them out.")
         if 0 < self.gamma < 1 or self.gamma < 0:
@@ -159,8 +159,7 @@ class ByTaskConfig:
     mil_sparsity: float = 8e-4
 
     def __post_init__(self) -> None:
-        if self.regression not in ("mse", "huber"):
-            raise ConfigError(f"loss.regression={self.regression!r} cannot be used: it must be mse or huber.")
+        check_setting(self.regression in ("mse", "huber"), "loss.regression", self.regression, "mse or huber")
         if not 0 <= self.label_smoothing < 1:
             raise ConfigError(f"loss.label_smoothing={self.label_smoothing} cannot be used: from 0 to below 1.")
 
