@@ -20,7 +20,7 @@ from medvid.settings.composition import compose
 from medvid_core.config.outputs import input_of
 from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.config.settings import ClipConfig
-from medvid_core.data.batches import collate
+from medvid_core.data.batches import collate, select_clips
 from medvid_core.data.cases import UNLABELLED, Array, Batch, Case, Point, Sample, Source, Target
 from medvid_core.data.loader import ClipPlan, load_sample
 from medvid_core.data.sampling import window
@@ -328,13 +328,7 @@ def run(network: nn.Module, batch: Batch) -> dict[str, Tensor]:
 
 def pick(batch: Mapping[str, Any], clips: Sequence[int]) -> Batch:
     """Return some clips of a batch, in the given order."""
-    picked: dict[str, Any] = {}
-    for key, value in batch.items():
-        if isinstance(value, dict):
-            picked[key] = pick(value, clips)
-        else:
-            picked[key] = value[list(clips)] if isinstance(value, Tensor) else [value[i] for i in clips]
-    return cast(Batch, picked)
+    return cast(Batch, select_clips(dict(batch), list(clips)))
 
 
 def cut_labels(batch: Batch) -> Batch:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from medvid_core.errors import ConfigError
 from medvid_core.specs import OutputSpec
 from medvid_medivista_sam.config import MediViSTAConfig
 from medvid_medivista_sam.network.decoder import MaskDecoder
@@ -11,6 +10,7 @@ from medvid_medivista_sam.network.intact import IntactSam
 from medvid_medivista_sam.network.model import UP_STAGES, MediViSTA
 from medvid_medivista_sam.network.prompt_encoder import PromptEncoder
 from medvid_medivista_sam.network.up_path import UpPath, transposed_convs
+from medvid_medivista_sam.wrapping import one_segmentation
 
 
 def build(config: MediViSTAConfig, outputs: tuple[OutputSpec, ...]) -> MediViSTA:
@@ -19,11 +19,9 @@ def build(config: MediViSTAConfig, outputs: tuple[OutputSpec, ...]) -> MediViSTA
     Raises:
         ConfigError: other tasks, or several outputs.
     """
-    if len(outputs) != 1 or outputs[0].task != "segmentation":
-        asked = ", ".join(f"{output.name} ({output.task})" for output in outputs) or "none"
-        raise ConfigError(f"MediViSTA-SAM predicts exactly one segmentation; asked for: {asked}.")
+    output = one_segmentation(outputs, "MediViSTA-SAM")
     if config.wiring == "sam":
-        return IntactSam(config, outputs[0])
+        return IntactSam(config, output)
     shape, fusion = config.shape, config.wiring == "fusion"
     encoder: VideoEncoder | SamEncoder
     if fusion:
@@ -39,5 +37,5 @@ def build(config: MediViSTAConfig, outputs: tuple[OutputSpec, ...]) -> MediViSTA
     sam_up = fusion or config.up_path == "sam"
     up = transposed_convs(EMBEDDING, UP_STAGES) if sam_up else UpPath(EMBEDDING)
     channels = EMBEDDING >> (UP_STAGES + 1) if sam_up else UpPath.channels
-    decoder = MaskDecoder(len(outputs[0].classes), EMBEDDING, shape.decoder_mlp, up, channels)
-    return MediViSTA(config, outputs[0], encoder, PromptEncoder(EMBEDDING), decoder)
+    decoder = MaskDecoder(len(output.classes), EMBEDDING, shape.decoder_mlp, up, channels)
+    return MediViSTA(config, output, encoder, PromptEncoder(EMBEDDING), decoder)

@@ -188,17 +188,10 @@ def _without_repeats(found: Mapping[_Clip, Case], sites: Mapping[_Clip, str], un
     for clip in found:
         twin = twins.get((clip.folder, clip.person, clip.view), clip)
         if twin != clip:
-            fewer, more = sorted((clip, twin), key=lambda one: (_labelled(found[one]), one == twin))
+            fewer, more = sorted((clip, twin), key=lambda one: (found[one].mask_count, one == twin))
             unwanted[fewer.name] = f"the same clip is in {more.folder}, with as many labelled frames or more"
             used.pop(fewer, None)
     return list(used.values())
-
-
-def _labelled(case: Case) -> int:
-    """The number of labelled frames."""
-    if "mask" not in case.streams:
-        return 0
-    return case.frames if case.labelled is None else len(case.labelled)
 
 
 def _case(clip: _Clip, site: str, split: str | None, config: CardiacUDCConfig, diagnosis: bool) -> Case:

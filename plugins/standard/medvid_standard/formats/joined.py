@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
-from PIL import Image
 
 from medvid_core.arrays import Array
 from medvid_core.data import Source, image_size, read_images
 from medvid_core.errors import DataError
+from medvid_standard.render.draw import resize_image
 
 
 @dataclass(frozen=True)
@@ -62,7 +62,7 @@ def read_joined(source: Source, frames: Sequence[int]) -> Array:
         places = np.flatnonzero((wanted >= first) & (wanted < first + part.frames))
         if len(places):
             images = read_images(_source(source, number), (wanted[places] - first).tolist())
-            found[places] = [_fitted(image, (width, height)) for image in images]
+            found[places] = [resize_image(image, (height, width)) for image in images]
         first += part.frames
     return found
 
@@ -75,10 +75,3 @@ def _source(source: Source, number: int) -> Source:
     return Source(
         reader=parts[number].reader, paths=paths, options=parts[number].options, as_recorded=source.as_recorded
     )
-
-
-def _fitted(image: Array, size: tuple[int, int]) -> Array:
-    """Return an image [H,W,3] resized to a width and height."""
-    if image.shape[1::-1] == size:
-        return image
-    return np.asarray(Image.fromarray(image).resize(size, Image.Resampling.BILINEAR))

@@ -23,6 +23,7 @@ from medvid_standard.formats import dicom, dicom_seg, nifti
 from medvid_standard.formats.nrrd_segments import Placement, layers_at
 from medvid_standard.formats.nrrd_storage import header
 from medvid_standard.formats.planes import Turn
+from medvid_standard.render.draw import resize_mask
 
 SLICES, PAGES, SEGMENTS = (f"{__name__}:read_{name}" for name in ("slices", "pages", "segments"))
 VOLUME = f"{__name__}:read_volume"
@@ -193,11 +194,5 @@ def class_areas(source: Source, frame: int, only: int | None = None) -> dict[int
                     f"The DICOM Segmentation holds the value {number}, which is none of its segments. Export it again."
                 )
             if known := classes.get(number):
-                areas[known] = areas.get(known, False) | _resized(turn.of(inside), segments.size)
+                areas[known] = areas.get(known, False) | resize_mask(turn.of(inside), segments.size)
     return areas
-
-
-def _resized(inside: Array, size: tuple[int, int]) -> Array:
-    if inside.shape == size:
-        return inside
-    return np.asarray(Image.fromarray(np.ascontiguousarray(inside)).resize(size[::-1], Image.Resampling.NEAREST))
