@@ -160,11 +160,8 @@ def _compose(loaded: Loaded, data: str | None, settings: Sequence[str]) -> Resol
     if config_file is None and data is None:
         raise ConfigError(f"{loaded.file} has no run beside it, so its data are unknown. Name them with --data.")
     # overlaps are checked against the model's clips, not those of a preset
-    own = (
-        f"clip.frames={info.frames}",
-        f"clip.blend={info.blend}",
-        *[f"clip.overlap={info.overlap}"] * bool(info.overlap),
-    )
+    overlap = (f"clip.overlap={info.overlap}",) if info.overlap else ()
+    own = (f"clip.frames={info.frames}", f"clip.blend={info.blend}", *overlap)
     # what the run says holds for its own data
     sample = ("evaluate.consecutive=false", "evaluate.model_labelled=false") if data else ()
     return compose_for(info, data, (*own, *sample, *settings), config_file)

@@ -8,23 +8,15 @@ from medvid_core.models.build import weights_hash
 from medvid_core.training._method import has_stages
 from medvid_core.training.session import Session
 
-_RECORD_KEY = "frozen_parts"
-
 
 def record_frozen_parts(session: Session) -> None:
     """Record the initial weights of each part, if the network can change or freeze its parts by itself."""
     if has_stages(session.network):
-        session.run.update(
-            **{_RECORD_KEY: {name: weights_hash(part) for name, part in session.network.named_children()}}
-        )
+        session.run.update(frozen_parts={name: weights_hash(part) for name, part in session.network.named_children()})
 
 
 def find_unchanged_parts(session: Session) -> dict[str, nn.Module]:
     """Return the parts of the trained network that still have their initial weights, by name."""
-    parts, initial = _list_parts_without_gradients(session.network), session.run.record.get(_RECORD_KEY, {})
-    return {name: part for name, part in parts.items() if name not in initial or initial[name] == weights_hash(part)}
-
-
-def _list_parts_without_gradients(network: nn.Module) -> dict[str, nn.Module]:
-    children = network.named_children()
-    return {name: part for name, part in children if {weight.requires_grad for weight in part.parameters()} == {False}}
+    children, initial = session.network.named_children(), session.run.record.get("frozen_parts", {})
+    frozen = {name: part for name, part in children if {each.requires_grad for each in part.parameters()} == {False}}
+    return {name: part for name, part in frozen.items() if name not in initial or initial[name] == weights_hash(part)}

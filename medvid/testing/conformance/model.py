@@ -224,10 +224,8 @@ def test_padding_does_not_change_the_loss(model: ModelUnderTest) -> None:
     frames = max(2, model.frames)
     batch = all_labelled(model.batch(frames=frames, present=frames - 1))
     outputs = random_outputs(model.output, batch)
-    loss, other = (
-        make_repeatable(model.loss(_loss_spec(model)), outputs, batch, model.build()),
-        with_other_padding(batch),
-    )
+    loss = make_repeatable(model.loss(_loss_spec(model)), outputs, batch, model.build())
+    other = with_other_padding(batch)
     assert loss is not None
     _assert_close(loss.counts(batch), loss.counts(other), "counts with other padding")
     _assert_close(loss(outputs, batch), loss(outputs, other), "sums with other padding")
