@@ -181,8 +181,12 @@ def compose(
         place = str(Path(further).expanduser().resolve())  # a run may be resumed from another folder
         layers.add({"train.unlabelled_data": place}, layers.origin("train.unlabelled_data"))
     composed = _build_config(layers, model_spec, dataset_spec, loss_spec, preprocess_config)
-    if composed.config.train.published_network and not (preset == AUTO_PRESET and can_be_planned(model_spec)):
-        raise ConfigError(f"train.published_network has no effect with preset={preset}. Leave one of the two out.")
+    if composed.config.train.published_network and plan != Plan():  # the draft for a plan has no network yet
+        is_planned = preset == AUTO_PRESET and can_be_planned(model_spec)
+        variant = model_spec.variant and resolve(model_spec.variant)(dataclasses.asdict(composed.config.model.config))
+        if variant or not is_planned:
+            cause = "the network of your model.… settings, --weights or --config" if is_planned else f"preset={preset}"
+            raise ConfigError(f"train.published_network has no effect with {cause}. Leave one of the two out.")
     return dataclasses.replace(composed, weights=weights, original=original.name, plan=plan)
 
 

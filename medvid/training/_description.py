@@ -36,7 +36,7 @@ def model_info(
     preprocess, known = config.preprocess, config.prepares_videos
     chosen = {"name": registry.find("preprocessor", preprocess.name).full_name} if known else {}
     rates = [float(case.fps) for case in training if case.fps]
-    info = ModelInfo(
+    return ModelInfo(
         name=provided.full_name,
         version=provided.version,
         config=dataclasses.asdict(config.model.config),
@@ -48,12 +48,6 @@ def model_info(
         fps=(min(rates), max(rates)) if rates else (),
         weights=terms_of(composed.weights),
     )
-    if config.train.published_network and info.variant:
-        raise ConfigError(
-            "train.published_network=true asks for the published network, but your model.… settings, --weights or "
-            "--config choose another. Leave these out, or that setting."
-        )
-    return info
 
 
 def standardise(output: OutputSpec, cases: Sequence[Case]) -> OutputSpec:

@@ -55,6 +55,13 @@ def test_the_published_network_is_refused_where_it_cannot_be_planned():
 
 
 @pytest.mark.slow
+def test_the_published_network_is_refused_beside_the_settings_of_another():
+    words = ["dataset.cases=4", "train.published_network=true", "train.minutes=600", "model.details=8"]
+    with pytest.raises(ConfigError, match=r"has no effect with the network of your model\.… settings"):
+        TrainingRequest(model="vivim", data="echo-phantom", settings=words, print_config=True)._composed()
+
+
+@pytest.mark.slow
 def test_a_run_names_its_variant_and_what_a_setting_has_cost(medvid, capsys, vtus, tmp_path):
     words = ("model.encoder=test_resnet", "clip.size=[32,32]", "clip.frames=2", "train.max_steps=1", "loss=dice-ce")
     medvid("--model", "vivim", "--data", vtus(), *words, "evaluate.overlays=0", "--out", tmp_path / "run")
