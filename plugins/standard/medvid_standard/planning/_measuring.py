@@ -24,7 +24,7 @@ from medvid_core.plan import Plan, PlanRequest
 from medvid_standard.planning._timing import Timing, round_coarsely
 from medvid_standard.planning.budget import Schedule
 from medvid_standard.planning.survey import Machine
-from medvid_standard.prepare.cache import default_root
+from medvid_standard.prepare.cache import find_root
 
 _SHARE, _LEAST_S = 1 / 20, 20.0
 """Measuring may take this share of the budget, or so many seconds if that is more."""
@@ -164,5 +164,4 @@ def _find_file(request: PlanRequest, machine: Machine, device: torch.device) -> 
     settings = {key: value for key, value in draft.settings.items() if key not in ("seed", "train.minutes")}
     hardware = platform.node(), card, machine.processes, machine.cores, machine.loaders
     key = repr((hardware, torch.__version__, version("medvid-standard"), settings, draft.model.candidates))
-    root = Path(draft.config.cache).expanduser() if draft.config.cache else default_root()
-    return root / "timings" / f"{hash_of(key)[:32]}.json"
+    return find_root(draft.config.cache) / "timings" / f"{hash_of(key)[:32]}.json"

@@ -55,6 +55,11 @@ class Entry:
     failure: str = ""
 
 
+def find_root(cache: str) -> Path:
+    """Return the folder that the setting ``cache`` names, or the default one if it is empty."""
+    return Path(cache).expanduser() if cache else default_root()
+
+
 def default_root() -> Path:
     """Return the user's cache folder for prepared videos.
 

@@ -17,7 +17,7 @@ from medvid_core.data import Case, ClipPlan, Sample, find_crop, hash_of, spread_
 from medvid_core.errors import ConfigError
 from medvid_core.models import weights_hash
 from medvid_core.runtime import filling_a_cache
-from medvid_standard.prepare.cache import Cache, default_root, files_key
+from medvid_standard.prepare.cache import Cache, files_key, find_root
 
 VERSION = 1
 """Part of every key. Raise it when the same settings give other features, as after a change to resizing."""
@@ -59,7 +59,7 @@ class CachedFeatures:
     ) -> None:
         self.every = every
         self.encoder, self.encode, self.clips, self.window, self.dtype = encoder, encode, clips, window, dtype
-        self.cache = Cache((Path(clips.cache).expanduser() if clips.cache else default_root()) / "features")
+        self.cache = Cache(find_root(clips.cache) / "features")
         self.settings = hash_of(
             {
                 "version": VERSION,

@@ -20,7 +20,7 @@ from medvid.cohort import PreparedCases
 from medvid_core.data import Case
 from medvid_core.errors import DataError, MedvidError
 from medvid_core.runtime import Progress, create_waiting_group, gather_results
-from medvid_standard.prepare.cache import BusyError, Cache, default_root
+from medvid_standard.prepare.cache import BusyError, Cache, find_root
 from medvid_standard.prepare.helpers import affordable, helped
 from medvid_standard.prepare.stages import Prepared, Stage, all_ready, prepare_case, wanted
 from medvid_standard.scaling.hosts import require_shared
@@ -60,7 +60,7 @@ class Staged:
         Raises:
             Exception: whatever else a stage raises, with a note of the case.
         """
-        root = Path(cache) if cache else default_root()
+        root = find_root(cache)
         require_shared(front, root, "cache=DIR, or --cache DIR")
         Cache(root).sweep()
         group = create_waiting_group(front.num_processes)

@@ -50,6 +50,15 @@ def prepared(cases, run, folder):
 CASES = [drawn(name, 10 + number) for number, name in enumerate("abcd")]
 
 
+def test_a_tilde_in_the_cache_means_the_home_folder(tmp_path, monkeypatch):
+    for name in ("HOME", "USERPROFILE"):
+        monkeypatch.setenv(name, str(tmp_path / "home"))
+    monkeypatch.chdir(tmp_path)
+    prepared(CASES, lambda name: None, "~/safe")
+    assert len(list(tmp_path.glob("home/safe/entries/*/*"))) == len(CASES)
+    assert not (tmp_path / "~").exists()
+
+
 class Dark:
     """A stage that counts, and refuses one case."""
 
