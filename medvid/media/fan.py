@@ -19,6 +19,7 @@ import functools
 import math
 import os
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
@@ -80,9 +81,9 @@ def fan_box(case: Case, how: str) -> Box | None:
     video = case.streams["video"]
     if how != "estimate" and STREAM in case.streams and case.streams[STREAM].kind == "numbers":
         return Box(*map(int, case.streams[STREAM].options))
-    path = "" if how == "estimate" else _required_mask(case, how)
-    if path:
-        return _masked_box(path, _changed(path), video)
+    with _hide_dicom_name(case):
+        if how != "estimate" and (path := _required_mask(case, how)):
+            return _masked_box(path, _changed(path), video)
     files = [video.paths[frame] for frame in looked_at(case.frames)] if len(video.paths) == case.frames else video.paths
     return _estimated_box(video, case.frames, tuple(map(_changed, files)))
 
@@ -100,8 +101,20 @@ def check_fans(cases: Sequence[Case], how: str) -> None:
         DataError: a fan mask is missing, or of another size than the frames; or cannot be read.
     """
     for case in cases if how in ("mask", "auto") else ():
-        if path := _required_mask(case, how):
-            _fits(path, case.streams["video"])
+        with _hide_dicom_name(case):
+            if path := _required_mask(case, how):
+                _fits(path, case.streams["video"])
+
+
+@contextmanager
+def _hide_dicom_name(case: Case) -> Iterator[None]:
+    """Keep the path of a DICOM file, which may name the patient, out of errors about the fan mask beside it."""
+    try:
+        yield
+    except DataError as error:
+        if (video := case.streams["video"]).reader != "dicom":
+            raise
+        raise DataError(str(error).replace(str(_places(video)[0]), f"<the file of {case.case_id}>_fan")) from None
 
 
 def _required_mask(case: Case, how: str) -> str:

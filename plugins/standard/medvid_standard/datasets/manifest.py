@@ -275,7 +275,8 @@ def _add(
                 matched = any("mask" in each.streams for each in cases[before:])  # some slice must have masks
                 case = with_masks(case, drawn, masks, images, optional=matched or images is not found[-1])
             except DataError as error:
-                raise DataError(f"{where}: {error}") from error
+                problem = str(error).replace(str(images.origin), name) if is_pseudonym(name) else error
+                raise DataError(f"{where}: {problem}") from None
         cases.append(case)
 
 

@@ -52,15 +52,14 @@ def decoders_for(dataset: Dataset, which: str) -> list[str]:
             f"The DICOM file {which} is compressed as {_name(syntax)}, for which no decoder is installed. "
             f"Install them with: {install_command('medvid-standard[dicom]')}"
         )
-    usable = [name for name in _DECODERS if name in decoder.available_plugins]
-    if syntax == _JPEG_12_BIT and bits_of(dataset) > 8 and "pillow" in usable:
-        usable.remove("pillow")  # reads 8 bits only
-        if not usable:
+    if syntax == _JPEG_12_BIT and bits_of(dataset) > 8:  # Pillow and GDCM offer this syntax, but read only 8 bits
+        if "pylibjpeg" not in decoder.available_plugins:
             raise DataError(
                 f"The DICOM file {which} is a JPEG of {bits_of(dataset)} bits, for which no decoder is installed. "
-                f"Install one with: {install_command('medvid-standard[dicom]')}"
+                "Install the packages pylibjpeg and pylibjpeg-libjpeg. The second is under the GPL."
             )
-    return usable or [""]
+        return ["pylibjpeg"]
+    return [name for name in _DECODERS if name in decoder.available_plugins] or [""]
 
 
 def _name(syntax: UID) -> str:

@@ -19,10 +19,11 @@ from PIL import Image
 from pydicom import dcmread, uid
 from pydicom.dataset import Dataset, FileDataset, FileMetaDataset
 from pydicom.encaps import encapsulate
-from pydicom.pixels import convert_color_space
+from pydicom.pixels import convert_color_space, get_decoder
 
 from medvid.cohort import find_loose_videos
 from medvid.cohort.pseudonyms import pseudonym
+from medvid.media.fan import fan_box
 from medvid_core.data.cases import Source
 from medvid_core.data.readers import image_size, read_images, read_masks
 from medvid_core.errors import DataError
@@ -485,6 +486,33 @@ def test_a_clip_is_refused_as_its_own_mask(tmp_path):
     (tmp_path / "manifest.csv").write_text("file,mask\na,a\n")
     with pytest.raises(DataError, match=r"row 2: .*a is both the clip and its mask\. "):
         manifest.index(tmp_path, ManifestConfig())
+
+
+def test_faulty_masks_do_not_give_the_name_of_a_file_away(tmp_path):
+    write(tmp_path / "Doe.dcm", ramp())
+    (tmp_path / "masks").mkdir()
+    for number in range(4):
+        Image.new("L", (10, 6), 1).save(tmp_path / f"masks/{number}.png")
+    (tmp_path / "manifest.csv").write_text(f"file,mask,case_id\nDoe.dcm,masks,{'a' * 16}\n")
+    (case,) = manifest.index(tmp_path, ManifestConfig()).cases
+    with pytest.raises(DataError, match="has no fan mask") as missing:
+        fan_box(case, "mask")
+    Image.new("L", (10, 6)).save(tmp_path / "Doe_fan.png")
+    with pytest.raises(DataError, match=f"{case.case_id}.* is empty") as empty:
+        fan_box(case, "mask")
+    (tmp_path / "masks/3.png").unlink()
+    with pytest.raises(DataError, match=f"4 frames of {case.case_id}") as too_few:
+        manifest.index(tmp_path, ManifestConfig())
+    for error in (missing, empty, too_few):
+        assert_nobody_is_named(str(error.value))
+
+
+def test_a_jpeg_of_12_bits_asks_for_the_only_decoder_that_reads_it(tmp_path, monkeypatch):
+    monkeypatch.setattr(type(get_decoder(uid.JPEGExtended12Bit)), "available_plugins", ("gdcm", "pillow"))
+    tags = {"BitsStored": 12, "HighBit": 11, "PixelData": encapsulate(jpegs(ramp()))}
+    path = write(tmp_path / "a.dcm", ramp().astype(np.uint16), syntax=uid.JPEGExtended12Bit, **tags)
+    with pytest.raises(DataError, match=r"JPEG of 12 bits.* pylibjpeg-libjpeg"):
+        read_images(source(path), [0])
 
 
 def test_manifest_of_dicom(tmp_path):
