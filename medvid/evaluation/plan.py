@@ -92,7 +92,12 @@ def plan_evaluation(
     at_home = data is None and bool(chosen.parts)
     if matching := _match(info.outputs, dataclasses.replace(index, cases=tuple(chosen.cases)), composed, at_home):
         chosen = dataclasses.replace(chosen, cases=list(matching.cases))
-    elif chosen.own and (partial := composed.config.train.partial_classes):
+    if chosen.own and (partial := composed.config.train.partial_classes):
+        if matching:
+            raise ConfigError(
+                f"These videos are scored with train.partial_classes=[{','.join(partial)}], so their classes cannot be "
+                "mapped. Leave evaluate.map and dataset.classes as they were in training."
+            )
         chosen = dataclasses.replace(chosen, cases=mark_unknown_classes(chosen.cases, info.outputs, partial))
     outputs = matching.outputs if matching else info.outputs
     otherwise = "none" if composed.config.study.pool == "none" else "auto"

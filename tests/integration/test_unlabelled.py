@@ -431,7 +431,9 @@ def test_a_partial_class_is_scored_only_where_it_was_outlined(medvid, refused, t
     assert "Did you mean" in refused(*words, "train.partial_classes=[laa]", "--out", tmp_path / "wrong")
     medvid(*words, "train.partial_classes=[la]", "--out", tmp_path / "run")
     assert not any("outlined in only" in note for note in StoredRun(tmp_path / "run").record["notes"])
-    medvid("evaluate", tmp_path / "run", "--split", "all", "--out", tmp_path / "scores")
+    scoring = ("evaluate", tmp_path / "run", "--split", "all", "--out", tmp_path / "scores")
+    assert "cannot be mapped" in refused(*scoring, "evaluate.map=[~lv]")
+    medvid(*scoring)
     for folder in ("run", "scores"):
         rows = list(read_rows(tmp_path / folder / "cases.csv"))
         assert [row["case_id"] for row in rows if row["dice/la"] not in ("", "nan")] == ["p0a", "p1a"]

@@ -254,6 +254,7 @@ def _compared(one: FinishedRun, other: FinishedRun) -> list[tuple[str, Any, Any]
             ("the part of the data they were scored on", lambda run: run.record.get("split")),
             ("what they count (study.pool)", lambda run: "studies" if run.info.pooling else "videos"),
             ("evaluate.at", lambda run: run.settings.get("evaluate.at")),
+            ("train.partial_classes", lambda run: sorted(run.settings.get("train.partial_classes") or ())),
             ("evaluate.model_labelled", lambda run: StoredRun.MODEL_LABELLED in (run.record.get("notes") or ())),
         )
     ]
@@ -286,8 +287,9 @@ def grouped(runs: Sequence[FinishedRun]) -> dict[str, list[FinishedRun]]:
 
 
 def _repeats(one: FinishedRun, other: FinishedRun) -> bool:
-    """Whether two runs have the same recipe and data; the file that divides their cases may have moved in between."""
-    if one.data.get("fingerprint") != other.data.get("fingerprint"):
+    """Whether two runs have the same recipe, data and initial weights. The file of their split may have moved."""
+    starts = {(run.record.get("begun_from") or {}).get("sha256") for run in (one, other)}
+    if len(starts) > 1 or one.data.get("fingerprint") != other.data.get("fingerprint"):
         return False
     moved = one.recipe.keys() & {"split.file"} if one.splits == other.splits else set()
     return one.recipe == other.recipe | {key: one.recipe[key] for key in moved}
@@ -303,7 +305,7 @@ def _labels(firsts: Sequence[FinishedRun]) -> list[str]:
         if len({firsts[number].data.get("fingerprint") for number in alike}) > 1:
             sizes = [counted(len(firsts[number].splits["train"]), "training case") for number in alike]
             settings = sizes if len(set(sizes)) > 1 or not all(settings) else settings
-        if max(map(len, settings)) <= _LONGEST_LABEL:
+        if 0 < max(map(len, settings)) <= _LONGEST_LABEL:
             for number, text in zip(alike, settings, strict=True):
                 labels[number] = f"{name} ({text})"
     for places in ([run.directory.name for run in firsts], [str(run.directory) for run in firsts]):

@@ -382,6 +382,7 @@ def test_few_patients_are_called_few(tmp_path):
         ),
         ({"record": {"split": "val"}}, "differ in the part of the data they were scored on"),
         ({"settings": {"evaluate": {"at": "model"}}}, r"differ in evaluate\.at \(source and model\)"),
+        ({"settings": {"train": {"partial_classes": ["la"]}}}, r"differ in train\.partial_classes"),
         ({"metrics": ("balanced-accuracy",)}, "have no metric in common"),
         ({"outputs": (dataclasses.replace(VIEW, classes=("a", "b", "c")),)}, "differ in what they predict"),
         ({"record": {"status": "stopped"}}, r"has not finished \(status 'stopped'\)"),
@@ -395,6 +396,16 @@ def test_runs_that_cannot_be_compared_are_refused(tmp_path, change, message):
     with pytest.raises(MedvidError, match=message):
         compare([one, two], tmp_path / "out", resamples=RESAMPLES)
     assert not (tmp_path / "out").exists()
+
+
+def test_runs_from_other_weights_are_not_averaged_as_seeds(tmp_path):
+    starts = {"random": None, "tuned": {"file": "a", "sha256": "ab"}, "again": {"file": "copy", "sha256": "ab"}}
+    runs = [
+        read_finished(finish(tmp_path / name, cases(0.6), seed=seed, record={"begun_from": start}))
+        for seed, (name, start) in enumerate(starts.items())
+    ]
+    seeds = {label: [run.seed for run in group] for label, group in grouped(runs).items()}
+    assert seeds == {"cnn (random)": [0], "cnn (tuned)": [1, 2]}
 
 
 def test_recordings_damaged_between_two_runs_are_told_of(tmp_path):
