@@ -35,7 +35,7 @@ def run(job):
     subject.heavy_after_import.cache_clear()
     recorder = Recorder()
     options = ["-q", "-p", "no:cacheprovider", "--medvid-plugin", job["distribution"], "-k", job["select"]]
-    status = pytest.main(options, plugins=[recorder])
+    status = pytest.main([*options, "-W", "error:training undoes"], plugins=[recorder])
     sys.path.remove(job["site"])
     for name in [name for name in sys.modules if name.partition(".")[0] == "acme_video"]:
         del sys.modules[name]

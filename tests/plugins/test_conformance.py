@@ -147,6 +147,14 @@ MUTATIONS = {
         "model.py.test_gradients_arrive",
         "no gradient reaches dead: use them or name them unused_parameters",
     ),
+    "frozen part that leaves eval()": (
+        "network",
+        "self.output_name = output.name",
+        "self.output_name = output.name\n        self.norm = nn.BatchNorm1d(1).requires_grad_(False).eval()\n"
+        "        self.register_forward_pre_hook(lambda net, given: (net.norm(torch.ones(2, 1)), given)[1])",
+        "model.py.test_frozen_parts_keep_their_mode",
+        "training undoes the eval() of the frozen norm",
+    ),
     "trainable part that does not exist": (
         "plugin",
         "recipe=",

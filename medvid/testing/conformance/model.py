@@ -23,7 +23,7 @@ from medvid_core.contract import check_logits
 from medvid_core.data.cases import Batch
 from medvid_core.errors import ConfigError, few
 from medvid_core.inference.windows import stream_step
-from medvid_core.models.build import build_model, describe, load_model, save_model
+from medvid_core.models.build import build_model, create_model, describe, load_model, save_model
 from medvid_core.models.info import ModelInfo
 from medvid_core.specs import LossSpec, ModelSpec, OutputSpec
 from medvid_core.tasks import task_of
@@ -141,6 +141,34 @@ def test_gradients_arrive(model: ModelUnderTest) -> None:
         warnings.warn(problem, stacklevel=1)  # they may belong to a stage that was not tried
     bad = [name for name, weight in parameters.items() if weight.grad is not None and not weight.grad.isfinite().all()]
     assert not bad, f"the gradient of {', '.join(bad[:5])} is not finite"
+
+
+def test_frozen_parts_keep_their_mode(model: ModelUnderTest) -> None:
+    """A frozen part that was built in eval() gets a warning if training turns on its dropout or batch statistics."""
+    network = create_model(model.provided.full_name, outputs=(model.output,), preset="tiny")
+    frozen = {
+        layer
+        for part in network.modules()
+        if {weight.requires_grad for weight in part.parameters()} == {False}
+        for layer in part.modules()
+        if not layer.training and _depends_on_mode(layer)
+    }
+    if not frozen:
+        return
+    ran_in_training: dict[nn.Module, bool] = {}
+    for layer in frozen:
+        layer.register_forward_pre_hook(lambda called, _: ran_in_training.update({called: called.training}))
+    notify([network.train()], "before_step", 0, STEPS)
+    network(model.batch())
+    if switched := [name for name, layer in network.named_modules() if ran_in_training.get(layer)]:
+        problem = f"training undoes the eval() of the frozen {few(switched)}: call it in before_step, in every step"
+        warnings.warn(problem, stacklevel=1)  # some methods want a noisy teacher
+
+
+def _depends_on_mode(layer: nn.Module) -> bool:
+    if isinstance(layer, nn.modules.dropout._DropoutNd):
+        return layer.p > 0
+    return bool(getattr(layer, "track_running_stats", False))
 
 
 def test_declared_parts_exist(model: ModelUnderTest) -> None:
