@@ -111,7 +111,8 @@ def _describe_augmentation(chosen: Option, given: Settings) -> Choice:
     if "augment.preset" in given:  # it sets all other keys
         return Choice("augmentation", "augment.preset as set by you")
     schedule = chosen.schedule
-    choice = rules.augmentation(schedule.data, schedule.candidate, chosen.patients, schedule.variants)
+    candidate = replace(schedule.candidate, settings=schedule.fixed)
+    choice = rules.augmentation(schedule.data, candidate, chosen.patients, schedule.variants)
     impossible = () if given.get("augment.backend", "opencv") == "opencv" else _ONLY_IN_OPENCV
     return replace(choice, settings={key: value for key, value in choice.settings.items() if key not in impossible})
 

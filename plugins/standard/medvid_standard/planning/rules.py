@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 
 from medvid_core.errors import counted
 from medvid_core.plan import Choice
-from medvid_core.specs import Candidate
+from medvid_core.specs import Candidate, Settings
 from medvid_core.tasks import masks_of, task_of, without_masks
 from medvid_standard._adapting.anatomy import names_sides
 from medvid_standard.planning._patients import FEW_PATIENTS, HANDFUL
@@ -40,6 +41,8 @@ STILL = 0.9
 IMBALANCE, MOST_WEIGHT = 1.5, 10.0
 """From this ratio of the largest class to the smallest, classes are weighted; none more than this above another."""
 
+_POSITION = {"rotation_deg": 10.0, "translate": 0.05}
+_BRIGHTNESS = {"brightness": 0.2, "contrast": 0.2, "gamma": 0.2}
 _IMITATED = {
     "wide": "depth, tilt",
     "sector": "sector width",
@@ -142,55 +145,28 @@ def augmentation(data: Survey, candidate: Candidate, patients: int, variants: in
 
     ``variants`` is the number of augmented copies of each clip that a frozen encoder has the time for.
     """
-    is_cached = candidate.encoder_cost and not candidate.trained_side
+    is_cached = candidate.encoder_cost > 0 and not candidate.trained_side
     if is_cached and not variants and not candidate.settings.get("augment.skip_encoder"):
         return Choice("augmentation", "none: the frozen encoder's features are computed once")
-    few = patients < FEW_PATIENTS and data.level == "pixel"  # one label a clip teaches too slowly for strong changes
-    usual = {"rotation_deg": 10.0, "scale": 0.12, "translate": 0.05, "brightness": 0.2, "contrast": 0.2, "gamma": 0.2}
-    strong = {"rotation_deg": 20.0, "scale": 0.18, "translate": 0.07, "brightness": 0.4, "contrast": 0.4, "gamma": 0.4}
-    settings: dict[str, object] = {**(strong if few else usual)}
-    reason = (
-        f"{'strong' if few else 'mild'} changes of position, size and brightness, for {counted(patients, 'patient')}"
-    )
-    if is_for_detail(candidate):
-        settings = {key: usual[key] for key in ("brightness", "contrast", "gamma")}
-        reason = "mild changes of brightness; no rotation or zoom, which would blur thin structures"
-    else:
-        if any(task_of(output).numeric for output in data.outputs):
-            del settings["scale"]
-            reason = reason.replace(", size", "") + "; no zoom, since a number may depend on size"
-        if imitated := _imitate_scanners(data, 2 if is_cached else 1):  # these alternate with unchanged clips
-            settings |= imitated
-            reason += f"; some clips differ in {', '.join(_IMITATED[key] for key in imitated)}, as at other hospitals"
+    changes = [*_choose_changes(data, candidate, is_cached), _choose_mirroring(data, candidate, patients)]
     if variants:
-        settings["variants"] = variants
-        reason += f"; the frozen encoder's features are cached for {counted(variants, 'variant')} of each clip"
-    if few and (why := _justify_mirroring(data)):
-        settings["horizontal_flip"] = 0.5
-        if "wide" in settings and not data.shows_sectors:  # slices and endoscopes come at any angle
-            settings["rotation_deg"] = 30.0
-            if data.patients < HANDFUL:  # or the network learns what lay above and below in these few patients
-                settings["vertical_flip"] = 0.25
-        reason += f"; mirrored, since {why}"
-        reason += "; some are turned upside down, as the patients are so few" if "vertical_flip" in settings else ""
+        reason = f"the frozen encoder's features are cached for {counted(variants, 'variant')} of each clip"
+        changes.append((reason, {"variants": variants}))
+    settings = {f"augment.{key}": value for _, own in changes for key, value in own.items()}
+    return Choice("augmentation", "; ".join(reason for reason, _ in changes), settings | {"augment.backend": "opencv"})
+
+
+def _choose_changes(data: Survey, candidate: Candidate, is_cached: bool) -> Iterator[tuple[str, Settings]]:
+    """Yield the changes of all clips, and then those by which other scanners, operators and patients differ."""
+    if is_for_detail(candidate):
+        yield "changes of brightness; no rotation or zoom, which would blur thin structures", _BRIGHTNESS
+        return
+    if any(task_of(output).numeric for output in data.outputs):
+        yield "changes of position and brightness; no zoom, since a number may depend on size", _POSITION | _BRIGHTNESS
     else:
-        reason += "; not mirrored, since a label may depend on left and right"
-    settings["backend"] = "opencv"
-    return Choice("augmentation", reason, {f"augment.{key}": value for key, value in settings.items()})
-
-
-def _justify_mirroring(data: Survey) -> str:
-    """Say why clips may be mirrored; empty if left and right may carry meaning."""
-    masks = masks_of(data.outputs)
-    if masks is None or len(data.outputs) > 1 or names_sides(data.outputs) or data.has_sided_masks:
-        return ""
-    if data.has_other_streams:  # a covariate may name the side
-        return ""
-    if len(task_of(masks).classes(masks)) == 1:
-        return "with a single class, left and right cannot be confused"
-    if data.patients < HANDFUL and not data.shows_sectors:
-        return "neither the names nor the masks of the classes show a left and a right one"
-    return ""
+        yield "changes of position, size and brightness", _POSITION | _BRIGHTNESS | {"scale": 0.12}
+    if chances := _imitate_scanners(data, 2 if is_cached else 1):  # cached variants alternate with unchanged clips
+        yield f"some clips differ in {', '.join(_IMITATED[key] for key in chances)}, as at other hospitals", chances
 
 
 def _imitate_scanners(data: Survey, factor: int) -> dict[str, float]:
@@ -201,6 +177,18 @@ def _imitate_scanners(data: Survey, factor: int) -> dict[str, float]:
     if not without_masks(data.outputs) and not data.has_other_streams:
         chances |= {**({"sector": 0.8} if data.shows_sectors else {}), "deform": 0.3 * factor}
     return chances | {"scanner": 0.3 * factor}
+
+
+def _choose_mirroring(data: Survey, candidate: Candidate, patients: int) -> tuple[str, Settings]:
+    """Mirror the masks of few patients, unless left and right may carry meaning. A covariate may name the side."""
+    masks = masks_of(data.outputs) if len(data.outputs) == 1 and patients < FEW_PATIENTS else None
+    if masks and not (names_sides(data.outputs) or data.has_sided_masks or data.has_other_streams):
+        if data.patients < HANDFUL and not data.shows_sectors:
+            reason = "mirrored, or the network would learn how the anatomy lay in so few patients"
+            return reason, {"horizontal_flip": 0.5, **({} if is_for_detail(candidate) else {"vertical_flip": 0.25})}
+        if len(task_of(masks).classes(masks)) == 1:
+            return "mirrored, since with a single class, left and right cannot be confused", {"horizontal_flip": 0.5}
+    return "not mirrored, since a label may depend on left and right", {}
 
 
 def exploit_stillness(data: Survey, candidate: Candidate) -> Choice | None:

@@ -1,4 +1,4 @@
-"""What a U-Net on a timm encoder chooses from the data; see `Candidate.inspect`."""
+"""A released choice that plugins may name in `Candidate.inspect`. medvid's own models do not use it."""
 
 from __future__ import annotations
 

@@ -13,10 +13,12 @@ from medvid_core import OutputSpec, plugins
 from medvid_core.errors import CheckpointError
 from medvid_core.plan import Plan, PlanRequest
 from medvid_core.specs import Candidate, ModelSpec, Weights
+from medvid_standard.planning import Outline
 from medvid_standard.planning.budget import Schedule
 from medvid_standard.planning.detail import SCALES, Detail
 from medvid_standard.planning.planner import plan_for
 from medvid_standard.planning.survey import Machine, Survey
+from medvid_standard.unet import choose_exposure
 
 HEART = OutputSpec(name="mask", task="segmentation", classes=("background", "lv", "myo"))
 NODULE = OutputSpec(name="mask", task="segmentation", classes=("nodule",))
@@ -83,12 +85,25 @@ def test_validation_of_less_than_one_patient_is_not_counted_in_patients(val, sai
 
 
 @pytest.mark.parametrize("model", ["vivim", "unet"])
-def test_frames_are_standardised_if_patients_are_few(model):
-    few = replace(MASKS, patients=30)
-    assert planned(few, model=model)[1].model.config.standardise is True
-    assert planned(MASKS, model=model)[1].model.config.standardise is False
-    assert planned(few, "model.standardise=false", model=model)[1].model.config.standardise is False
-    assert planned(few, "model.encoder=''", model=model)[1].model.config.standardise is False
+def test_few_and_many_patients_get_the_same_network_and_augmentation(model):
+    few, many = (planned(replace(MASKS, patients=patients), model=model)[1] for patients in (10, 300))
+    assert (few.model.config, few.augment) == (many.model.config, many.augment)
+    assert (few.model.config.standardise, few.augment.rotation_deg, few.augment.brightness) == (False, 10, 0.2)
+
+
+@pytest.mark.parametrize(("patients", "chosen"), [(30, [{"model.standardise": True}]), (50, [])])
+def test_a_plugin_can_still_standardise_the_frames_of_few_patients(patients, chosen):
+    own = {"model.standardise": False, "model.encoder": "resnet18", "clip.patch": ()}
+    assert [each.settings for each in choose_exposure(Outline(data=MASKS, patients=patients, settings=own))] == chosen
+
+
+def test_clips_that_skip_a_frozen_encoder_are_augmented_whoever_asks_for_them():
+    def plan_rotation(patients, skipped):
+        data = replace(MASKS, videos=patients, patients=patients, length=8, mean_length=8, labelled=8)
+        words = "augment.variants=0", f"augment.skip_encoder={skipped}"
+        return planned(data, *words, model="medivista-sam")[1].augment.rotation_deg
+
+    assert [plan_rotation(2, 0.3), plan_rotation(20, 0.3), plan_rotation(20, 0)] == [10, 10, 0]
 
 
 def test_visits_are_never_skipped():
