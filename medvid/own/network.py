@@ -20,6 +20,7 @@ from medvid_core.data.cases import Batch
 from medvid_core.errors import ConfigError, MedvidError, few
 from medvid_core.specs import ClipSpec, ModelSpec, OutputSpec, resolve
 from medvid_core.tasks import task_of
+from medvid_core.training._method import has_stages, notify
 
 Network: TypeAlias = nn.Module | ModelSpec | Callable[..., nn.Module]
 """A network as a program brings it: a module, a `ModelSpec`, or a function that builds a module for ``outputs``."""
@@ -97,6 +98,16 @@ class OwnNetwork(nn.Module):
         return output[:, :frames] if output.shape[:2] == padded.shape[:2] else output
 
 
+class _StagedNetwork(OwnNetwork):
+    """Passes the steps on to a user's network that trains in stages."""
+
+    def before_step(self, step: int, steps: int) -> None:
+        notify([self.network], "before_step", step, steps)
+
+    def after_step(self, step: int) -> None:
+        notify([self.network], "after_step", step)
+
+
 def _find_fixed_layers(network: nn.Module) -> set[str]:
     """Return the layers that were set to ``eval()`` on purpose: those of frozen parts, and single ones.
 
@@ -147,7 +158,7 @@ def build_network(name: str, config: Any, outputs: tuple[OutputSpec, ...], clip:
     if isinstance(given, ModelSpec):
         return _call_builder(given.build if callable(given.build) else resolve(given.build), clip, config, outputs)
     network = copy_module(given) if isinstance(given, nn.Module) else _call_builder(given, clip, outputs)
-    adapted = OwnNetwork(network, outputs)
+    adapted = (_StagedNetwork if has_stages(network) else OwnNetwork)(network, outputs)
     with set_to_evaluation(adapted), torch.no_grad():
         _choose_padding(adapted, Outputs(name, outputs), clip)
         if adapted.takes_batch and _list_lazy_weights(network):

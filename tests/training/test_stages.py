@@ -7,6 +7,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+import medvid
 from medvid.testing.installed import install
 from medvid.training._frozen import find_unchanged_parts, record_frozen_parts
 from medvid_core.runs.record import Run
@@ -115,3 +116,28 @@ def test_a_part_that_has_learnt_before_it_froze_stays_out_of_the_untrained_basel
     network.before_step(1, 2)
     network["early"].weight += 1
     assert list(find_unchanged_parts(session)) == ["encoder"]
+
+
+class FreedHalfway(torch.nn.Module):
+    def __init__(self, outputs):
+        super().__init__()
+        self.layer = medvid.FrameByFrame(torch.nn.Conv2d(3, len(outputs[0].classes), 1))
+        self.late = torch.nn.Parameter(torch.ones(()), requires_grad=False)
+        self.register_buffer("history", torch.zeros(4))
+
+    def forward(self, video):
+        return self.late * self.layer(video)
+
+    def before_step(self, step, steps):
+        self.late.requires_grad_(step >= steps // 2)
+
+    def after_step(self, step):
+        self.history[step - 1] = self.late.detach()
+
+
+@pytest.mark.slow
+def test_a_network_that_is_passed_in_python_trains_in_stages_too(tmp_path):
+    settings = (*DATA, "evaluate.overlays=0", "clip.frames=2", "clip.size=[16,16]", "train.max_steps=4", "split.val=0")
+    run = medvid.train(FreedHalfway, "echo-phantom", settings, out=tmp_path / "run")
+    history = medvid.load_model(run, FreedHalfway).network.history
+    assert (history == 1).tolist() == [True, True, False, False]
