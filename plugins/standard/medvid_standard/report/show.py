@@ -91,7 +91,10 @@ def _cautions(scored: Scored) -> dict[str, Any]:
     rows = [row for row in scored.rows if row["scored_frames"]]
     measurements = measurements_of(rows, outputs)
     write_measurements(scored.folder, measurements)
-    shortcuts = find_shortcuts(scored.among or scored.cases, outputs)
+    cases = scored.among or scored.cases
+    if scored.scorer.matching:  # a stratum may repeat the label under the name that it had before the mapping
+        cases = [replace(case, stratum="") for case in cases]
+    shortcuts = find_shortcuts(cases, outputs)
     baselines = column_baselines(shortcuts, scored)
     warnings = [*shortcut_warnings(shortcuts), *withheld_warnings(rows), *measurement_warnings(measurements)]
     alone = compare_frames_alone(scored)

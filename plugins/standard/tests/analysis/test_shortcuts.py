@@ -154,3 +154,17 @@ def test_check_report_and_cv_warn_and_name_no_site(medvid, tmp_path, capsys):
     assert run["measurements"][0]["slope"] < 0.2 > pooled["measurements"][0]["slope"]
     assert "Zyxwell" not in printed.out + printed.err
     assert not [path for path in out.rglob("*") if path.is_file() and b"Zyxwell" in path.read_bytes()]
+
+
+@pytest.mark.slow
+def test_the_labels_of_merged_classes_are_no_shortcut(medvid, tmp_path):
+    random, data = np.random.default_rng(0), tmp_path / "data"
+    for n in range(24):
+        (data / str(n)).mkdir(parents=True)
+        for frame in range(2):
+            Image.fromarray(random.integers(0, 255, (32, 32), np.uint8)).save(data / f"{n}/{frame}.png")
+    (data / "manifest.csv").write_text("file,label\n" + "".join(f"{n},{'abc'[n % 3]}\n" for n in range(24)))
+    brief = ("preset=tiny", "clip.frames=2", "train.max_steps=1", "evaluate.overlays=0")
+    medvid("--model", "cnn", "--data", data, *brief, "--out", tmp_path / "run")
+    medvid("evaluate", tmp_path / "run", "--split", "all", "evaluate.map=[a+b:ab]", "--out", tmp_path / "merged")
+    assert "without looking at the video" not in (tmp_path / "merged/evaluation.html").read_text("utf-8")
