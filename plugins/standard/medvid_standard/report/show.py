@@ -85,16 +85,21 @@ def show_scored(scored: Scored) -> None:
     say_closing(scored, page, breakdowns)
 
 
+def _drop_mapped_strata(scored: Scored) -> Sequence[Case]:
+    """Return the cases without a stratum that only repeats their label, under its name before ``evaluate.map``."""
+    labels: set[str] = set()
+    for output in scored.scorer.matching.record().get("outputs", {}).values() if scored.scorer.matching else ():
+        labels.update(output["not_scored"]["data"], *(group["data"] for group in output["classes"].values()))
+    return [replace(case, stratum="") if {*case.stratum.split("|")} <= labels else case for case in scored.cases]
+
+
 def _cautions(scored: Scored) -> dict[str, Any]:
     """Say where the result may deceive, write ``measurements.csv``, and return what the record gains."""
     outputs, metric = scored.scorer.outputs, next(iter(scored.metrics))
     rows = [row for row in scored.rows if row["scored_frames"]]
     measurements = measurements_of(rows, outputs)
     write_measurements(scored.folder, measurements)
-    cases = scored.among or scored.cases
-    if scored.scorer.matching:  # a stratum may repeat the label under the name that it had before the mapping
-        cases = [replace(case, stratum="") for case in cases]
-    shortcuts = find_shortcuts(cases, outputs)
+    shortcuts = find_shortcuts(scored.among or _drop_mapped_strata(scored), outputs)
     baselines = column_baselines(shortcuts, scored)
     warnings = [*shortcut_warnings(shortcuts), *withheld_warnings(rows), *measurement_warnings(measurements)]
     alone = compare_frames_alone(scored)

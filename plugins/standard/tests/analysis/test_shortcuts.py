@@ -168,3 +168,8 @@ def test_the_labels_of_merged_classes_are_no_shortcut(medvid, tmp_path):
     medvid("--model", "cnn", "--data", data, *brief, "--out", tmp_path / "run")
     medvid("evaluate", tmp_path / "run", "--split", "all", "evaluate.map=[a+b:ab]", "--out", tmp_path / "merged")
     assert "without looking at the video" not in (tmp_path / "merged/evaluation.html").read_text("utf-8")
+    rows = "".join(f"{n},{'abc'[n % 3]},{'xxy'[n % 3]}\n" for n in range(24))
+    (data / "sites.csv").write_text(f"file,label,stratum\n{rows}")
+    with_sites = ("--data", data / "sites.csv", "--split", "all", "evaluate.map=[a+b:ab]")
+    medvid("evaluate", tmp_path / "run", *with_sites, "--out", tmp_path / "sites")
+    assert "stratum 1.00" in (tmp_path / "sites/evaluation.html").read_text("utf-8")
