@@ -139,7 +139,7 @@ def _describe_outlook(
         if lacks_weights and other.weights:
             problem = f"train.minutes={machine.minutes:g} is too little for a pretrained network on these data"
             return "", (f"{problem}: it needs about train.minutes={longer.minutes}",)
-        if not lacks_weights and other.summary != own.summary:
+        if not lacks_weights and other.summary != own.summary and (other.weights or not own.weights):
             return f". With train.minutes={longer.minutes} it would be {other.summary}", ()
     return "", ()
 

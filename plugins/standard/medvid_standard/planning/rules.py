@@ -181,11 +181,14 @@ def _imitate_scanners(data: Survey, factor: int) -> dict[str, float]:
 
 def _choose_mirroring(data: Survey, candidate: Candidate, patients: int) -> tuple[str, Settings]:
     """Mirror the masks of few patients, unless left and right may carry meaning. A covariate may name the side."""
-    masks = masks_of(data.outputs) if len(data.outputs) == 1 and patients < FEW_PATIENTS else None
+    masks = masks_of(data.outputs) if len(data.outputs) == 1 else None
+    if masks and patients >= FEW_PATIENTS:
+        return f"not mirrored, since {counted(patients, 'patient')} show enough variety", {}
     if masks and not (names_sides(data.outputs) or data.has_sided_masks or data.has_other_streams):
         if data.patients < HANDFUL and not data.shows_sectors:
-            reason = "mirrored, or the network would learn how the anatomy lay in so few patients"
-            return reason, {"horizontal_flip": 0.5, **({} if is_for_detail(candidate) else {"vertical_flip": 0.25})}
+            turns = {} if is_for_detail(candidate) else {"vertical_flip": 0.25}
+            how = "mirrored and sometimes upside down" if turns else "mirrored"
+            return f"{how}, since so few patients do not show how the anatomy may lie", {"horizontal_flip": 0.5} | turns
         if len(task_of(masks).classes(masks)) == 1:
             return "mirrored, since with a single class, left and right cannot be confused", {"horizontal_flip": 0.5}
     return "not mirrored, since a label may depend on left and right", {}

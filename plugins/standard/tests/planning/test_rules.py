@@ -647,3 +647,17 @@ def test_the_budget_counts_the_checks_as_the_user_has_set_them():
 
     assert min(count_checks()) > 1
     assert count_checks(changed_cases=0, frames_alone=1) == (0, 1)
+
+
+def test_more_time_is_never_advised_for_the_sake_of_random_weights():
+    data = replace(MASKS, videos=36, patients=36, length=2, mean_length=2, labelled=2)
+    plan, _ = planned(data, model="medivista-sam", machine=replace(LAPTOP, minutes=0.2))
+    assert plan.weights == "sam-vit-base"
+    assert "a small network" not in reason(plan, "network")
+
+
+def test_validating_on_a_share_of_thousands_of_patients_would_break_the_budget():
+    data = replace(MASKS, videos=5000, patients=5000, test=0.01)
+    capped, whole = (planned(data, "clip.size=[96,96]", *words)[0].notes for words in ((), ("split.val=0.15",)))
+    assert not capped
+    assert whole[-1].endswith("despite train.minutes=15")
