@@ -114,7 +114,8 @@ def _hide_dicom_name(case: Case) -> Iterator[None]:
     except DataError as error:
         if (video := case.streams["video"]).reader != "dicom":
             raise
-        raise DataError(str(error).replace(str(_places(video)[0]), f"<the file of {case.case_id}>_fan")) from None
+        place, shown = str(_places(video)[0]), f"<the file of {case.case_id}>_fan"
+        raise DataError(str(error).replace(place, shown).replace(repr(place)[1:-1], shown)) from None
 
 
 def _required_mask(case: Case, how: str) -> str:

@@ -161,7 +161,7 @@ def test_frozen_parts_keep_their_mode(model: ModelUnderTest) -> None:
     notify([network.train()], "before_step", 0, STEPS)
     network(model.batch())
     if switched := [name for name, layer in network.named_modules() if ran_in_training.get(layer)]:
-        problem = f"training undoes the eval() of the frozen {few(switched)}: call it in before_step, in every step"
+        problem = f"training undoes the eval() of the frozen {few(switched)}: call eval() in every before_step"
         warnings.warn(problem, stacklevel=1)  # some methods want a noisy teacher
 
 

@@ -71,7 +71,7 @@ def test_a_teacher_that_loses_its_eval_mode_is_named_and_the_advice_works(layer,
         model = SimpleNamespace(provided=SimpleNamespace(full_name=""), output=None, batch=lambda: torch.ones(2, 2))
         checks.test_frozen_parts_keep_their_mode(model)
 
-    with pytest.warns(UserWarning, match=r"frozen teacher\.1: call it in before_step"):
+    with pytest.warns(UserWarning, match=r"frozen teacher\.1: call eval\(\) in every before_step"):
         check_modes(WithTeacher(layer))
     check_modes(WithSteadyTeacher(layer))
     check_modes(WithTeacher(nn.Dropout(0.0)))

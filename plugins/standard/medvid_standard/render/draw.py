@@ -118,7 +118,7 @@ def resize_image(image: Bytes, size: tuple[int, int]) -> Bytes:
 
 
 def resize_mask(mask: Bytes, size: tuple[int, int]) -> Bytes:
-    """Return a mask uint8 [H,W] at another size, nearest neighbour."""
+    """Return a mask uint8 or bool [H,W] at another size, nearest neighbour."""
     return _resized(mask, size, Image.Resampling.NEAREST)
 
 
