@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from medvid_core.config import check_setting
 from medvid_core.errors import ConfigError
 
 NO_ENCODER = "none"
@@ -67,13 +66,16 @@ class VideoNetConfig:
         if self.linear_probe and (self.history or not self.frozen):
             raise ConfigError("model.linear_probe=true needs model.frozen=true and model.history=false.")
         for name in ("encoder_size", "probe_stride"):
-            check_setting(getattr(self, name) >= 0, f"model.{name}", getattr(self, name), "0 or more")
-        check_setting(self.pooling in ("mean", "attention"), "model.pooling", self.pooling, "mean or attention")
+            if getattr(self, name) < 0:
+                raise ConfigError(f"model.{name}={getattr(self, name)} cannot be used: it must be 0 or more.")
+        if self.pooling not in ("mean", "attention"):
+            raise ConfigError(f"model.pooling={self.pooling!r} cannot be used: it must be mean or attention.")
         for name in ("width", "layers", "motion_width"):
             if getattr(self, name) < 1 and (name, self.layers, type(self)) != ("layers", 0, CNNMambaConfig):
                 raise ConfigError(f"model.{name}={getattr(self, name)} cannot be used: it must be at least 1.")
         for name in ("dropout", "drop_path"):
-            check_setting(0 <= getattr(self, name) < 1, f"model.{name}", getattr(self, name), "from 0 to below 1")
+            if not 0 <= getattr(self, name) < 1:
+                raise ConfigError(f"model.{name}={getattr(self, name)} cannot be used: it must be from 0 to below 1.")
 
     def _check_paths(self) -> None:
         if self.motion_size and (self.motion_size < 16 or not self.motion):
@@ -105,7 +107,8 @@ class CNNMambaConfig(VideoNetConfig):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        check_setting(self.anomaly in ("head", "forecast"), "model.anomaly", self.anomaly, "head or forecast")
+        if self.anomaly not in ("head", "forecast"):
+            raise ConfigError(f"model.anomaly={self.anomaly!r} cannot be used: it must be head or forecast.")
         if self.anomaly == "forecast" and self.history:
             raise ConfigError("model.anomaly=forecast scores frames; it cannot use model.history=true.")
         if self.anomaly == "forecast" and (self.encoder == NO_ENCODER or self.probe_stride):
@@ -115,7 +118,8 @@ class CNNMambaConfig(VideoNetConfig):
             )
         if self.anomaly == "forecast" and self.bidirectional:
             raise ConfigError("model.anomaly=forecast predicts the next frame, so model.bidirectional must be false.")
-        check_setting(self.state_size >= 1, "model.state_size", self.state_size, "at least 1")
+        if self.state_size < 1:
+            raise ConfigError(f"model.state_size={self.state_size} cannot be used: it must be at least 1.")
 
 
 @dataclass
@@ -166,7 +170,8 @@ class CNNTCNConfig(VideoNetConfig):
     def __post_init__(self) -> None:
         super().__post_init__()
         for name in ("stages", "stage_width"):
-            check_setting(getattr(self, name) >= 1, f"model.{name}", getattr(self, name), "at least 1")
+            if getattr(self, name) < 1:
+                raise ConfigError(f"model.{name}={getattr(self, name)} cannot be used: it must be at least 1.")
 
 
 @dataclass
@@ -184,10 +189,12 @@ class R2Plus1DConfig:
     dropout: float = 0.0
 
     def __post_init__(self) -> None:
-        check_setting(self.width >= 1, "model.width", self.width, "at least 1")
+        if self.width < 1:
+            raise ConfigError(f"model.width={self.width} cannot be used: it must be at least 1.")
         if len(self.blocks) != 4 or min(self.blocks) < 1:
             raise ConfigError(f"model.blocks={self.blocks} cannot be used: it must be four numbers of at least 1.")
-        check_setting(0 <= self.dropout < 1, "model.dropout", self.dropout, "from 0 to below 1")
+        if not 0 <= self.dropout < 1:
+            raise ConfigError(f"model.dropout={self.dropout} cannot be used: it must be from 0 to below 1.")
 
 
 @dataclass
@@ -213,12 +220,17 @@ class SNNConfig:
     dropout: float = 0.0
 
     def __post_init__(self) -> None:
-        check_setting(min(self.widths, default=0) >= 1, "model.widths", self.widths, "numbers of at least 1")
+        if not self.widths or min(self.widths) < 1:
+            raise ConfigError(f"model.widths={self.widths} cannot be used: it must be numbers of at least 1.")
         for name in ("depth", "width"):
-            check_setting(getattr(self, name) >= 1, f"model.{name}", getattr(self, name), "at least 1")
-        check_setting(self.tau > 1, "model.tau", self.tau, "above 1")
-        check_setting(self.readout_tau >= 1, "model.readout_tau", self.readout_tau, "at least 1")
-        check_setting(0 <= self.dropout < 1, "model.dropout", self.dropout, "from 0 to below 1")
+            if getattr(self, name) < 1:
+                raise ConfigError(f"model.{name}={getattr(self, name)} cannot be used: it must be at least 1.")
+        if self.tau <= 1:
+            raise ConfigError(f"model.tau={self.tau} cannot be used: it must be above 1.")
+        if self.readout_tau < 1:
+            raise ConfigError(f"model.readout_tau={self.readout_tau} cannot be used: it must be at least 1.")
+        if not 0 <= self.dropout < 1:
+            raise ConfigError(f"model.dropout={self.dropout} cannot be used: it must be from 0 to below 1.")
 
 
 @dataclass

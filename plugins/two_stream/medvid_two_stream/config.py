@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Any
 
-from medvid_core.config import check_setting
 from medvid_core.errors import ConfigError, did_you_mean
 
 PAIRS = ("shoulder", "elbow", "wrist", "hip", "knee", "ankle", "heel", "toe")
@@ -105,10 +104,12 @@ class TrunkConfig:
 
     def __post_init__(self) -> None:
         _check_choice("trunk", self.trunk, self.trunks)
-        check_setting(self.width >= 1, "model.width", self.width, "at least 1")
+        if self.width < 1:
+            raise ConfigError(f"model.width={self.width} cannot be used: it must be at least 1.")
         if self.blocks and (len(self.blocks) != 4 or min(self.blocks) < 1):
             raise ConfigError(f"model.blocks={self.blocks} cannot be used: it must be four numbers of at least 1.")
-        check_setting(0 <= self.dropout < 1, "model.dropout", self.dropout, "from 0 to below 1")
+        if not 0 <= self.dropout < 1:
+            raise ConfigError(f"model.dropout={self.dropout} cannot be used: it must be from 0 to below 1.")
         slow = [trunk for trunk in self.chosen if trunk in SLOW_BLOCKS]
         if not slow and (self.width != 64 or self.blocks or self.scratch):
             raise ConfigError(
@@ -240,7 +241,8 @@ class CNNLSTMConfig:
         _check_choice("trunk", self.trunk, TORCHVISION_IMAGE)
         _check_input("input", self.input)
         for name in ("features", "hidden", "layers"):
-            check_setting(getattr(self, name) >= 1, f"model.{name}", getattr(self, name), "at least 1")
+            if getattr(self, name) < 1:
+                raise ConfigError(f"model.{name}={getattr(self, name)} cannot be used: it must be at least 1.")
 
 
 @dataclass

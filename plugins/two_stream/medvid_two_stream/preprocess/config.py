@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from medvid_core.config import check_setting
 from medvid_core.errors import ConfigError, did_you_mean
 
 BACKGROUND = "background"
@@ -82,6 +81,9 @@ class GaitConfig:
                     f"preprocess.{key}={value!r} cannot be used.{did_you_mean(value, choices)} "
                     f"Known: {', '.join(choices)}."
                 )
-        check_setting(0 <= self.score <= 1, "preprocess.score", self.score, "from 0 to 1")
-        check_setting(self.size >= 16, "preprocess.size", self.size, "at least 16 pixels")
-        check_setting(self.stride >= 1, "preprocess.stride", self.stride, "at least 1")
+        if not 0 <= self.score <= 1:
+            raise ConfigError(f"preprocess.score={self.score} cannot be used: it must be from 0 to 1.")
+        if self.size < 16:
+            raise ConfigError(f"preprocess.size={self.size} cannot be used: it must be at least 16 pixels.")
+        if self.stride < 1:
+            raise ConfigError(f"preprocess.stride={self.stride} cannot be used: it must be at least 1.")
