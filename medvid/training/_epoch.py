@@ -15,7 +15,6 @@ from medvid_core.data.sampling import (
     covering_starts,
     last_start,
     list_labelled_frames,
-    space_evenly,
     spread_starts,
 )
 from medvid_core.errors import DataError
@@ -60,7 +59,7 @@ def training_items(
             items += [ClipItem(number, None)] * clip.per_case
             continue
         if clip.sampling == "equispaced":
-            starts = space_evenly(last_start(case.frames, clip), clip.per_case)
+            starts = [int(start) for start in np.linspace(0, last_start(case.frames, clip), clip.per_case)]
         elif clip.sampling == "dense":
             centred = enumerate(centred_starts(case.frames, clip))
             starts = [start for frame, start in centred if _supervised(case, frame)]

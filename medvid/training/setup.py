@@ -153,7 +153,8 @@ def build_session(start: Start) -> Session:
         trackers["medvid:pace"] = PaceWatcher(expected, lambda line: session.note(line))
     progress = Progress(enabled=accelerator.is_main_process)
     data, built, prepared = _open(start, accelerator, progress)
-    data = add_unlabelled(start.composed, data) if config.train.uses_unlabelled else data
+    if config.train.unlabelled or (config.train.unlabelled is None and config.train.unlabelled_data):
+        data = add_unlabelled(start.composed, data)
     if names := config.train.partial_classes:
         splits = {part: mark_unknown_classes(cases, built.info.outputs, names) for part, cases in data.splits.items()}
         data = dataclasses.replace(data, splits=splits)

@@ -467,11 +467,6 @@ class TrainConfig:
     partial_classes: tuple[str, ...] = ()
     published_network: bool = False
 
-    @property
-    def uses_unlabelled(self) -> bool:
-        """Whether training looks for videos without masks."""
-        return bool(self.unlabelled_data) if self.unlabelled is None else self.unlabelled
-
     def __post_init__(self) -> None:
         check_setting(self.minutes is None or 0 < self.minutes < math.inf, "train.minutes", self.minutes, "above 0")
         counted = isinstance(self.batch_size, int) and self.batch_size >= 1

@@ -152,11 +152,6 @@ def centred_starts(frames: int, clip: ClipConfig) -> list[int]:
 
 
 @functools.lru_cache(maxsize=4096)
-def space_evenly(last: int, count: int) -> list[int]:
-    """Return ``count`` numbers from 0 to ``last``, rounded down."""
-    return [int(start) for start in np.linspace(0, last, count)]
-
-
 @dataclass(frozen=True)
 class Numerosity:
     """Which clips an epoch uses if their number per patient is limited (``clip.max_numerosity``).
@@ -189,7 +184,7 @@ class Numerosity:
             if self.drawn:
                 places = np.sort(rng.choice(len(items), count, replace=False))
             else:
-                places = np.array(space_evenly(len(items) - 1, count), np.int64)
+                places = np.linspace(0, len(items) - 1, count).astype(np.int64)
             chosen.append(np.array(items, np.int64)[places])
         return np.concatenate(chosen)
 

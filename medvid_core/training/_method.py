@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import inspect
+import warnings
 from collections.abc import Iterable, Mapping
 
 from medvid_core.data.cases import Batch
@@ -41,4 +43,9 @@ def notify(listeners: Iterable[object], method: str, *arguments: int) -> None:
     """Call an optional method, such as ``before_step``, of those that have it. A submodule of that name is none."""
     for listener in listeners:
         if callable(getattr(type(listener), method, None)):
-            getattr(listener, method)(*arguments)
+            try:
+                inspect.signature(getattr(listener, method), follow_wrapped=False).bind(*arguments)
+            except TypeError as error:  # its author may have another use for the name
+                warnings.warn(f"medvid cannot call {type(listener).__name__}.{method}: {error}.", stacklevel=1)
+            else:
+                getattr(listener, method)(*arguments)

@@ -141,3 +141,16 @@ def test_a_network_that_is_passed_in_python_trains_in_stages_too(tmp_path):
     run = medvid.train(FreedHalfway, "echo-phantom", settings, out=tmp_path / "run")
     history = medvid.load_model(run, FreedHalfway).network.history
     assert (history == 1).tolist() == [True, True, False, False]
+
+
+class WithOwnLoop(FreedHalfway):
+    def before_step(self, batch):
+        raise AssertionError("only the author's own loop calls this")
+
+
+@pytest.mark.slow
+def test_a_method_with_the_name_of_a_hook_and_other_arguments_is_left_alone(tmp_path):
+    settings = (*DATA, "evaluate.overlays=0", "clip.frames=2", "clip.size=[16,16]", "train.max_steps=4", "split.val=0")
+    with pytest.warns(UserWarning, match=r"cannot call WithOwnLoop\.before_step: too many positional arguments"):
+        run = medvid.train(WithOwnLoop, "echo-phantom", settings, out=tmp_path / "run")
+    assert medvid.load_model(run, WithOwnLoop).network.history.tolist() == [1, 1, 1, 1]
