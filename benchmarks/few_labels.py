@@ -28,7 +28,7 @@ from real_patients import HOLD_SEED
 from whole_videos import HEART, YORK_HELD, pool_dice, remember_embeddings, run_taught_rival
 
 import medvid
-from medvid_core.data import read_case_masks, read_images
+from medvid_core.data import Case, read_case_masks, read_images
 
 FOLDERS = {"camus": "camus-ends", "sunnybrook": "sunnybrook-ends", "york": "york-cines"}
 READING = {"camus": (), "sunnybrook": ("dataset.classes=[lv]",), "york": (HEART,)}
@@ -108,13 +108,18 @@ def choose_labelled(row: Row, training: Sequence[str], out: Path) -> list[str]:
     return chosen + (random.Random(row.draw).sample(others, 5) if row.added else [])
 
 
+def list_cases(path: Path, data: str) -> list[Case]:
+    """Return the cases that `write_data` has written, with the classes of their data set."""
+    reading = {"classes": READING[data][0].partition("[")[2][:-1].split(",")} if READING[data] else {}
+    return list(medvid.open_dataset(str(path), **reading).cases)
+
+
 def score_run(run: Path, test: Path, data: str) -> dict[str, float]:
     """Return the Dice as the rival counts it, and how many of the failures and of the good videos get a caution."""
     predictor, scores, cautions = medvid.Predictor.load(run), [], []
     remember_embeddings(predictor.model)
     classes = len(predictor.info.outputs[0].mask_classes)
-    reading = {"classes": READING[data][0].partition("[")[2][:-1].split(",")} if READING[data] else {}
-    for case in medvid.open_dataset(str(test), **reading).cases:
+    for case in list_cases(test, data):
         frames = read_images(case.streams["video"], range(case.frames))
         true = read_case_masks(case, range(case.frames), frames.shape[1:3])[0]
         found = predictor(frames)

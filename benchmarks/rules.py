@@ -19,13 +19,13 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from few_labels import READING, divide_patients, write_data
+from few_labels import READING, divide_patients, list_cases, write_data
 from measuring import measured, table
 from other_scanners import HELD_OUT, KNOWN, apply_changes
 from whole_videos import pool_dice
 
 import medvid
-from medvid_core.data import read_case_masks, read_images
+from medvid_core.data import Case, read_case_masks, read_images
 
 TRAINING_PATIENTS = {"york": 3, "sunnybrook": 10}
 MINUTES, DRAW = 2.5, 7
@@ -41,11 +41,9 @@ WITHOUT = {
 """The arguments that switch each rule off."""
 
 
-def score_masks(run: Path, scored: Path, reading: Sequence[str]) -> dict[str, float]:
+def score_masks(run: Path, cases: Sequence[Case]) -> dict[str, float]:
     """Return the Dice of the videos as they are, and with each video changed as if from another scanner."""
     predictor, scores = medvid.Predictor.load(run), []
-    classes = {"classes": reading[0].partition("[")[2][:-1].split(",")} if reading else {}
-    cases = list(medvid.open_dataset(str(scored), **classes).cases)
     cases = random.Random(0).sample(cases, min(MOST_VIDEOS, len(cases)))
     changes = itertools.cycle(KNOWN | HELD_OUT)
     for seed, case in zip(range(MOST_VIDEOS), itertools.cycle(cases)):
@@ -68,7 +66,7 @@ def run_without(rule: str, data: str, patients: Path, folder: Path) -> None:
     plan = ("preset=auto", "split.test=0", "split.val=0", f"train.minutes={MINUTES}", "train.measure=false")
     settings = (*READING[data], *plan, f"cache={folder / 'cache'}", *WITHOUT[rule])
     cost = measured("env", "OMP_NUM_THREADS=1", *command, *settings)
-    (folder / "result.json").write_text(json.dumps(cost | score_masks(folder / "run", scored, READING[data])))
+    (folder / "result.json").write_text(json.dumps(cost | score_masks(folder / "run", list_cases(scored, data))))
 
 
 def format_result(file: Path) -> str:

@@ -127,28 +127,33 @@ def on_rates(info: ModelInfo, cases: Sequence[Case], adapt: bool | None = False)
 
     ``adapt`` is ``clip.adapt``. With it, the stride makes up for a higher rate, and for a lower one until it is 1.
     """
-    adapts = bool(info.form) if adapt is None else adapt
-    reads_flow = "flow" in info.clip.streams and (info.form or adapt)
-    if not info.fps or (info.preprocess and not reads_flow):  # a preprocessor may choose the frames
+    if info.fps and "flow" in info.clip.streams and (info.form or adapt):
+        return _warn_of_flow_rates(info, cases)
+    if not info.fps or info.preprocess:  # a preprocessor may choose the frames
         return []
     low, high = min(info.fps), max(info.fps)
-    if reads_flow:  # it links neighbouring frames, so no stride of the clips makes up for another frame rate
-        least, most = low / 1.15, 1.15 * high
-    else:
-        least, most = (low / info.stride / 1.5, math.inf) if adapts else (low / 3, 3 * high)
+    adapts = bool(info.form) if adapt is None else adapt
+    least, most = (low / info.stride / 1.5, math.inf) if adapts else (low / 3, 3 * high)
     off = [f"{case.case_id} ({case.fps:.3g})" for case in cases if case.fps and not least <= case.fps <= most]
     if not off:
         return []
     learnt = f"{low:.3g}" if low == high else f"{low:.3g} to {high:.3g}"
-    if reads_flow:
-        return [
-            f"the model was trained at {learnt} fps, and its optical flow is not adapted to the rate of {few(off)}: "
-            "movements seem faster or slower, so its answers may be wrong. Convert the videos to the rate of training"
-        ]
     return [
         f"the model was trained at {learnt} fps, far from the rate of {few(off)}: its answers may be wrong. If the "
         "training data were read by a data set that skips frames, name it here too: dataset=NAME"
     ]
+
+
+def _warn_of_flow_rates(info: ModelInfo, cases: Sequence[Case]) -> list[str]:
+    """Flow links neighbouring frames, so no stride of the clips makes up for another frame rate."""
+    low, high = min(info.fps), max(info.fps)
+    off = [f"{one.case_id} ({one.fps:.3g})" for one in cases if one.fps and not low / 1.15 <= one.fps <= 1.15 * high]
+    learnt = f"{low:.3g}" if low == high else f"{low:.3g} to {high:.3g}"
+    note = (
+        f"the model was trained at {learnt} fps, and its optical flow is not adapted to the rate of {few(off)}: "
+        "movements seem faster or slower, so its answers may be wrong. Convert the videos to the rate of training"
+    )
+    return [note] if off else []
 
 
 def on_weights(info: ModelInfo, dataset: str) -> list[str]:

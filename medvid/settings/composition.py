@@ -186,7 +186,7 @@ def compose(
         variant = model_spec.variant and resolve(model_spec.variant)(dataclasses.asdict(composed.config.model.config))
         if variant or not is_planned:
             cause = "the network of your model.… settings, --weights or --config" if is_planned else f"preset={preset}"
-            raise ConfigError(f"train.published_network has no effect with {cause}. Leave out the one or the other.")
+            raise ConfigError(f"train.published_network has no effect with {cause}. Leave one of them out.")
     return dataclasses.replace(composed, weights=weights, original=original.name, plan=plan)
 
 

@@ -286,9 +286,14 @@ def grouped(runs: Sequence[FinishedRun]) -> dict[str, list[FinishedRun]]:
     return {label: group for label, group in zip(_labels([group[0] for group in groups]), groups, strict=True)}
 
 
+def identify_weights(begun_from: Mapping[str, Any] | None) -> tuple[Any, ...] | None:
+    """Return what identifies a run's initial weights, wherever their file is."""
+    return None if begun_from is None else (begun_from.get("sha256"), begun_from.get("source"))
+
+
 def _repeats(one: FinishedRun, other: FinishedRun) -> bool:
     """Whether two runs have the same recipe, data and initial weights. The file of their split may have moved."""
-    starts = {(run.record.get("begun_from") or {}).get("sha256") for run in (one, other)}
+    starts = {identify_weights(run.record.get("begun_from")) for run in (one, other)}
     if len(starts) > 1 or one.data.get("fingerprint") != other.data.get("fingerprint"):
         return False
     moved = one.recipe.keys() & {"split.file"} if one.splits == other.splits else set()

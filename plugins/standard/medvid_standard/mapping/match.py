@@ -146,11 +146,11 @@ class Matched:
         self._masks = next((pair for pair in pairs if isinstance(pair, Masks)), None)
         self._check_prompts(composed.config.evaluate.prompt)
         both = [(case, self._case(case)) for case in pairs[0].cases]
-        offered = [output for pair in pairs for output in pair.offered]
+        self.offered = [output for pair in pairs for output in pair.offered]
         lost = {
             old.case_id
             for old, new in both
-            if any(map(old.has_target, offered)) and not any(map(new.has_target, self.outputs))
+            if any(map(old.has_target, self.offered)) and not any(map(new.has_target, self.outputs))
         }
         self.cases: Sequence[Case] = [new for _, new in both if new.case_id not in lost]
         if not self.cases:

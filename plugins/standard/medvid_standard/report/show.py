@@ -25,6 +25,7 @@ from medvid_standard.analysis.shortcuts.baselines import column_baselines
 from medvid_standard.analysis.shortcuts.find import find_shortcuts, shortcut_warnings
 from medvid_standard.analysis.uncertainty import estimate_intervals
 from medvid_standard.analysis.withheld import withheld_warnings
+from medvid_standard.mapping.match import Matched
 from medvid_standard.render.plots import write_figure
 from medvid_standard.render.text import as_float
 from medvid_standard.report._closing import say_closing
@@ -85,21 +86,14 @@ def show_scored(scored: Scored) -> None:
     say_closing(scored, page, breakdowns)
 
 
-def _drop_mapped_strata(scored: Scored) -> Sequence[Case]:
-    """Return the cases without a stratum that only repeats their label, under its name before ``evaluate.map``."""
-    labels: set[str] = set()
-    for output in scored.scorer.matching.record().get("outputs", {}).values() if scored.scorer.matching else ():
-        labels.update(output["not_scored"]["data"], *(group["data"] for group in output["classes"].values()))
-    return [replace(case, stratum="") if {*case.stratum.split("|")} <= labels else case for case in scored.cases]
-
-
 def _cautions(scored: Scored) -> dict[str, Any]:
     """Say where the result may deceive, write ``measurements.csv``, and return what the record gains."""
     outputs, metric = scored.scorer.outputs, next(iter(scored.metrics))
     rows = [row for row in scored.rows if row["scored_frames"]]
     measurements = measurements_of(rows, outputs)
     write_measurements(scored.folder, measurements)
-    shortcuts = find_shortcuts(scored.among or _drop_mapped_strata(scored), outputs)
+    unmapped = scored.scorer.matching.offered if isinstance(scored.scorer.matching, Matched) else ()
+    shortcuts = find_shortcuts(scored.among or scored.cases, outputs, unmapped)
     baselines = column_baselines(shortcuts, scored)
     warnings = [*shortcut_warnings(shortcuts), *withheld_warnings(rows), *measurement_warnings(measurements)]
     alone = compare_frames_alone(scored)

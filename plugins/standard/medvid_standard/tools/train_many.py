@@ -15,7 +15,7 @@ from medvid_core.errors import ConfigError, DataError, StoppedError
 from medvid_core.plugins import Registry
 from medvid_core.runs import StoredRun
 from medvid_core.specs import OutputSpec
-from medvid_standard.analysis.finished import TRACKERS, names_of, read_settings
+from medvid_standard.analysis.finished import TRACKERS, identify_weights, names_of, read_settings
 from medvid_standard.tools.continuing import (
     PLACES,
     as_begun,
@@ -209,16 +209,11 @@ def check_settings(
     if other:
         raise other_setting(directory, other[0], written[other[0]], wanted[other[0]])
     before = StoredRun(directory).record.get("begun_from")
-    if _weights(before) != _weights(begun_from):
+    if identify_weights(before) != identify_weights(begun_from):
         raise ConfigError(
             f"{directory} was trained from {_named(before)}, not from {_named(begun_from)}. Choose another --out, or "
             "remove this run to train it again."
         )
-
-
-def _weights(begun_from: Mapping[str, Any] | None) -> tuple[Any, ...] | None:
-    """Return what identifies weights, wherever their file is."""
-    return None if begun_from is None else (begun_from.get("sha256"), begun_from.get("source"))
 
 
 def _named(begun_from: Mapping[str, Any] | None) -> str:

@@ -56,16 +56,19 @@ class _Question:
     targets: Targets
 
 
-def find_shortcuts(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> list[Shortcut]:
+def find_shortcuts(
+    cases: Sequence[Case], outputs: Sequence[OutputSpec], unmapped: Sequence[OutputSpec] = ()
+) -> list[Shortcut]:
     """Return the columns that predict a class, grade, label or number, the strongest first.
 
-    Generated data have none: their columns are the parameters from which they are drawn.
+    Generated data have none: their columns are the parameters from which they are drawn. ``unmapped`` are the data's
+    outputs before ``evaluate.map``: a column that repeats their classes is no shortcut either.
     """
     asked = [output for output in outputs if output.task in TASKS]
     cases = _sample([case for case in cases if _recorded(case) and any(o.name in case.targets for o in asked)])
     if not cases:
         return []
-    columns = columns_of(cases, outputs)
+    columns = columns_of(cases, [*outputs, *unmapped])
     tests = [
         (output, question, key, categories[question.known])
         for output in asked
