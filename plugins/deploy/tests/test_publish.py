@@ -443,3 +443,12 @@ def test_mistakes_get_a_sentence(refused):
     shutil.copytree("run", "cv/fold")
     Path("cv/cv.json").write_text('{"runs": ["fold"]}')
     run(f"push {re.search(r'such as (.+)[.]', refused('push cv folds'))[1].replace(os.sep, '/')} folds")
+
+
+def test_a_layer_that_is_fitted_after_the_best_checkpoint_keeps_the_results_of_its_run(capsys):
+    run(f"--model cnn --data data.csv {TINY} model.frozen=true model.linear_probe=true --out probed")
+    final, best = (checkpoint.read(Path(f"probed/{name}.safetensors"))[0] for name in ("model", "checkpoints/best"))
+    assert not all(torch.equal(final[name], best[name]) for name in final)
+    run("push probed shared --license mit")
+    assert "no result is known" not in "".join(capsys.readouterr())
+    assert ModelCard.load("shared/README.md").data.license == "mit"

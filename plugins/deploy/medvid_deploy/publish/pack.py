@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from medvid.prediction import Predictor
 from medvid_core.errors import ConfigError, quoted
@@ -49,7 +49,7 @@ def pack(run: Path, folder: Path, statement: Statement, evaluations: Sequence[Pa
         )
     own = predictor.info
     tensors, written = checkpoint.read(loaded.file)
-    record = _record(StoredRun(loaded.home), tensors)
+    record = _record(StoredRun(loaded.home), tensors, loaded.model)
     starts = (record.get("begun_from"), written.get("imported"), written.get("base"))
     sources = [start.get("source") for start in starts if start]
     sources += [None for key in stated if key.startswith("model.")]  # such a path leads to weights
@@ -93,7 +93,7 @@ def _describe(folder: Path, facts: Facts) -> None:
     (folder / MANIFEST).write_text(json.dumps(dataclasses.asdict(manifest), indent=2) + "\n", "utf-8", newline="\n")
 
 
-def _record(run: StoredRun, tensors: Mapping[str, Tensor]) -> dict[str, Any]:
+def _record(run: StoredRun, tensors: Mapping[str, Tensor], model: nn.Module) -> dict[str, Any]:
     """Return the record of the run in which a model file lies, if that run ended with these weights; else nothing.
 
     The run scored its best checkpoint. If that has been removed, nothing ties its results to any weights.
@@ -101,7 +101,8 @@ def _record(run: StoredRun, tensors: Mapping[str, Tensor]) -> dict[str, Any]:
     best = run / run.BEST
     file = best if best.is_file() else run.model_file
     final = checkpoint.read(file)[0] if checkpoint.peek(file) else {}
-    if added := [name for name in final if name.startswith("temporal_stage.")]:  # it is trained after that checkpoint
+    late = tuple(name and f"{name}." for name, layer in model.named_modules() if hasattr(type(layer), "after_training"))
+    if added := [name for name in final if name.startswith(late)]:  # these layers learn after that checkpoint
         finished = checkpoint.read(run.model_file)[0] if checkpoint.peek(run.model_file) else {}
         final |= {name: finished.get(name, final[name]) for name in added}
     if final.keys() != tensors.keys() or not all(torch.equal(final[name], tensors[name]) for name in final):
