@@ -84,7 +84,7 @@ class SurfaceDistance(Metric):
         )
         named = with_classes(self.name, values, self.outputs, frames.case)
         unit = "mm" if frames.spacing else "pixels"
-        undefined = values.isnan().double().mean(1)
+        undefined = with_classes(self.name, values.isnan().double(), self.outputs, frames.case)[self.name]
         return {**named, f"{self.name}/{unit}": named[self.name], f"{self.name}/undefined": undefined}
 
     def across(self, rows: Sequence[dict[str, Any]], cases: Sequence[Case]) -> None:

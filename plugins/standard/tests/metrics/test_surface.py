@@ -190,3 +190,11 @@ def test_units_are_never_mixed():
     alike = metric.summarise(rows_of([None, None]))
     assert (alike["asd"], alike["asd/lv"], alike["asd/pixels"]) == (4, 4, 4)
     assert "asd/mm" not in alike
+
+
+def test_a_class_that_was_not_outlined_does_not_count_as_undefined():
+    mask = np.pad(np.ones((1, 4, 4), int), ((0, 0), (2, 2), (2, 2)))
+    frames = scored(mask, mask)
+    assert columns("hd95", frames, MULTI)["hd95/undefined"] == [0.5]
+    frames.case = Case(case_id="a", group_id="a", frames=1, streams={}, unknown_classes=(2,))
+    assert columns("hd95", frames, MULTI)["hd95/undefined"] == [0]
