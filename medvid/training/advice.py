@@ -20,7 +20,7 @@ from medvid.prediction.cautions import on_weights
 from medvid.prediction.studies import warn_of_pooling_choice
 from medvid.settings.composition import can_be_planned
 from medvid.training.start import Start
-from medvid_core.config.settings import FULL_PRESET, SplitConfig
+from medvid_core.config.settings import AUTO_PRESET, FULL_PRESET, SplitConfig
 from medvid_core.data.cases import have_targets
 from medvid_core.data.readers.formats import format_notes
 from medvid_core.data.sampling import RankBatches, steps_per_epoch
@@ -171,6 +171,8 @@ def on_data(session: Session) -> list[str]:
             "Full size: preset=full; your own data: --data FOLDER"
         )
     notes += _explain_missing_plan(session)
+    if composed.origins["train.minutes"] == "command line" and composed.config.preset != AUTO_PRESET:
+        notes.append("train.minutes has no effect without preset=auto. To shorten this run, set train.max_steps")
     learns = composed.config.train.max_steps != 0
     large = learns and sum(parameter.numel() for parameter in session.network.parameters()) > LARGE
     if features := session.clips.adapt_to(session.network).features:

@@ -254,9 +254,9 @@ class TrainingRequest:
         others = [word for word in self.settings if not word.startswith(free)]
         if self.model or self.config or others or self.out or self.weights or self.source:
             raise ConfigError(
-                "Give --resume alone, or with --data, --device, cache=DIR, train.cache_gb=N or train.workers=N: it "
-                "uses the run's own settings. To train its model longer, start a new run: medvid-run --weights "
-                f"{quoted(run)} train.epochs=N"
+                "Give --resume alone, or with --data, --device, cache=DIR, train.cache_gb=N, train.workers=N or "
+                "train.unlabelled_data=DIR: it uses the run's own settings. To train its model longer, start a new "
+                f"run: medvid-run --weights {quoted(run)} train.epochs=N"
             )
         if not (config_file := run / StoredRun.CONFIG).is_file():
             raise ConfigError(f"{for_run(run)} There is no {config_file}.")

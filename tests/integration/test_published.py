@@ -64,8 +64,19 @@ def test_the_published_network_is_refused_beside_the_settings_of_another():
 @pytest.mark.slow
 def test_a_run_names_its_variant_and_what_a_setting_has_cost(medvid, capsys, vtus, tmp_path):
     words = ("model.encoder=test_resnet", "clip.size=[32,32]", "clip.frames=2", "train.max_steps=1", "loss=dice-ce")
-    medvid("--model", "vivim", "--data", vtus(), *words, "evaluate.overlays=0", "--out", tmp_path / "run")
+    medvid(
+        "--model",
+        "vivim",
+        "--data",
+        vtus(),
+        *words,
+        "train.minutes=1",
+        "evaluate.overlays=0",
+        "--out",
+        tmp_path / "run",
+    )
     shown = capsys.readouterr().err
+    assert "train.minutes has no effect without preset=auto" in shown
     assert "variant  medvid's variant of Vivim, a U-Net on test_resnet with Mamba layers. For the published" in shown
     assert "because of model.encoder, this run uses preset=full, and has no time budget, planned sizes or pre" in shown
     assert "variant of Vivim, a U-Net on test_resnet" in (tmp_path / "run" / "report.html").read_text("utf-8")
