@@ -28,8 +28,8 @@ _BRANCHES: Settings = {
 }
 """Beside a convolutional branch, SAM's transformers stay as they are, and the time goes into the new layers."""
 
-_BRANCH_PATIENTS = 3
-"""The convolutional branch starts from random weights: from one or two patients it learns only their looks."""
+_BRANCH_PATIENTS = 2
+"""The convolutional branch starts from random weights: from a single video, it may learn only that video's looks."""
 
 _DETAIL: Settings = {"model.full_resolution": True, "model.cross_branch": False, "optimizer.lr": 3e-3}
 

@@ -422,12 +422,12 @@ def test_the_same_weights_in_another_format_get_the_same_plan(name):
         assert (model.wiring, model.variant, model.frozen) == ("sam", "vit_b", frozen)
 
 
-@pytest.mark.parametrize(("patients", "branch"), [(2, False), (5, True), (40, True)])
-def test_one_or_two_patients_train_sams_decoder_alone(patients, branch):
+@pytest.mark.parametrize(("patients", "branch"), [(1, False), (2, True), (5, True), (40, True)])
+def test_a_single_patient_trains_sams_decoder_alone(patients, branch):
     data = replace(MASKS, videos=patients, patients=patients, length=8, mean_length=8, labelled=8)
     plan, config = planned(data, model="medivista-sam")
     assert (plan.weights, config.model.config.cross_branch) == ("sam-vit-base", branch)
-    assert (config.augment.variants == 0) == (patients == 5)
+    assert (config.augment.variants == 0) == (patients in (2, 5))
 
 
 @pytest.mark.parametrize(
