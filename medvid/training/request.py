@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import os
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -195,7 +196,7 @@ class TrainingRequest:
             before = _plan_of(earlier)
             if before is not None or "preset" not in given:
                 return following(before)
-        draft = compose(registry, self.model, self.data, self.settings, self.config, theirs.listed, Plan())
+        draft = self._compose_draft(theirs.listed)
         draft.weights_file = theirs.weights
         request = PlanRequest(draft=draft, given=given, obtain=obtain if free else None, folds=folds, searches=searches)
         if not self.print_config:
@@ -207,6 +208,18 @@ class TrainingRequest:
                 "preset=auto needs a plugin that makes plans. Install medvid-standard, or set preset=full."
             )
         return following(plan)
+
+    def _compose_draft(self, theirs: Weights | None) -> ResolvedConfig:
+        """Return the settings from which a plan starts. The user's may be valid only for the network of a candidate."""
+        asked = plugins.registry(), self.model, self.data, self.settings, self.config, theirs
+        try:
+            return compose(*asked, Plan())
+        except ConfigError:
+            for candidate in self._model().candidates:
+                network = {key: value for key, value in candidate.settings.items() if key.startswith("model.")}
+                with suppress(ConfigError):
+                    return compose(*asked, Plan((Choice("network", candidate.summary, network),)))
+            raise
 
     def _rehearse(self, theirs: Weights | None, plan: Plan, cases: Sequence[Case], seconds: float) -> dict[str, float]:
         from medvid.training._rehearsal import rehearse

@@ -47,6 +47,22 @@ def test_the_preset_full_is_no_variant(model, output):
     assert model_info(composed, plugins.registry(), (output,), ()).variant == ""
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("model", "output", "key"),
+    [
+        ("vivim", MASK, "model.standardise"),
+        ("unet", MASK, "model.local_contrast"),
+        ("medivista-sam", MASK, "model.pixel_attention"),
+        ("cnn-mamba", LABEL, "model.linear_probe"),
+    ],
+)
+def test_a_setting_that_only_the_planned_network_has_keeps_the_plan_and_its_weights(model, output, key):
+    composed = plan(model, output, "preset=auto", f"{key}=true", "train.minutes=60")[0]
+    assert composed.settings[key] is True
+    assert composed.plan.weights
+
+
 def test_the_published_network_is_refused_where_it_cannot_be_planned():
     with pytest.raises(ConfigError, match="has no effect with preset=small"):
         plan("vivim", MASK, "train.published_network=true", "preset=small")
