@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Mapping, Sequence
 from types import MappingProxyType
 
@@ -59,7 +60,7 @@ def training_items(
             items += [ClipItem(number, None)] * clip.per_case
             continue
         if clip.sampling == "equispaced":
-            starts = [int(start) for start in np.linspace(0, last_start(case.frames, clip), clip.per_case)]
+            starts = _space_evenly(last_start(case.frames, clip), clip.per_case)
         elif clip.sampling == "dense":
             centred = enumerate(centred_starts(case.frames, clip))
             starts = [start for frame, start in centred if _supervised(case, frame)]
@@ -97,3 +98,9 @@ def _supervised(case: Case, frame: int) -> bool:
 def _holds_label(case: Case, start: int, clip: ClipConfig) -> bool:
     frames = range(start, start + clip.stride * clip.frames, clip.stride)
     return any(0 <= frame < case.frames and _supervised(case, frame) for frame in frames)
+
+
+@functools.lru_cache(maxsize=4096)
+def _space_evenly(last: int, count: int) -> list[int]:
+    """Return ``count`` numbers from 0 to ``last``, rounded down."""
+    return [int(start) for start in np.linspace(0, last, count)]

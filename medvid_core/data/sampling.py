@@ -5,7 +5,6 @@ So the order is the same for any number of workers and processes, and a resumed 
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
@@ -151,7 +150,6 @@ def centred_starts(frames: int, clip: ClipConfig) -> list[int]:
     return list(range(-before, frames - before))
 
 
-@functools.lru_cache(maxsize=4096)
 @dataclass(frozen=True)
 class Numerosity:
     """Which clips an epoch uses if their number per patient is limited (``clip.max_numerosity``).

@@ -44,7 +44,7 @@ def notify(listeners: Iterable[object], method: str, *arguments: int) -> None:
     for listener in listeners:
         if callable(getattr(type(listener), method, None)):
             try:
-                inspect.signature(getattr(listener, method), follow_wrapped=False).bind(*arguments)
+                inspect.signature(getattr(listener, method)).bind(*arguments)
             except TypeError as error:  # its author may have another use for the name
                 warnings.warn(f"medvid cannot call {type(listener).__name__}.{method}: {error}.", stacklevel=1)
             else:

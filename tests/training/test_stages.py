@@ -144,6 +144,7 @@ def test_a_network_that_is_passed_in_python_trains_in_stages_too(tmp_path):
 
 
 class WithOwnLoop(FreedHalfway):
+    @torch.no_grad()
     def before_step(self, batch):
         raise AssertionError("only the author's own loop calls this")
 
