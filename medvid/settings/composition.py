@@ -190,6 +190,16 @@ def compose(
     return dataclasses.replace(composed, weights=weights, original=original.name, plan=plan)
 
 
+def accepts_settings(model: ModelSpec, settings: Settings) -> bool:
+    """Whether the ``model.…`` keys among these settings describe a valid network."""
+    own = {key.removeprefix("model."): value for key, value in settings.items() if key.startswith("model.")}
+    try:
+        build_section(model.config, "model", {name: value for name, value in own.items() if name != "name"})
+    except ConfigError:
+        return False
+    return True
+
+
 def can_be_planned(model: ModelSpec) -> bool:
     """Whether ``preset=auto`` makes a plan. Without candidates, a model must learn labels from random weights."""
     suits_recipe = not model.needs_weights and "reconstruction" not in model.tasks

@@ -172,7 +172,7 @@ def on_data(session: Session) -> list[str]:
         )
     notes += _explain_missing_plan(session)
     if composed.origins["train.minutes"] == "command line" and composed.config.preset != AUTO_PRESET:
-        notes.append("train.minutes has no effect without preset=auto. To shorten this run, set train.max_steps")
+        notes.append("train.minutes has no effect without preset=auto. Set train.epochs or train.max_steps instead")
     learns = composed.config.train.max_steps != 0
     large = learns and sum(parameter.numel() for parameter in session.network.parameters()) > LARGE
     if features := session.clips.adapt_to(session.network).features:

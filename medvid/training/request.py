@@ -5,13 +5,12 @@ from __future__ import annotations
 import functools
 import os
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from medvid.cohort.reuse import indexed_once
-from medvid.settings.composition import can_be_planned, choose_model, compose
+from medvid.settings.composition import accepts_settings, can_be_planned, choose_model, compose
 from medvid.settings.launcher import check_launcher
 from medvid.settings.layers import user_layers
 from medvid.settings.parsing import is_complete
@@ -196,7 +195,7 @@ class TrainingRequest:
             before = _plan_of(earlier)
             if before is not None or "preset" not in given:
                 return following(before)
-        draft = self._compose_draft(theirs.listed)
+        draft = self._compose_draft(theirs.listed, given)
         draft.weights_file = theirs.weights
         request = PlanRequest(draft=draft, given=given, obtain=obtain if free else None, folds=folds, searches=searches)
         if not self.print_config:
@@ -209,7 +208,7 @@ class TrainingRequest:
             )
         return following(plan)
 
-    def _compose_draft(self, theirs: Weights | None) -> ResolvedConfig:
+    def _compose_draft(self, theirs: Weights | None, given: Settings) -> ResolvedConfig:
         """Return the settings from which a plan starts. The user's may be valid only for the network of a candidate."""
         asked = plugins.registry(), self.model, self.data, self.settings, self.config, theirs
         try:
@@ -217,7 +216,7 @@ class TrainingRequest:
         except ConfigError:
             for candidate in self._model().candidates:
                 network = {key: value for key, value in candidate.settings.items() if key.startswith("model.")}
-                with suppress(ConfigError):
+                if accepts_settings(self._model(), {**network, **given}):
                     return compose(*asked, Plan((Choice("network", candidate.summary, network),)))
             raise
 

@@ -61,6 +61,15 @@ def test_a_setting_that_only_the_planned_network_has_keeps_the_plan_and_its_weig
     composed = plan(model, output, "preset=auto", f"{key}=true", "train.minutes=60")[0]
     assert composed.settings[key] is True
     assert composed.plan.weights
+    with pytest.raises(ConfigError, match="seed"):
+        plan(model, output, "preset=auto", f"{key}=true", "seed=-1")
+
+
+@pytest.mark.slow
+def test_a_plan_does_not_claim_the_weights_that_the_user_has_declined(medvid, capsys):
+    words = ("preset=auto", "model.linear_probe=true", "--weights", "random", "--print-config")
+    medvid("--model", "cnn", "dataset=motion-phantom", *words)
+    assert "network: random weights, with the recipe" in capsys.readouterr().out
 
 
 def test_the_published_network_is_refused_where_it_cannot_be_planned():

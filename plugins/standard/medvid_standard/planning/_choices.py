@@ -59,6 +59,8 @@ def _describe_network(request: PlanRequest, candidate: Candidate, outlook: str) 
         reason = f"{name}, with the recipe and the time estimate of: {candidate.summary}"
     elif theirs is not None and foreign:  # more time or more patients would not change it
         reason = f"your trained model, with the recipe and the time estimate of: {candidate.summary}"
+    elif candidate.weights and not (request.obtain or theirs or request.draft.weights_file):
+        reason = f"random weights, with the recipe and the time estimate of: {candidate.summary}"
     return omit_fixed(Choice("network", reason, {"metrics": ("auto",), **own}), given, given)
 
 
