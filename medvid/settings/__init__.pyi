@@ -2,7 +2,6 @@
 
 from ._adapt import parse_adapt as parse_adapt
 from .composition import DEFAULT_DATASET as DEFAULT_DATASET
-from .composition import accepts_settings as accepts_settings
 from .composition import choose_model as choose_model
 from .composition import compose as compose
 from .composition import compose_data as compose_data

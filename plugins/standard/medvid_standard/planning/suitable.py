@@ -6,8 +6,7 @@ import dataclasses
 import math
 from collections.abc import Sequence
 
-from medvid.settings import accepts_settings
-from medvid_core.config import derive_settings
+from medvid_core.config import build_section, derive_settings
 from medvid_core.errors import ConfigError
 from medvid_core.plan import PlanRequest
 from medvid_core.specs import Candidate, Settings, resolve
@@ -110,8 +109,12 @@ def _keep_closest(request: PlanRequest, candidates: Sequence[Candidate]) -> list
     switches = {name: bool(value) for name, value in wanted.items() if isinstance(value, int)}
 
     def can_be_built(candidate: Candidate) -> bool:
-        own = {**candidate.settings, **candidate.if_still, **find_foreign_settings(request, candidate)}
-        return accepts_settings(request.draft.model, {**own, **request.given})
+        try:
+            own = {**candidate.settings, **candidate.if_still, **find_foreign_settings(request, candidate)}
+            build_section(config, "model", {**_select_model_settings(own), **wanted})
+        except ConfigError:
+            return False
+        return True
 
     def measure_distance(candidate: Candidate) -> tuple[int, bool]:
         own = {**defaults, **_select_model_settings(candidate.settings)}
