@@ -43,7 +43,7 @@ def test_a_run_that_is_stopped_in_its_stage_resumes_to_the_bit(model, vtus, tmp_
     assert not api.Predictor.load(whole).notes()
     assert "this is a checkpoint" in api.Predictor.load(whole / whole.BEST).notes()[-1]
     assert whole.record["frames_alone"]["cases"] == 1
-    assert pack._record(whole, wanted)["results"] == whole.record["results"]
+    assert pack._record(whole, wanted, api.load_model(whole))["results"] == whole.record["results"]
 
 
 def test_a_trained_network_gets_a_causal_stage_and_streams(medvid, vtus, tmp_path):
