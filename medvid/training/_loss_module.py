@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import functools
 import inspect
 from collections.abc import Iterator, Mapping
 
 import torch
 from torch import Tensor, nn
 
-from medvid.own.network import refuse_lazy_layers
 from medvid_core.config.settings import RunConfig
 from medvid_core.errors import ConfigError, few
 from medvid_core.losses.base import Loss
@@ -25,29 +25,48 @@ def place_loss(loss: Loss, accelerator: Accelerator, config: RunConfig, is_share
     module = inspect.unwrap(loss)
     if not isinstance(module, nn.Module):
         return None
-    refuse_lazy_layers(module, "loss")
-    for part in module.to(accelerator.device).modules():
-        if not part.training:  # such as the network of a perceptual loss
-            part.requires_grad_(False)
-        part.register_load_state_dict_pre_hook(_resize_buffers)  # type: ignore[no-untyped-call]
+    if _find_obstacle(module.to(accelerator.device)):
+        return None
+    for part in module.modules():
+        if not getattr(part, "training", False):  # such as the network of a perceptual loss
+            for weight in part.parameters():
+                weight.requires_grad_(False)
+        if not isinstance(part, torch.jit.ScriptModule):  # it takes no hooks
+            hook = functools.partial(_resize_buffers, accelerator.device)
+            part.register_load_state_dict_pre_hook(hook)  # type: ignore[no-untyped-call]
     for weight in module.parameters() if is_shared and accelerator.num_processes > 1 else ():
         if config.train.shard and weight.requires_grad:
             raise ConfigError("train.shard cannot train the parameters of your loss. Leave it out, or freeze them.")
         torch.distributed.broadcast(weight.detach(), src=0)
-    return module if module.state_dict() else None
+    return module if module.state_dict() or any(part._buffers for part in module.modules()) else None
 
 
-def _resize_buffers(module: nn.Module, stored: Mapping[str, Tensor], prefix: str, *_: object) -> None:
+def _find_obstacle(module: nn.Module) -> str:
+    """Say why a checkpoint cannot hold a loss, and what to change; empty if it can."""
+    for name, value in module.state_dict().items():
+        if nn.parameter.is_lazy(value):
+            return f"{name} is lazy. State its size, as in nn.Linear(64, 2)"
+        if not isinstance(value, Tensor):
+            return f"{name} is not a tensor. Keep such state in buffers"
+    return ""
+
+
+def _resize_buffers(
+    device: torch.device, module: nn.Module, stored: Mapping[str, Tensor], prefix: str, *_: object
+) -> None:
     """Give buffers their stored shape: a loss may replace them as it runs, as MONAI's do with class weights."""
-    for name, buffer in list(module.named_buffers(recurse=False)):
-        setattr(module, name, stored.get(prefix + name, buffer).to(buffer.device, copy=True))
+    for name in list(module._buffers):  # named_buffers leaves out those that begin as None
+        if prefix + name in stored:
+            setattr(module, name, stored[prefix + name].to(device, copy=True))
 
 
 def describe_loss_parameters(loss: Loss) -> Iterator[str]:
-    """Yield a note if a loss has parameters that require a gradient."""
+    """Yield a note if a loss has parameters that require a gradient, or cannot be stored."""
     bare = inspect.unwrap(loss)
     if isinstance(bare, nn.Module):
-        if trained := [name for name, weight in bare.named_parameters() if weight.requires_grad]:
+        if obstacle := _find_obstacle(bare):
+            yield f"your loss is neither trained nor stored, because its {obstacle}"
+        elif trained := [name for name, weight in bare.named_parameters() if weight.requires_grad]:
             yield f"the parameters of your loss are trained with the network: {few(trained)}"
         return
     for held in getattr(bare, "__dict__", {}).values():

@@ -17,7 +17,8 @@ from functools import cached_property
 import torch
 from torch import Tensor
 
-from medvid.own._probing import leave_no_trace
+from medvid.own._probing import copy_for_trial, leave_no_trace
+from medvid.own.functions import FunctionLoss
 from medvid.system._compiling import announce_compiling
 from medvid.system._memory import peak_bytes
 from medvid.system._private import open_private_folder
@@ -32,7 +33,7 @@ from medvid_core.errors import is_out_of_memory
 from medvid_core.runtime.estimate import Clock, read_steady_clock
 from medvid_core.runtime.processes import Accelerator
 from medvid_core.runtime.progress import Progress
-from medvid_core.training._method import notify
+from medvid_core.training._method import has_stages, notify
 from medvid_core.training.session import Session
 from medvid_core.training.step import compute_gradients, train_step
 
@@ -58,6 +59,13 @@ class TrialStep:
         config, weights = self.session.config, self.session.network.parameters()
         copies: int = _COPIES.get(config.optimizer.name, 2) + (self.session.accelerator.num_processes > 1)
         return sum(weight.nbytes * (1 + bool(config.train.ema) + copies * weight.requires_grad) for weight in weights)
+
+    def copy(self) -> TrialStep:
+        """Return a step for measuring memory, whose stages and calls leave the run's network and loss as they are."""
+        network, loss = self.session.network, self.session.loss
+        network = copy_for_trial(network) if has_stages(network) else network
+        loss = loss.copy() if isinstance(loss, FunctionLoss) else copy_for_trial(loss)
+        return TrialStep(replace(self.session, network=network, loss=loss))
 
     def enter_last_stage(self) -> None:
         """Tell the network and the loss that the last step begins, which usually costs most."""

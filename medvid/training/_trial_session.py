@@ -30,8 +30,8 @@ from medvid_core.runtime.processes import Accelerator
 from medvid_core.runtime.progress import Progress
 from medvid_core.training.session import Session, State, Strategy
 
-ENDLESS = 10**9
-"""The steps that a trial claims its run to have. The true number is not yet known."""
+ENDLESS = 10**6
+"""The steps that a trial claims its run to have. The true number is not yet known. A plugin may tabulate them."""
 
 
 def build_trial_session(composed: ResolvedConfig, cases: Sequence[Case]) -> Session:

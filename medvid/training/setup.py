@@ -102,7 +102,7 @@ def open_session(start: Start) -> Session:
     size = recorded or session.strategy.choose_batch_size()
     session.batches = session.plan_batches(size, accelerator.process_index, accelerator.num_processes)
     session.method = start.registry.manager.hook.medvid_method(session=session) or session.method
-    session.optimizer.zero_grad()  # the search for a batch size leaves gradients in a loss's parameters
+    session.optimizer.zero_grad()  # the search for a batch size leaves gradients in a loss that cannot be copied
     session.notes += on_training(session, start)
     if start.past is None:
         session.notes += [*describe_loss_parameters(session.loss), *try_own_code(session)]

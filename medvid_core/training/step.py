@@ -246,7 +246,9 @@ def _synchronize_unwrapped(session: Session) -> None:
     for weight in itertools.compress(weights, are_used):
         own = torch.zeros_like(weight) if weight.grad is None else weight.grad
         weight.grad = session.accelerator.reduce(own, "mean")
-    Strategy.gather_weights(session.strategy, loss)
+    shapes = tuple(buffer.shape for buffer in loss.buffers())  # a memory bank may grow unevenly, and is then not shared
+    if session.loss_module is not None and len(set(session.accelerator.gather_objects(shapes))) == 1:
+        Strategy.gather_weights(session.strategy, loss)
 
 
 def _limit_gradient_norm(session: Session) -> Tensor:

@@ -10,6 +10,7 @@ from safetensors.torch import load_file
 import medvid
 from medvid.testing.installed import install
 from medvid.training._frozen import find_unchanged_parts, record_frozen_parts
+from medvid.training._loss_module import describe_loss_parameters, place_loss
 from medvid_core.runs.record import Run
 
 PLUGIN = """
@@ -61,8 +62,10 @@ class Loss(nn.Module):
         super().__init__()
         self.plain, self.log_scale = medvid.create_loss("dice-ce", outputs), nn.Parameter(torch.zeros(()))
         self.register_buffer("steps", torch.zeros(2))
+        self.register_buffer("bank", None)
 
     def before_step(self, step, steps):
+        self.bank = torch.ones(1 + step % 2 * int(os.environ.get("RANK", 0)))  # its size differs between processes
         self.steps = torch.tensor([float(step), steps])
 
     def counts(self, batch):
@@ -155,3 +158,65 @@ def test_a_method_with_the_name_of_a_hook_and_other_arguments_is_left_alone(tmp_
     with pytest.warns(UserWarning, match=r"cannot call WithOwnLoop\.before_step: too many positional arguments"):
         run = medvid.train(WithOwnLoop, "echo-phantom", settings, out=tmp_path / "run")
     assert medvid.load_model(run, WithOwnLoop).network.history.tolist() == [1, 1, 1, 1]
+
+
+class FreedForGood(FreedHalfway):
+    is_late = False
+
+    def before_step(self, step, steps):
+        self.is_late |= bool(torch.linspace(0, 1, steps)[step] > 0.5)
+        self.late.requires_grad_(self.is_late)
+
+
+class CountingLoss(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("calls", torch.zeros(()))
+
+    def forward(self, outputs, batch):
+        self.calls += 1
+        return sum(logits.square().mean() for logits in outputs.values())
+
+
+@pytest.mark.slow
+def test_the_search_for_a_batch_size_skips_no_stage_and_leaves_the_loss_alone(tmp_path):
+    settings = (*DATA, "evaluate.overlays=0", "clip.frames=2", "clip.size=[16,16]", "train.max_steps=4", "split.val=0")
+    search = ("train.batch_size=auto", "clip.sampling=random", "clip.per_case=8")
+    run = medvid.train(FreedForGood, "echo-phantom", (*settings, *search), loss=CountingLoss(), out=tmp_path / "run")
+    assert run.record["batch_size"] > 1
+    assert (medvid.load_model(run, FreedForGood).network.history == 1).tolist() == [True, True, False, False]
+    assert load_file(run / run.LAST)["loss/calls"] == 4
+
+
+def place_alone(loss):
+    return place_loss(loss, SimpleNamespace(device=torch.device("cpu")), None, is_shared=False)
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit")
+def test_a_loss_may_hold_torchscript():
+    scripted = torch.jit.script(torch.nn.Linear(1, 1).eval())
+    loss = place_alone(torch.nn.Sequential(scripted, torch.jit.freeze(scripted), torch.nn.Linear(1, 1)))
+    loss.load_state_dict(loss.state_dict())
+    assert [weight.requires_grad for weight in loss.parameters()] == [False, False, True, True]
+
+
+def test_a_buffer_that_begins_as_none_is_restored():
+    loss = torch.nn.Module()
+    loss.register_buffer("bank", None)
+    place_alone(loss).load_state_dict({"bank": torch.ones(2)})
+    assert loss.bank.tolist() == [1, 1]
+
+
+class WithExtraState(torch.nn.Linear):
+    def get_extra_state(self):
+        return {"seen": 1}
+
+
+@pytest.mark.parametrize(
+    ("loss", "reason"), [(torch.nn.LazyLinear(1), "weight is lazy"), (WithExtraState(1, 1), "is not a tensor")]
+)
+def test_a_loss_that_no_checkpoint_can_hold_is_used_as_it_is(loss, reason):
+    assert place_alone(loss) is None
+    (note,) = describe_loss_parameters(loss)
+    assert "neither trained nor stored" in note
+    assert reason in note

@@ -32,10 +32,11 @@ def largest_batch(session: Session) -> int:
     session.progress.say("trying batch sizes")
     sample = session.build_dataset()[ClipKey(0, 0, 0)]
     session.network.to(accelerator.device).train()
-    (step := TrialStep(session)).enter_last_stage()
+    step = TrialStep(session).copy()
+    step.enter_last_stage()
     room, size = min(accelerator.gather_objects(usable_bytes(accelerator.device) - step.held_bytes)), 1
     while 2 * size <= most:
-        if (needed := max(accelerator.gather_objects(step_bytes(session, sample, 2 * size)))) > room:
+        if (needed := max(accelerator.gather_objects(step_bytes(step.session, sample, 2 * size)))) > room:
             break
         size *= 2
         if 2 * needed > room:  # not tried: on a CPU, the system would kill the process
