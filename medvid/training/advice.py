@@ -157,7 +157,10 @@ def _explain_missing_plan(session: Session) -> list[str]:
     has_lost_weights = not composed.weights_file and any(each.weights for each in composed.model.candidates)
     lost = "time budget, planned sizes or pretrained weights" if has_lost_weights else "time budget or planned sizes"
     cause = few(causes) if causes else "--weights"
-    return [f"because of {cause}, this run uses preset=full, and has no {lost}. To get these, add preset=auto"]
+    remedy = "add preset=auto"
+    if not composed.weights and any(each.is_published for each in composed.model.candidates):
+        remedy += " for medvid's variant, or train.published_network=true for the published network"
+    return [f"because of {cause}, this run uses preset=full, and has no {lost}. To get these, {remedy}"]
 
 
 def on_data(session: Session) -> list[str]:

@@ -12,6 +12,7 @@ from medvid.training._description import model_info
 from medvid_core import OutputSpec, create_model, load_model, plugins, save_model
 from medvid_core.errors import ConfigError
 from medvid_core.io.tables import read_rows
+from medvid_vivim.candidates import describe_variant
 
 MASK = OutputSpec(name="mask", task="segmentation", classes=("a",))
 LABEL = OutputSpec(name="label", task="classification", classes=("a", "b"))
@@ -136,3 +137,17 @@ def test_a_planned_run_without_held_out_cases_scores_few_and_no_baselines(medvid
     record = json.loads((tmp_path / "run" / "run.json").read_text("utf-8"))
     assert (len([*read_rows(tmp_path / "run" / "cases.csv")]), record["baselines"]) == (8, {})
     assert any(note.startswith("only 8 of 12 training cases are scored") for note in record["notes"])
+
+
+@pytest.mark.parametrize(
+    ("config", "is_published"),
+    [
+        ({"decoder_width": 768, "depths": [3, 4, 18, 3], "widths": []}, True),
+        ({"decoder_width": 8}, False),
+        ({"conv_width": 2}, False),
+        ({"heads": [1, 1, 1, 1]}, False),
+        ({"reductions": [4, 4, 2, 1]}, False),
+    ],
+)
+def test_a_vivim_of_any_other_size_is_a_variant(config, is_published):
+    assert (describe_variant(config) == "") == is_published

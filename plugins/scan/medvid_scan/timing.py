@@ -73,8 +73,8 @@ class Row:
 
 def out_of_memory(error: Exception) -> bool:
     """Whether an error says so; only CUDA's allocator has a class for it."""
-    said = any(words in str(error) for words in ("out of memory", "can't allocate memory", "not enough memory"))
-    return said or isinstance(error, torch.OutOfMemoryError | MemoryError)
+    messages = ("out of memory", "can't allocate memory", "not enough memory", "Invalid buffer size")
+    return any(words in str(error) for words in messages) or isinstance(error, torch.OutOfMemoryError | MemoryError)
 
 
 def median_ms(call: Callable[[], object], device: str) -> float:

@@ -7,7 +7,7 @@ from dataclasses import replace
 from medvid_core.specs import Candidate, Settings, Weights
 from medvid_standard.unet import CANDIDATES as UNET_CANDIDATES
 from medvid_standard.unet import WEIGHTS as TIMM_WEIGHTS
-from medvid_vivim.config import VivimConfig
+from medvid_vivim.config import VARIANTS, VivimConfig
 
 _SEGFORMER = "nvidia/segformer-b3-finetuned-ade-512-512"
 
@@ -60,7 +60,7 @@ def _extend_unet(base: Candidate) -> Candidate:
 
 
 _PUBLISHED = Candidate(
-    summary="the published Vivim, on SegFormer-B3",
+    summary="Vivim on SegFormer, its published encoder",
     weights="segformer-b3",
     settings={
         "loss": "dice-ce",
@@ -81,19 +81,26 @@ _PUBLISHED = Candidate(
 CANDIDATES = (
     *map(_extend_unet, UNET_CANDIDATES),
     _PUBLISHED,
-    replace(_PUBLISHED, summary="the published Vivim, from random weights", weights=""),
+    replace(_PUBLISHED, summary="Vivim on SegFormer, its published encoder, from random weights", weights=""),
 )
+
+_PUBLISHED_SIZES = {
+    **dict(zip(("depths", "widths", "decoder_width"), VARIANTS[VivimConfig.variant], strict=True)),
+    **{
+        name: getattr(VivimConfig, name)
+        for name in ("variant", "heads", "reductions", "mamba_depths", "state_size", "conv_width", "expansion")
+    },
+}
 
 
 def describe_variant(config: Settings) -> str:
     """Say how a network differs from the published Vivim; see `ModelSpec.variant`."""
-    sizes = ("variant", "depths", "widths", "mamba_depths", "state_size", "expansion")
-    given = {name: tuple(value) if isinstance(value, list) else value for name, value in config.items()}
+    given = {name: tuple(value) if isinstance(value, list) else value for name, value in config.items() if value}
     if config.get("encoder"):
         difference = f"a U-Net on {config['encoder']} with Mamba layers"
     elif config.get("details"):
         difference = "with a detail branch"
-    elif any(given[name] != getattr(VivimConfig, name) for name in given.keys() & sizes):
+    elif any(given.get(name, size) != size for name, size in _PUBLISHED_SIZES.items()):
         difference = "of another size"
     else:
         return ""

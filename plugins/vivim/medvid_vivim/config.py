@@ -142,11 +142,13 @@ class VivimConfig:
             raise ConfigError(f"model.coarsest={self.coarsest} must be 8, 16 or 32.")
         for name in _NEED_ENCODER:
             if not self.encoder and getattr(self, name) != getattr(VivimConfig, name):
-                raise ConfigError(f"Name a timm network with model.encoder, or leave model.{name} out: it needs one.")
+                raise ConfigError(
+                    f"model.{name} needs a timm network. Add preset=auto, or name one with model.encoder."
+                )
         if self.encoder and (self.edge or self.details):
             raise ConfigError(
                 f"model.encoder={self.encoder} has no edge branch and needs no details. Set model.edge=false and "
-                "model.details=0, or leave model.encoder out."
+                "model.details=0, or leave model.encoder out. If the plan has set it, add --weights segformer-b3."
             )
         if self.variant not in VARIANTS:
             raise ConfigError(

@@ -103,7 +103,7 @@ def test_standardised_frames_give_the_same_masks_at_any_exposure(standardise):
         ({"encoder": "resnet8"}, "timm has no such model. Did you mean"),
         ({"encoder": "test_vit"}, "gives no feature pyramid"),
         ({"encoder": "test_resnet", "details": 8}, "needs no details"),
-        ({"encoder": "", "standardise": True}, "leave model.standardise out"),
+        ({"encoder": "", "standardise": True}, "model.standardise needs a timm network"),
     ],
 )
 def test_what_cannot_be_built_is_refused(settings, message):
