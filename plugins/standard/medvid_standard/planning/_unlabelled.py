@@ -44,7 +44,7 @@ def _find_doubt(schedule: Schedule, patients: int) -> str:
     if is_for_detail(schedule.candidate):
         return "the teacher leaves out the outlines of its masks, and thin structures consist of little else"
     if schedule.data.unlabelled_videos < schedule.training_videos:
-        return "they are fewer than the labelled ones"
+        return "they are fewer than the labelled training videos"
     if 2 * schedule.affordable_steps < schedule.candidate.least_steps:
         return "the run is too short for the network to draw useful masks"
     return ""

@@ -49,7 +49,13 @@ def list_suitable(request: PlanRequest, data: Survey) -> Sequence[Candidate]:
         needed = card[candidate.weights].settings if candidate.weights else {}
         return all(given.get(key, value) == value for key, value in needed.items() if key.startswith("model."))
 
-    return [each for each in able if fits(each)] or able
+    def takes_size(candidate: Candidate) -> bool:
+        size = card[candidate.weights].settings.get("clip.size") if candidate.weights else None
+        return not size or "clip.size" not in given or tuple(size) == tuple(request.draft.config.clip.size)
+
+    able = [each for each in able if fits(each)] or able
+    sized = [each for each in able if takes_size(each)]
+    return sized if any(each.weights for each in sized) else able  # a size alone costs no pretraining
 
 
 def _choose_published_or_not(request: PlanRequest, candidates: list[Candidate]) -> list[Candidate]:

@@ -661,3 +661,10 @@ def test_validating_on_a_share_of_thousands_of_patients_would_break_the_budget()
     capped, whole = (planned(data, "clip.size=[96,96]", *words)[0].notes for words in ((), ("split.val=0.15",)))
     assert not capped
     assert whole[-1].endswith("despite train.minutes=15")
+
+
+@pytest.mark.parametrize("model", ["cnn-mamba", "cnn"])
+@pytest.mark.parametrize(("side", "weights"), [(64, "resnet18"), (224, "dinov2-small")])
+def test_weights_for_one_frame_size_give_way_to_the_size_of_the_user(model, side, weights):
+    few = replace(CLASSES, videos=30, patients=30, length=60)
+    assert planned(few, f"clip.size=[{side},{side}]", model=model, machine=SERVER)[0].weights == weights
