@@ -6,13 +6,15 @@ from collections.abc import Iterator
 
 from medvid_core.plan import Choice
 from medvid_standard.planning import Outline, choose_temporal_stage
+from medvid_standard.unet import choose_common_exposure
 
 _OF_CLIPS = ("model.clip_statistics", "model.clip_maximum", "model.shuffle_frames")
 """The settings that have no meaning for single frames."""
 
 
 def choose_settings(outline: Outline) -> Iterator[Choice]:
-    """Choose whether the Mamba layers lie in a temporal stage or before the decoder."""
+    """Choose the exposure, and whether the Mamba layers lie in a temporal stage or before the decoder."""
+    yield from choose_common_exposure(outline)
     settings = outline.settings
     if not settings["model.encoder"]:
         return

@@ -1,5 +1,6 @@
 """What other packages may import. Each name is loaded when it is first used."""
 
+from ._choices import choose_common_exposure as choose_common_exposure
 from ._choices import choose_exposure as choose_exposure
 from .candidates import CANDIDATES as CANDIDATES
 from .candidates import LARGE as LARGE

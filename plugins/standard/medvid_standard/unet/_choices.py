@@ -1,4 +1,4 @@
-"""A released choice that plugins may name in `Candidate.inspect`. medvid's own models do not use it."""
+"""What a U-Net on a timm encoder chooses from the data; see `Candidate.inspect`."""
 
 from __future__ import annotations
 
@@ -17,3 +17,12 @@ def choose_exposure(outline: Outline) -> Iterator[Choice]:
     if is_able and not settings["clip.patch"] and patients < FEW_PATIENTS:
         reason = f"each frame is standardised: the brightness varies more than {counted(patients, 'patient')} can show"
         yield Choice("exposure", reason, {"model.standardise": True})
+
+
+def choose_common_exposure(outline: Outline) -> Iterator[Choice]:
+    """Standardise only beside unlabelled videos from elsewhere, whose exposure would mislead the teacher.
+
+    Within one hospital, the absolute brightness helps.
+    """
+    if outline.data.unlabelled_videos and outline.settings["train.unlabelled_data"]:
+        yield from choose_exposure(outline)

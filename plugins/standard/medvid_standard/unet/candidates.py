@@ -12,6 +12,8 @@ IMPORTER = "medvid_standard.layers.pyramid:import_timm"
 
 WEIGHTS = tuple(replace(each, settings={"model.encoder": each.name}) for each in (RESNET18, RESNET50))
 
+_INSPECT = "medvid_standard.unet._choices:choose_common_exposure"
+
 _RECIPE: Settings = {
     "optimizer.name": "adamw",
     "optimizer.lr": 2e-3,
@@ -27,6 +29,7 @@ LARGE = Candidate(
     weights="resnet50",
     settings={**_RECIPE, "model.encoder": "resnet50", "optimizer.lr": 1e-3, "optimizer.lr_scale": {"encoder.net": 0.3}},
     sides=(224, 256, 320, 384),
+    inspect=_INSPECT,
     frames=1,
     cost=11.0,
     memory=2.0,
@@ -39,6 +42,7 @@ USUAL = Candidate(
     weights="resnet18",
     settings={**_RECIPE, "model.encoder": "resnet18"},
     sides=(224, 256, 320),
+    inspect=_INSPECT,
     frames=1,
     cost=5.0,
     memory=0.7,
@@ -50,6 +54,7 @@ SMALL = Candidate(
     weights="resnet18",
     settings={**USUAL.settings, "model.coarsest": 16, "optimizer.name": "muon"},
     sides=(96, 128, 160, 192, 224),
+    inspect=_INSPECT,
     frames=1,
     cost=6.0,
     memory=0.7,
@@ -71,6 +76,7 @@ FINE = Candidate(
     },
     tasks=("segmentation",),
     patches=(32, 48, 64, 96, 128),
+    inspect=_INSPECT,
     frames=1,
     cost=5.0,
     memory=1.1,

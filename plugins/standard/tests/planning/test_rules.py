@@ -668,3 +668,14 @@ def test_validating_on_a_share_of_thousands_of_patients_would_break_the_budget()
 def test_weights_for_one_frame_size_give_way_to_the_size_of_the_user(model, side, weights):
     few = replace(CLASSES, videos=30, patients=30, length=60)
     assert planned(few, f"clip.size=[{side},{side}]", model=model, machine=SERVER)[0].weights == weights
+
+
+@pytest.mark.parametrize("model", ["vivim", "unet"])
+def test_frames_are_standardised_only_beside_unlabelled_videos_from_elsewhere(model):
+    def is_standardised(*words):
+        data = replace(MASKS, videos=20, patients=20, unlabelled_videos=40, unlabelled_patients=40)
+        return planned(data, *words, model=model)[1].model.config.standardise
+
+    assert is_standardised("train.unlabelled_data=elsewhere")
+    assert not is_standardised("train.unlabelled_data=elsewhere", "model.standardise=false")
+    assert not is_standardised()
