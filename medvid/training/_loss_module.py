@@ -25,7 +25,8 @@ def place_loss(loss: Loss, accelerator: Accelerator, config: RunConfig, is_share
     module = inspect.unwrap(loss)
     if not isinstance(module, nn.Module):
         return None
-    if _find_obstacle(module.to(accelerator.device)):
+    module.to(accelerator.device)
+    if _find_obstacle(module):
         return None
     for part in module.modules():
         if not getattr(part, "training", False):  # such as the network of a perceptual loss

@@ -61,7 +61,7 @@ class TrialStep:
         return sum(weight.nbytes * (1 + bool(config.train.ema) + copies * weight.requires_grad) for weight in weights)
 
     def copy(self) -> TrialStep:
-        """Return a step for measuring memory, whose stages and calls leave the run's network and loss as they are."""
+        """Return a step for measuring memory. It has a copy of the loss, and of a network that trains in stages."""
         network, loss = self.session.network, self.session.loss
         network = copy_for_trial(network) if has_stages(network) else network
         loss = loss.copy() if isinstance(loss, FunctionLoss) else copy_for_trial(loss)

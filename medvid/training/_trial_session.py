@@ -31,7 +31,7 @@ from medvid_core.runtime.progress import Progress
 from medvid_core.training.session import Session, State, Strategy
 
 ENDLESS = 10**6
-"""The steps that a trial claims its run to have. The true number is not yet known. A plugin may tabulate them."""
+"""Stands in for a run's number of steps, which is not yet known. A plugin may allocate an array of this length."""
 
 
 def build_trial_session(composed: ResolvedConfig, cases: Sequence[Case]) -> Session:
