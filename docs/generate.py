@@ -27,8 +27,14 @@ ROOT = Path(__file__).parents[1]
 PART = re.compile(r"^(<!-- medvid: (\S+)([^\n]*?) -->)\n.*?^<!-- end -->$", re.MULTILINE | re.DOTALL)
 COMMON_OPTIONS = ("--help", "--verbose", "--strict-plugins", "--device")
 """Options that the page of commands explains once, at its top."""
+OUR_LICENCE = "Apache-2.0"
+"""The licence that the page of models names once, at its top."""
+_OPTION_COLUMNS = ("argument", "meaning")
 _SETTING_COLUMNS = ("key", "type", "default", "meaning")
 _ADDRESS = re.compile(r"https://\S*[\w/]")
+
+Explained = dict[tuple[str, str, str], tuple[str, str]]
+"""For the key, type and meaning of a setting: under which component a page has shown it, and with which default."""
 
 PLUGIN_TYPES = {
     "medvid_core.specs": "ModelSpec OutputSpec ClipSpec Card Weights Candidate DatasetSpec LossSpec MetricSpec "
@@ -38,20 +44,17 @@ PLUGIN_TYPES = {
     "medvid_core.metrics": "Metric ScoredFrames CaseMetric ScoredCase",
     "medvid_core.tasks": "Task",
     "medvid_core.weights": "load_strictly ImportReport",
-    "medvid_core.plan": "PlanRequest Plan Choice",
+    "medvid_core.plan": "Choice",
     "medvid_core.models.info": "ModelInfo",
     "medvid_core.data.readers": "read_images",
     "medvid_core.data.readers.formats": "Format",
     "medvid_core.data.readers.info": "CineInfo",
     "medvid_core.runs.record": "Run",
     "medvid_core.evaluation.scored": "Scored",
-    "medvid_core.data": "Adaptation ChosenClip",
-    "medvid_core.inference": "Preview Judge Quality",
+    "medvid_core.data": "ChosenClip",
+    "medvid_core.inference": "Quality",
     "medvid_core.inference.results": "Predicted Request Writer",
-    "medvid_core.inference.prompted": "Pointing Tracking",
     "medvid_core.inference.windows": "Answers",
-    "medvid_core.evaluation.matching": "Matching",
-    "medvid_core.training.session": "Strategy",
     "medvid_core.training": "TrainingMethod",
     "medvid.system.devices": "Placeable",
     "medvid_core.runtime.transfers": "send on_host",
@@ -59,6 +62,48 @@ PLUGIN_TYPES = {
     "medvid_standard.prepare": "Stage Work Made",
 }
 """What plugins exchange with medvid, by module."""
+
+STANDARD_HOOKS = (
+    "unlisted match match_names plan augmentation strategy frame_caches calibration shrinkage pictures unlike reading "
+    "harmonise form adapt judge"
+)
+"""The hooks through which medvid's own packages supply their machinery. The plugin guide only names them."""
+
+INTERNAL_MEMBERS = {
+    "AsVolume": "forward",
+    "Batch": "problem is_unavailable",
+    "Candidate": "if_still span_s trained_side encoder_stride is_fallback encoder_share least_passes least_windows "
+    "refine segments",
+    "Case": "header_timing source_frames study_uid recording public_name unknown_classes shown_aspect stated_timing "
+    "mask_count drop_model_labels only_model_labelled annotated select_frames restrict_to",
+    "CineInfo": "UNSCALED PLACEHOLDER",
+    "DatasetSpec": "loose urls origin sidecars",
+    "FrameByFrame": "forward",
+    "ImportReport": "problems check",
+    "ModelInfo": "padding fan_crop blend black_out windows overlap pooling preprocess pictures form alarms shrinkage "
+    "depends_on_position blends_passes locates_peaks clip_settings assumed_fps thin_videos cautions clip_config "
+    "as_weights to_dict to_header from_header from_dict",
+    "OutputSpec": "from_dict",
+    "PlainLoss": "of counts __call__",
+    "Predicted": "synthetic doubt",
+    "Prediction": "stills unused timelines add_measurements",
+    "Predictor": "scan loaded path members stored uncalibrated unused_calibrations announce leave_lineage calibrated "
+    "adapt conclude",
+    "Quality": "caution columns",
+    "Run": "has_begun begin add_damaged forget_after",
+    "Scored": "among rows_alone unlabelled prepare_again write_summary",
+    "ScoredCase": "clips weights uncalibrated",
+    "ScoredFrames": "mask_array predicted_array",
+    "Segment": "span length",
+    "Source": "configured",
+    "StoredRun": "of_model is_run require_run require_finished require_resumable how_to_resume how_to_rescore "
+    "training_record evaluation_record synthetic is_synthetic initial_weights identities folds_file frames_holding",
+    "Task": "is_instant alarms shrink choose_metrics adapt_to may_mirror axes fits is_finding estimate_confidence "
+    "logits conclude choose_alarms heads cells about_positive",
+    "Videos": "opened study_notes folders prepare",
+    "Weights": "address download",
+}
+"""The members that serve medvid's own code, by class. The manual leaves them to their docstrings."""
 
 
 def renew(page: str) -> str:
@@ -103,9 +148,20 @@ def commands() -> dict[str, argparse.ArgumentParser]:
 
 
 def options(*command: str) -> str:
-    """Return the options of a sub-command, without the common ones."""
+    """Return the options of a sub-command. Those that it shares with `train` are only named, if there are several."""
+    name, parsers = " ".join(command), commands()
+    rows = _list_options(parsers[name])
+    shared = [row for row in _list_options(parsers["train"]) if row in rows and row[0].startswith("`--")]
+    if name == "train" or len(shared) < 2:
+        return table(_OPTION_COLUMNS, rows)
+    own = table(_OPTION_COLUMNS, [row for row in rows if row not in shared])
+    return f"{own}\n\nAs for [train](#train): {', '.join(option for option, _ in shared)}."
+
+
+def _list_options(parser: argparse.ArgumentParser) -> list[tuple[str, str]]:
+    """Return the name and the meaning of each argument, without the common options."""
     rows = []
-    for action in commands()[" ".join(command)]._actions:
+    for action in parser._actions:
         if set(action.option_strings) & set(COMMON_OPTIONS):
             continue
         name = ", ".join(action.option_strings) or str(action.metavar or action.dest)
@@ -113,7 +169,7 @@ def options(*command: str) -> str:
             choices = "{" + ",".join(action.choices) + "}" if action.choices else action.dest.upper()
             name += f" {action.metavar or choices}"
         rows.append((f"`{name}`", action.help or ""))
-    return table(("argument", "meaning"), rows)
+    return rows
 
 
 def common_options() -> str:
@@ -159,26 +215,30 @@ def find(kind: str, name: str) -> Spec:
     return plugins.registry().find(kind, name).spec
 
 
-def settings(kind: str, name: str, explained: dict[tuple[str, ...], str] | None = None) -> str:
+def settings(kind: str, name: str, explained: Explained | None = None) -> str:
     """Return the settings of an installed component.
 
-    `explained` says under which component the page has already shown a row, and gains the new rows. A setting whose
-    type, default and meaning are all the same as there is only named.
+    `explained` gains the new rows. A setting with the type and meaning of an earlier row is only named, with its
+    default if that differs.
     """
     explained = {} if explained is None else explained
     section = "preprocess" if kind == "preprocessor" else kind
-    rows = defaultdict(list)
-    for row in key_rows(section, resolve(find(kind, name).config)):
-        rows[explained.setdefault(row, name)].append(row)
-    parts = [table(_SETTING_COLUMNS, rows.pop(name))] if name in rows else []
-    parts += [f"As for [{other}](#{other}): {', '.join(row[0] for row in same)}." for other, same in rows.items()]
+    own, shared = [], defaultdict(list)
+    for key, type_name, default, meaning in key_rows(section, resolve(find(kind, name).config)):
+        first, first_default = explained.setdefault((key, type_name, meaning), (name, default))
+        if first == name:
+            own.append((key, type_name, default, meaning))
+        else:
+            shared[first].append(key if default == first_default else f"{key} (default {default})")
+    parts = [table(_SETTING_COLUMNS, own)] if own else []
+    parts += [f"As for [{other}](#{other}): {', '.join(same)}." for other, same in shared.items()]
     return "\n\n".join(parts) or "No settings."
 
 
 def dataset_settings() -> str:
     """Return a section for every data set. The manifest comes first, because many others share its settings."""
     specs = sorted((entry.spec for entry in _list_ours("dataset")), key=lambda spec: spec.name != "manifest")
-    explained: dict[tuple[str, ...], str] = {}
+    explained: Explained = {}
     return "\n\n".join(
         f"## {spec.name}\n\n{_summary(spec)}\n\n{settings('dataset', spec.name, explained)}" for spec in specs
     )
@@ -186,23 +246,31 @@ def dataset_settings() -> str:
 
 def model_settings() -> str:
     """Return a section for every model, with its settings and, if it has any, its presets."""
-    explained: dict[tuple[str, ...], str] = {}
+    explained: Explained = {}
+    listed: dict[tuple[str, str], str] = {}
     parts = []
     for name in (entry.spec.name for entry in _list_ours("model")):
-        parts += [f"## {name}", settings("model", name, explained), presets(name, explained)]
+        parts += [f"## {name}", settings("model", name, explained), presets(name, listed)]
     return "\n\n".join(filter(None, parts))
 
 
 def all_weights() -> str:
-    """Return the published weights, in one section for each group of models that accepts the same ones."""
-    models, sections = defaultdict(list), defaultdict(list)
+    """Return the published weights, in one section for each group of models that accepts the same ones.
+
+    Weights with the same data, terms and kind of download share a row.
+    """
+    models = defaultdict(list)
     for entry in _list_ours("model"):
         for each in entry.spec.card.weights:
             models[f"`{each.name}`", each.trained_on, each.terms, each.download].append(entry.spec.name)
-    for row, names in models.items():
-        sections[", ".join(names)].append(row)
-    head = ("name", "trained on", "terms", "download")
-    return "\n\n".join(f"## For {names}\n\n{table(head, rows)}" for names, rows in sections.items())
+    sections: dict[str, dict[tuple[str, ...], list[str]]] = defaultdict(dict)
+    for (name, *about), users in models.items():
+        sections[", ".join(users)].setdefault(tuple(about), []).append(name)
+    parts = []
+    for users, groups in sections.items():
+        rows = [(", ".join(names), *about) for about, names in groups.items()]
+        parts += [f"## For {users}", table(("name", "trained on", "terms", "download"), rows)]
+    return "\n\n".join(parts)
 
 
 def python_api() -> str:
@@ -210,15 +278,23 @@ def python_api() -> str:
     of_plugins = " ".join(PLUGIN_TYPES.values()).split()
     names = [name for name in sorted(medvid.__all__, key=str.lower) if name not in (*of_plugins, "hookimpl")]
     names = [name for name in names if name not in errors.__all__]
-    parts = [describe_object(f"medvid.{name}") for name in names]
-    return "\n\n".join([*parts, *(describe_object(f"medvid_core.errors.{n}") for n in errors.__all__ if "Error" in n)])
+    paths = [f"medvid.{name}" for name in names]
+    paths += [f"medvid_core.errors.{name}" for name in errors.__all__ if "Error" in name]
+    return describe_objects(paths)
 
 
 def plugin_api() -> str:
-    """Return the documentation of every hook, and of the types that hooks exchange."""
+    """Return the documentation of the hooks, and of the types that they exchange."""
     names = [f"{module}.{name}" for module, names in PLUGIN_TYPES.items() for name in names.split()]
-    names += [f"medvid_core.hookspecs.{name}" for name in vars(hookspecs) if name.startswith("medvid_")]
-    return "\n\n".join(map(describe_object, names))
+    hooks = [name.removeprefix("medvid_") for name in vars(hookspecs) if name.startswith("medvid_")]
+    names += [f"medvid_core.hookspecs.medvid_{hook}" for hook in hooks if hook not in STANDARD_HOOKS.split()]
+    return describe_objects(names)
+
+
+def describe_objects(paths: Iterable[str]) -> str:
+    """Return a section for each dotted path, without the internal members."""
+    sections = [describe_object(path, INTERNAL_MEMBERS.get(path.rpartition(".")[2], "").split()) for path in paths]
+    return "\n\n".join(sections)
 
 
 def _list_ours(kind: str) -> list[plugins.Provided]:
@@ -233,21 +309,26 @@ def card(kind: str, name: str) -> str:
     lines = [
         f"- **{item.name.replace('_', ' ').capitalize()}:** {text}"
         for item in dataclasses.fields(about)
-        if item.name not in ("summary", "weights") and (text := getattr(about, item.name))
+        if item.name not in ("summary", "weights") and (text := getattr(about, item.name)) not in ("", OUR_LICENCE)
     ]
     return _ADDRESS.sub(r"<\g<0>>", "\n".join([about.summary, "", *lines]))
 
 
-def presets(name: str, explained: dict[tuple[str, ...], str]) -> str:
-    """Return what the recipe and each preset of a model set. `explained` works as in `settings`."""
+def presets(name: str, listed: dict[tuple[str, str], str]) -> str:
+    """Return what a model's recipe and presets set, except the presets for trials.
+
+    `listed` says under which model the page has already shown a preset with these values, and gains the new ones.
+    """
     spec = find("model", name)
     assert isinstance(spec, ModelSpec)
     lines = []
     for title, values in {"recipe": spec.recipe, **spec.presets}.items():
         typed = ", ".join(f"`{key}={_format_value(value)}`" for key, value in values.items())
-        if typed and (first := explained.setdefault((title, typed), name)) != name:
+        if title in ("tiny", "small") or not typed:
+            continue
+        if (first := listed.setdefault((title, typed), name)) != name:
             typed = f"as for [{first}](#{first})"
-        lines.append(f"- **{title}:** {typed or 'no changes'}")
+        lines.append(f"- **{title}:** {typed}")
     return "\n".join(lines)
 
 

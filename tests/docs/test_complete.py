@@ -41,8 +41,8 @@ def test_a_shared_setting_is_explained_again_only_if_it_differs(docs):
     explained = {}
     docs.generator.settings("model", "cnn-gru", explained)
     own, _, shared = docs.generator.settings("model", "cnn-transformer", explained).partition("As for [cnn-gru]")
-    assert "| `model.layers` |" in own  # it has another default
-    assert "`model.encoder`" in shared
+    assert "| `model.heads` |" in own
+    assert "`model.encoder`, `model.width`, `model.layers` (default `4`)," in shared
     assert "`model.encoder`" not in own
 
 
@@ -112,9 +112,8 @@ def test_every_metric_of_core_has_its_formula(docs):
 
 
 def test_every_task_is_documented(docs):
-    page = docs.source("write-a-plugin.md")
-    for task in TASKS:
-        assert f"`{task}`" in page
+    for page in ("how-to/tasks.md", "reference/plugin-api.md"):
+        assert [task for task in TASKS if f"`{task}`" not in docs.source(page)] == [], page
 
 
 def test_every_key_of_a_batch_is_typed_and_documented():

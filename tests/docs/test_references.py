@@ -77,10 +77,18 @@ def test_a_page_needs_no_site_to_be_read(text):
     assert re.findall(r"^ *(?:!!!|:::|===|:  |<!-- medvid).*|\{ [#.].*\}", text.prose, re.MULTILINE) == []
 
 
-def test_the_plugin_guide_explains_every_hook(docs):
-    guide = docs.source("write-a-plugin.md")
+def test_every_hook_is_explained(docs):
+    pages = docs.source("write-a-plugin.md") + docs.source("reference/plugin-api.md")
     hooks = [name for name in vars(hookspecs) if name.startswith("medvid_")]
-    assert [name for name in hooks if not re.search(rf"\b{name}\b", guide)] == []
+    assert [name for name in hooks if not re.search(rf"(?m)^(## |\| .*`){name}\b", pages)] == []
+
+
+def test_the_reference_leaves_out_only_the_internal_members(docs):
+    section = docs.generator.describe_objects(["medvid.Prediction"])
+    assert "`measurements: Mapping[str, Any] = {}`" in section
+    assert "Prediction.plot()" in section
+    assert "stills" not in section
+    assert "add_measurements" not in section
 
 
 def test_no_package_of_ours_is_installed_from_an_index(text):
