@@ -22,7 +22,7 @@ from medvid_core.runs import StoredRun
 from medvid_core.training import Session, TrainingMethod, step
 from medvid_standard._adapting.anatomy import Anatomy
 from medvid_standard._teaching.drafts import Draft, draft_masks, replace_doubtful
-from medvid_standard._teaching.next_round import draw_videos
+from medvid_standard._teaching.next_round import choose_videos
 from medvid_standard._teaching.teacher import MeanTeacher
 
 SIDE = 32
@@ -400,7 +400,7 @@ def test_the_report_names_videos_to_outline_and_the_command(taught, data):
 
 def test_the_videos_to_outline_are_of_different_patients_and_new_ones_come_first():
     videos = [SimpleNamespace(group_id=name) for name in "abcdefgh" * 3]
-    patients = [video.group_id for video in draw_videos(videos, set("abcde"))]
+    patients = [video.group_id for video in choose_videos(videos, set("abcde"))]
     assert len(patients) == len(set(patients)) == 5
     assert set(patients[:3]) == set("fgh")
 

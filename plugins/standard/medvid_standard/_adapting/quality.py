@@ -98,7 +98,7 @@ def measure_symptoms(blocks: Iterable[FrameBlock], fit: QualityFit) -> Floats:
 
 def estimate_dice(symptoms: Floats, fit: QualityFit) -> float:
     """Return the Dice that masks with these symptoms probably have."""
-    return float(apply_losses(weigh_symptoms(symptoms, fit).sum(), fit))
+    return float(apply_penalties(weigh_symptoms(symptoms, fit).sum(), fit))
 
 
 def weigh_symptoms(symptoms: Floats, fit: QualityFit) -> Floats:
@@ -108,6 +108,6 @@ def weigh_symptoms(symptoms: Floats, fit: QualityFit) -> Floats:
     return np.asarray(np.nan_to_num(symptoms - usual) * weights)
 
 
-def apply_losses(losses: Floats, fit: QualityFit) -> Floats:
+def apply_penalties(penalties: Floats, fit: QualityFit) -> Floats:
     """Return the Dice that remains after these sums of `weigh_symptoms`."""
-    return np.minimum(1.0, fit.dice * np.exp(-losses))
+    return np.minimum(1.0, fit.dice * np.exp(-penalties))

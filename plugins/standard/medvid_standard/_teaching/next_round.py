@@ -1,4 +1,4 @@
-"""Draw some videos to outline next, and write the commands for outlining them and for training again."""
+"""Choose random videos to outline next, and write the commands for outlining them and for training again."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def describe_next_round(scored: Scored) -> dict[str, Any]:
     unlabelled = [video for video in scored.unlabelled if video.case_id not in unreadable]
     if not unlabelled or scored.scorer.masks is None or scored.scorer.pointing:
         return {}
-    videos = draw_videos(unlabelled, {case.group_id for case in scored.among if case.mask_count})
+    videos = choose_videos(unlabelled, {case.group_id for case in scored.among if case.mask_count})
     run = scored.folder.resolve()
     settings = read_config_file(run / StoredRun.CONFIG)
     given = {key: value for key, value in settings.items() if scored.record["origins"].get(key) == "command line"}
@@ -40,7 +40,7 @@ def describe_next_round(scored: Scored) -> dict[str, Any]:
     return {"to_outline": entry}
 
 
-def draw_videos(unlabelled: Sequence[Case], labelled_patients: set[str]) -> list[Case]:
+def choose_videos(unlabelled: Sequence[Case], labelled_patients: set[str]) -> list[Case]:
     """Return random videos of different patients. Patients who already have masks come last."""
     by_patient = {video.group_id: video for video in interleave_patients(unlabelled)}
     return sorted(by_patient.values(), key=lambda video: video.group_id in labelled_patients)[:_VIDEO_COUNT]
