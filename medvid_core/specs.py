@@ -271,6 +271,8 @@ class Candidate:
         segments: ``long`` if it is made for classes of frames that last so long that their frames are taken too far
             apart to show motion; ``short`` for briefer ones; ``instants`` for those of a single frame; ``normal`` for
             anomalies without labels of frames. It then goes before the others with the same weights.
+        switch: the key in ``settings`` that turns its method on. If the user sets that key, the run is still planned,
+            and the value decides for or against this candidate.
     """
 
     summary: str
@@ -298,6 +300,7 @@ class Candidate:
     least_passes: int = 0
     least_windows: int = 0
     segments: str = ""
+    switch: str = ""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from medvid_core.data.cases import Case
     from medvid_core.training.session import Session
 
-_SAME_NETWORK = ("model.name", "model.scan_backend", "model.anomaly")
+_SAME_NETWORK = ("model.name", "model.scan_backend")
 """Settings of a model that leave its size and its weights to the plan."""
 
 
@@ -237,7 +237,8 @@ class TrainingRequest:
             return False
         if given.get("preset") or str(given.get("train.published_network")).lower() == "true":
             return bool(given.get("preset", AUTO_PRESET) == AUTO_PRESET)
-        architecture = any(key.startswith("model.") and key not in _SAME_NETWORK for key in given)
+        switches = {candidate.switch for candidate in model.candidates}
+        architecture = any(key.startswith("model.") for key in given.keys() - _SAME_NETWORK - switches)
         # settings of the recipe's loss ask for the recipe, if a plan would take another loss
         losses = {each.settings.get("loss") for each in model.candidates} - {None, model.recipe.get("loss")}
         recipe = bool(losses) and "loss.name" not in given and any(key.startswith("loss.") for key in given)

@@ -177,6 +177,7 @@ def _list_memories() -> Iterator[Candidate]:
         least_steps=1,
         encoder_share=0.65,
         segments="normal",
+        switch="model.anomaly",
         inspect="medvid_cnn_mamba._choices:prepare_memory",
     )
     for name, weights, sides, cost, size in _ENCODERS_OF_ALL_FRAMES:

@@ -45,9 +45,14 @@ class Option:
     @property
     def freezes_random_weights(self) -> bool:
         """Whether the user's settings would keep an encoder without pretrained weights from learning."""
-        fixed = self.schedule.fixed
-        is_frozen = fixed.get("model.frozen") is True or fixed.get("model.anomaly") == "forecast"
-        return is_frozen and not self.schedule.candidate.weights
+        candidate, fixed = self.schedule.candidate, self.schedule.fixed
+        is_frozen = fixed.get("model.frozen") is True or _minimises_error(candidate, fixed)
+        return is_frozen and not candidate.weights
+
+
+def _minimises_error(candidate: Candidate, fixed: Settings) -> bool:
+    """Whether the anomaly score is an error in frozen features, which training makes small on normal videos."""
+    return fixed.get("loss.name") == "normal-only" and candidate.segments != "normal"
 
 
 def list_options(
@@ -63,7 +68,7 @@ def list_options(
 def _fit_rate(request: PlanRequest, data: Survey, machine: Machine, candidate: Candidate) -> Option:
     """Fit a candidate at the highest rate of analysis that the budget pays for, or else at the lowest."""
     fixed = {**candidate.settings, **find_foreign_settings(request, candidate), **request.given}
-    if fixed.get("model.anomaly") == "forecast":  # it learns nothing from abnormal videos
+    if _minimises_error(candidate, fixed):  # it learns nothing from abnormal videos
         data = replace(data, anomaly_labels="none")
     elif data.anomaly_labels == "frames" and candidate.segments == "normal":  # a memory reads only a video's label
         data = replace(data, anomaly_labels="videos")

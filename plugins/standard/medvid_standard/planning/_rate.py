@@ -27,7 +27,7 @@ def classify_segments(data: Survey, fixed: Settings) -> str:
     """Return the value of `Candidate.segments` that suits the data and the settings; empty if none does."""
     if any(task_of(output).is_instant for output in data.outputs):
         return "instants"
-    if fixed.get("model.anomaly", "memory" if _suits_memory(data, fixed) else "") == "memory":
+    if _suits_memory(data, fixed):
         return "normal"
     is_one_pass = fixed.get("clip.stride", 1) == 1 and fixed.get("clip.blend", "mean") == "mean"
     if not (data.segments_s and data.even and is_one_pass) or data.prepared or fixed.get("clip.rate") == 0:

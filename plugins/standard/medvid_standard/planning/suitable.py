@@ -6,7 +6,8 @@ import dataclasses
 import math
 from collections.abc import Sequence
 
-from medvid_core.config import build_section, derive_settings
+from medvid.settings.composition import accepts_settings
+from medvid_core.config import derive_settings
 from medvid_core.errors import ConfigError
 from medvid_core.plan import PlanRequest
 from medvid_core.specs import Candidate, Settings, resolve
@@ -32,6 +33,7 @@ def list_suitable(request: PlanRequest, data: Survey) -> Sequence[Candidate]:
         changed = {key: given[key] for key in trained if key in given}
         able = [each for each in able if data.segments_s or each.segments in ("", "normal")] or able
         return match_candidates(model, _keep_trainable(able, given), {**trained, **changed}, theirs.name)
+    able = _follow_switches(able, given)
     able = [each for each in able if each.segments in ("", classify_segments(data, given))] or able
     able = [each for each in able if each.segments == "normal"] or able
     able = _choose_for_visits(able, data, given)
@@ -82,6 +84,12 @@ def _choose_published_or_not(request: PlanRequest, candidates: list[Candidate]) 
     return published if not others or (request.draft.weights and request.draft.weights.name in its_weights) else others
 
 
+def _follow_switches(candidates: list[Candidate], given: Settings) -> list[Candidate]:
+    """Return the candidates that the user has switched on, or else those that the user has not switched off."""
+    on = [each for each in candidates if each.switch in given and given[each.switch] == each.settings[each.switch]]
+    return on or [each for each in candidates if each.switch not in given] or candidates
+
+
 def _choose_for_visits(candidates: list[Candidate], data: Survey, given: Settings) -> list[Candidate]:
     """Give forecasts, and nothing else, the candidates that read visit by visit, unless the user's settings differ."""
     is_frozen = given.get("model.frozen") or given.get("model.linear_probe")
@@ -124,26 +132,22 @@ def _get_trained_settings(request: PlanRequest) -> Settings:
 
 
 def _keep_closest(request: PlanRequest, candidates: Sequence[Candidate]) -> list[Candidate]:
-    """Leave out candidates that cannot be built with the user's settings, or whose switches another one fits better.
+    """Leave out candidates that cannot be built with the user's settings, or whose flags another one fits better.
 
-    Only candidates with the same weights and purpose compete, so a switch alone costs neither pretraining nor detail.
+    Only candidates with the same weights and purpose compete, so a flag alone costs neither pretraining nor detail.
     """
-    config = request.draft.model.config
-    wanted = _select_model_settings(request.given)
-    defaults = {field.name: field.default for field in dataclasses.fields(resolve(config))}
-    switches = {name: bool(value) for name, value in wanted.items() if isinstance(value, int)}
+    model = request.draft.model
+    wanted = {key: value for key, value in request.given.items() if key.startswith("model.") and key != "model.name"}
+    defaults = {f"model.{field.name}": field.default for field in dataclasses.fields(resolve(model.config))}
+    flags = {key: bool(value) for key, value in wanted.items() if isinstance(value, int)}
 
     def can_be_built(candidate: Candidate) -> bool:
-        try:
-            own = {**candidate.settings, **candidate.if_still, **find_foreign_settings(request, candidate)}
-            build_section(config, "model", {**_select_model_settings(own), **wanted})
-        except ConfigError:
-            return False
-        return True
+        own = {**candidate.settings, **candidate.if_still, **find_foreign_settings(request, candidate)}
+        return accepts_settings(model, {**own, **wanted})
 
     def measure_distance(candidate: Candidate) -> tuple[int, bool, bool]:
-        own = {**defaults, **_select_model_settings(candidate.settings)}
-        differences = sum(bool(own.get(name)) != is_on for name, is_on in switches.items())
+        own = {**defaults, **candidate.settings}
+        differences = sum(bool(own.get(key)) != is_on for key, is_on in flags.items())
         return differences, not candidate.segments, candidate.is_fallback
 
     def compete(one: Candidate, other: Candidate) -> bool:
@@ -155,8 +159,3 @@ def _keep_closest(request: PlanRequest, candidates: Sequence[Candidate]) -> list
         for each in able
         if measure_distance(each) == min(measure_distance(other) for other in able if compete(each, other))
     ]
-
-
-def _select_model_settings(settings: Settings) -> Settings:
-    own = {key.removeprefix("model."): value for key, value in settings.items() if key.startswith("model.")}
-    return {name: value for name, value in own.items() if name != "name"}

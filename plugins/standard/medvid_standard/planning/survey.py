@@ -29,7 +29,7 @@ from medvid_standard._adapting.form import find_sector_direction
 from medvid_standard.planning._timing import Timing
 from medvid_standard.planning.detail import Detail, measure_detail, measure_point_gap, measure_turning
 from medvid_standard.stats.segments import measure_segments
-from medvid_standard.tasks.frames import classify_anomaly_labels
+from medvid_standard.tasks.frames import classify_anomaly_labels, select_normal_cases
 from medvid_standard.vocabulary import find_background
 
 MEASURED = 32
@@ -95,7 +95,7 @@ class Survey:
         has_bouts: whether videos are labelled throughout, with a background between the actions.
         anomaly_labels: what is marked as abnormal in training: ``frames``, ``videos`` or ``none``. It is empty unless
             an anomaly score is the only output.
-        lacks_normal_videos: whether fewer than two training videos have the label 0, which is too few for a memory.
+        lacks_normal_videos: whether fewer than two training videos are normal, which is too few for a memory.
         visit_length: for forecasts, the usual number of frames of one visit; otherwise 0.
         turning_deg: the range of directions in which the figure of the landmarks lies in nine of ten frames.
         point_gap: the usual distance between the two closest landmarks, in pixels of the recording.
@@ -299,7 +299,7 @@ def survey(draft: ResolvedConfig, folds: int = 0) -> Survey:
         segments_s=_summarise_segments(training or seen, outputs) if level == "frame" else (),
         rarest=min((_measure_rarest(training or seen, each) for each in outputs if has_segments(each)), default=1.0),
         anomaly_labels=anomaly_labels,
-        lacks_normal_videos=bool(anomaly_labels) and sum(case.targets.get(outputs[0].name) == 0 for case in learnt) < 2,
+        lacks_normal_videos=bool(anomaly_labels) and len(select_normal_cases(learnt, outputs[0])) < 2,
         turning_deg=max(measure_turning(some, output) for output in outputs),
         point_gap=min(measure_point_gap(some, output) for output in outputs),
         has_bouts=any(_has_bouts(case, each) for each in filter(has_segments, outputs) for case in some),

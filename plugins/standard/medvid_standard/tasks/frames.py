@@ -234,6 +234,11 @@ def classify_anomaly_labels(cases: Sequence[Case], outputs: Sequence[OutputSpec]
     return "videos" if any("abnormal" in Anomaly().classes_in(case, outputs[0]) for case in cases) else "none"
 
 
+def select_normal_cases(cases: Sequence[Case], output: OutputSpec) -> list[Case]:
+    """Return the cases that have labels, of the video or of its frames, none of which marks anything as abnormal."""
+    return [case for case in cases if set(Anomaly().classes_in(case, output)) == {"normal"}]
+
+
 def of_frames(cases: Sequence[Case], output: OutputSpec) -> Floats:
     """Return the known labels of the cases' frames, [n]."""
     found: Floats = np.concatenate(

@@ -104,6 +104,14 @@ def test_a_network_keeps_the_clips_that_it_needs(planned, needs, side, frames):
     assert ("cost is unknown" in plan.choices[0].reason) == (needs == "flow")
 
 
+@pytest.mark.parametrize(("words", "summary"), [((), "one"), (("model.width=3",), "two")])
+def test_a_switch_chooses_its_candidate_and_keeps_the_plan(planned, words, summary):
+    switched = Candidate(summary="two", settings={"model.width": 3}, switch="model.width")
+    plan, _ = planned(*words, candidates=(Candidate(summary="one"), switched))
+    assert plan.choices[0].reason.startswith(summary)
+    assert TrainingRequest(model="new", data="motion-phantom", settings=words).wants_plan()
+
+
 def test_the_plan_follows_a_models_choices_and_the_user_overrides_them(planned):
     candidates = (Candidate(summary="one", inspect="stranger:choose"),)
     plan, config = planned(candidates=candidates)
