@@ -16,9 +16,10 @@ from medvid_standard.planning._options import Option, inspects_videos, omit_fixe
 from medvid_standard.planning._patients import HANDFUL
 from medvid_standard.planning.budget import Schedule
 from medvid_standard.planning.suitable import find_foreign_settings, find_given_backbone
-from medvid_standard.planning.survey import Machine
 
 _ONLY_IN_OPENCV = ("augment.wide", "augment.sector", "augment.deform", "augment.scanner")
+
+_BF16 = Choice("precision", "bf16 in training steps: this GPU has it", {"train.precision": "bf16"})
 
 _ANOMALY_LABELS = {
     "none": ", from normal videos alone",
@@ -30,7 +31,7 @@ _ANOMALY_LABELS = {
 def write_down(request: PlanRequest, chosen: Option, coarse: Schedule, outlook: str) -> Plan:
     """Return the settings of an option, each with its reason."""
     schedule = chosen.schedule
-    data, machine, candidate = schedule.data, schedule.machine, schedule.candidate
+    data, candidate = schedule.data, schedule.candidate
     is_solved = schedule.has_decoder and not schedule.steps  # no loss is ever computed
     choices = [
         resolve(candidate.inspect)(data.training, schedule.fixed) if inspects_videos(candidate) else None,
@@ -46,7 +47,7 @@ def write_down(request: PlanRequest, chosen: Option, coarse: Schedule, outlook: 
         _describe_shrinking(schedule) if rules.has_numbers(data) else None,
         _describe_memory(schedule),
         *(_describe_checks(schedule) if data.test else ()),
-        *(_describe_cuda(machine) if machine.device == "cuda" and schedule.steps else ()),
+        _BF16 if schedule.machine.bf16 and schedule.steps else None,
     ]
     made = [omit_fixed(choice, schedule.fixed, request.given) for choice in choices if choice is not None]
     weights = candidate.weights if request.obtain is not None else ""
@@ -222,13 +223,3 @@ def _describe_checks(schedule: Schedule) -> Iterator[Choice]:
     reason = f"other scanners are imitated on {counted(count, 'test case')}, to show where the model breaks"
     reason = reason if count else f"no case is scored as if from another scanner: {too_slow}"
     yield Choice("changes", reason, {"evaluate.changed_cases": count})
-
-
-def _describe_cuda(machine: Machine) -> Iterator[Choice]:
-    """Choose how a GPU computes. TF32 is left alone: under bf16, what stays in float32 needs all of its digits."""
-    if machine.bf16:
-        yield Choice("precision", "bf16 in training steps: this GPU has it", {"train.precision": "bf16"})
-    else:
-        yield Choice("precision", "float32: this GPU has no bf16", {"train.precision": "no"})
-    reason = "cuDNN times its convolutions and takes the fastest: all clips have one size"
-    yield Choice("kernels", reason, {"train.cudnn_benchmark": True})

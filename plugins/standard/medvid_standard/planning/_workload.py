@@ -1,6 +1,6 @@
-"""What a step and a scoring cost in time and memory, and so the size of a batch.
+"""Estimate the time and the memory that training and scoring need, and choose the size of a batch.
 
-All estimates follow from the few `Workload.declared_costs`, each corrected by the timings of the machine.
+All estimates follow from `Workload.declared_costs`. The timings of the machine correct each of these costs.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ FRAME_S, DECODE_S, AUGMENT_S, SCORE_S = 0.002, 0.02, 0.03, 0.3
 """Seconds of one core: to open a frame; and per million pixels to decode, to augment, and to score masks."""
 
 KEY_FRAME = 30
-"""Frames that are decoded in vain to reach a random place in a compressed video."""
+"""The number of frames that are decoded to seek a random place in a compressed video."""
 
 PREPARE_S = 0.007
 """Seconds of one core for a preprocessor to make one frame, with its optical flow."""
@@ -35,14 +35,14 @@ PATCH_S, CACHED_S = 0.004, 0.004
 _BOOKKEEPING_S = 0.002
 """The seconds in which one core logs a step."""
 
-_SUSTAINED = 1.1
-"""A step of a run takes about so many times as long as one of a rehearsal, which neither logs nor loads."""
+_RUN_SLOWDOWN = 1.1
+"""A step of a run takes about this many times as long as one of a rehearsal, which neither logs nor loads."""
 
 FRAMES_PER_BATCH = 512
 """A batch of whole videos has about this many frames."""
 
-_SINGLE_FRAMES_PER_BATCH = 32
-"""An encoder learns what phases look like from batches of so many unrelated frames."""
+_LABELLED_FRAMES_PER_BATCH = {"cpu": 4, "gpu": 32}
+"""A batch has about this many frames if they have masks or points, or are labelled and come as cached features."""
 
 PATCHES_PER_BATCH = {"cpu": 12, "gpu": 32}
 """A patch shows little of its video. With fewer in a batch, the statistics of batch normalisation vary too much."""
@@ -56,28 +56,43 @@ _LIBRARIES_GB = 1.0
 
 @dataclass(frozen=True, kw_only=True)
 class Workload(Layout):
-    """A layout on a machine."""
+    """The work that a layout of clips means for a machine."""
 
     @cached_property
     def declared_costs(self) -> dict[str, float]:
         """The first guess of what a rehearsal measures; see `PlanRequest.rehearse`."""
-        candidate, machine, data = self.candidate, self.machine, self.data
-        pace = machine.processes / machine.speed * (machine.slowness if machine.device == "cpu" else 1)
-        trained, frame = self.training_pixels / 1e6, math.prod(self.size) / 1e6
-        loading = PATCH_S + CACHED_S * self.frames * frame if self.patch else CLIP_S + AUGMENT_S * trained
-        opening = FRAME_S / 4 if data.compressed else FRAME_S  # a video is one file for all frames
-        decoded = self.stride * min(data.interval, KEY_FRAME) if data.compressed else 1  # beyond that, a decoder seeks
-        reading = self.frames * (opening + self._decoded_frame_s * decoded)
+        candidate, machine = self.candidate, self.machine
+        device_slowness = machine.processes / machine.speed * (machine.slowness if machine.device == "cpu" else 1)
+        frame_megapixels = math.prod(self.size) / 1e6
+        training_megapixels = self.training_pixels / 1e6
+        forward_megapixels = training_megapixels if candidate.trained_side else self.frames * frame_megapixels
         return {
-            "training_s": pace * candidate.cost * trained,
-            "forward_s": pace * candidate.cost * FORWARD * (trained if candidate.trained_side else self.frames * frame),
-            "encoding_s": pace * candidate.encoder_cost * frame,
-            "loading_s": machine.slowness * (loading if self._needs_pixels else FRAME_S),
-            "reading_s": machine.slowness * reading,
-            "preparing_s": machine.slowness * PREPARE_S if data.prepared else 0.0,
-            "clip_gb": candidate.memory * trained if self._needs_pixels else 0.0,
+            "training_s": device_slowness * candidate.cost * training_megapixels,
+            "forward_s": device_slowness * candidate.cost * FORWARD * forward_megapixels,
+            "encoding_s": device_slowness * candidate.encoder_cost * frame_megapixels,
+            "loading_s": machine.slowness * self._declared_loading_s,
+            "reading_s": machine.slowness * self._declared_reading_s,
+            "preparing_s": machine.slowness * PREPARE_S if self.data.prepared else 0.0,
+            "clip_gb": candidate.memory * training_megapixels if self._needs_pixels else 0.0,
             "weights_gb": FIXED_GB - _LIBRARIES_GB,
         }
+
+    @property
+    def _declared_loading_s(self) -> float:
+        """The seconds to take a training clip from its cache, and to augment it."""
+        if not self._needs_pixels:
+            return FRAME_S
+        if self.patch:
+            return PATCH_S + CACHED_S * self.frames * (math.prod(self.size) / 1e6)
+        return CLIP_S + AUGMENT_S * (self.training_pixels / 1e6)
+
+    @property
+    def _declared_reading_s(self) -> float:
+        """The seconds to read a window from the files. A compressed video is opened once, and decodes the gaps too."""
+        if not self.data.compressed:
+            return self.frames * (FRAME_S + self._frame_decoding_s)
+        decoded_per_frame = self.stride * min(self.data.interval, KEY_FRAME)  # over a wider gap, the decoder seeks
+        return self.frames * (FRAME_S / 4 + self._frame_decoding_s * decoded_per_frame)
 
     @cached_property
     def _costs(self) -> dict[str, float]:
@@ -90,37 +105,39 @@ class Workload(Layout):
         return not self.frozen or self.data.level == "pixel"
 
     @property
-    def _decoded_frame_s(self) -> float:
+    def _frame_decoding_s(self) -> float:
         return DECODE_S * math.prod(self.size if self.data.prepared else self.data.size) / 1e6
 
     @property
     def budget_s(self) -> float:
-        """Seconds that the run may take."""
+        """The seconds that the run may take."""
         return 60 * self.machine.minutes
 
     @cached_property
     def batch_size(self) -> int:
-        """Clips of a step: few on a CPU, where more steps gain more than larger ones."""
-        on_cpu = self.machine.device == "cpu"
+        """The number of clips in a step. It can be divided evenly among the processes and their micro-batches."""
+        micro_batches = self.machine.processes * self._given("train.accumulate", 1)
+        clips = max(self._fewest_clips, math.ceil(self._choose_usual_batch() / micro_batches))
+        if self.has_teacher and self._can_hold(PAIRED_BATCH):
+            clips = max(clips, PAIRED_BATCH)
+        if not self._can_hold(clips):
+            clips += clips % self._fewest_clips  # so that it can be divided into pairs
+        return self._given("train.batch_size", micro_batches * clips)
+
+    def _choose_usual_batch(self) -> int:
+        """Return the clips of a step, whatever the memory. A CPU gains more from many steps than from large ones."""
+        device = "cpu" if self.machine.device == "cpu" else "gpu"
         if self.reads_whole_videos:
-            clips = min(16, max(4, FRAMES_PER_BATCH // self.frames))
-        elif self.candidate.segments and self.frames == 1:
-            clips = _SINGLE_FRAMES_PER_BATCH
-        elif self.data.level == "clip" or (self.data.level == "frame" and not self.frozen):
-            clips = (4 if self.frames > 16 else 8) if on_cpu and not self.frozen else 16
-        elif not self.candidate.sides:  # a whole clip at full resolution is as much as a large batch of patches
-            clips = 1 if on_cpu else 4
-        elif self.patch:
-            clips = PATCHES_PER_BATCH["cpu" if on_cpu else "gpu"]
-        else:
-            clips = max(2, round((4 if self.machine.speed < 4 else 8 if on_cpu else 32) / self.frames))
-        parts = self.machine.processes * self._given("train.accumulate", 1)
-        at_once, room = max(self._fewest_clips, math.ceil(clips / parts)), USABLE_MEMORY * self.machine.memory_gb
-        if self.has_teacher and self._estimate_gb_for_clips(PAIRED_BATCH) <= room:
-            at_once = max(at_once, PAIRED_BATCH)
-        if self._estimate_gb_for_clips(at_once) > room:
-            at_once += at_once % self._fewest_clips  # so that it can be divided into pairs
-        return self._given("train.batch_size", parts * at_once)
+            return min(16, max(4, FRAMES_PER_BATCH // self.frames))
+        if self.data.level == "clip" or (self.data.level == "frame" and not self.frozen):
+            if device == "gpu" or self.frozen:
+                return 16
+            return 4 if self.frames > 16 else 8
+        if not self.candidate.sides:  # a whole clip at full resolution is as much as a large batch of patches
+            return 1 if device == "cpu" else 4
+        if self.patch:
+            return PATCHES_PER_BATCH[device]
+        return max(2, round(_LABELLED_FRAMES_PER_BATCH[device] / self.frames))
 
     @property
     def _fewest_clips(self) -> int:
@@ -137,29 +154,33 @@ class Workload(Layout):
     def _estimate_gb_for_clips(self, clips: float) -> float:
         return max(FIXED_GB, _LIBRARIES_GB + self._costs["weights_gb"]) + clips * self._costs["clip_gb"]
 
+    def _can_hold(self, clips: float) -> bool:
+        """Whether a micro-batch of so many clips fits into the device's memory."""
+        return self._estimate_gb_for_clips(clips) <= USABLE_MEMORY * self.machine.memory_gb
+
     @cached_property
     def accumulate(self) -> int:
         """The fewest micro-batches that fit into the device's memory; the most that are allowed if none do."""
-        share, room = max(1, self.batch_size // self.machine.processes), USABLE_MEMORY * self.machine.memory_gb
-        allowed = [n for n in range(1, share // self._fewest_clips + 1) if share % n == 0] or [1]
-        fitting = (n for n in allowed if self.estimate_memory_gb(n) <= room)
-        return self._given("train.accumulate", next(fitting, allowed[-1]))
+        clips = self.batch_size / self.machine.processes
+        divisors = [count for count in range(1, int(clips) // self._fewest_clips + 1) if int(clips) % count == 0] or [1]
+        fitting = (count for count in divisors if self._can_hold(clips / count))
+        return self._given("train.accumulate", next(fitting, divisors[-1]))
 
     @property
     def clips_at_once(self) -> int:
-        """The clips of a micro-batch."""
+        """The number of clips in a micro-batch."""
         return max(1, self.batch_size // (self.machine.processes * self.accumulate))
 
     @property
     def fits_memory(self) -> bool:
         """Whether a micro-batch fits into the device's memory."""
-        return self.estimate_memory_gb(self.accumulate) <= USABLE_MEMORY * self.machine.memory_gb
+        return self._can_hold(self.batch_size / (self.machine.processes * self.accumulate))
 
     @cached_property
     def epoch_steps(self) -> int:
-        """Steps of an epoch."""
-        clips = self._count_fixed_clips() if self.has_fixed_clips else self.per_case
-        return math.ceil(self.training_videos * clips / self.batch_size)
+        """The number of steps in an epoch."""
+        clips_per_video = self._count_fixed_clips() if self.has_fixed_clips else self.per_case
+        return math.ceil(self.training_videos * clips_per_video / self.batch_size)
 
     @property
     def _encoder_s(self) -> float:
@@ -171,7 +192,8 @@ class Workload(Layout):
         """How many clips the run will load at once. Cached features are read without workers."""
         if self.frozen:
             return self.machine.processes
-        pixels, workers = self.clips_at_once * self.frames * math.prod(self.size), self.fixed.get("train.workers")
+        pixels = self.clips_at_once * self.frames * math.prod(self.size)
+        workers = self.fixed.get("train.workers")
         return self.machine.count_loaders(pixels, workers if isinstance(workers, int) else None)
 
     @property
@@ -182,19 +204,37 @@ class Workload(Layout):
         seconds = windows * self._costs["reading_s"] / self._loaders
         return seconds if self._needs_pixels and seconds < self.budget_s / 4 else 0.0
 
+    @property
+    def _unlabelled_share(self) -> float:
+        """The share of a run's clips for which the teacher draws masks."""
+        return (1 - WARM_UP) / 2 if self.has_teacher else 0.0
+
+    @property
+    def _clip_computing_s(self) -> float:
+        """The seconds in which one process trains on a clip, with the teacher's part of the work."""
+        share_of_window = self.training_pixels / (self.frames * math.prod(self.size))
+        teaching_s = share_of_window * self._costs["forward_s"] + self._costs["loading_s"]
+        return self._costs["training_s"] + self._unlabelled_share * teaching_s
+
+    @property
+    def _clip_loading_s(self) -> float:
+        """The seconds in which one loader provides a clip. It must decode those that the cache of frames lacks."""
+        if not self._needs_pixels:
+            return self._costs["loading_s"]
+        frames_decoded_to_seek = min(KEY_FRAME, self.data.length // 2) if self.data.compressed else 0
+        seeking_s = frames_decoded_to_seek * self._frame_decoding_s * self.machine.slowness
+        uncached_share = self._unlabelled_share / REPEATS if self._decoding_s else 1
+        return self._costs["loading_s"] + uncached_share * (self._costs["reading_s"] + seeking_s)
+
     @cached_property
     def step_s(self) -> float:
-        """Seconds of a training step; a GPU computes while workers load the next clips."""
-        machine, loading = self.machine, self._costs["loading_s"]
-        in_vain = min(KEY_FRAME, self.data.length // 2) if self.data.compressed else 0
-        decoding = self._costs["reading_s"] + in_vain * self._decoded_frame_s * machine.slowness
-        unlabelled = (1 - WARM_UP) / 2 if self.has_teacher else 0.0  # the share of all clips of the run
-        teaching = self._costs["forward_s"] * self.training_pixels / (self.frames * math.prod(self.size)) + loading
-        if self._needs_pixels:
-            loading += decoding * (unlabelled / REPEATS if self._decoding_s else 1)
-        parts = (self._costs["training_s"] + unlabelled * teaching) / machine.processes, loading / self._loaders
-        clip_s = sum(parts) if machine.device == "cpu" or self.frozen else max(parts)
-        return self.batch_size * clip_s * (_SUSTAINED if machine.timings else 1) + _BOOKKEEPING_S * machine.slowness
+        """The seconds of a training step. A GPU computes while workers load the next clips."""
+        machine = self.machine
+        computing_s = self._clip_computing_s / machine.processes
+        loading_s = self._clip_loading_s / self._loaders
+        clip_s = computing_s + loading_s if machine.device == "cpu" or self.frozen else max(computing_s, loading_s)
+        slowdown = _RUN_SLOWDOWN if machine.timings else 1
+        return self.batch_size * clip_s * slowdown + _BOOKKEEPING_S * machine.slowness
 
     @property
     def rehearsal_s(self) -> float:
@@ -206,18 +246,19 @@ class Workload(Layout):
 
     def _scoring_s(self, share: float) -> float:
         """Return the seconds to score a share of the videos once."""
-        window = self._costs["forward_s"] + self._costs["reading_s" if self._needs_pixels else "loading_s"]
-        masks = SCORE_S * self.data.labelled * math.prod(self.data.size) / 1e6 if self.data.level == "pixel" else 0.0
-        video_s = self._mean_windows * window + masks * self.machine.slowness
+        window_s = self._costs["forward_s"] + self._costs["reading_s" if self._needs_pixels else "loading_s"]
+        video_s = self._mean_windows * window_s
+        if self.data.level == "pixel":
+            video_s += SCORE_S * self.data.labelled * math.prod(self.data.size) / 1e6 * self.machine.slowness
         return share * self.data.videos * video_s / self.machine.processes
 
     @property
     def encoding_s(self) -> float:
-        """Seconds to fill the cache of features."""
+        """The seconds to fill the cache of features. Of the training videos, only windows with a label are encoded."""
         if not self.candidate.encoder_cost:
             return 0.0
-        scored = self.data.test + self.val  # of the other videos, only windows with a label are encoded
-        trained = self._count_fixed_clips() if self.frozen else self._mean_windows
-        windows = scored * self._mean_windows + (1 - scored) * trained
-        reading = self._costs["reading_s"] / (1 if self.data.compressed else self.candidate.encoder_stride or 1)
-        return self.data.videos * windows * (self._encoder_s + reading) / self.machine.processes
+        scored_share = self.data.test + self.val
+        training_windows = self._count_fixed_clips() if self.frozen else self._mean_windows
+        windows_per_video = scored_share * self._mean_windows + (1 - scored_share) * training_windows
+        reading_s = self._costs["reading_s"] / (1 if self.data.compressed else self.candidate.encoder_stride or 1)
+        return self.data.videos * windows_per_video * (self._encoder_s + reading_s) / self.machine.processes

@@ -501,18 +501,17 @@ def test_the_number_of_patients_decides_what_a_probe_learns():
 
 
 @pytest.mark.parametrize(
-    ("machine", "words", "precision", "autotuner"),
+    ("machine", "words", "precision"),
     [
-        (LAPTOP, (), "no", None),
-        (replace(LAPTOP, device="mps"), (), "no", None),
-        (SERVER, (), "no", True),
-        (replace(SERVER, bf16=True), (), "bf16", True),
-        (replace(SERVER, bf16=True), ("train.precision=no", "train.cudnn_benchmark=false"), "no", False),
+        (LAPTOP, (), "no"),
+        (SERVER, (), "no"),
+        (replace(SERVER, bf16=True), (), "bf16"),
+        (replace(SERVER, bf16=True), ("train.precision=no",), "no"),
     ],
 )
-def test_a_gpu_is_used_as_well_as_it_allows(machine, words, precision, autotuner):
+def test_a_gpu_gets_bf16_and_keeps_its_usual_kernels(machine, words, precision):
     train = planned(MASKS, *words, machine=machine)[1].train
-    assert (train.precision, train.cudnn_benchmark, train.tf32) == (precision, autotuner, None)
+    assert (train.precision, train.cudnn_benchmark, train.tf32) == (precision, None, None)
 
 
 def test_a_plan_says_if_the_memory_rules_out_pretrained_networks():
@@ -810,6 +809,12 @@ def test_no_budget_is_so_small_that_a_random_encoder_is_frozen(words):
     data, machine = replace(ANOMALIES, anomaly_labels="none"), replace(LAPTOP, minutes=0.5)
     plan, config = planned(data, *words.split(), model="cnn-mamba", machine=machine)
     assert plan.weights or config.model.config.encoder == "none"
+
+
+@pytest.mark.parametrize(("labels", "method"), [("frames", "memory"), ("none", "head")])
+def test_the_users_switch_overrides_the_labels(labels, method):
+    plan, config = planned(replace(ANOMALIES, anomaly_labels=labels), f"model.anomaly={method}", model="cnn-mamba")
+    assert ("a memory" in reason(plan, "network")) == (config.train.max_steps == 0) == (method == "memory")
 
 
 def test_labels_of_videos_leave_the_other_methods_as_they_are():
