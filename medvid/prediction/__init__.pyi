@@ -1,5 +1,6 @@
 """What other packages may import. Each name is loaded when it is first used."""
 
+from ._agreement import warn_of_measurements as warn_of_measurements
 from ._alarm_rule import AlarmRule as AlarmRule
 from ._forecasts import warn_of_constants as warn_of_constants
 from ._order import find_order as find_order

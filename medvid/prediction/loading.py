@@ -10,6 +10,7 @@ from torch import nn
 
 from medvid.cohort.folds import Folds
 from medvid.hub.runs import choose_model_file
+from medvid.prediction._agreement import recall_agreement
 from medvid.system._hashes import hash_of
 from medvid_core.inference.ensemble import Ensemble
 from medvid_core.io import checkpoint
@@ -67,11 +68,15 @@ def load(path: Path | str) -> Loaded:
         CheckpointError: there is no model, or one that cannot be used. DataError: a record is damaged.
     """
     runs = tuple(run.path for run in StoredRun(path).runs)
-    if not runs:
+    if runs:
+        loaded = Loaded(Ensemble([load_model(run) for run in runs]).eval(), runs[0] / MODEL_FILE, Path(path), runs)
+    else:
         file = choose_model_file(path)
-        return Loaded(load_model(file), file, StoredRun.of_model(file).path)
-    model = Ensemble([load_model(run) for run in runs])
-    return Loaded(model.eval(), runs[0] / MODEL_FILE, Path(path), runs)
+        loaded = Loaded(load_model(file), file, StoredRun.of_model(file).path)
+    tested = [StoredRun(run) for run in runs or [loaded.home]] if loaded.file.name == MODEL_FILE else []
+    agreement = recall_agreement(loaded.model, tested, loaded.home)
+    loaded.model.medvid = replace(describe(loaded.model), agreement=agreement)  # type: ignore[assignment]
+    return loaded
 
 
 def unused_calibrations(named: object) -> list[str]:

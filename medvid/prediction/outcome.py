@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from PIL import Image
 
+from medvid.prediction._agreement import Agreement, warn_of_measurements
 from medvid.prediction._doubts import JudgedMasks, tabulate_quality
 from medvid.prediction._forecasts import Forecast, read_forecasts
 from medvid.prediction._segments import Segment, Timeline
@@ -59,11 +60,12 @@ class Prediction:
         notes: what else a reader should know.
         stills: a few small frames with their masks, as JPEG, by frame.
         measurements: what was measured in the masks, such as ``ejection_fraction_percent``, ``edv_ml`` and ``esv_ml``.
-        findings: the same in sentences, with the reason for each value that is withheld.
+        findings: the same in sentences, with the reason for each value that is withheld. Show `caveats` beside them.
         quality: the estimated ``dice`` of the masks, and any ``doubt`` about them; None if there is no estimate.
         adaptation: how the video was brought into the form of the training videos; None for a study.
         unused: those of the cautions that say what the model did not see or could not use. They withhold no value.
         timelines: what pages draw of the `segments`.
+        agreement: how the model's measurements have agreed with drawn masks; see `ModelInfo.agreement`.
     """
 
     case: Case
@@ -82,6 +84,7 @@ class Prediction:
     adaptation: Adaptation | None = None
     unused: tuple[str, ...] = ()
     timelines: Sequence[Timeline] = ()
+    agreement: Agreement = field(default_factory=dict)
 
     @property
     def segments(self) -> dict[str, list[Segment]]:
@@ -103,6 +106,12 @@ class Prediction:
         """``mm²`` if the scale is known, and otherwise ``pixels``."""
         return "mm²" if "pixel_mm2" in self.measurements else "pixels"
 
+    @property
+    def caveats(self) -> list[str]:
+        """Which `measurements` and `areas` are clearly biased, or have not been checked on enough other patients."""
+        areas = (f"area/{name}" for name, pixels in self._count_pixels().items() if pixels.any())
+        return warn_of_measurements(self.agreement, [*self.measurements, *areas])
+
     def add_measurements(self, read_mask: Callable[[int], Array], unlike: bool) -> Prediction:
         """Return a copy with what the plugins measure in the masks; see the hook ``medvid_measure``."""
         doubt = self.quality.doubt if self.quality else ""
@@ -120,7 +129,8 @@ class Prediction:
         """Draw some frames with their masks, the curves over time, and the answers. Save it with ``savefig``."""
         from medvid.prediction.plotting import plot_prediction
 
-        lines = [*(f"{name}: {value:.4g}" for name, value in self.numbers.items()), *self.findings, *self.cautions]
+        numbers = (f"{name}: {value:.4g}" for name, value in self.numbers.items())
+        lines = [*numbers, *self.findings, *self.caveats, *self.cautions]
         return plot_prediction(
             lines, self.stills or {}, self._collect_curves(), self.probabilities, self._find_events(), self.forecasts
         )
@@ -215,7 +225,8 @@ class Prediction:
             row |= {f"frames/{name}": len(shown), f"pixels/{name}": round(float(shown.mean()), 1) if len(shown) else 0}
         for column, values in self._area_columns().items():
             row |= {f"largest_{column}": float(values.max()), f"smallest_{column}": float(values.min())}
-        row |= {**self.measurements, **({"findings": " ".join(self.findings)} if self.findings else {})}
+        row |= self.measurements
+        row |= {name: " ".join(said) for name, said in (("caveats", self.caveats), ("findings", self.findings)) if said}
         row |= case_columns(self.scored, without_masks(self.outputs)) if self.scored else {}
         for timeline in self.timelines:
             row |= timeline.alarm_columns | timeline.totals
@@ -285,7 +296,7 @@ class Prediction:
         for colour, (name, area) in zip(palette(len(areas) + 1)[1:], areas.items(), strict=False):
             swatch = f'<span style="color:#{colour.tobytes().hex()}">■</span> {escape(name)}'
             rows.append((swatch, f"in {np.count_nonzero(area)} of {len(area)} frames"))
-        rows += [("measured", escape(line)) for line in self.findings]
+        rows += [("measured", escape(line)) for line in (*self.findings, *self.caveats)]
         for kind, lines in (("decision", self.decisions), ("caution", self.cautions), ("note", self.notes)):
             rows += [(kind, escape(str(line))) for line in lines]
         left = 'style="text-align:left"'

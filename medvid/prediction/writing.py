@@ -166,7 +166,7 @@ class _Job:
         predicted = self._write_files(case, folder)
         if predicted.cautions != self.predictor.cautions():
             self.cautions[case.case_id] = " ".join(predicted.cautions[len(self.predictor.cautions()) :])
-        self.notes[case.case_id] = predicted.prediction.notes
+        self.notes[case.case_id] = (*predicted.prediction.notes, *predicted.prediction.caveats)
         self.predictor.say("note", unread_clips(case, predicted.scored))
         if self.writer:
             self.writer.write(predicted)

@@ -16,6 +16,7 @@ from medvid.evaluation._alarms import own_alarms
 from medvid.evaluation._other_answers import score_live, score_single_frames
 from medvid.evaluation.baselines import score_baselines
 from medvid.evaluation.tables import write_tables
+from medvid.prediction._agreement import measure_agreement
 from medvid.prediction._positions import depends_on_position
 from medvid.prediction.clips import plan_clips
 from medvid.prediction.studies import choose_pooling, count_studies, describe_pooling, set_pooling
@@ -231,9 +232,12 @@ def _baseline(session: Session, network: nn.Module, cases: Sequence[Case], name:
 def _write_results(
     session: Session, cases: Sequence[Case], rows: Sequence[CaseRow], rows_alone: Sequence[CaseRow]
 ) -> None:
-    """Write the tables, and let plugins write the report."""
+    """Write the tables, keep with the model how its measurements agreed, and let plugins write the report."""
     run = session.run
     write_tables(run.directory, rows, session.scorer.outputs)
+    if agreement := measure_agreement([StoredRun(run.directory)]):
+        session.network.medvid = replace(describe(session.network), agreement=agreement)  # type: ignore[assignment]
+        _save_model(session)
     can_prepare = session.prepared and session.accelerator.num_processes == 1  # all processes would have to take part
     scored = Scored(
         folder=run.directory,

@@ -248,6 +248,8 @@ def test_volumes_are_those_of_half_an_ellipsoid_and_stages_stay_apart(data, out,
     both = measured["A2C+A4C"].get_measurements()
     assert [(n.unit.value, n.method.value) for n in both] == [("%", "125207"), ("mL", "125207"), ("mL", "125207")]
     assert "largest in frame 2, smallest in frame 5" in comments(measured["A4C"])
+    assert "so possibly biased: ejection fraction, end-diastolic volume" in comments(measured["A4C"])
+    assert "so possibly biased: biplane ejection fraction" in comments(measured["A2C+A4C"])
     assert by_dcmqi(only(out, "report"), tmp_path) == [n for g in groups(out).values() for n in numbers(g).items()]
     assert errors("dciodvfy", only(out, "report")) == []
 

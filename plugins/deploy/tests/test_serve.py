@@ -194,6 +194,7 @@ def test_a_dicom_cine_gets_overlay_and_measurements_in_units_and_loses_its_name(
     assert "end systole, frame 2" in text
     assert "largest, cm²" in text
     assert "does not name its view" in text
+    assert ("biased: ejection fraction, end-diastolic volume" in text, "biased: area of lv." in text) == (True, True)
     assert text.endswith("Marks outside the sector are blacked out")
     assert np.abs(first[480, 256] - (0.68 * 220 + 0.32 * palette(1)[1])).max() < 12
     assert np.abs(first[768 + 480, 256] - 220).max() < 12  # the lower half has no overlay

@@ -250,6 +250,8 @@ def test_a_ventricle_is_measured_in_units_or_withheld(served, tmp_path):
     assert (edv["value"], edv["unit"]) == (pytest.approx(4 / 3 * np.pi * 16**2 * 42 / 1000, rel=0.06), "ml")
     assert (ef["frames"], esv["frames"], answer["clip"]["spacing_mm"]) == ([0, 2], [2], [1.5, 1.0])
     assert "only part of a beat" in ef["caveats"][0]
+    unchecked = [each["caveats"][-1].partition("so possibly biased: ")[2] for each in (ef, esv, answer["areas"])]
+    assert unchecked == ["ejection fraction.", "end-systolic volume.", "area of lv."]
     assert answer["areas"]["values"]["lv"] == pytest.approx([made.ellipse(each).sum() * 0.015 for each in widths])
     assert {(each["value"], each["withheld"]) for each in api().json["measurements"]} == {(None, Reason.SHORT)}
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import functools
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -19,6 +19,7 @@ from pydicom.dataset import Dataset
 from pydicom.sr.codedict import CONCEPTS, codes  # type: ignore[attr-defined]
 from pydicom.sr.coding import Code
 
+from medvid.prediction import warn_of_measurements
 from medvid_clinic.measurements import EDV, EF, ESV, METHODS, Quantity, quantity_named
 from medvid_clinic.results.cines import Cine
 from medvid_clinic.results.findings import APICAL, Findings
@@ -31,6 +32,7 @@ from medvid_standard.vocabulary import folded, term
 Entry = tuple[Findings, Sequence[Cine]]
 """The findings of a case, and the cines that count for them."""
 
+_Agreement = Mapping[str, Mapping[str, float]]
 _UNKNOWN_UNIT = Code("[arb'U]", "UCUM", "arbitrary unit")
 _NO_UNIT = Code("1", "UCUM", "no units")
 
@@ -64,11 +66,13 @@ def _scheme(name: str) -> dict[str, Code]:
     return {value: Code(value, name, meaning) for each in listed for value, (meaning, _) in each.items()}
 
 
-def report(entries: Sequence[Entry], outputs: Sequence[OutputSpec], maker: Maker) -> Dataset:
-    """Return the report of a study, under the patient id that most of its cines have."""
+def report(
+    entries: Sequence[Entry], outputs: Sequence[OutputSpec], maker: Maker, agreement: _Agreement | None = None
+) -> Dataset:
+    """Return the report of a study, under the patient id that most of its cines have; ``agreement`` is the model's."""
     algorithm = sr.AlgorithmIdentification(maker.name, maker.version)
     groups = [_of_case(entry, outputs, algorithm) for entry in entries]
-    groups += [_of_discs(views, algorithm) for views in _planes(entries)]
+    groups += [_of_discs(views, algorithm, agreement or {}) for views in _planes(entries)]
     cines = [cine for _, used in entries for cine in used]
     device = sr.DeviceObserverIdentifyingAttributes(maker.uid("device"), name=maker.name)
     of_heart = any(group.sites for group in groups) or any(cine.is_ultrasound and cine.view for cine in cines)
@@ -194,16 +198,19 @@ def _in_mm(found: Findings, cine: Cine) -> bool:
     return not found.in_pixels and bool(cine.case.spacing or cine.case.regions)
 
 
-def _of_discs(views: Sequence[Entry], algorithm: sr.AlgorithmIdentification) -> _Group:
+def _of_discs(views: Sequence[Entry], algorithm: sr.AlgorithmIdentification, agreement: _Agreement) -> _Group:
     """Return ejection fraction and volumes from the masks of one view, or of two."""
     cines = [used[0] for _, used in views]
     method = "biplane" if len(views) > 1 else cines[0].view
     ef, edv, esv = gate.of_discs(np.array(views[0][0].beat), np.array(views[-1][0].beat), _in_mm(views[0][0], cines[0]))
     cautions = dict.fromkeys(caution for found, _ in views for caution in found.cautions)
     group = _Group("Measured in masks", cines, algorithm, list(cautions))
-    for quantity, reading in ((EF, ef), (EDV, edv), (ESV, esv)):
+    given = []
+    for name, quantity, reading in (("ejection_fraction_percent", EF, ef), ("edv_ml", EDV, edv), ("esv_ml", ESV, esv)):
         if not reading.reason:
             group.add_coded(quantity, reading.value, method)
+            given.append(f"biplane/{name}" if len(views) > 1 else name)
+    group.comments += warn_of_measurements(agreement, given)
     if edv.reason:
         group.comments.append(f"No {'ejection fraction or ' if ef.reason else ''}volumes: {edv.reason}.")
     for found, (cine,) in views:

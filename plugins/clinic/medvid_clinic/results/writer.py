@@ -187,7 +187,7 @@ class DicomWriter:
         if earlier and earlier.SOPInstanceUID == instance:
             return
         with silent():
-            made = report(entries, self.request.model.outputs, self.maker)
+            made = report(entries, self.request.model.outputs, self.maker, self.request.model.agreement)
             made.SOPInstanceUID, made.SeriesInstanceUID = instance, self.maker.uid("reports", study)
             if earlier:
                 supersede(made, earlier)

@@ -36,6 +36,7 @@ UNCHANGED = (
     "locates_peaks",
     "alarms",
     "shrinkage",
+    "agreement",
 )
 """Fields of `ModelInfo` that leave as they are, besides its `clip_settings`."""
 

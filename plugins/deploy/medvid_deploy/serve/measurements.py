@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +13,7 @@ import numpy as np
 from PIL import Image
 
 from medvid import Prediction
-from medvid.prediction import foreground, has_segments, make_timelines, palette, to_hex
+from medvid.prediction import foreground, has_segments, make_timelines, palette, to_hex, warn_of_measurements
 from medvid_core.arrays import Array, Floats
 from medvid_core.data import Case
 from medvid_core.inference import Predicted, frame_columns
@@ -40,13 +41,20 @@ def blocks(predicted: Predicted) -> Iterator[str]:
         parts += _course(output, predicted.scored, predicted.case)
         yield _card(output.name.replace("_", " "), parts or _quiet("Shown in the video."))
     if masks := masks_of(predicted.outputs):
+        found = get_prediction(predicted)
         if (measured := ventricle(predicted, masks)) is not None:
-            yield _card("Left ventricle", _ventricle(predicted.case, measured))
+            unproven = warn_of_measurements(found.agreement, found.measurements)
+            yield _card("Left ventricle", _ventricle(predicted.case, measured, unproven))
         if quality := predicted.quality:
             estimate = f"Estimated Dice {quality.dice:.2f}{', doubtful' if quality.doubt else ''}"
             caveat = _quiet("A Dice of 1 is a perfect outline. This estimate comes from the masks alone: check them.")
             yield _card("Quality of the masks", tag("p", estimate, class_="answer") + caveat)
-        yield _card("Area", _areas(predicted, masks))
+        yield _card("Area", _areas(predicted, masks) + _strong(warn_of_areas(found)))
+
+
+def warn_of_areas(found: Prediction) -> list[str]:
+    """Return the caveats of a prediction that concern its areas."""
+    return replace(found, measurements={}).caveats
 
 
 def count_pixels(predicted: Predicted) -> Array:
@@ -159,7 +167,7 @@ def _areas(predicted: Predicted, masks: OutputSpec) -> str:
     return (_over_time(found, case, f"area, {unit}", legend=False) if found else "") + table(head, rows) + why
 
 
-def _ventricle(case: Case, measured: Any) -> str:
+def _ventricle(case: Case, measured: Any, warnings: Sequence[str]) -> str:
     """Return the ejection fraction, and the volumes if the scale is known."""
     (ef, *volumes), frames = measured.function, measured.beat.frames
     if ef.reason:
@@ -170,7 +178,7 @@ def _ventricle(case: Case, measured: Any) -> str:
         size, where = (shown, name) if volume.reason else (f"{volume.value:.0f} {volume.unit}", f"{name}, {shown}")
         tiles.append(tag("button", tag("b", size) + where, data_seek=frame, title="Show this frame"))
     said = caveats(case, measured)
-    warning = tag("p", tag("strong", esc(said.pop(0)))) if measured.may_be_partial(case) else ""
+    warning = _strong([said.pop(0), *warnings] if measured.may_be_partial(case) else warnings)
     return tag("div", "".join(tiles), class_="tiles") + warning + _quiet(" ".join(said))
 
 
@@ -204,6 +212,10 @@ def read_mask(path: Path) -> Array:
 
 def _colour(place: int) -> str:
     return to_hex(palette(place + 2)[place + 1])
+
+
+def _strong(sentences: Sequence[str]) -> str:
+    return "".join(tag("p", tag("strong", esc(sentence))) for sentence in sentences)
 
 
 def _quiet(text: str) -> str:

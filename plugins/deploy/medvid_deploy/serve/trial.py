@@ -166,7 +166,8 @@ class Trial:
         notes = [line.removeprefix("note").strip() for line in said.getvalue().splitlines() if line.startswith("note ")]
         notes = [note.partition(" in 1 of 1 ")[0] for note in notes]  # the rest is statistics over clips
         own = found.prediction.notes  # the command prints these with a list of their cases
-        notes = [*own, *(note for note in notes if f"{note.partition(' (1 case: ')[0]}." not in own)]
+        shown = (*own, *found.prediction.caveats)  # caveats stand beside their measurements
+        notes = [*own, *(note for note in notes if f"{note.partition(' (1 case: ')[0]}." not in shown)]
         return replace(found, folder=folder, masks=masks), [_without(file.parent, note) for note in notes]
 
 

@@ -11,7 +11,8 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from medvid.prediction import foreground
+from medvid import Prediction
+from medvid.prediction import foreground, warn_of_measurements
 from medvid_core.data import clip_suffixes, image_size
 from medvid_core.inference import Predicted
 from medvid_core.models import ModelInfo
@@ -102,8 +103,8 @@ def _answer(info: ModelInfo, predicted: Predicted, notes: Sequence[str]) -> sche
         per_frame={name: values.tolist() for name, values in found.per_frame.items()},
         points={name: values.tolist() for name, values in found.points.items()},
         decisions=[schema.Decision(**asdict(each), positive=each.positive) for each in predicted.decisions],
-        measurements=[*_learnt(predicted), *(_of_ventricle(predicted, masks) if masks else ())],
-        areas=_areas(predicted, masks, found.pixels) if masks else None,
+        measurements=[*_learnt(predicted), *(_of_ventricle(info, predicted, masks) if masks else ())],
+        areas=_areas(predicted, masks, found) if masks else None,
         row=_nameless(found.row),
         frame_rows=[_nameless(row) for row in found.frame_rows],
         quality=schema.Quality(estimated_dice=round(quality.dice, 3), doubt=quality.doubt or None) if quality else None,
@@ -117,11 +118,12 @@ def _nameless(row: Mapping[str, Any]) -> schema.Row:
     return {name: value for name, value in row.items() if name != "case_id"}
 
 
-def _areas(predicted: Predicted, masks: OutputSpec, pixels: Any) -> schema.Areas:
+def _areas(predicted: Predicted, masks: OutputSpec, found: Prediction) -> schema.Areas:
     cm2, unscaled = measurements.pixel_area(predicted)
-    areas = np.asarray(pixels) * (cm2 or 1)
+    areas = np.asarray(found.pixels) * (cm2 or 1)
     values = {name: areas[:, value].tolist() for value, name in foreground(masks.classes).items()}
-    return schema.Areas(unit="cm²" if cm2 else "pixels", unscaled=unscaled or None, values=values)
+    caveats = measurements.warn_of_areas(found)
+    return schema.Areas(unit="cm²" if cm2 else "pixels", unscaled=unscaled or None, values=values, caveats=caveats)
 
 
 def _learnt(predicted: Predicted) -> Iterator[schema.Measurement]:
@@ -132,13 +134,16 @@ def _learnt(predicted: Predicted) -> Iterator[schema.Measurement]:
                 yield _measurement(output, output.classes[number], reading)
 
 
-def _of_ventricle(predicted: Predicted, masks: OutputSpec) -> Iterator[schema.Measurement]:
+def _of_ventricle(info: ModelInfo, predicted: Predicted, masks: OutputSpec) -> Iterator[schema.Measurement]:
     if (measured := measurements.ventricle(predicted, masks)) is not None:
         (ef, edv, esv), frames = measured.function, measured.beat.frames
         caveats = [] if ef.reason else measurements.caveats(predicted.case, measured)
-        yield _measurement(masks, "ejection_fraction", ef, frames, caveats)
-        yield _measurement(masks, "edv", edv, frames[:1], caveats)
-        yield _measurement(masks, "esv", esv, frames[1:], caveats)
+        for name, column, reading, shown in (
+            ("ejection_fraction", "ejection_fraction_percent", ef, frames),
+            ("edv", "edv_ml", edv, frames[:1]),
+            ("esv", "esv_ml", esv, frames[1:]),
+        ):
+            yield _measurement(masks, name, reading, shown, [*caveats, *warn_of_measurements(info.agreement, [column])])
 
 
 def _measurement(

@@ -77,6 +77,7 @@ class Areas(Struct, kw_only=True):
     unit: Literal["cm²", "pixels"]
     unscaled: Annotated[str | None, _is("Why the unit is pixels.")]
     values: dict[str, list[float]]
+    caveats: Annotated[Sentences, _is("Which areas are unchecked or biased.")] = field(default_factory=list)
 
 
 class Decision(Struct, kw_only=True):

@@ -22,7 +22,7 @@ from typing import IO, Any
 import numpy as np
 from torch import Tensor, nn
 
-from medvid.prediction import Predictor
+from medvid.prediction import Predictor, warn_of_measurements
 from medvid_core.data import Case
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.inference import CONFIDENCE, Decision
@@ -367,6 +367,9 @@ def predict_stream(
         raise ConfigError(f"A stream is predicted by one model, not by the mean of several. Name one run: {runs[0]}.")
     streamer, progress = Streamer(predictor.model, predictor.device, adapt=adapt), predictor.progress
     predictor.announce(SO_FAR)
+    if masks := masks_of(predictor.info.outputs):
+        areas = [f"area/{name}" for name in masks.mask_classes[1:]]
+        predictor.say("note", warn_of_measurements(predictor.info.agreement, areas))
     if device_format is None and (cine := open_cine(Path(path), streamer.info.black_out)):
         frames = play_cine(_read_as_in_training(streamer, cine, predictor))
     else:

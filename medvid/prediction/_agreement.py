@@ -1,0 +1,149 @@
+"""How the measurements in a model's masks agree with those in drawn masks, on patients whom it has not learnt from."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from scipy.special import stdtrit
+from torch import nn
+
+from medvid.settings.parsing import read_config_file
+from medvid_core.errors import MedvidError
+from medvid_core.models.build import describe, weights_hash
+from medvid_core.runs.stored import StoredRun
+
+Agreement = Mapping[str, Mapping[str, float]]
+"""See `ModelInfo.agreement`."""
+
+ENOUGH_PATIENTS = 20
+"""Errors of the ejection fraction scatter by about 8 points, so this many patients give its bias to within 4."""
+
+FEWEST_PATIENTS = 5
+"""Nothing is kept of a check on fewer. It proves little, and says too much about each of them."""
+
+TOLERATED_BIAS = 4.0
+"""In points of an ejection fraction, and in percent of a volume or an area."""
+
+_DISQUALIFYING_NOTES = (
+    StoredRun.STRADDLING,
+    StoredRun.LEARNT_BEFORE,
+    StoredRun.MODEL_LABELLED,
+    StoredRun.SCRIBBLES,
+    "no record of the recordings the model was trained on",
+    "so its patients cannot be recognised",
+    "in training, but without labels",
+    "without labels, which may flatter them",
+)
+"""Parts of the notes by which every release records that patients may not be new, or that masks are not fully drawn."""
+
+_OF_VENTRICLE = {
+    "ejection_fraction_percent": ("ejection-fraction", "ejection fraction"),
+    "edv_ml": ("ejection-fraction/edv", "end-diastolic volume"),
+    "esv_ml": ("ejection-fraction/esv", "end-systolic volume"),
+    "biplane/ejection_fraction_percent": ("ejection-fraction/biplane", "biplane ejection fraction"),
+    "biplane/edv_ml": ("ejection-fraction/biplane/edv", "biplane end-diastolic volume"),
+    "biplane/esv_ml": ("ejection-fraction/biplane/esv", "biplane end-systolic volume"),
+}
+"""For each measurement, its column in ``cases.csv`` and its title. The area of a class is named ``area/CLASS``."""
+
+
+def warn_of_measurements(agreement: Agreement, names: Iterable[str]) -> list[str]:
+    """Say which of the named measurements are unchecked, and which are clearly biased. Other names are ignored."""
+    unchecked, biased = [], []
+    for name in (name for name in names if name in _OF_VENTRICLE or name.startswith("area/")):
+        title = _OF_VENTRICLE[name][1] if name in _OF_VENTRICLE else name.replace("/", " of ", 1)
+        patients, bias, margin = (agreement.get(name, {}).get(key, 0) for key in ("patients", "bias", "margin"))
+        if patients < ENOUGH_PATIENTS:
+            unchecked.append(title)
+        if abs(bias) > max(margin, TOLERATED_BIAS):
+            amount = f"{abs(bias):.0f} {'points' if _is_in_points(name) else '%'} too {'high' if bias > 0 else 'low'}"
+            biased.append(f"On {patients:.0f} other patients, the {title} was {amount} on average.")
+    if not unchecked:
+        return biased
+    reason = f"Not checked on enough other patients (no check on {ENOUGH_PATIENTS} or more is on record)"
+    return [*biased, f"{reason}, so possibly biased: {', '.join(unchecked)}."]
+
+
+def recall_agreement(model: nn.Module, runs: Sequence[StoredRun], home: Path) -> Agreement:
+    """Return for each measurement its latest check on enough patients, or else its largest check.
+
+    Args:
+        model: its file may hold a check.
+        runs: those whose test cases speak for the model.
+        home: the folder in which to look for evaluations of these very weights.
+    """
+    checks = [describe(model).agreement, measure_agreement([run for run in runs if run.is_run])]
+    evaluations, own_hash = [], ""
+    for folder in (StoredRun(file.parent) for file in home.glob(f"*/{StoredRun.SUMMARY}")):
+        if check := measure_agreement([folder]):
+            own_hash = own_hash or weights_hash(model)
+            if folder.record.get("weights_hash") == own_hash:
+                evaluations.append((str(folder.record.get("finished")), check))
+    checks += [check for _, check in sorted(evaluations, key=lambda each: each[0])]
+    chosen: dict[str, Mapping[str, float]] = {}
+    for name, own in (entry for check in checks for entry in check.items()):
+        if own.get("patients", 0) >= min(ENOUGH_PATIENTS, chosen.get(name, {}).get("patients", 0)):
+            chosen[name] = own
+    return chosen
+
+
+def measure_agreement(folders: Sequence[StoredRun]) -> Agreement:
+    """Return the agreement in the tables of runs or evaluations, taken together. A damaged one counts as no check."""
+    pairs: dict[str, dict[str, list[tuple[float, float]]]] = {}
+    for folder in folders:
+        with suppress(MedvidError, OSError, KeyError, TypeError, ValueError, AttributeError):  # a model needs no record
+            for name, patient, true, predicted in list(_read_pairs(folder)):
+                pairs.setdefault(name, {}).setdefault(patient, []).append((true, predicted))
+    agreement = {}
+    for name, by_patient in pairs.items():
+        if (count := len(by_patient)) >= FEWEST_PATIENTS:
+            truths, predictions = np.array([np.mean(own, axis=0) for own in by_patient.values()]).T
+            errors = (predictions - truths) * (1 if _is_in_points(name) else 100 / truths.mean())
+            bias, margin = errors.mean(), stdtrit(count - 1, 0.975) * errors.std(ddof=1) / math.sqrt(count)
+            agreement[name] = {"patients": count, "bias": round(float(bias), 1), "margin": round(float(margin), 1)}
+    return agreement
+
+
+def _is_in_points(name: str) -> bool:
+    return name.endswith("_percent")
+
+
+def _read_pairs(folder: StoredRun) -> Iterator[tuple[str, str, float, float]]:
+    """Yield the name, the patient, and the true and the predicted value of each measurement that counts as a check."""
+    if not (folder / StoredRun.PIXELS).is_file() or not _is_fair_test(folder):
+        return
+    learnt = set(folder.record["dataset"].get("learnt_by_the_run", ()))
+    rows = {row["case_id"]: row for row in folder.table() if row["case_id"] not in learnt}
+    for row in rows.values():
+        for name, (column, _) in _OF_VENTRICLE.items():
+            true, predicted = (float(row.get(f"{column}/{side}") or math.nan) for side in ("true", "predicted"))
+            if math.isfinite(true + predicted):
+                yield name, row["group_id"], true, predicted
+    confusions: dict[str, list[dict[str, str]]] = {}
+    for line in folder.table(StoredRun.PIXELS):
+        confusions.setdefault(line["case_id"], []).append(line)
+    for case_id in (case_id for case_id in confusions if case_id in rows):
+        classes = [line["true"] for line in confusions[case_id]]
+        pixels = np.array([[int(line[f"pixels/{label}"]) for label in classes] for line in confusions[case_id]])
+        for label, drawn, found in zip(classes[1:], pixels.sum(1)[1:], pixels.sum(0)[1:], strict=True):
+            if drawn:  # shares of the picture, so that neither long videos nor large ones weigh more
+                yield f"area/{label}", rows[case_id]["group_id"], drawn / pixels.sum(), found / pixels.sum()
+
+
+def _is_fair_test(folder: StoredRun) -> bool:
+    """Whether real patients were held out, and the model's own classes were scored, unprompted, against drawn masks."""
+    record = folder.record
+    if folder.is_run:
+        settings: Mapping[str, Any] = read_config_file(folder / StoredRun.CONFIG)
+        is_held_out = record.get("split") == "test"
+    else:
+        settings = {f"evaluate.{key}": value for key, value in record["evaluate"].items()}
+        is_held_out = "learnt_by_the_run" in record["dataset"]
+    is_unaided = settings.get("evaluate.prompt", "none") == "none" and not settings.get("evaluate.map")
+    is_disqualified = any(words in note for note in folder.notes for words in _DISQUALIFYING_NOTES)
+    return is_held_out and is_unaided and not is_disqualified and not StoredRun.is_synthetic(record["dataset"])
