@@ -113,7 +113,7 @@ def _moved(value: Any, device: torch.device) -> Any:
             value = value.float()
         # only CUDA orders such a copy before what reads it, and keeps its source alive
         moved = value.to(device, non_blocking=device.type == "cuda")
-        return keep_original(moved, value) if value.ndim <= 2 or not value.is_floating_point() else moved
+        return keep_original(moved, value) if value.ndim <= 3 or not value.is_floating_point() else moved
     if isinstance(value, dict):
         return to_device(value, device)
     return [_moved(item, device) for item in value] if isinstance(value, list) else value

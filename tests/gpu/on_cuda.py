@@ -1,7 +1,7 @@
 """Run commands of medvid-run on the CUDA stand-in, and print what was seen as one line of JSON.
 
 ``python on_cuda.py COMMAND…``, with the words of each command as one argument. With ``--steps-only`` first, a
-training ends after its steps.
+training ends after its steps. With ``--real`` first, the commands use this machine's GPU, and no waits are seen.
 """
 
 import contextlib
@@ -84,8 +84,8 @@ def run(command):
 
 if __name__ == "__main__":
     commands = sys.argv[1:]
-    if commands[0] == "--steps-only":
-        del commands[0]
+    option = commands.pop(0) if commands[0] in ("--steps-only", "--real") else ""
+    if option == "--steps-only":
         trainer.finish = loop.validate = lambda session: None
-    with standin.cuda():
+    with contextlib.nullcontext() if option == "--real" else standin.cuda():
         print(json.dumps([run(command) for command in commands]))

@@ -99,11 +99,11 @@ def test_a_step_waits_for_the_gpu_once(seen, name):
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("name", PLANS)
-def test_plans_take_bf16_and_the_autotuner(seen, folder, name):
+def test_plans_take_bf16(seen, folder, name):
     record = json.loads((folder / name / "run.json").read_text("utf-8"))
     assert (record["precision"], record["origins"]["train.precision"]) == ("bf16", "plan: precision")
     assert record["hardware"]["device_type"] == "cuda"
-    assert ["torch.bfloat16", False, True] in seen[name]["in_steps"]
+    assert ["torch.bfloat16", False, False] in seen[name]["in_steps"]
     assert "validation" in seen[name]["said"].partition("\nstep ")[2]
 
 

@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 from medvid_cnn_mamba.config import CNNTCNConfig, VideoNetConfig
 from medvid_cnn_mamba.network.frames import Frames, FramesState
+from medvid_core import on_host, send
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
@@ -66,7 +67,7 @@ class History(nn.Module):
         measured = (known[..., 0] - self.center) / self.scale
         there = measured.isfinite()
         measured = measured.nan_to_num(0)
-        clip, visit, frames, shown = _by_visit(batch, known[..., 1])
+        clip, visit, frames, shown = _by_visit(batch, on_host(known)[..., 1])
         answers = answer(frames)[self.output][:, 0].to(measured)
         # where a clip lacks a visit, what was measured stands in
         seen = torch.where(shown, measured.index_put((clip, visit), answers), measured)
@@ -80,29 +81,34 @@ class History(nn.Module):
 def _by_visit(batch: Batch, days: Tensor) -> tuple[Tensor, Tensor, Outputs, Tensor]:
     """Cut clips into visits. A frame belongs to the nearest measurement, at most half a day away.
 
+    The visits are found on the host, since their number would have to wait for a GPU.
+
     Args:
         batch: the clips.
-        days: from each measurement to the visit to be forecast [B,8]; NaN where there is none.
+        days: from each measurement to the visit to be forecast [B,8], on the host; NaN where there is none.
 
     Returns:
         The clip [N] and measurement [N] that each visit belongs to; a batch of the visits; and which measurements have
         frames [B,8]. If none has any, the batch holds the first clip, for processes that wait for gradients.
     """
-    ago = -batch["time_s"] / 86_400
+    ago, frame_real = -on_host(batch["time_s"]) / 86_400, on_host(batch["frame_real"])
     apart = (ago[:, None] - days[..., None].to(ago)).abs().nan_to_num(torch.inf)  # [B,8,T]
     nearest = torch.zeros_like(apart, dtype=torch.bool).scatter(1, apart.argmin(1, keepdim=True), True)
-    inside = (nearest & (apart < 0.5)).to(batch["frame_real"].device) & batch["frame_real"][:, None]
+    inside = nearest & (apart < 0.5) & frame_real[:, None]
     shown = inside.any(2)
     clip, visit = shown.nonzero(as_tuple=True)
     real = inside[clip, visit]
     if not len(clip):
-        clip, visit, real = clip.new_zeros(1), visit.new_zeros(1), batch["frame_real"][:1]
+        clip, visit, real = clip.new_zeros(1), visit.new_zeros(1), frame_real[:1]
     order = (~real).int().argsort(dim=1, stable=True)[:, : int(real.sum(1).max())]
     frames = {
-        name: batch[name][clip[:, None].to(batch[name].device), order.to(batch[name].device)]
+        name: batch[name][send(clip[:, None], batch[name].device), send(order, batch[name].device)]
         for name in ("video", "time_s")
     }
-    return clip, visit, {**frames, "frame_real": real.gather(1, order)}, shown
+    clip, visit, real, shown = (
+        send(each, batch["video"].device) for each in (clip, visit, real.gather(1, order), shown)
+    )
+    return clip, visit, {**frames, "frame_real": real}, shown
 
 
 def _course(values: Tensor, years: Tensor, real: Tensor) -> tuple[Tensor, Tensor]:

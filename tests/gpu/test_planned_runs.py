@@ -1,0 +1,187 @@
+"""A short planned run of every task from files, and then ``predict``: on the stand-in, and on any real GPU."""
+
+import csv
+import json
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from PIL import Image
+
+from medvid import StoredRun
+from medvid_core.io.tables import read_rows
+
+pytestmark = pytest.mark.slow
+
+needs_standin = pytest.mark.skipif(
+    sys.platform != "linux" or not torch.version.cuda, reason="needs PyTorch for CUDA on Linux"
+)
+needs_gpu = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")
+
+PATIENTS, FRAMES, SIDE = 6, 8, 32
+SHORT = (
+    "--weights random train.measure=false train.workers=0 train.batch_size=4 evaluate.overlays=0 "
+    f"clip.size=[{SIDE},{SIDE}]"
+)
+NO_EXTRAS = "evaluate.changed_cases=0 evaluate.frames_alone=0"
+FRAMEWISE = f"preset=auto model.encoder=test_resnet {NO_EXTRAS}"
+MOTION = "--model cnn-mamba train.max_steps=2 clip.frames=4"
+CLIPS = f"{MOTION} {NO_EXTRAS}"
+FROZEN = "preset=auto model.encoder=test_resnet model.frozen=true"
+"""Takes the paths that a pretrained encoder would take."""
+
+RUNS = {
+    "stage": f"--model vivim {FRAMEWISE} train.max_steps=2 train.temporal_steps=1 train.temporal_clips=2",
+    "teacher": f"--model unet {FRAMEWISE} train.max_steps=3 train.unlabelled=true",
+    "points": f"--model unet-points {FRAMEWISE} train.max_steps=2",
+    "classes": MOTION,
+    "grades": f"{CLIPS} dataset.ordinal=true dataset.labels=[none,mild,severe]",
+    "multilabel": f"{CLIPS} dataset.multilabel=true",
+    "numbers": f"{CLIPS} {FROZEN} model.linear_probe=true dataset.targets=[weight]",
+    "phases": f"{CLIPS} {FROZEN} train.temporal_steps=1",
+    "instants": CLIPS,
+    "anomalies": f"--model cnn-mamba {FROZEN} {NO_EXTRAS}",
+    "forecasts": f"{CLIPS} dataset.progression=weight",
+}
+PREDICTED = {
+    "stage": "frames/foreground",
+    "teacher": "frames/foreground",
+    "points": "predicted/points/centre/x",
+    "classes": "p/label/b",
+    "grades": "p/label/>none",
+    "multilabel": "p/label/b",
+    "numbers": "predicted/weight",
+    "phases": "duration_s/frame_label/early",
+    "instants": "count/instant/turn",
+    "anomalies": "score/anomaly",
+    "forecasts": "predicted/next_weight",
+}
+"""For each run, a column of the prediction's tables that must hold a number."""
+
+
+def write_video(folder, number):
+    """Write the frames of a square that moves to the right, its masks, and its centre."""
+    noise = np.random.default_rng(number).integers(0, 60, (FRAMES, SIDE, SIDE))
+    for kind in ("videos", "masks"):
+        (folder / kind / f"v{number}").mkdir(parents=True)
+    for frame in range(FRAMES):
+        mask = np.zeros((SIDE, SIDE), np.uint8)
+        mask[4 + number : 16 + number, 4 + frame : 16 + frame] = 255
+        Image.fromarray(mask).save(folder / f"masks/v{number}/{frame}.png")
+        Image.fromarray((noise[frame] + 0.6 * mask).astype(np.uint8)).save(folder / f"videos/v{number}/{frame}.png")
+    points = "".join(f"{frame},centre,{10 + frame},{10 + number}\n" for frame in range(FRAMES))
+    (folder / f"v{number}.csv").write_text(f"frame,point,x,y\n{points}", "utf-8")
+
+
+def list_rows(name):
+    """Return the manifest of a run. The Mamba layers in a decoder of phases need two validation patients."""
+    rows, validated = [], 2 if name == "phases" else 1
+    for number, split in enumerate(["train"] * (PATIENTS - 1 - validated) + ["val"] * validated + ["test"]):
+        labels = {
+            "stage": {"mask": f"masks/v{number}"},
+            "teacher": {"mask": f"masks/v{number}" if number >= 2 else ""},
+            "points": {"points": f"v{number}.csv"},
+            "classes": {"label": "ab"[number % 2]},
+            "grades": {"label": ("none", "mild", "severe")[number % 3]},
+            "multilabel": {"label": ("a", "b", "a|b")[number % 3]},
+            "numbers": {"weight": 60 + number},
+            "phases": {"frame_labels": f"0-3:early;4-{FRAMES - 1}:late"},
+            "instants": {"frame_labels": "2:turn;6:turn"},
+            "anomalies": {"anomaly": int(split == "test")},
+            "forecasts": {"weight": 60 + number, "visit_time": 0},
+        }
+        rows.append({"file": f"videos/v{number}", "group_id": f"p{number}", "split": split, "fps": 10, **labels[name]})
+        if name == "forecasts":
+            rows.append(
+                rows[-1] | {"file": f"videos/v{PATIENTS + number}", "weight": 62 + 2 * number, "visit_time": 90}
+            )
+    return rows
+
+
+def write_manifest(path, rows):
+    with path.open("w", encoding="utf-8", newline="") as file:
+        writer = csv.DictWriter(file, list(rows[0]))
+        writer.writeheader()
+        writer.writerows(rows)
+
+
+def run_all(folder, *options):
+    """Train and predict in one process, and return what `on_cuda.run` saw of each command."""
+    for number in range(2 * PATIENTS):
+        write_video(folder, number)
+    commands = {}
+    for name, words in RUNS.items():
+        write_manifest(folder / f"{name}.csv", list_rows(name))
+        write_manifest(
+            folder / f"new-{name}.csv", list_rows(name)[-2:] if name == "forecasts" else list_rows(name)[-1:]
+        )
+        commands[name] = f"{words} --data {name}.csv {SHORT} --out {name}"
+        commands[f"predict-{name}"] = f"predict {name} new-{name}.csv --no-video --out predicted-{name}"
+    environment = {**os.environ, "XDG_CACHE_HOME": str(folder / "cache")}
+    environment |= {} if "--real" in options else {"CUDA_VISIBLE_DEVICES": ""}
+    script = [sys.executable, Path(__file__).with_name("on_cuda.py"), *options, *commands.values()]
+    done = subprocess.run(script, cwd=folder, env=environment, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    return dict(zip(commands, json.loads(done.stdout.splitlines()[-1]), strict=True))
+
+
+@pytest.fixture(scope="module")
+def on_standin(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("standin")
+    return folder, run_all(folder)
+
+
+@pytest.fixture(scope="module")
+def on_gpu(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("gpu")
+    return folder, run_all(folder, "--real")
+
+
+@pytest.mark.parametrize("name", RUNS)
+@pytest.mark.parametrize(
+    "device", [pytest.param("on_standin", marks=needs_standin), pytest.param("on_gpu", marks=needs_gpu)]
+)
+def test_a_planned_run_trains_and_predicts_on_the_device(request, device, name):
+    folder, seen = request.getfixturevalue(device)
+    for command in (seen[name], seen[f"predict-{name}"]):
+        assert not command["error"], command["said"] + command["error"]
+        assert not re.search("same device|cuda:0|left out [^ ]+:", command["said"])  # as the reason for skipping a part
+        assert command["elsewhere"] or device == "on_gpu"  # the stand-in has seen the network's products
+    record = json.loads((folder / name / "run.json").read_text("utf-8"))
+    assert (record["status"], record["hardware"]["device_type"]) == ("done", "cuda")
+    assert any(origin.startswith("plan") for origin in record["origins"].values())
+    assert not record.get("damaged")
+    tables = (folder / f"predicted-{name}").glob("*/*.csv")
+    values = [float(row[PREDICTED[name]]) for table in tables for row in read_rows(table) if PREDICTED[name] in row]
+    assert values
+    assert np.isfinite(values).all()
+
+
+@needs_standin
+def test_the_plans_hold_the_parts_that_are_meant(on_standin):
+    folder, seen = on_standin
+    assert "temporal_stage: true" in (folder / "stage/config.yaml").read_text("utf-8")
+    assert StoredRun(folder / "teacher").unlabelled
+    assert "a Markov chain follows their order" in seen["phases"]["said"]
+    assert "Mamba over the whole recording is not used: it takes" not in seen["phases"]["said"]
+    assert "anomaly: memory" in (folder / "anomalies/config.yaml").read_text("utf-8")
+    assert "history: true" in (folder / "forecasts/config.yaml").read_text("utf-8")
+
+
+@needs_standin
+@pytest.mark.parametrize("name", [name for name in RUNS if name not in ("teacher", "anomalies")])
+def test_a_planned_step_waits_for_the_device_once(on_standin, name):
+    waits = on_standin[1][name]["waits"][-1]  # the first step checks the network's outputs
+    assert sum(count for where, count in waits.items() if "features" not in where) == 1, waits  # these are cached
+
+
+@needs_standin
+def test_a_step_with_the_teacher_waits_no_more_often_than_one_without(on_standin):
+    _, *taught = on_standin[1]["teacher"]["waits"]
+    plain = on_standin[1]["stage"]["waits"][-1]
+    assert max(sum(step.values()) for step in taught) <= sum(plain.values()), taught
