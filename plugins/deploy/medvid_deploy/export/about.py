@@ -24,11 +24,15 @@ from medvid_standard.analysis import STATISTICS
 FORMAT = 2
 """Version of the metadata. The script, which imports nothing of medvid, has the same number.
 
-A model without a rate, blended passes, instants or a decoder is written as version 1, which older scripts read too.
+A model without a rate, blended passes, instants, a decoder or a temporal stage is written as version 1, which older
+scripts read too.
 """
 
-_STAGE_WINDOWS = {"frames": 32, "overlap": 12, "stride": 1}
-"""The windows in which the script shows a video to a model with a temporal stage."""
+_STAGE_WINDOWS = {"frames": 32, "margin": 18, "overlap": 0, "stride": 1}
+"""The script shows a temporal stage sections of a video, with margins that hold all that affects them.
+
+Both numbers are even, since the stages of release 0.5.0 treat even and odd frames differently.
+"""
 
 
 def shareable(model: nn.Module) -> ModelInfo:
@@ -62,13 +66,9 @@ def metadata(model: nn.Module, most_frames: int | None) -> dict[str, Any]:
         pictures = {aspect: known for aspect, known in pictures.items() if aspect == "colour"}
     notes = _notes(info)
     if has_stage(model):
-        if most_frames is not None and most_frames < _STAGE_WINDOWS["frames"]:
+        if most_frames is not None and most_frames < _STAGE_WINDOWS["frames"] + 2 * _STAGE_WINDOWS["margin"]:
             raise ExportError("its temporal stage needs a graph that takes clips of any length")
         clip |= _STAGE_WINDOWS
-        notes.append(
-            "medvid's temporal stage follows the whole video. The script blends overlapping windows of "
-            f"{clip['frames']} frames, so the masks of longer videos differ slightly."
-        )
     elif windowed:
         notes.append(
             "medvid carries this model's state through the whole video. The graph cannot, so the script blends "
@@ -79,7 +79,7 @@ def metadata(model: nn.Module, most_frames: int | None) -> dict[str, Any]:
     elif causal:
         notes.append("The graph keeps no state: the script passes the whole video at once, and cannot stream.")
     return {
-        "format": FORMAT if info.rate or clip["decoder"] or is_processed else 1,
+        "format": FORMAT if info.rate or clip["decoder"] or "margin" in clip or is_processed else 1,
         "split": is_split(model),
         "model": info.name,
         "version": info.version,

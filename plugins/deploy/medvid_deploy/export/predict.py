@@ -194,6 +194,8 @@ class Model:
     def windows(self, count: int, overlap: int) -> list[Array]:
         """Return the frame numbers of each window of a video; they may lie outside of it."""
         length, stride = self.clip["frames"], self.clip["stride"]
+        if margin := self.clip.get("margin"):
+            return [np.arange(max(0, n - margin), min(count, n + length + margin)) for n in range(0, count, length)]
         steps = stride * np.arange(length)
         if self.clip["blend"] == "centre":
             return [frame + steps - steps[(length - 1) // 2] for frame in range(count)]
@@ -259,10 +261,12 @@ class Model:
     def joined(self, data: Mapping[str, Array], outputs: list[Any], windows: list[Array]) -> dict[str, Array]:
         """Run windows; return the mean of their answers, for each frame weighted towards the middle of a window."""
         count, sums, shares = len(data["video"]), dict[str, Array](), np.zeros(len(data["video"]), np.float32)
-        for window in windows if outputs else ():
+        for number, window in enumerate(windows if outputs else ()):
             place = np.arange(len(window))
             centred = self.clip["blend"] == "centre"
             weights = place == (len(window) - 1) // 2 if centred else np.minimum(place, place[::-1]) + 1
+            if self.clip.get("margin"):  # a temporal stage sees the margins, but only the section between them counts
+                weights = window // self.clip["frames"] == number
             weights = (weights * (window >= 0) * (window < count)).astype(np.float32)
             used, inputs = weights > 0, (self.encode_window if self.encoder else self.inputs)(data, window)
             feed = {wanted.name: inputs[wanted.name][None] for wanted in self.session.get_inputs()}
