@@ -117,23 +117,27 @@ def score_heartbeat(found: Array, true: Array) -> dict[str, float]:
 
 
 def score_video(
-    predictor: medvid.Predictor, name: str, frames: Array, true: Array, all_kinds: bool = True
+    predictor: medvid.Predictor, name: str, frames: Array, true: Array, alone: bool = False
 ) -> dict[str, float]:
     """Score one video of a data set. A disturbance gets the change in the Dice of its three frames."""
-    found = predictor(frames).masks
+    predict = partial(predictor, settings=["model.temporal_stage=false"] if alone else [])
+    found = predict(frames).masks
     if name not in YORK_TABLES:
         scores = {"Dice": float(np.mean(list(compute_dice(found, true).values())))}
     else:
         scores = score_heartbeat(found, true)
+    if name == "york":
+        thinned = score_heartbeat(predict(frames[::4]).masks, true[::4])
+        scores |= {f"{title} at every fourth frame": value for title, value in thinned.items() if title != "jitter"}
     trials = {"shadow": ("shadow", 2 * len(frames) // 3)}
-    if all_kinds and name == "york":
+    if not alone and name == "york":
         trials |= {kind: (kind, 2 * len(frames) // 3) for kind in DISTURBANCES}
         trials["shadow in systole"] = "shadow", len(frames) // 4
     for title, (kind, first) in trials.items():
         run, changed = slice(first, first + 3), frames.copy()
         _, y, x = np.argwhere(true[run]).mean(0).astype(int).tolist()
         changed[run] = disturb(frames[run], kind, x, y)
-        scores[title] = pool_dice(predictor(changed).masks[run], true[run]) - pool_dice(found[run], true[run])
+        scores[title] = pool_dice(predict(changed).masks[run], true[run]) - pool_dice(found[run], true[run])
     return scores
 
 
@@ -200,9 +204,8 @@ def run_model(name: str, model: str, seed: int, arguments: argparse.Namespace) -
     remember_embeddings(predictor.model)
     rows = [score_video(predictor, name, *video) for video in read_videos(test)]
     if getattr(predictor.model, "temporal_stage", None):
-        predictor.model.temporal_stage = None
         for row, video in zip(rows, read_videos(test), strict=True):
-            alone = score_video(predictor, name, *video, all_kinds=False)
+            alone = score_video(predictor, name, *video, alone=True)
             row |= {f"{title}, without the stage": value for title, value in alone.items()}
     scores = {title: np.mean([row[title] for row in rows]) for title in rows[0]}
     scores_file.write_text(json.dumps(scores | {"CPU minutes": json.loads(cost_file.read_text())["cpu_s"] / 60}))

@@ -1,6 +1,7 @@
 """Predict on videos with a trained model: masks, classes, numbers or scores, with a video to look at for each case.
 
-The path may hold wildcards, such as "clips/*.mp4". Add clip.fan_crop=auto to crop ultrasound to its sector.
+The path may hold wildcards, such as "clips/*.mp4". Add clip.fan_crop=auto to crop ultrasound to its sector, or
+model.temporal_stage=false to segment each frame alone.
 Frames that come one by one, from a camera or into a folder, are for medvid-run stream.
 """
 

@@ -300,7 +300,7 @@ def _prepare(
     """Return the scorer, the cases that can be scored, and what was prepared."""
     config, info = plan.composed.config, plan.info
     pointing = pointing_of(plan.composed.model, config.evaluate)
-    how = info.clip_config(config.clip, blend=config.clip.blend)  # may differ from training
+    how = info.clip_config(config.clip, frames=config.clip.frames, blend=config.clip.blend)  # may differ from training
     clips, preparation = plan_clips(info, how, registry(), plan.cases, config.cache)
     metrics = build_metrics(registry(), plan.metrics, plan.outputs)
     scorer = Scorer(

@@ -16,6 +16,7 @@ from medvid.prediction.cautions import calibration_notes, on_rates, on_stage, on
 from medvid.prediction.loading import Loaded
 from medvid.prediction.studies import describe_pooling, use_pooling, warn_of_other_views
 from medvid.prediction.videos import compose_for
+from medvid.settings._adapt import STAGE, expand_stage_setting
 from medvid.settings.parsing import parse_overrides
 from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.data.cases import Case, Index
@@ -31,7 +32,8 @@ from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of
 
-SETTABLE = ("clip.overlap", "clip.blend", "clip.adapt", "evaluate.", "metrics", "dataset.", "split.", "study.", "cache")
+_OF_CLIPS = ("clip.overlap", "clip.blend", "clip.adapt", STAGE)
+SETTABLE = (*_OF_CLIPS, "evaluate.", "metrics", "dataset.", "split.", "study.", "cache")
 """Settings, or their prefixes, that an evaluation accepts; all others belong to the trained model."""
 
 
@@ -87,7 +89,7 @@ def plan_evaluation(
 ) -> EvaluationPlan:
     """Open the data and choose the cases; refuse early whatever can be refused."""
     info = describe(loaded.model)
-    composed, index = _read(loaded, data, settings)
+    composed, index = _read(loaded, data, expand_stage_setting(settings, loaded.model))
     chosen = select_cases(composed, loaded, index, split, settings)
     at_home = data is None and bool(chosen.parts)
     if matching := _match(info.outputs, dataclasses.replace(index, cases=tuple(chosen.cases)), composed, at_home):

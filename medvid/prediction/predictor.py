@@ -39,7 +39,7 @@ from medvid.prediction.loading import Loaded, load, unused_calibrations
 from medvid.prediction.outcome import Prediction, draw_stills, gather_masks
 from medvid.prediction.studies import describe_pooling, use_pooling, warn_of_other_views
 from medvid.prediction.videos import Opened, open_videos, prepared
-from medvid.settings._adapt import parse_clip_settings
+from medvid.settings._adapt import STAGE, expand_stage_setting, parse_clip_settings
 from medvid.settings.datasets import check_words
 from medvid.settings.parsing import GivenSettings, to_words
 from medvid.system._file_names import safe_names
@@ -71,7 +71,7 @@ WINDOWS = 4
 """Windows of a video computed together."""
 
 CROP, ADAPT = "clip.fan_crop", "clip.adapt"
-CLIP_WORDS = tuple(f"{key}=" for key in (CROP, ADAPT, "clip.windows", "clip.overlap"))
+CLIP_WORDS = tuple(f"{key}=" for key in (CROP, ADAPT, STAGE, "clip.windows", "clip.overlap"))
 """The settings of clips that may differ between training and prediction."""
 
 
@@ -304,7 +304,7 @@ class Predictor:
             settings: ``dataset=NAME`` and ``dataset.KEY=VALUE``, if the layout alone does not say how it is read;
                 ``clip.fan_crop=auto`` to crop ultrasound to its sector, whatever the model was trained with;
                 ``clip.adapt=false`` to show the videos to the network as they are; ``clip.windows=0`` to cover
-                every frame.
+                every frame; ``model.temporal_stage=false`` to segment each frame alone.
             overlap: frames that neighbouring windows share; 0 for as many as in the model's run.
             batch_size: windows computed together.
             cache: folder of prepared videos and features; empty: in the user's cache folder.
@@ -313,7 +313,8 @@ class Predictor:
             DataError: nothing is there. ConfigError: a setting or the overlap does not fit, or a stream is missing.
         """
         words = to_words(settings)
-        changes = parse_clip_settings([word for word in words if word.startswith(CLIP_WORDS)])
+        of_clips = [word for word in words if word.startswith(CLIP_WORDS)]
+        changes = parse_clip_settings(expand_stage_setting(of_clips, self.model))
         adapts = changes.pop("adapt", None)
         predictor = self._with_clips(changes) if changes else self
         of_data = [word for word in words if not word.startswith(CLIP_WORDS)]
@@ -422,6 +423,7 @@ class Predictor:
             quality=quality,
             adaptation=adaptation,
             timelines=timelines,
+            agreement=self.info.agreement,
         )
         return found.add_measurements(read_mask, unlike=bool(cautions)) if read_mask else found
 

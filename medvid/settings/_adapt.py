@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from medvid.settings.parsing import parse_overrides
 from medvid_core.config.sections import build_section
 from medvid_core.config.settings import ClipConfig
 from medvid_core.errors import ConfigError
+
+if TYPE_CHECKING:
+    from torch import nn
+
+STAGE = "model.temporal_stage"
 
 
 def parse_adapt(words: Sequence[str]) -> bool | None:
@@ -16,6 +21,21 @@ def parse_adapt(words: Sequence[str]) -> bool | None:
     if others := [word for word in words if not word.startswith("clip.adapt=")]:
         raise ConfigError(f"{others[0]} cannot be set here. Only clip.adapt=false or clip.adapt=true can.")
     return parse_clip_settings(words).get("adapt")
+
+
+def expand_stage_setting(words: Sequence[str], model: nn.Module) -> list[str]:
+    """Replace ``model.temporal_stage=false`` by the settings under which a network is shown each frame alone.
+
+    Raises:
+        ConfigError: the model has no temporal stage, or the value is neither true nor false.
+    """
+    own = [word for word in words if STAGE in parse_overrides([word])]
+    if own and all(getattr(module, "temporal_stage", None) is None for module in model.modules()):
+        raise ConfigError(f"This model has no temporal stage. Leave {STAGE} out.")
+    if not isinstance(is_on := parse_overrides(own).get(STAGE, True), bool):
+        raise ConfigError(f"{STAGE} must be true or false, not {is_on!r}.")
+    alone = [] if is_on else ["clip.frames=1", "clip.overlap=0", "clip.blend=centre"]
+    return [word for word in words if word not in own] + alone
 
 
 def parse_clip_settings(words: Sequence[str]) -> dict[str, Any]:
