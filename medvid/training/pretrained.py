@@ -115,7 +115,8 @@ def _renew_other_stage(tensors: dict[str, torch.Tensor], model: nn.Module) -> di
     """Return the weights with the model's untrained temporal stage, if they have none or one of another kind."""
     ours = {name: tensor for name, tensor in model.state_dict().items() if name.startswith("temporal_stage.")}
     rest = {name: tensor for name, tensor in tensors.items() if not name.startswith("temporal_stage.")}
-    return tensors if tensors.keys() - rest.keys() == ours.keys() else rest | ours
+    buffers = dict(model.named_buffers()).keys()  # the stage of an earlier release has fewer
+    return tensors if tensors.keys() - rest.keys() - buffers == ours.keys() - buffers else rest | ours
 
 
 def _load_plain_state(model: nn.Module, weights: Path) -> ImportReport:

@@ -16,6 +16,7 @@ from medvid_deploy.export.golden import answers, arrays, golden_case
 from medvid_deploy.export.graph import ExportError
 from medvid_deploy.export.write import export
 from medvid_deploy.publish import pack
+from medvid_standard.layers import TemporalStage
 from medvid_standard.layers._temporal_stage import fitting
 
 pytestmark = pytest.mark.slow
@@ -42,6 +43,7 @@ def test_a_run_that_is_stopped_in_its_stage_resumes_to_the_bit(model, vtus, tmp_
     assert all(torch.equal(wanted[name], found[name]) for name in wanted)
     assert not api.Predictor.load(whole).notes()
     assert "this is a checkpoint" in api.Predictor.load(whole / whole.BEST).notes()[-1]
+    assert "the temporal stage is kept: on 1 left-out training patient, Dice is" in whole.printed
     assert whole.record["frames_alone"]["cases"] == 1
     assert pack._record(whole, wanted, api.load_model(whole))["results"] == whole.record["results"]
 
@@ -60,12 +62,54 @@ def test_a_trained_network_gets_a_causal_stage_and_streams(medvid, vtus, tmp_pat
     assert overlapping.summary[0]["value"] == pytest.approx(first.summary[0]["value"])
 
 
-def test_the_stage_stays_off_if_the_structures_jump(vtus, tmp_path):
-    with mock.patch.object(fitting, "measure_overlap", return_value=0.5):
+@pytest.mark.parametrize(
+    ("name", "value", "note"),
+    [
+        ("measure_overlap", 0.5, "stays off, because the structures jump"),
+        ("judge_stage", (False, "worse"), "is dropped"),
+    ],
+)
+def test_a_stage_that_would_do_harm_is_off(name, value, note, vtus, tmp_path):
+    with mock.patch.object(fitting, name, return_value=value):
         run = api.train("vivim", vtus(), f"{SHORT} {NETWORKS['vivim']}".split(), out=tmp_path / "run")
-    assert "the temporal stage stays off" in run.printed
+    assert f"the temporal stage {note}" in run.printed
     assert api.load_model(run).temporal_stage.strength == 0
     assert "each frame is segmented alone" in api.Predictor.load(run).notes()[-1]
+
+
+def test_the_stage_of_an_earlier_release_is_kept_until_it_is_trained_again(vtus, tmp_path):
+    first = api.train("vivim", vtus(), f"{SHORT} {NETWORKS['vivim']}".split(), out=tmp_path / "first")
+    tensors, header = checkpoint.read(first.model_file)
+    tensors = {name: tensor.clone() for name, tensor in tensors.items() if name != "temporal_stage.revision"}
+    checkpoint.write(first.model_file, tensors, header)
+    for steps in (0, 2):
+        more = f"train.max_steps=0 train.temporal_steps={steps} evaluate.overlays=0 evaluate.changed_cases=0"
+        run = api.train(settings=more.split(), weights=first, out=tmp_path / str(steps))
+        model = api.load_model(run)
+        assert (model.temporal_stage.strength, model.temporal_stage.revision) == (1, 1 if steps else None)
+        assert pack._record(run, model.state_dict(), model)["results"]
+
+
+def test_validation_patients_judge_the_stage_and_a_setting_turns_it_off(medvid, vtus, tmp_path):
+    data, off = vtus(), "model.temporal_stage=false"
+    run = api.train("vivim", data, f"{SHORT} {NETWORKS['vivim']} split.val=0.3".split(), out=tmp_path / "run")
+    assert "the temporal stage is kept: on 1 validation patient" in run.printed
+    with mock.patch.object(TemporalStage, "_weigh", side_effect=AssertionError("the stage has run")):
+        medvid("predict", run.path, data / "Test/d", off, "--no-video", "--out", tmp_path / "masks")
+        medvid("evaluate", run.path, off)
+        alone = api.Predictor.load(run)(data / "Test/d", settings=[off], mask_probabilities=True)
+    staged = api.Predictor.load(run)(data / "Test/d", mask_probabilities=True)
+    assert not np.array_equal(staged.mask_probabilities, alone.mask_probabilities)
+    with pytest.raises(ConfigError, match="must be true or false"):
+        api.evaluate(run, settings=["model.temporal_stage=2"])
+
+
+def test_a_model_without_a_stage_refuses_to_turn_it_off():
+    model = api.create_model(
+        "unet", outputs=[OutputSpec(name="mask", task="segmentation", classes=("disc",))], preset="tiny"
+    )
+    with pytest.raises(ConfigError, match="has no temporal stage"):
+        api.Predictor.load(model)(np.zeros((2, 32, 32), np.uint8), settings=["model.temporal_stage=false"])
 
 
 def test_a_network_of_clips_gets_no_stage_without_training(vtus, tmp_path):
@@ -83,26 +127,30 @@ def test_two_processes_train_the_stage(shard, forked, vtus, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("name", "settings"),
+    ("name", "settings", "is_old"),
     [
-        ("vivim", {"encoder": "test_resnet", "mamba_depths": (0, 0, 0, 0)}),
-        pytest.param("vivim", {"encoder": "test_resnet", "causal": True}, marks=pytest.mark.exhaustive),
-        pytest.param("medivista-sam", {"wiring": "sam"}, marks=pytest.mark.exhaustive),
+        ("vivim", {"encoder": "test_resnet", "mamba_depths": (0, 0, 0, 0)}, False),
+        pytest.param("vivim", {"encoder": "test_resnet"}, True, marks=pytest.mark.exhaustive),
+        pytest.param("vivim", {"encoder": "test_resnet", "causal": True}, False, marks=pytest.mark.exhaustive),
+        pytest.param("medivista-sam", {"wiring": "sam"}, False, marks=pytest.mark.exhaustive),
     ],
 )
-def test_the_exported_script_follows_a_long_video(name, settings, tmp_path):
+def test_the_exported_script_gives_the_masks_of_medvid_at_any_length(name, settings, is_old, tmp_path):
     torch.manual_seed(0)
     outputs = [OutputSpec(name="mask", task="segmentation", classes=("disc",))]
     model = api.create_model(name, outputs=outputs, preset="tiny", temporal_stage=True, **settings)
     model.medvid = replace(model.medvid, frames=1)
     (model.out.weight if name == "vivim" else model.mask_decoder.class_bias).data.normal_()
-    case = golden_case(model.medvid, 40)
-    alone = answers(model, case, 0)["mask"]
+    alone = answers(model, golden_case(model.medvid, 101), 0)["mask"]
     model.temporal_stage.strength.data.fill_(1)
+    if is_old:
+        model.temporal_stage.revision = None
     export(model, tmp_path)
     script = runpy.run_path(str(tmp_path / "predict.py"))["Model"](tmp_path / "model.onnx")
-    wanted, found = answers(model, case, 0)["mask"], script.predict(arrays(case))["mask"]
-    assert np.abs(found - wanted).mean() < 0.1 * np.abs(alone - wanted).mean()
+    effect = np.abs(answers(model, golden_case(model.medvid, 101), 0)["mask"] - alone).max()
+    for case in (golden_case(model.medvid, frames) for frames in (1, 33, 101)):
+        found = script.predict(arrays(case))["mask"]
+        assert np.abs(found - answers(model, case, 0)["mask"]).max() < min(1e-4, 0.05 * effect)
 
 
 def test_a_failed_export_of_a_stage_gives_its_own_reason(tmp_path):

@@ -103,9 +103,9 @@ def _record(run: StoredRun, tensors: Mapping[str, Tensor], model: nn.Module) -> 
     file = best if best.is_file() else run.model_file
     final = checkpoint.read(file)[0] if checkpoint.peek(file) else {}
     late = tuple(name and f"{name}." for name, layer in model.named_modules() if hasattr(type(layer), "after_training"))
-    if added := [name for name in final if name.startswith(late)]:  # these layers learn after that checkpoint
+    if any(name.startswith(late) for name in final):  # these layers learn after that checkpoint
         finished = checkpoint.read(run.model_file)[0] if checkpoint.peek(run.model_file) else {}
-        final |= {name: finished.get(name, final[name]) for name in added}
+        final |= {name: tensor for name, tensor in finished.items() if name.startswith(late)}
     if final.keys() != tensors.keys() or not all(torch.equal(final[name], tensors[name]) for name in final):
         return {}
     return run.training_record | ({} if file == best else {"results": {}})

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from medvid_standard._adapting.fitting import CHANGED_CLIPS, TURNED_CLIPS
 from medvid_standard._adapting.matching import TURNS
 from medvid_standard.layers._decoding.memory import FRAMES_PER_STEP
-from medvid_standard.layers._temporal_stage import CLIP_FRAMES
+from medvid_standard.layers._temporal_stage import CLIP_FRAMES, JUDGING_SHARE
 from medvid_standard.planning._workload import FRAME_S, Workload
 from medvid_standard.planning.rules import is_for_detail
 from medvid_standard.planning.survey import SCALING
@@ -144,7 +144,8 @@ class Schedule(Workload):
         if not self.has_temporal_stage:
             return StageBudget(0, 0, 0.0)
         encoding_s = self._encoder_s * max(0.0, 1 - self.data.labelled / self.data.mean_length)  # the rest is cached
-        clip_s = CLIP_FRAMES * (2 * self._costs["forward_s"] + self._costs["reading_s"] + encoding_s) / self.frames
+        frame_s = (self._costs["forward_s"] + self._costs["reading_s"] + encoding_s) / self.frames
+        clip_s = (1 + JUDGING_SHARE) * CLIP_FRAMES * frame_s
         step_s = _STAGE_STEP_S * self.machine.slowness
         steps, clips = self._allow("train.temporal_steps", step_s), self._allow("train.temporal_clips", clip_s)
         if isinstance(most := self.fixed.get("train.max_steps"), int) and "train.temporal_steps" not in self.fixed:

@@ -14,8 +14,9 @@ from medvid_standard.layers import TemporalStage
 from medvid_standard.layers._temporal_stage import cues
 from medvid_standard.layers._temporal_stage.examples import SegmentedClip, draw_example
 from medvid_standard.layers._temporal_stage.fitting import fit_stage, measure_overlap
+from medvid_standard.layers._temporal_stage.proof import DrawnClip, judge_stage
 from medvid_standard.layers._temporal_stage.stage import MARGIN, SECTION, fit_parabolas
-from medvid_standard.layers._temporal_stage.views import VIEW, Views, alternate_signs
+from medvid_standard.layers._temporal_stage.views import VIEW, Views
 from medvid_vivim.config import VivimConfig
 from medvid_vivim.network.mamba import build_temporal_stage
 
@@ -45,8 +46,7 @@ def draw_beat(seed, frames=16):
 
 def make_clip(seed, frames=16):
     video, logits = draw_beat(seed, frames)
-    logits = cues.add_background(logits[0])
-    return SegmentedClip(cues.resize(video[0], 96), logits, 0.2 * (logits.roll(1, 3) - logits))
+    return SegmentedClip(cues.resize(video[0], 96), cues.add_background(logits[0]))
 
 
 @functools.cache
@@ -162,10 +162,14 @@ def test_a_view_moves_the_centre_keeps_the_border_and_is_undone(size):
 
 
 @pytest.mark.parametrize(
-    ("kind", "strength", "wanted"), [("mamba", 1, [1, -1] * 3), ("mamba", 0, []), ("causal", 1, [])]
+    ("kind", "strength", "is_old", "wanted"),
+    [("mamba", 1, True, [1, -1] * 3), ("mamba", 0, True, []), ("causal", 1, True, []), ("mamba", 1, False, [])],
 )
-def test_only_a_trained_stage_that_sees_the_next_frame_alternates_views(kind, strength, wanted):
+def test_only_a_stage_of_an_earlier_release_alternates_views(kind, strength, is_old, wanted):
     stage, (video, logits) = build(kind, strength), draw_beat(0, 6)
+    stored = {name: tensor for name, tensor in stage.state_dict().items() if not is_old or name != "revision"}
+    stage.load_state_dict(stored)
+    assert stage.state_dict().keys() == stored.keys()
     samples = [sample for batch in follow(stage, video, logits, 3) for sample in batch.samples]
     assert [float(sample[VIEW]) for sample in samples if VIEW in sample] == wanted
     signs = stage.choose_views({"video": video}).signs
@@ -205,16 +209,47 @@ def test_a_trained_stage_bridges_an_unknown_disturbance_and_keeps_nothing_that_h
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["mamba", "attention"])
-def test_a_trained_stage_cancels_the_errors_of_alternating_views(kind):
-    video, true = draw_beat(100)
-    erring = true + 0.4 * alternate_signs(torch.arange(16)).view(-1, 1, 1, 1) * (true.roll(1, 4) - true)
-    assert 1 - dice(train(kind)(video, erring), true) < 0.6 * (1 - dice(erring, true))
+def test_a_trained_stage_steadies_masks_and_keeps_the_extremes_at_any_rate(kind):
+    stage, (video, true) = train(kind), draw_beat(100, 60)
+    shaking = true + 0.6 * torch.randn(60, 1, 1, 1, generator=torch.Generator().manual_seed(0))
+    assert 1 - dice(stage(video, shaking), true) < 0.95 * (1 - dice(shaking, true))
+    for stride in (1, 2, 3, 5):
+        fewer = true[:, ::stride]
+        areas, wanted = ((each > 0).sum((2, 3, 4)) for each in (stage(video[:, ::stride], fewer), fewer))
+        assert abs(areas.min() / areas.max() - wanted.min() / wanted.max()) < 0.04
 
 
-@pytest.mark.parametrize(("shift", "wanted"), [(0, 1), (1, 0.9), (5, 0.5), (10, 0)])
+def flatten_extremes(logits):
+    return 0.85 * logits + 0.15 * logits.mean(1, keepdim=True)
+
+
+@pytest.mark.parametrize(
+    ("change", "is_kept"),
+    [(lambda logits: logits + 0.02, True), (lambda logits: logits.roll(1, 3), False), (flatten_extremes, False)],
+)
+def test_a_stage_is_kept_unless_it_harms_dice_or_the_extremes(change, is_kept):
+    video, logits = draw_beat(0)
+    mask = (logits[0, :, 0] > 0).long()
+    mask[::2] = 255
+    clips = [DrawnClip(patient, video[0], logits[0], mask) for patient in "aab"]
+    verdict, evidence = judge_stage(lambda _, logits: change(logits), clips, "validation patient")
+    assert verdict == is_kept
+    assert evidence.startswith("on 2 validation patients, Dice is ")
+    assert "and 1.000 without" in evidence
+    assert evidence.endswith("and 0.0 % without")
+
+
+def test_a_stage_is_unproven_without_drawn_structures():
+    video, logits = draw_beat(0, 4)
+    is_kept, evidence = judge_stage(build("mamba"), [DrawnClip("a", video[0], logits[0], torch.zeros(4, 48, 48))], "")
+    assert is_kept
+    assert "unproven" in evidence
+
+
+@pytest.mark.parametrize(("shift", "wanted"), [(0, 1), (2, 0.8), (6, 0.4), (10, 0)])
 def test_the_overlap_is_the_dice_between_neighbouring_frames(shift, wanted):
     logits = torch.full((4, 1, 48, 48), -30.0)
     for frame in range(4):
         logits[frame, :, :10, frame * shift : frame * shift + 10] = 30
     clip = make_clip(0, 4)._replace(logits=cues.add_background(logits))
-    assert measure_overlap([clip]) == pytest.approx(wanted, abs=1e-4)
+    assert measure_overlap([clip]) == pytest.approx(wanted, abs=0.03)

@@ -64,25 +64,14 @@ def compare_frames(cues: Tensor) -> tuple[Tensor, Tensor]:
     return (both.reshape(-1, cues.shape[1], 6, GRID_SIDE, GRID_SIDE) + _FLOOR).log() + 2, foreground
 
 
-def describe_steps(cues: Tensor, distrust: Tensor, exists: Tensor) -> Tensor:
-    """Compare the masks of N frames with those of the previous frames, which come second among their D neighbours.
-
-    Args:
-        cues: as for `compare_frames`.
-        distrust: the negative logarithm of the probability that a neighbour is undisturbed, [N,D,12,12].
-        exists: 0 for the neighbours beyond the video, and 1 for the others, [N,D,1,1,1].
-
-    Returns:
-        The area in which both masks differ, and the sum of their areas, [N,2]. Disturbed frames hardly count.
-    """
-    masks = (8 * cues[:, :2, 2:]).softmax(2)[:, :, 1:]  # sharpened, since the haze of an unsure network never moves
-    own, previous = masks.unbind(1)
-    areas = torch.stack([(own - previous).abs().sum((1, 2, 3)), (own + previous).sum((1, 2, 3)) + 1], 1)
-    trust = (-distrust[:, :2].mean((2, 3)).sum(1, keepdim=True)).exp() + 1e-3
-    return areas * trust * (exists[:, 0] * exists[:, 1]).view(-1, 1)
+def describe_steps(masks: Tensor, previous: Tensor) -> Tensor:
+    """Return the area in which two `describe_masks` [N,K,24,24] differ, and the sum of their areas, [N,2]."""
+    # They are sharpened, since the haze of an unsure network never moves.
+    masks, previous = ((8 * each).softmax(1)[:, 1:] for each in (masks, previous))
+    return torch.stack([(masks - previous).abs().sum((1, 2, 3)), (masks + previous).sum((1, 2, 3)) + 1], 1)
 
 
 def pool_overlap(steps: Tensor) -> Tensor:
-    """Return the soft Dice [N] of consecutive masks near each frame, given its neighbours' `describe_steps` [N,D,2]."""
-    difference, area = steps.sum(1).unbind(1)
+    """Return the soft Dice [...] of consecutive masks, over several `describe_steps` [...,D,2]."""
+    difference, area = steps.sum(-2).unbind(-1)
     return 1 - difference / area.clamp(min=1e-4)

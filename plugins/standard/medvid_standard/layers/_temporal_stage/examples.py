@@ -17,7 +17,6 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from medvid_standard.layers._temporal_stage.cues import MASK_SIDE, PICTURE_SIDE, resize
-from medvid_standard.layers._temporal_stage.views import alternate_signs
 
 Random = np.random.Generator
 
@@ -27,9 +26,6 @@ _DISTURBED_SHARE, _DOUBLE_SPEED_SHARE, _CUT_SHARE, _LEAVING_SHARE = 0.8, 0.2, 0.
 _UNSTEADY_SHARE = 0.1
 """The share with unsteady masks. A network is steadier on its training videos than it will be on others."""
 
-_VIEW_ERROR_GAIN = 1.5
-"""For the same reason, the difference between the views is enlarged by this factor."""
-
 _LONGEST_DISTURBANCE = 5
 
 
@@ -38,13 +34,11 @@ class SegmentedClip(NamedTuple):
 
     Attributes:
         pictures: grey, from 0 to 1, [T,1,96,96].
-        logits: the mean over the two views, [T,K,48,48].
-        view_error: what the first view adds to these logits, and the second takes away.
+        logits: with a channel for the background, [T,K,48,48].
     """
 
     pictures: Tensor
     logits: Tensor
-    view_error: Tensor
 
 
 def draw_example(clips: Sequence[SegmentedClip], random: Random) -> tuple[SegmentedClip, SegmentedClip]:
@@ -59,9 +53,7 @@ def draw_example(clips: Sequence[SegmentedClip], random: Random) -> tuple[Segmen
         clean = _remove_structures(clean, moment, random)
     if random.random() < 0.5:
         clean = SegmentedClip(*(each.flip(0) for each in clean))
-    signs = alternate_signs(torch.arange(len(clean.logits)) + int(random.integers(2))).view(-1, 1, 1, 1)
-    shown = clean._replace(logits=clean.logits + _VIEW_ERROR_GAIN * signs * clean.view_error)
-    shown = _shake_masks(shown, random) if random.random() < _UNSTEADY_SHARE else shown
+    shown = _shake_masks(clean, random) if random.random() < _UNSTEADY_SHARE else clean
     return clean, _disturb(shown, random) if random.random() < _DISTURBED_SHARE else shown
 
 
@@ -69,9 +61,9 @@ def _vary(clip: SegmentedClip, random: Random) -> SegmentedClip:
     """Change the speed, the orientation and the exposure of a clip."""
     stride = 2 if random.random() < _DOUBLE_SPEED_SHARE and len(clip.pictures) > 4 else 1
     turns, flips = int(random.integers(4)), [3] * int(random.integers(2))
-    pictures, *masks = (each[::stride].rot90(turns, (2, 3)).flip(flips).contiguous() for each in clip)
+    pictures, logits = (each[::stride].rot90(turns, (2, 3)).flip(flips).contiguous() for each in clip)
     gamma, gain = np.exp(random.uniform((-0.4, -1.0), (0.4, 0.4))).tolist()
-    return SegmentedClip((gain * pictures**gamma).clamp(max=1), *masks)
+    return SegmentedClip((gain * pictures**gamma).clamp(max=1), logits)
 
 
 def _remove_structures(clip: SegmentedClip, moment: int, random: Random) -> SegmentedClip:

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import copy
 import itertools
-from collections.abc import Iterator, Sequence
+import math
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
@@ -18,13 +19,13 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from medvid_core.data import Batch, Case, collate, list_labelled_frames, to_device
+from medvid_core.data import Case, collate, list_labelled_frames, to_device
 from medvid_core.errors import DataError
 from medvid_core.runtime import Progress
 from medvid_core.training import Session
-from medvid_standard.layers._temporal_stage import CLIP_FRAMES, LEAST_FRAMES, cues
+from medvid_standard.layers._temporal_stage import CLIP_FRAMES, JUDGING_SHARE, LEAST_FRAMES, cues
 from medvid_standard.layers._temporal_stage.examples import Random, SegmentedClip, draw_example
-from medvid_standard.layers._temporal_stage.views import VIEW
+from medvid_standard.layers._temporal_stage.proof import DrawnClip, judge_stage
 
 _USUAL_STEPS, _WARM_UP_STEPS, _LEARNING_RATE = 600, 20, 6e-3
 
@@ -47,22 +48,57 @@ def fit_after_training(stage: Any, session: Session) -> None:
         return
     fitted = copy.deepcopy(stage).cpu().float()  # it is too small to keep a GPU busy
     if session.run.main:
-        spec, random = session.info.clip, np.random.default_rng(session.config.seed)
-        fitted.normalisation.copy_(torch.tensor([spec.mean, spec.std]).mean(1))
-        clips = list(_segment_clips(fitted, session, min(steps, session.config.train.temporal_clips), random))
-        if not clips:
-            outcome = "stays as the initial weights have it" if stage.strength else "stays off"
-            session.note(f"the temporal stage {outcome}: its training needs videos of at least {LEAST_FRAMES} frames")
-        elif (overlap := measure_overlap(clips)) < LEAST_OVERLAP:
-            nn.init.zeros_(fitted.strength)
-            session.note(
-                "the temporal stage stays off, because the structures jump: the masks of neighbouring frames have a "
-                f"Dice of only {overlap:.2f}. Each frame is segmented alone"
-            )
-        else:
-            fit_stage(fitted, clips, steps, random, session.progress)
+        session.note(f"the temporal stage {_fit_and_judge(fitted, session, steps)}")
     with session.stop.waiting():
         stage.load_state_dict(session.accelerator.gather_objects(fitted.state_dict())[0])
+
+
+def _fit_and_judge(stage: Any, session: Session, steps: int) -> str:
+    """Train the stage, and turn it off again if it does harm. Return in words what has become of it."""
+    spec, random = session.info.clip, np.random.default_rng(session.config.seed)
+    count = min(steps, session.config.train.temporal_clips)
+    learning, judging, kind = _divide_videos(session, random)
+    stage.normalisation.copy_(torch.tensor([spec.mean, spec.std]).mean(1))
+    clips = [
+        SegmentedClip(stage.extract_pictures(clip.video), cues.resize(cues.add_background(clip.logits), cues.MASK_SIDE))
+        for clip in _segment_clips(session, _choose_clips(learning, count, random), "clips for the temporal stage")
+    ]
+    if not clips:
+        outcome = "stays as the initial weights have it" if stage.strength else "stays off"
+        return f"{outcome}: its training needs videos of at least {LEAST_FRAMES} frames"
+    if (overlap := measure_overlap(clips)) < LEAST_OVERLAP:
+        nn.init.zeros_(stage.strength)
+        return (
+            "stays off, because the structures jump: the masks of neighbouring frames have a Dice of only "
+            f"{overlap:.2f}. Each frame is segmented alone"
+        )
+    trials = _choose_clips(judging, math.ceil(JUDGING_SHARE * count), random)
+    fit_stage(stage, clips, steps, random, session.progress)
+    is_kept, evidence = judge_stage(stage, _segment_clips(session, trials, "judging the temporal stage"), kind)
+    nn.init.constant_(stage.strength, is_kept)
+    return f"is kept: {evidence}" if is_kept else f"is dropped, so each frame is segmented alone: {evidence}"
+
+
+def _divide_videos(session: Session, random: Random) -> tuple[list[Case], list[Case], str]:
+    """Return the videos that the stage learns from, those that judge it, and what to call a patient of the latter.
+
+    Without validation patients, a quarter of the training patients judge. The network has learnt their masks, which
+    favours single frames. A single patient serves both purposes, since the stage itself learns from no labels.
+    """
+    numbers = sorted({item.case for item in session.items})
+    training = _select_usable(session.training_cases[number] for number in numbers)
+    if validation := _select_usable(video.drop_model_labels() for video in session.data.splits["val"]):
+        return training, validation, "validation patient"
+    drawn = _select_usable(video.drop_model_labels() for video in training)
+    patients = sorted({video.group_id for video in drawn})
+    left_out = {patients[number] for number in random.permutation(len(patients))[::4]}
+    if others := [video for video in training if video.group_id not in left_out]:
+        return others, [video for video in drawn if video.group_id in left_out], "left-out training patient"
+    return training, drawn, "training patient"
+
+
+def _select_usable(videos: Iterable[Case]) -> list[Case]:
+    return [video for video in videos if video.frames >= LEAST_FRAMES and video.mask_count]
 
 
 def _choose_clips(videos: Sequence[Case], count: int, random: Random) -> list[tuple[Case, range]]:
@@ -76,34 +112,24 @@ def _choose_clips(videos: Sequence[Case], count: int, random: Random) -> list[tu
 
 
 @torch.no_grad()
-def _segment_clips(stage: Any, session: Session, count: int, random: Random) -> Iterator[SegmentedClip]:
-    """Yield clips of the training videos with the network's masks for each frame alone, in the stage's views."""
-    videos = [session.training_cases[number] for number in sorted({item.case for item in session.items})]
-    videos = [video for video in videos if video.frames >= LEAST_FRAMES and video.mask_count]
+def _segment_clips(session: Session, clips: Sequence[tuple[Case, range]], title: str) -> Iterator[DrawnClip]:
+    """Yield clips with the network's masks for each frame alone."""
     network, windows, output = session.network, session.scorer.windows, session.scorer.masks
     assert output is not None
     single_frames = replace(windows.clips, config=replace(windows.clip, frames=1, overlap=0)).adapt_to(network)
-
-    def segment(batch: Batch, sign: float) -> Tensor:
-        shown = to_device({**batch, VIEW: torch.full(batch["frame_real"].shape, float(sign))}, windows.device)
-        return cues.resize(cues.add_background(network(shown)[output.name][:, 0].float().cpu()), cues.MASK_SIDE)
-
-    for video, frames in session.progress.track(_choose_clips(videos, count, random), "clips for the temporal stage"):
-        pictures, logits = [], []
+    for video, frames in session.progress.track(clips, title):
         with suppress(DataError):  # the other clips are enough
-            for _, samples in replace(windows, clips=single_frames, only=tuple(frames)).batches(video):
-                batch = collate(samples)
-                pictures.append(stage.extract_pictures(batch["video"][:, 0]))
-                logits.append(torch.stack([segment(batch, sign) for sign in ((0,) if stage.causal else (1, -1))]))
-            in_views = torch.cat(logits, 1)
-            yield SegmentedClip(torch.cat(pictures), in_views.mean(0), in_views[0] - in_views.mean(0))
+            samples = [single_frames.read(video, np.array([frame]), np.array([True])) for frame in frames]
+            batches = (collate(samples[n : n + windows.batch_size]) for n in range(0, len(frames), windows.batch_size))
+            logits = torch.cat([network(to_device(batch, windows.device))[output.name][:, 0] for batch in batches])
+            pixels, mask = (torch.cat([sample[name] for sample in samples]) for name in ("video", "mask"))
+            yield DrawnClip(video.group_id, pixels, logits.float().cpu(), mask)
 
 
 def measure_overlap(clips: Sequence[SegmentedClip]) -> float:
-    """Return the soft Dice between the masks of neighbouring frames, over all clips and classes."""
-    masks = [clip.logits.softmax(1)[:, 1:] for clip in clips]
-    difference = sum(float(each.diff(dim=0).abs().sum()) for each in masks)
-    return 1 - difference / max(1.0, sum(float((each[1:] + each[:-1]).sum()) for each in masks))
+    """Return the overlap of consecutive masks over all clips, as the stage measures it around each frame."""
+    masks = [cues.describe_masks(clip.logits) for clip in clips]
+    return float(cues.pool_overlap(torch.cat([cues.describe_steps(each[1:], each[:-1]) for each in masks])))
 
 
 @torch.enable_grad()
@@ -112,6 +138,7 @@ def fit_stage(stage: Any, clips: Sequence[SegmentedClip], steps: int, random: Ra
     from medvid.training import Muon  # predicting needs nothing of the program
 
     nn.init.zeros_(stage.strength)
+    stage.revision = torch.ones(())
     optimizer = Muon([{"params": list(stage.parameters()), "weight_decay": 0.0}], _LEARNING_RATE, (0.9, 0.99), 0.9)
     for step in progress.track(range(steps), "temporal stage"):
         optimizer.param_groups[0]["lr"] = _LEARNING_RATE * min((step + 1) / _WARM_UP_STEPS, 1 - step / steps)

@@ -34,8 +34,11 @@ _RIDGE = 0.02
 _OVERSHOOT = 0.5
 """The overshoot of `fit_parabolas`. A network is least sure at the extremes of a movement, so these get outvoted."""
 
+_STEADY_OVERLAP = 0.88
+"""An undisturbed frame needs this instead of `LEAST_OVERLAP`: it has less to gain, and a fast movement is flattened."""
+
 _FADE = 0.04
-"""The stage fades out over this range of Dice around `LEAST_OVERLAP`, so that rounding cannot switch it."""
+"""The stage fades out over this range of Dice around the overlap that is needed, so that rounding cannot switch it."""
 
 _HIDDEN = 12
 
@@ -65,11 +68,10 @@ class TemporalStage(nn.Module):
     A mixer follows each place of the pictures through time. From its features, the stage decides which frames are
     disturbed, and how much each neighbour of a frame counts. A parabola through the neighbours' logits, fitted with
     these weights, gives the frame's new logits. Unlike an average, it does not flatten the extremes of a movement.
-    Where the masks of undisturbed frames jump, these lie too far apart, and nothing is blended.
+    Where masks move far from frame to frame, only disturbed frames are corrected. Where they jump, none is.
 
     Make it the attribute ``temporal_stage`` of a network, and list ``temporal_stage.*`` under the model's
-    ``unused_parameters``. It trains itself once the rest of the network is trained. For better masks at no cost, let
-    the network bend its input into the views of `choose_views`, and unbend its logits.
+    ``unused_parameters``. It trains itself once the rest of the network is trained, and stays on if it does no harm.
 
     Args:
         mixer: maps tokens [B,T,`WIDTH`], and which of them are no padding [B,T], to tokens. It should forget within
@@ -79,6 +81,7 @@ class TemporalStage(nn.Module):
 
     WIDTH = 24
     normalisation: Tensor
+    revision: Tensor | None
     times: Tensor
 
     def __init__(self, mixer: nn.Module, causal: bool = False) -> None:
@@ -87,6 +90,7 @@ class TemporalStage(nn.Module):
         self.offsets = (0, *(-each for each in DISTANCES), *(() if causal else DISTANCES))
         width, count = self.WIDTH, len(self.offsets)
         self.register_buffer("normalisation", torch.tensor([0.45, 0.225]))  # the video's mean and std; fitting sets it
+        self.register_buffer("revision", torch.ones(()))  # None with the weights of release 0.5.0, which lack it
         self.register_buffer("times", torch.tensor(self.offsets).float().view(-1, 1, 1), persistent=False)
         self.embed_picture = nn.Conv2d(2, 16, 4, stride=2, padding=1)
         self.embed_changes = nn.Conv2d(4 * count, 16, 1)
@@ -102,15 +106,20 @@ class TemporalStage(nn.Module):
         self.strength = nn.Parameter(torch.zeros(1))  # fitting sets it to 1
         nn.init.zeros_(self.score.weight)
 
+    def _load_from_state_dict(self, state_dict: dict[str, Any], prefix: str, *args: Any, **kwargs: Any) -> None:
+        if prefix + "strength" in state_dict:
+            self.revision = self.times.new_ones(()) if prefix + "revision" in state_dict else None
+        super()._load_from_state_dict(state_dict, prefix, *args, **kwargs)
+
     def choose_views(self, batch: Mapping[str, Any]) -> Views:
         """Return the views in which the network should segment the B*T frames of a batch.
 
-        A causal stage leaves frames as they are: without the next frame, it cannot cancel the errors of the views.
+        Frames stay as they are, unless the stage was trained by release 0.5.0 and is not causal.
         """
         clips, frames = batch["video"].shape[:2]
         if VIEW in batch:
             return Views(batch[VIEW].flatten())
-        if self.training or self.causal or frames == 1:
+        if self.revision is not None or self.training or self.causal or frames == 1:
             return Views()
         numbers = torch.arange(frames, device=self.strength.device)
         has_neighbours = numbers.float().amax(0).clamp(max=1)  # an exported graph also comes here for a single frame
@@ -179,8 +188,13 @@ class TemporalStage(nn.Module):
         overshoot = _OVERSHOOT * self.strength.detach()  # there is none in fitting, which would learn to undo it
         shares = fit_parabolas(scores.softmax(1), self.times, overshoot)
 
-        overlap = cues.pool_overlap(gather("steps", cues.describe_steps(neighbours, distrust.detach(), exists)))
-        jumps = (0.5 + (LEAST_OVERLAP - overlap) / _FADE).clamp(0, 1) * self.strength.detach()
+        trust, previous_trust = (-distrust.detach()[:, :2].mean((2, 3))).exp().unbind(1)
+        weights = (trust * previous_trust + 1e-3) * (exists[:, 0] * exists[:, 1]).flatten()  # little, if disturbed
+        steps = cues.describe_steps(neighbours[:, 0, 2:], neighbours[:, 1, 2:])
+        overlap = cues.pool_overlap(gather("steps", weights[:, None] * steps))
+        steady = LEAST_OVERLAP if self.revision is None else _STEADY_OVERLAP  # bent frames need to be blended
+        needed = LEAST_OVERLAP + (steady - LEAST_OVERLAP) * trust
+        jumps = (0.5 + (needed - overlap) / _FADE).clamp(0, 1) * self.strength.detach()
         return shares * (1 - jumps).view(-1, 1, 1, 1), doubt
 
     def _encode(self, looks: Tensor, changes: Tensor, foreground: Tensor) -> Tensor:
@@ -208,7 +222,7 @@ class TemporalStage(nn.Module):
             segment: runs the network over such windows.
             output: the name of its masks.
         """
-        if not self.strength:  # it is not trained yet
+        if not self.strength:  # it is not trained yet, or was dropped
             yield from segment(frames)
         elif self.causal:
             state: StageState = {}
@@ -216,7 +230,8 @@ class TemporalStage(nn.Module):
                 video, logits = self._unpack(batch, output)
                 yield replace(batch, outputs={output: self(video[None], logits[None], state=state).transpose(0, 1)})
         else:
-            for section, with_margins in _cut_into_sections(segment(map(_assign_views, frames))):
+            frames = map(_assign_views, frames) if self.revision is None else frames
+            for section, with_margins in _cut_into_sections(segment(frames)):
                 yield from self._correct_section(section, with_margins, output)
 
     def _unpack(self, batch: WindowBatch, output: str) -> tuple[Tensor, Tensor]:
@@ -241,7 +256,7 @@ class TemporalStage(nn.Module):
             yield replace(batch, outputs={output: blended[:, None]})
 
     def after_training(self, session: Session) -> None:
-        """Train the stage on the masks that the finished network gives for the training videos."""
+        """Train the stage on the masks that the finished network gives, and keep it if it does no harm."""
         fit_after_training(self, session)
 
 

@@ -1,7 +1,6 @@
 """Show the network even and odd frames in two views, which are bent in opposite directions.
 
-The network errs differently in each view. When the stage then blends neighbouring frames, it gains what test-time
-augmentation would, although each frame is segmented only once.
+Only the stages of release 0.5.0 do this: they have learnt to cancel the errors that the network makes in each view.
 """
 
 from __future__ import annotations
