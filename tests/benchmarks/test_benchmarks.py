@@ -24,7 +24,10 @@ def benchmark_named(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("subject", "rival"), [("scan", "step by step"), ("vivim", "as published")])
+@pytest.mark.parametrize(
+    ("subject", "rival"),
+    [("scan", "step by step"), pytest.param("vivim", "as published", marks=pytest.mark.exhaustive)],
+)
 def test_outputs_and_gradients_equal_those_of_the_plain_form(benchmark_named, capsys, subject, rival):
     assert benchmark_named("scan").main([subject, "--quick"]) == 0
     rows = [line for line in capsys.readouterr().out.splitlines() if f"| {rival} |" in line]
@@ -111,6 +114,7 @@ def test_operations_of_attention_and_grouped_convolutions(benchmark_named):
     assert operations(lambda: attention(x, x, x).sum().backward()) == 3 * 2 * 2 * x.numel() * 6
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_reading(benchmark_named, tmp_path, capsys):
     reading = benchmark_named("reading")

@@ -18,6 +18,7 @@ def patients(monkeypatch):
     return importlib.import_module("patients")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_runs(patients, capsys):
     assert patients.main(["--quick", "--processes", "1"]) == 0

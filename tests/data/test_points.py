@@ -145,6 +145,7 @@ def test_a_point_with_another_name_is_refused(folder):
         index(folder, ManifestConfig(points=("apex", "base")))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_landmarks_of_the_phantom_lie_on_the_outline_of_the_ventricle():
     """The apex at its top; the hinges of the valve at the ends of its lower border."""

@@ -28,6 +28,9 @@ from medvid_core.specs import ClipSpec, OutputSpec
 
 FRAMES, WINDOW, SIDE = 12, 4, 16
 PATTERNS = {"first": (0,), "last": (11,), "both ends": (0, 11), "every fourth": (0, 4, 8), "stretch": (0, 1)}
+TRAINED_PATTERNS = [
+    name if name in ("first", "both ends") else pytest.param(name, marks=pytest.mark.exhaustive) for name in PATTERNS
+]
 OUTPUTS = {
     "masks": OutputSpec(name="mask", task="segmentation", classes=("square",)),
     "points": OutputSpec(name="centre", task="points", classes=("centre",)),
@@ -115,7 +118,7 @@ def train(kind, labelled, **settings):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", OUTPUTS)
-@pytest.mark.parametrize("pattern", PATTERNS)
+@pytest.mark.parametrize("pattern", TRAINED_PATTERNS)
 def test_every_frame_is_right_wherever_the_labels_lay(kind, pattern):
     right, disagreement = train(kind, PATTERNS[pattern], balance_positions=True)
     assert right == 1
@@ -124,7 +127,7 @@ def test_every_frame_is_right_wherever_the_labels_lay(kind, pattern):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", OUTPUTS)
-@pytest.mark.parametrize("pattern", PATTERNS)
+@pytest.mark.parametrize("pattern", TRAINED_PATTERNS)
 def test_shifted_windows_catch_a_model_that_has_learnt_only_some_positions(kind, pattern):
     right, disagreement = train(kind, PATTERNS[pattern], sampling="all")
     assert right < 0.9

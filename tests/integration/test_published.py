@@ -33,7 +33,11 @@ def plan(model, output, *words):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "output", "weights"),
-    [("vivim", MASK, "segformer-b3"), ("medivista-sam", MASK, "sam-vit-base"), ("two-stream", LABEL, "resnet50")],
+    [
+        ("vivim", MASK, "segformer-b3"),
+        pytest.param("medivista-sam", MASK, "sam-vit-base", marks=pytest.mark.exhaustive),
+        pytest.param("two-stream", LABEL, "resnet50", marks=pytest.mark.exhaustive),
+    ],
 )
 def test_the_command_that_a_variant_names_plans_the_published_network(model, output, weights):
     variant = plan(model, output)[1]
@@ -53,8 +57,8 @@ def test_the_preset_full_is_no_variant(model, output):
     ("model", "output", "key"),
     [
         ("vivim", MASK, "model.standardise"),
-        ("unet", MASK, "model.local_contrast"),
-        ("medivista-sam", MASK, "model.pixel_attention"),
+        pytest.param("unet", MASK, "model.local_contrast", marks=pytest.mark.exhaustive),
+        pytest.param("medivista-sam", MASK, "model.pixel_attention", marks=pytest.mark.exhaustive),
         ("cnn-mamba", LABEL, "model.linear_probe"),
     ],
 )

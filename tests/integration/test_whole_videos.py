@@ -28,7 +28,7 @@ NETWORKS = {
 }
 
 
-@pytest.mark.parametrize("model", NETWORKS)
+@pytest.mark.parametrize("model", ["vivim", pytest.param("medivista-sam", marks=pytest.mark.exhaustive)])
 def test_a_run_that_is_stopped_in_its_stage_resumes_to_the_bit(model, vtus, tmp_path):
     data, settings = vtus(), f"{SHORT} {NETWORKS[model]} evaluate.frames_alone=1".split()
     whole = api.train(model, data, settings, out=tmp_path / "whole")

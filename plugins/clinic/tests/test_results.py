@@ -630,7 +630,7 @@ def check_all(files, unet, tmp_path, format):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("format", ["dicom", "dicom-labelmap"])
+@pytest.mark.parametrize("format", ["dicom", pytest.param("dicom-labelmap", marks=pytest.mark.exhaustive)])
 def test_the_synthetic_export(hospital, unet, tmp_path, format):
     rows = csv.DictReader((hospital / "truth.csv").read_text("utf-8").splitlines())
     files = [hospital / "export" / row["file"] for row in rows if row["use"] == "yes"]

@@ -438,7 +438,7 @@ def test_grades_start_in_order():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["cnn-mamba", "cnn-transformer"])
+@pytest.mark.parametrize("name", ["cnn-mamba", pytest.param("cnn-transformer", marks=pytest.mark.exhaustive)])
 def test_heads_learn_eight_clips(name):
     model = ALL[name]()
     model.register_forward_hook(Outputs(name, TASKS))

@@ -45,7 +45,7 @@ def read_weights(run):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("stride", [1, 2])
+@pytest.mark.parametrize("stride", [pytest.param(1, marks=pytest.mark.exhaustive), 2])
 def test_frames_are_encoded_once_and_answers_keep_the_seconds(medvid, operations, tmp_path, monkeypatch, stride):
     encoded, forward = [], FrameEncoder.forward
     monkeypatch.setattr(FrameEncoder, "forward", lambda self, x: encoded.append(x.shape[1]) or forward(self, x))

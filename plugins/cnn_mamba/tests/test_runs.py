@@ -112,7 +112,8 @@ SLOW = ("ejection_fraction", "arrhythmia")
 
 
 @pytest.fixture(
-    scope="module", params=[pytest.param(q, marks=pytest.mark.slow if q in SLOW else ()) for q in QUESTIONS]
+    scope="module",
+    params=[pytest.param(q, marks=(pytest.mark.slow, pytest.mark.exhaustive) if q in SLOW else ()) for q in QUESTIONS],
 )
 def asked(request, tmp_path_factory):
     """A question and the run that was trained to answer it."""

@@ -48,7 +48,7 @@ def slow(*values):
     ("function", "part", "scans"),
     [
         (lambda mixer, x: mixer(x, x.shape[1] // 4), lambda: SpatioTemporalMixer(8, scan_backend="reference"), 1),
-        slow(lambda mixer, x: mixer(x), lambda: MambaMixer(8), 1),
+        pytest.param(lambda mixer, x: mixer(x), lambda: MambaMixer(8), 1, marks=pytest.mark.exhaustive),
         slow(padded, lambda: BidirectionalMixer(8, scan_backend="torch"), 1),
         slow(bare, lambda: None, 1),
         slow(on_grid, lambda: nn.Conv3d(8, 8, 3, groups=8), 0),

@@ -163,7 +163,7 @@ def test_models_without_prompts_refuse_them(video, tmp_path, capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["point", "box", "mask"])
+@pytest.mark.parametrize("kind", ["point", pytest.param("box", marks=pytest.mark.exhaustive), "mask"])
 def test_annotations_point_and_their_frame_is_not_scored(kind, tmp_path):
     out = tmp_path / "run"
     run("--model", "sam2-video", *TINY, f"evaluate.prompt={kind}", "train.max_steps=0", "--out", out)

@@ -140,7 +140,9 @@ kinds = pytest.mark.parametrize("kind", PROMPTS)
 
 @pytest.mark.slow
 @kinds
-@pytest.mark.parametrize("frame", [0, 2, 5])
+@pytest.mark.parametrize(
+    "frame", [pytest.param(0, marks=pytest.mark.exhaustive), 2, pytest.param(5, marks=pytest.mark.exhaustive)]
+)
 def test_equals_the_library_by_hand(one, kind, frame):
     """Prompted on the first, a middle and the last frame: forwards and backwards."""
     ours, theirs = PROMPTS[kind]

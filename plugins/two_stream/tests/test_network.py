@@ -82,7 +82,9 @@ NETWORKS = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("frames", [1, 2, 5])
+@pytest.mark.parametrize(
+    "frames", [1, pytest.param(2, marks=pytest.mark.exhaustive), pytest.param(5, marks=pytest.mark.exhaustive)]
+)
 @pytest.mark.parametrize("name", NETWORKS)
 @torch.no_grad()
 def test_any_number_of_frames(name, frames):

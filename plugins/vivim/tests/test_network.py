@@ -59,7 +59,14 @@ def test_edge_output_and_grey_video():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("variant", ["mit_b0", "mit_b3", "mit_b5"])
+@pytest.mark.parametrize(
+    "variant",
+    [
+        "mit_b3",
+        pytest.param("mit_b0", marks=pytest.mark.exhaustive),
+        pytest.param("mit_b5", marks=pytest.mark.exhaustive),
+    ],
+)
 def test_meta_device_and_sizes_of_the_variants(variant):
     with torch.device("meta"):
         model = build(VivimConfig(variant=variant), output())

@@ -220,7 +220,11 @@ def test_times_keep_their_fractions_of_a_second(apple):
     ("model", "settings"),
     [
         ("vivim", ("dataset.cases=4", "dataset.frames=5", "dataset.size=[40,40]")),
-        ("cnn-gru", ("dataset.patients=6", "dataset.frames=12", "dataset.size=[48,48]", "model.time_gaps=true")),
+        pytest.param(
+            "cnn-gru",
+            ("dataset.patients=6", "dataset.frames=12", "dataset.size=[48,48]", "model.time_gaps=true"),
+            marks=pytest.mark.exhaustive,
+        ),
     ],
 )
 def test_training_evaluating_and_predicting(medvid, apple, tmp_path, model, settings):

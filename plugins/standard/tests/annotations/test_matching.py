@@ -27,7 +27,9 @@ LAYOUTS = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize(
+    "seed", [0, pytest.param(1, marks=pytest.mark.exhaustive), pytest.param(2, marks=pytest.mark.exhaustive)]
+)
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("tool", ["coco", "cvat", "labelme", "label_studio"])
 def test_random_drawings_come_back_on_their_frames_and_classes(exports, tmp_path, tool, layout, seed):

@@ -241,7 +241,11 @@ def as_stack(root, rng, drawn):
     return f"a.mkv,{name}", (0,)
 
 
-@pytest.mark.parametrize("seeds", [range(6), pytest.param(range(6, 60), marks=pytest.mark.slow)], ids=["few", "more"])
+@pytest.mark.parametrize(
+    "seeds",
+    [range(6), pytest.param(range(6, 60), marks=[pytest.mark.slow, pytest.mark.exhaustive])],
+    ids=["few", "more"],
+)
 @pytest.mark.parametrize("write", [as_segmentation, as_volume, as_phases, as_dicom_images, as_images, as_stack])
 def test_each_frame_gets_its_own_mask(tmp_path, write, seeds):
     for seed in seeds:

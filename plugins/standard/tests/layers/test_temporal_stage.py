@@ -190,7 +190,7 @@ def test_examples_leave_their_clips_alone_and_keep_half_of_the_frames_clean(fram
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", ["mamba", "causal", pytest.param("attention", marks=pytest.mark.exhaustive)])
 def test_a_trained_stage_bridges_an_unknown_disturbance_and_keeps_nothing_that_has_left(kind):
     stage, (video, true) = train(kind), draw_beat(100)
     assert dice(stage(video, true), true) > 0.98
@@ -208,7 +208,7 @@ def test_a_trained_stage_bridges_an_unknown_disturbance_and_keeps_nothing_that_h
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["mamba", "attention"])
+@pytest.mark.parametrize("kind", ["mamba", pytest.param("attention", marks=pytest.mark.exhaustive)])
 def test_a_trained_stage_steadies_masks_and_keeps_the_extremes_at_any_rate(kind):
     stage, (video, true) = train(kind), draw_beat(100, 60)
     shaking = true + 0.6 * torch.randn(60, 1, 1, 1, generator=torch.Generator().manual_seed(0))

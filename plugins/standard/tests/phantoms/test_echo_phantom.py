@@ -158,6 +158,7 @@ def test_healthy_myocardium_thickens_in_systole():
     assert (mask[case.es_frame, row] == 2).sum() > 1.15 * (mask[case.ed_frame, row] == 2).sum()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("vendor", VENDORS)
 def test_black_outside_the_sector_and_the_heart_lies_inside(vendor):

@@ -117,6 +117,7 @@ def test_a_planted_foot_does_not_slide_in_the_picture():
                     assert np.ptp(found[f"{side}_ball"][here, 0]) < 1.0
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_the_mask_is_where_the_patient_differs_from_the_room():
     walk = replace(one(assistants=1.0), noise=0.0)

@@ -186,6 +186,7 @@ def test_a_shuffled_order_is_no_beat_at_any_speed_from_any_start(frames, seed):
         assert kept <= max(2, frames // 4)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_order_is_at_chance_without_time_and_above_with_it():
     made = cases("order", 40, size=SMALL, ejection_fraction=(50.0, 70.0))
@@ -203,6 +204,7 @@ def test_order_is_at_chance_without_time_and_above_with_it():
 # Ejection fraction
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_the_ejection_fraction_is_read_off_motion_not_off_frames():
     made = cases("ejection_fraction", 100, size=SMALL)

@@ -34,6 +34,7 @@ def test_what_stands_still_is_as_wide_and_thick_as_the_others_are_on_average():
     assert abs(np.mean(ratios)) < 0.05 < np.std(ratios)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_the_masks_name_the_segment():
     index = open_dataset("segment-phantom", cases=12, frames=12, size=(64, 64), hidden=0.25)
