@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import copy
 import dataclasses
+import functools
 import math
 import typing
 from collections.abc import Mapping
@@ -17,6 +19,12 @@ from medvid_core.errors import ConfigError, PluginError
 from medvid_core.specs import Settings, resolve
 
 C = TypeVar("C")
+
+
+@functools.cache
+def _build_schema(config_class: type) -> Any:
+    """Return OmegaConf's node for a section. Callers change a copy, which takes a quarter of the time to make."""
+    return OmegaConf.structured(config_class)
 
 
 def _checked(node: Any, key: str, value: Any) -> Any:
@@ -49,7 +57,8 @@ def typed_section(config_class: type[C], section: str, values: Mapping[str, tupl
         raise PluginError(f"Every setting needs a default, and {', '.join(needed)} of {where} has none.")
     if not values:
         return config_class()
-    types, node = typing.get_type_hints(config_class), OmegaConf.structured(config_class)
+    types = typing.get_type_hints(config_class)
+    node = copy.deepcopy(_build_schema(typing.cast("type", config_class)))
     OmegaConf.set_readonly(node, False)
     arguments: dict[str, Any] = {}
     for key, (value, origin) in values.items():

@@ -46,6 +46,7 @@ _LONG_VIDEO = 1000
 _TIME_LAPSE, _REPORT_TIME_LAPSE = 500, 90  # frames
 _TIMELINE_VIDEO_SIDE = 256  # pixels: four such videos fit into a report
 _STILL_SIDE, _STILL_LONGEST = 200, 320  # pixels
+_PNG_LEVEL = 3  # over twice as fast as the default, for files that are a tenth larger
 
 
 @dataclass(frozen=True)
@@ -147,7 +148,7 @@ def _write_overlay(
             if frame.number in picks:
                 stills.append(draw_still(frame, colours, case.shown_aspect, phases.get(frame.number, "")))
                 drawn_pixels[frame.number] = -1 if frame.truth is None else int(np.count_nonzero(frame.truth))
-    strip(stills).save(still)
+    strip(stills).save(still, compress_level=_PNG_LEVEL)
     poster = next(iter(phases), max(drawn_pixels, key=drawn_pixels.__getitem__))
     entry = _entry(case, video, still, shown, writer.fps)
     return {**entry, "shows": "masks", "poster": poster - shown.start, "phase": phases.get(poster, "")}
@@ -164,7 +165,7 @@ def _write_captions(
     shown = choose_preview_frames(case, timelines, _REPORT_TIME_LAPSE) if timelines else shown_frames(case)
     video, still, playback = (stem.with_name(f"{stem.name}.{ending}") for ending in ("webm", "png", "json"))
     picture, fps = write_captioned(video, case, scored, outputs, shown, _TIMELINE_VIDEO_SIDE if timelines else LONGEST)
-    Image.fromarray(picture).save(still)
+    Image.fromarray(picture).save(still, compress_level=_PNG_LEVEL)
     entry = {**_entry(case, video, still, shown, fps), "shows": "captions"}
     if timelines:
         write_playback(playback, case, timelines, describe_video(video, case, scored, shown))
