@@ -48,6 +48,8 @@ LONGEST = (
     "plugins/deploy/",
     "plugins/encoders/",
     "plugins/vivim/",
+    "tests/gpu/",
+    "plugins/standard/tests/tools/",
 )
 """These start first, so that no worker is left alone with one of them at the end."""
 
