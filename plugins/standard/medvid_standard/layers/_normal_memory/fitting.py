@@ -21,7 +21,6 @@ from medvid_core.tasks import task_of
 from medvid_standard.layers._normal_memory.cues import CUES, MemoryBank
 from medvid_standard.layers._normal_memory.weighing import Weighting, fit_weighting
 from medvid_standard.layers.probing._collecting import collect_from_cases
-from medvid_standard.tasks.frames import select_normal_cases
 
 if TYPE_CHECKING:
     from medvid_core.training import Session
@@ -54,9 +53,10 @@ def fit_memory(network: Any, session: Session) -> list[ScoredCase]:
     """
     outputs = session.info.outputs
     banks = [bank for bank in (network.frames.bank, network.motions) if bank]
+    task = task_of(outputs[0])
     training = session.data.splits["train"]
-    normal = select_normal_cases(training, outputs[0])
-    abnormal = [case for case in training if "abnormal" in task_of(outputs[0]).classes_in(case, outputs[0])]
+    normal = [case for case in training if set(task.classes_in(case, outputs[0])) == {"normal"}]
+    abnormal = [case for case in training if "abnormal" in task.classes_in(case, outputs[0])]
 
     def predict(case: Case) -> dict[str, Tensor]:
         return predict_case(session.network, outputs, case, session.scorer.windows)
