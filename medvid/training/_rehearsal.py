@@ -46,6 +46,9 @@ _ENCODED_PIXELS = {"cpu": 100_000, "gpu": 1_000_000}
 _SECONDS_FOR_WORKERS = 5.0
 """A shorter rehearsal loads its clips itself, because starting workers would take longer than all the rest."""
 
+_UNLABELLED_ID = "unlabelled/rehearsal"
+"""With ``train.unlabelled``, every other clip of a rehearsal gets this case id, and so passes for unlabelled."""
+
 
 @dataclass(frozen=True)
 class TrialStep:
@@ -70,6 +73,13 @@ class TrialStep:
     def enter_last_stage(self) -> None:
         """Tell the network and the loss that the last step begins, which usually costs most."""
         notify(self.session.listeners, "before_step", ENDLESS - 1, ENDLESS)
+
+    def begin_teaching(self) -> None:
+        """Let the run's training method work in the following steps, with `_UNLABELLED_ID` as an unlabelled video."""
+        alone = self._alone
+        alone.data = replace(alone.data, unlabelled=[replace(alone.training_cases[0], case_id=_UNLABELLED_ID)])
+        alone.batches = replace(alone.batches, last_step=1)  # so that no warm-up is left
+        alone.method = alone.registry.manager.hook.medvid_method(session=alone) or alone.method
 
     def measure_bytes(self, load: Callable[[], Batch]) -> float:
         """Return the peak of what a micro-batch and its gradients take; infinite if the GPU runs out."""
@@ -155,6 +165,8 @@ def _measure(session: Session, seconds: float, lockstep: _Lockstep) -> Iterator[
         dataset.compact = not dataset.clips.has_preprocessors
         batch, loading_s = _time_loading(session, dataset, seconds)
     yield "loading_s", loading_s
+    if session.config.train.unlabelled:
+        batch["case_id"] = [_UNLABELLED_ID if place % 2 else name for place, name in enumerate(batch["case_id"])]
 
     def load() -> Batch:
         moved = to_device(batch, device)
@@ -172,6 +184,8 @@ def _time_steps(
 ) -> Iterator[tuple[str, float]]:
     step, clips = TrialStep(session), len(load()["case_id"])
     step.enter_last_stage()
+    if session.config.train.unlabelled:
+        step.begin_teaching()
     gradients = sum(weight.nbytes for weight in session.network.train().parameters() if weight.requires_grad)
     lockstep.meet()
     with announce_compiling(Progress(enabled=session.accelerator.is_main_process)):

@@ -138,4 +138,6 @@ def select_clips(value: Any, places: list[int] | slice) -> Any:
     """Return some clips of a batch, or of one of its entries."""
     if isinstance(value, dict):
         return {key: select_clips(item, places) for key, item in value.items()}
-    return value[places] if isinstance(value, Tensor) or isinstance(places, slice) else [value[at] for at in places]
+    if isinstance(places, slice):
+        return value[places]
+    return value[send(places, value.device, torch.long)] if isinstance(value, Tensor) else [value[at] for at in places]

@@ -15,14 +15,15 @@ from medvid import FrameByFrame, open_dataset, train
 from medvid.training import Outset
 from medvid.training._partial_loss import MarginalLoss
 from medvid_core import plugins
+from medvid_core.config import AugmentConfig
 from medvid_core.data import UNLABELLED, ChosenClip
 from medvid_core.hookspecs import hookimpl
 from medvid_core.io import read_rows
 from medvid_core.runs import StoredRun
 from medvid_core.training import Session, TrainingMethod, step
-from medvid_standard._adapting.anatomy import Anatomy
-from medvid_standard._teaching.drafts import Draft, draft_masks, replace_doubtful
+from medvid_standard._teaching.drafts import Drafts, draft_masks, replace_doubtful
 from medvid_standard._teaching.next_round import choose_videos
+from medvid_standard._teaching.perturbing import change_tone, draw_boxes, move_clips
 from medvid_standard._teaching.teacher import MeanTeacher
 
 SIDE = 32
@@ -87,12 +88,6 @@ def test_half_of_the_clips_are_unlabelled_after_the_warm_up_and_get_masks(taught
     assert shares == [0, 0, 2, 2, 2, 2, 2, 2]
     assert all(batch["mask_labelled"].all() for batch in taught.batches)
     assert all((batch["mask"] != UNLABELLED).flatten(1).any(1).all() for batch in taught.batches)
-
-
-def test_a_clip_that_takes_two_places_is_augmented_differently_in_each(taught):
-    twins = [batch["video"][1::2] for batch in taught.batches[2:] if batch["case_id"][1] == batch["case_id"][3]]
-    assert twins
-    assert not any(torch.equal(*pair) for pair in twins)
 
 
 def test_the_record_counts_both_kinds_of_patients_and_leaves_nobody_out(taught):
@@ -245,37 +240,75 @@ def test_the_clips_to_decode_do_not_grow_with_the_number_of_videos():
     assert count_clips(30) == count_clips(3000) <= 30
 
 
-def make_logits(row):
-    return 9.0 * torch.nn.functional.one_hot(torch.tensor(row), 3).T[None, :, None].expand(1, -1, 3, -1)
-
-
 def test_the_teacher_leaves_both_sides_of_each_outline_unlabelled():
-    draft = draft_masks(make_logits([0, 0, 0, 1, 1, 1, 2, 2]), [True], Anatomy())
-    assert draft.masks[0, 1].tolist() == [0, 0, 255, 255, 1, 255, 255, 2]
-
-
-@pytest.mark.parametrize(("anatomy", "stray"), [(Anatomy(), 1), (Anatomy([1], [1]), 0)])
-def test_the_teacher_removes_stray_pieces_only_from_anatomy_that_has_one_piece(anatomy, stray):
-    masks = draft_masks(make_logits([1] * 10 + [0] * 3 + [1] * 3), [True], anatomy).masks
-    assert masks[0, 1, [0, -1]].tolist() == [1, stray]
-
-
-def test_an_empty_draft_is_doubtful_only_if_the_structure_is_always_there():
-    assert draft_masks(make_logits([0, 0]), [True], Anatomy())[1:] == (set(), 0)
-    assert draft_masks(make_logits([0, 0]), [True], Anatomy(always=[1]))[1:] == ({1}, 1)
+    row = torch.nn.functional.one_hot(torch.tensor([0, 0, 0, 1, 1, 1, 2, 2]), 4)
+    drafts = draft_masks(9.0 * row.T[None, None, :, None].expand(1, 1, -1, 3, -1), torch.tensor([[True]]))
+    assert drafts.masks[0, 0, 1].tolist() == [0, 0, 255, 255, 1, 255, 255, 2]
+    assert drafts.structures.tolist() == [[True, True, False]]
 
 
 def test_padding_and_overflows_teach_nothing():
-    logits = torch.tensor([[np.log(3), -np.log(3)], [0.1, 0.1], [np.nan, np.nan]]).view(3, 1, 1, 2)
-    draft = draft_masks(logits, [True, False, True], Anatomy())
-    assert draft.uncertainty == pytest.approx(0.25)
-    assert (draft.masks[1:] == UNLABELLED).all()
+    logits = torch.tensor([[np.log(3), -np.log(3)], [0.1, 0.1], [np.nan, np.nan]]).view(1, 3, 1, 1, 2)
+    drafts = draft_masks(logits, torch.tensor([[True, False, True]]))
+    assert drafts.uncertainty.item() == pytest.approx(0.25)
+    assert (drafts.masks[0, 1:] == UNLABELLED).all()
 
 
 def test_the_more_certain_clip_of_a_pair_takes_both_places_if_they_show_the_same():
-    found = [({1}, 0.1), ({1}, 0.2), ({1}, 0.4), ({1}, 0.3), ({1}, 0.1), ({1, 2}, 0.9), ({1}, 0.5)]
-    drafts = {2 * number + 1: Draft(None, *each) for number, each in enumerate(found)}
-    assert replace_doubtful(drafts) == {1: 1, 3: 1, 5: 7, 7: 7, 9: 9, 11: 11, 13: 13}
+    structures = torch.tensor([[True, False]] * 5 + [[True, True], [True, False]])
+    drafts = Drafts(torch.empty(7), structures, torch.tensor([0.1, 0.2, 0.4, 0.3, 0.1, 0.9, 0.5]))
+    assert replace_doubtful(drafts).tolist() == [0, 0, 3, 3, 4, 5, 6]
+
+
+def test_drafts_move_with_their_pictures_and_each_clip_in_its_own_way():
+    torch.manual_seed(0)
+    masks = torch.zeros(16, 2, 48, 64, dtype=torch.long)
+    masks[:, 0, 10:30, 14:34], masks[:, 1, 20:36, 30:50] = 1, 1
+    flips = {"horizontal_flip": 0.5, "vertical_flip": 0.5}
+    config = AugmentConfig(rotation_deg=10, scale=0.12, translate=0.05, wide=0.5, deform=0.5, **flips)
+    video, moved = move_clips(masks[:, :, None].expand(-1, -1, 3, -1, -1).float(), masks, config)
+    assert ((video[:, :, 0] > 0.5) != (moved == 1)).sum() < 0.01 * masks.sum()
+    assert set(moved.unique().tolist()) == {0, 1, UNLABELLED}
+    assert len(moved.unique(dim=0)) == len(moved)
+
+
+def test_a_turned_disc_stays_round_in_an_oblong_frame():
+    disc = torch.from_numpy(np.hypot(*(np.indices((32, 96)) - [[[15.5]], [[47.5]]])) < 10).long().expand(8, 1, -1, -1)
+    _, turned = move_clips(disc[:, :, None].float(), disc, AugmentConfig(rotation_deg=90))
+    assert ((turned == 1) != disc).sum() < 0.1 * disc.sum()
+
+
+def test_unlabelled_clips_get_only_the_changes_that_the_settings_ask_for():
+    video, masks = torch.rand(4, 2, 3, 16, 16), torch.randint(3, (4, 2, 16, 16))
+    torch.testing.assert_close(move_clips(video, masks, AugmentConfig()), (video, masks))
+    torch.testing.assert_close(change_tone(video, AugmentConfig()), video)
+    mirrored = move_clips(video, masks, AugmentConfig(horizontal_flip=1))
+    torch.testing.assert_close(mirrored, (video.flip(-1), masks.flip(-1)))
+    gains = (change_tone(video / 2, AugmentConfig(brightness=0.2)) / (video / 2)).flatten(1)
+    assert gains.std(1).max() < 0.01 < gains[:, 0].std()
+
+
+def test_half_of_the_unlabelled_clips_get_a_box_of_a_third_to_three_quarters_of_each_side():
+    torch.manual_seed(0)
+    boxes = draw_boxes(200, (24, 48), torch.device("cpu"))[:, 0]
+    boxes = boxes[boxes.flatten(1).any(1)]
+    heights, widths = boxes.any(2).sum(1), boxes.any(1).sum(1)
+    assert 80 < len(boxes) < 120
+    assert (heights.min(), heights.max(), widths.min(), widths.max()) == (8, 18, 16, 36)
+
+
+def test_a_rehearsal_times_the_teacher(medvid, data, tmp_path, monkeypatch):
+    class Rehearsed(BaseException):
+        pass
+
+    def end_rehearsal(teacher, batch):
+        raise Rehearsed(batch["case_id"])
+
+    monkeypatch.setattr(MeanTeacher, "_run_teacher", end_rehearsal)
+    monkeypatch.setattr("medvid_standard.planning._measuring.probe_load", lambda device: {"host_s": 0.004})
+    words = ("--weights", "random", "clip.size=[32,32]", "train.unlabelled=true", f"cache={tmp_path / 'cache'}")
+    with pytest.raises(Rehearsed, match="rehearsal"):
+        medvid("--model", "unet", "--data", data, *words, "--out", tmp_path / "run")
 
 
 @pytest.mark.parametrize(("side", "batch_size"), [(32, 8), (2048, 4)])
@@ -290,7 +323,7 @@ def test_the_plan_gives_the_teacher_pairs_if_they_fit_into_the_memory(medvid, da
     [
         (8, (), "train.unlabelled=true"),
         (2, (), "2 unlabelled videos will not be used (5 patients with labels, and 2 without), because they are fewer"),
-        (8, ("train.minutes=0.05",), "because the run is too short"),
+        (8, ("train.minutes=2",), "because the run is too short"),
         (8, ("train.unlabelled=false",), "train.unlabelled=false"),
         (8, ("preset=tiny",), "train.unlabelled=null"),
     ],
@@ -299,6 +332,13 @@ def test_the_plan_uses_unlabelled_videos_where_they_may_help(medvid, tmp_path, c
     root = write_videos(tmp_path, LABELLED, OTHERS[:others])
     medvid("--model", "unet", "--data", root, "--weights", "random", "--print-config", *words)
     assert said in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(("patients", "is_taught"), [(19, "true"), (20, "false")])
+def test_the_plan_teaches_only_beside_few_labelled_patients(medvid, tmp_path, capsys, patients, is_taught):
+    root = write_videos(tmp_path, *([f"{kind}{number}a" for number in range(patients)] for kind in "pu"))
+    medvid("--model", "unet", "--data", root, "--weights", "random", "--print-config", "split.test=0", "split.val=0")
+    assert f"train.unlabelled={is_taught}" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(

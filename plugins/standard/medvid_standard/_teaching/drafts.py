@@ -1,58 +1,50 @@
-"""Turn a teacher's probabilities into masks to learn from, and choose the more certain of two clips."""
+"""Turn a teacher's logits into masks to learn from, and choose the more certain of two clips.
+
+All clips are handled at once, and nothing here waits for a GPU.
+"""
 
 from __future__ import annotations
 
-import statistics
-from collections.abc import Sequence
 from typing import NamedTuple
 
-import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from medvid_core.arrays import Array
 from medvid_core.data import UNLABELLED
-from medvid_core.metrics import likeliest
-from medvid_standard._adapting.anatomy import Anatomy
-from medvid_standard._adapting.quality import measure_uncertainty, remove_strays
 
 
-class Draft(NamedTuple):
-    """What the teacher makes of a clip.
+class Drafts(NamedTuple):
+    """What the teacher makes of N clips.
 
     Attributes:
-        masks: uint8 [T,H,W]. The pixels on both sides of each outline are unlabelled.
-        structures: the classes that are drawn, or that every frame should show.
-        uncertainty: the mean over these; 0 if there is none.
+        masks: [N,T,H,W]. The pixels on both sides of each outline are unlabelled.
+        structures: which classes, other than the background, are drawn in each clip, [N,K-1].
+        uncertainty: one minus the soft Dice between probabilities and masks, as a mean over these classes, [N].
     """
 
     masks: Tensor
-    structures: set[int]
-    uncertainty: float
+    structures: Tensor
+    uncertainty: Tensor
 
 
-def draft_masks(logits: Tensor, real: Sequence[bool], anatomy: Anatomy) -> Draft:
-    """Return the masks for a clip, without the stray pieces that prediction would remove.
+def draft_masks(logits: Tensor, real: Tensor) -> Drafts:
+    """Return the masks for the teacher's logits [N,T,K,H,W]. ``real`` is false for padding, [N,T]."""
+    if logits.shape[2] == 1:
+        logits = torch.cat([torch.zeros_like(logits), logits], 2)
+    probabilities = logits.float().softmax(2)
+    certainty, classes = probabilities.max(2)
+    is_usable = certainty.isfinite() & real[..., None, None]
+    masks = classes.masked_fill(~is_usable, UNLABELLED)
 
-    Args:
-        logits: the teacher's, [T,K,H,W].
-        real: true for the frames of the video, and false for padding.
-        anatomy: what holds for the labelled frames.
-    """
-    probabilities = logits.float().sigmoid() if logits.shape[1] == 1 else logits.float().softmax(1)
-    masks, structures, uncertainties = list[Array](), set[int](), list[float]()
-    for maps, is_real in zip(probabilities.cpu().numpy(), real, strict=True):
-        classes = likeliest(maps)
-        for label, of_class in enumerate(maps[1:] if len(maps) > 1 else maps, 1):
-            mask = classes == label
-            if is_real and (mask.any() or label in anatomy.always):
-                structures.add(label)
-                uncertainties.append(measure_uncertainty(of_class, mask))
-        remove_strays(maps, anatomy.in_one_piece)
-        masks.append(np.where(np.isfinite(maps).all(0) & is_real, likeliest(maps), np.uint8(UNLABELLED)))
-    uncertainty = statistics.fmean(uncertainties) if uncertainties else 0.0
-    return Draft(_ignore_outlines(torch.from_numpy(np.stack(masks))), structures, uncertainty)
+    labels = torch.arange(1, logits.shape[2], device=logits.device).view(-1, 1, 1)
+    drawn = masks[:, :, None] == labels
+    likely = probabilities[:, :, 1:].masked_fill(~is_usable[:, :, None], 0)
+    overlap, drawn_area, likely_area = (each.sum((1, 3, 4)) for each in (likely * drawn, drawn, likely))
+    structures = drawn_area > 0
+    dice = 2 * overlap / (drawn_area + likely_area).clamp(min=1)
+    uncertainty = ((1 - dice) * structures).sum(1) / structures.sum(1).clamp(min=1)
+    return Drafts(_ignore_outlines(masks), structures, uncertainty)
 
 
 def _ignore_outlines(classes: Tensor) -> Tensor:
@@ -64,18 +56,13 @@ def _ignore_outlines(classes: Tensor) -> Tensor:
     return classes.masked_fill(F.max_pool2d(values, 3, 1, 1) != -F.max_pool2d(-values, 3, 1, 1), UNLABELLED)
 
 
-def replace_doubtful(drafts: dict[int, Draft]) -> dict[int, int]:
-    """Pair the clips by their places in a batch, and return for each place the clip that should take it.
+def replace_doubtful(drafts: Drafts) -> Tensor:
+    """Pair neighbouring clips, and return for each clip the number of the one that should take its place, [N].
 
     The more certain clip of a pair takes both places. A network that learns its own gross errors repeats them. Clips
     with different structures both stay, so that neither those with a lesion nor those without are favoured.
     """
-    places, chosen = list(drafts), {place: place for place in drafts}
-    for one, other in zip(places[::2], places[1::2], strict=False):
-        if drafts[one].structures != drafts[other].structures:
-            continue
-        if drafts[one].uncertainty < drafts[other].uncertainty:
-            chosen[other] = one
-        elif drafts[other].uncertainty < drafts[one].uncertainty:
-            chosen[one] = other
-    return chosen
+    own = torch.arange(len(drafts.masks), device=drafts.masks.device)
+    partner = (own + 1 - 2 * (own % 2)).clamp(max=len(own) - 1)
+    is_comparable = (drafts.structures == drafts.structures[partner]).all(1)
+    return torch.where(is_comparable & (drafts.uncertainty[partner] < drafts.uncertainty), partner, own)

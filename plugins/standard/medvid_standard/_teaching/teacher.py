@@ -14,16 +14,14 @@ from typing import Any, cast
 import numpy as np
 import torch
 from torch import Tensor
-from torchvision import tv_tensors
 
-from medvid_core import on_host
-from medvid_core.data import UNLABELLED, Augmentation, Batch, Case, ChosenClip, normalise, select_clips, to_device
+from medvid_core import send
+from medvid_core.data import UNLABELLED, Batch, Case, ChosenClip, select_clips
 from medvid_core.errors import ConfigError
 from medvid_core.tasks import masks_of
 from medvid_core.training import Session, Strategy, TrainingMethod
-from medvid_standard._adapting.anatomy import Anatomy, survey_anatomy
-from medvid_standard._adapting.fitting import FAMILIAR_CLIPS
-from medvid_standard._teaching.drafts import Draft, draft_masks, replace_doubtful
+from medvid_standard._teaching.drafts import draft_masks, replace_doubtful
+from medvid_standard._teaching.perturbing import change_tone, draw_boxes, move_clips
 
 WARM_UP = 0.25
 """For this share of the steps, the network sees labelled clips alone. Then half of the clips are unlabelled."""
@@ -33,15 +31,6 @@ REPEATS = 4
 
 PAIRED_BATCH = 4
 """A micro-batch of this size holds two unlabelled clips, between which the teacher can choose."""
-
-_PASTING = 0.5
-"""The probability that an unlabelled clip gets a box from a labelled one."""
-
-_BOX_SIDES = (1 / 3, 3 / 4)
-"""The shortest and the longest side of that box, as shares of the clip's."""
-
-_AT_ONCE = 4
-"""The teacher sees so many clips at once, which takes about as much memory as training on one."""
 
 _ORDER, _STEP, _CLIP = range(2, 5)
 """The spawn keys of the teacher's random numbers, which keep them apart from the loader's."""
@@ -65,16 +54,12 @@ class MeanTeacher(TrainingMethod):
         output = masks_of(session.info.outputs)
         assert output is not None
         self.session, self.output = session, output.name
-        self.augmentation = Augmentation.from_config(session.config.augment)
         self.first_step = round(WARM_UP * session.batches.last_step)
         draws = (session.batches.last_step - self.first_step) * session.batches.batch_size // 2
         self.clip_count = max(1, draws // REPEATS)
         self.order = self._create_generator(_ORDER, 0).permutation(len(session.data.unlabelled))
         self.unlabelled = {case.case_id for case in session.data.unlabelled}
         self.fully_labelled = {case.case_id for case in session.data.splits["train"] if not case.unknown_classes}
-        familiar = session.data.splits["train"][:FAMILIAR_CLIPS]
-        # A patch may miss a structure, or cut it into pieces.
-        self.anatomy = Anatomy() if session.config.clip.patch else survey_anatomy(familiar, output)
         self.harmonised: dict[int, Case] = {}
 
     def _create_generator(self, purpose: int, number: int) -> np.random.Generator:
@@ -106,36 +91,23 @@ class MeanTeacher(TrainingMethod):
         if step < self.first_step:
             return batch
         self._share_statistics()
-        drafts = self._draft_unlabelled(batch)
-        if not drafts:
+        readable = {place: name for place, name in enumerate(batch["case_id"]) if not batch["problem"][place]}
+        places = [place for place, name in readable.items() if name in self.unlabelled]
+        if not places:
+            if self.session.config.train.shard:  # each process holds a part of the teacher, so all must call it
+                self._run_teacher(select_clips(batch, [0]))
             return batch
+        unlabelled = select_clips(batch, places)
+        drafts = draft_masks(self._run_teacher(unlabelled), unlabelled["frame_real"])
         chosen = replace_doubtful(drafts)
-        # This makes a copy, so the tensors below may be changed in place.
-        batch = select_clips(batch, [chosen.get(place, place) for place in range(len(batch["case_id"]))])
-        video, real = batch["video"], on_host(batch["frame_real"])
-        masks, has_mask = on_host(batch["mask"]), on_host(batch["mask_labelled"])
-        masks[~has_mask] = UNLABELLED  # padding repeats a mask, which must not be pasted
-        is_whole = [name in self.fully_labelled for name in batch["case_id"]]
-        labelled = [place for place in range(len(video)) if is_whole[place] and has_mask[place].any()]
-        for place, original in chosen.items():
-            video[place], masks[place] = self._augment(video[place], drafts[original].masks)
-            if labelled and torch.rand(()) < _PASTING:
-                source, box = labelled[int(torch.randint(len(labelled), ()))], _draw_box(masks.shape[2:])
-                video[place][box], masks[place][box] = video[source][box], masks[source][box]
-            masks[place][~real[place]], has_mask[place] = UNLABELLED, real[place]
-        return cast(Batch, {**batch, **to_device({"mask": masks, "mask_labelled": has_mask}, video.device)})
-
-    def _draft_unlabelled(self, batch: Batch) -> dict[int, Draft]:
-        """Return the teacher's draft for each unlabelled clip that could be read, by its place in the batch."""
-        clips = enumerate(zip(batch["case_id"], batch["problem"], strict=True))
-        places = [place for place, (name, problem) in clips if name in self.unlabelled and not problem]
-        if self.session.config.train.shard:  # each process holds a part of the teacher, so all call it once
-            parts = [places or [0]]
-        else:
-            parts = [places[first : first + _AT_ONCE] for first in range(0, len(places), _AT_ONCE)]
-        logits = [clip for part in parts for clip in self._run_teacher(select_clips(batch, part))]
-        real, found = on_host(batch["frame_real"]).tolist(), zip(places, logits, strict=False)
-        return {place: draft_masks(clip, real[place], self.anatomy) for place, clip in found}
+        video, masks = self._augment(unlabelled["video"][chosen], drafts.masks[chosen])
+        if labelled := [place for place, name in readable.items() if name in self.fully_labelled]:
+            sources = [labelled[number] for number in torch.randint(len(labelled), [len(places)]).tolist()]
+            video, masks = _paste_boxes(video, masks, select_clips(batch, sources))
+        masks = masks.masked_fill(~unlabelled["frame_real"][..., None, None], UNLABELLED)
+        changed = {"video": video, "mask": masks, "mask_labelled": unlabelled["frame_real"]}
+        index, entries = send(places, video.device), cast(Mapping[str, Tensor], batch)
+        return cast(Batch, {**batch, **{key: entries[key].index_put([index], new) for key, new in changed.items()}})
 
     def _share_statistics(self) -> None:
         """Give every process the teacher's batch statistics of the main process, as a resumed run would have them."""
@@ -155,22 +127,20 @@ class MeanTeacher(TrainingMethod):
         return logits
 
     def _augment(self, video: Tensor, masks: Tensor) -> tuple[Tensor, Tensor]:
-        """Change a normalised clip [T,C,H,W] and its masks [T,H,W] as the loader changes labelled clips."""
-        if self.augmentation is None or self.augmentation.changes is None:
-            return video, masks
-        spec = self.session.clips.spec
-        mean, std = (video.new_tensor(values).view(-1, 1, 1) for values in (spec.mean, spec.std))
-        frames = (255 * (video * std + mean)).round().clamp(0, 255).byte().cpu().expand(-1, 3, -1, -1)
-        frames, masks = self.augmentation.changes(tv_tensors.Video(frames.contiguous()), tv_tensors.Mask(masks))
-        return normalise(frames, spec), masks.as_subclass(Tensor)
+        """Change normalised clips [N,T,C,H,W] and their masks [N,T,H,W] at random."""
+        spec, config = self.session.clips.spec, self.session.config.augment
+        mean, std = (send(values, video.device).view(-1, 1, 1) for values in (spec.mean, spec.std))
+        pixels, masks = move_clips(video * std + mean, masks, config)
+        return (change_tone(pixels, config) - mean) / std, masks
+
+
+def _paste_boxes(video: Tensor, masks: Tensor, sources: Batch) -> tuple[Tensor, Tensor]:
+    """Paste a box from a labelled clip into some of the clips [N,T,C,H,W] and their masks [N,T,H,W]."""
+    boxes = draw_boxes(len(video), masks.shape[2:], video.device)
+    has_mask = sources["mask_labelled"][..., None, None]  # padding repeats a mask, which must not be pasted
+    pasted_masks = sources["mask"].masked_fill(~has_mask, UNLABELLED)
+    return torch.where(boxes[:, None], sources["video"], video), torch.where(boxes, pasted_masks, masks)
 
 
 def _explain_refusal(reason: str) -> str:
     return f"This model cannot learn from unlabelled videos, because it {reason}. Set train.unlabelled=false."
-
-
-def _draw_box(size: tuple[int, ...]) -> tuple[Any, ...]:
-    """Return the index of a random rectangle in pictures [...,H,W]."""
-    sides = [max(1, int(side * torch.empty(()).uniform_(*_BOX_SIDES))) for side in size]
-    corner = [int(torch.randint(side - own + 1, ())) for side, own in zip(size, sides, strict=True)]
-    return ..., *(slice(start, start + side) for start, side in zip(corner, sides, strict=True))

@@ -5,9 +5,14 @@ from __future__ import annotations
 from medvid_core.config import ResolvedConfig
 from medvid_core.errors import counted
 from medvid_core.plan import Choice
-from medvid_standard.planning._patients import FEW_PATIENTS
 from medvid_standard.planning.budget import Schedule
 from medvid_standard.planning.rules import is_for_detail
+
+_ENOUGH_PATIENTS = 20
+"""With so many labelled patients, the steps are better spent on their masks."""
+
+_LEAST_STEPS = 1000
+"""In a shorter run, the teacher begins with poor masks, and the network learns their errors."""
 
 _DECAY = 0.99
 """The decay of the teacher's moving average. A network with a frozen encoder is too large to average in every step."""
@@ -20,8 +25,9 @@ def choose_unlabelled(schedule: Schedule, patients: int, draft: ResolvedConfig) 
     obstacle, doubt = _find_obstacle(schedule, draft), _find_doubt(schedule, patients)
     if train.unlabelled or not (obstacle or (doubt and not train.unlabelled_data)):
         reason = f"a teacher draws masks for {videos}, and the network learns from these too"
-        is_open = not (train.ema or "train.ema" in schedule.fixed or schedule.candidate.encoder_cost)
-        return Choice("unlabelled", reason, {"train.unlabelled": True, **({"train.ema": _DECAY} if is_open else {})})
+        may_enable_ema = not (train.ema or "train.ema" in schedule.fixed or schedule.candidate.encoder_cost)
+        averaging = {"train.ema": _DECAY} if may_enable_ema else {}
+        return Choice("unlabelled", reason, {"train.unlabelled": True, **averaging})
     counts = f"{counted(data.patients, 'patient')} with labels, and {data.unlabelled_patients:,} without"
     remedy = "" if obstacle else ". To use them anyway, set train.unlabelled=true"
     reason = f"{videos} will not be used ({counts}), because {obstacle or doubt}{remedy}"
@@ -39,12 +45,12 @@ def _find_obstacle(schedule: Schedule, draft: ResolvedConfig) -> str:
 
 def _find_doubt(schedule: Schedule, patients: int) -> str:
     """Say why the teacher is unlikely to repay the steps that it takes from the labels; empty if it is likely to."""
-    if patients >= FEW_PATIENTS:
-        return f"with {FEW_PATIENTS} labelled patients or more, the time is better spent on those"
+    if patients >= _ENOUGH_PATIENTS:
+        return f"with {_ENOUGH_PATIENTS} labelled patients or more, the time is better spent on those"
     if is_for_detail(schedule.candidate):
         return "the teacher leaves out the outlines of its masks, and thin structures consist of little else"
     if schedule.data.unlabelled_videos < schedule.training_videos:
         return "they are fewer than the labelled training videos"
-    if 2 * schedule.affordable_steps < schedule.candidate.least_steps:
+    if schedule.affordable_steps < _LEAST_STEPS:
         return "the run is too short for the network to draw useful masks"
     return ""

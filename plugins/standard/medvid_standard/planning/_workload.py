@@ -66,8 +66,9 @@ class Workload(Layout):
         frame_megapixels = math.prod(self.size) / 1e6
         training_megapixels = self.training_pixels / 1e6
         forward_megapixels = training_megapixels if candidate.trained_side else self.frames * frame_megapixels
+        teaching = FORWARD / 2 if self.has_teacher else 0.0  # the teacher sees half of the clips
         return {
-            "training_s": device_slowness * candidate.cost * training_megapixels,
+            "training_s": device_slowness * candidate.cost * (1 + teaching) * training_megapixels,
             "forward_s": device_slowness * candidate.cost * FORWARD * forward_megapixels,
             "encoding_s": device_slowness * candidate.encoder_cost * frame_megapixels,
             "loading_s": machine.slowness * self._declared_loading_s,
@@ -135,9 +136,10 @@ class Workload(Layout):
             return 4 if self.frames > 16 else 8
         if not self.candidate.sides:  # a whole clip at full resolution is as much as a large batch of patches
             return 1 if device == "cpu" else 4
-        if self.patch:
+        if self.patch and self.candidate.patches:
             return PATCHES_PER_BATCH[device]
-        return max(2, round(_LABELLED_FRAMES_PER_BATCH[device] / self.frames))
+        frames = _LABELLED_FRAMES_PER_BATCH[device] * (2 if self.patch else 1)  # some patches miss the structures
+        return max(2, round(frames / self.frames))
 
     @property
     def _fewest_clips(self) -> int:
@@ -205,32 +207,21 @@ class Workload(Layout):
         return seconds if self._needs_pixels and seconds < self.budget_s / 4 else 0.0
 
     @property
-    def _unlabelled_share(self) -> float:
-        """The share of a run's clips for which the teacher draws masks."""
-        return (1 - WARM_UP) / 2 if self.has_teacher else 0.0
-
-    @property
-    def _clip_computing_s(self) -> float:
-        """The seconds in which one process trains on a clip, with the teacher's part of the work."""
-        share_of_window = self.training_pixels / (self.frames * math.prod(self.size))
-        teaching_s = share_of_window * self._costs["forward_s"] + self._costs["loading_s"]
-        return self._costs["training_s"] + self._unlabelled_share * teaching_s
-
-    @property
     def _clip_loading_s(self) -> float:
         """The seconds in which one loader provides a clip. It must decode those that the cache of frames lacks."""
         if not self._needs_pixels:
             return self._costs["loading_s"]
         frames_decoded_to_seek = min(KEY_FRAME, self.data.length // 2) if self.data.compressed else 0
         seeking_s = frames_decoded_to_seek * self._frame_decoding_s * self.machine.slowness
-        uncached_share = self._unlabelled_share / REPEATS if self._decoding_s else 1
+        unlabelled_share = (1 - WARM_UP) / 2 if self.has_teacher else 0.0
+        uncached_share = unlabelled_share / REPEATS if self._decoding_s else 1
         return self._costs["loading_s"] + uncached_share * (self._costs["reading_s"] + seeking_s)
 
     @cached_property
     def step_s(self) -> float:
         """The seconds of a training step. A GPU computes while workers load the next clips."""
         machine = self.machine
-        computing_s = self._clip_computing_s / machine.processes
+        computing_s = self._costs["training_s"] / machine.processes
         loading_s = self._clip_loading_s / self._loaders
         clip_s = computing_s + loading_s if machine.device == "cpu" or self.frozen else max(computing_s, loading_s)
         slowdown = _RUN_SLOWDOWN if machine.timings else 1
