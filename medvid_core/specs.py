@@ -273,6 +273,7 @@ class Candidate:
             anomalies without labels of frames. It then goes before the others with the same weights.
         switch: the key in ``settings`` that turns its method on. If the user sets that key, the run is still planned,
             and the value decides for or against this candidate.
+        allows_patches: whether it may learn small structures from patches of its frames, as a convolutional one can.
     """
 
     summary: str
@@ -301,6 +302,7 @@ class Candidate:
     least_windows: int = 0
     segments: str = ""
     switch: str = ""
+    allows_patches: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -33,11 +33,12 @@ def write_down(request: PlanRequest, chosen: Option, coarse: Schedule, outlook: 
     schedule = chosen.schedule
     data, candidate = schedule.data, schedule.candidate
     is_solved = schedule.has_decoder and not schedule.steps  # no loss is ever computed
+    has_planned_patch = candidate.allows_patches and schedule.patch
     choices = [
         resolve(candidate.inspect)(data.training, schedule.fixed) if inspects_videos(candidate) else None,
         chosen.validation,
         *_describe_clips(schedule, chosen.why_size),
-        _describe_patches(schedule, coarse) if candidate.patches else None,
+        _describe_patches(schedule, coarse) if candidate.patches or has_planned_patch else None,
         rules.exploit_stillness(data, candidate),
         _describe_augmentation(chosen, request.given),
         None if is_solved else _balance_classes(request, schedule),
@@ -114,7 +115,9 @@ def _describe_windows(schedule: Schedule) -> Choice:
 def _describe_patches(schedule: Schedule, on_frames: Schedule) -> Choice:
     coarse = " x ".join(str(side // on_frames.candidate.output_stride) for side in on_frames.size)
     reason = f"on whole frames, the output would be {coarse}, where the masks keep a Dice of {on_frames.ceiling:.2f}"
-    if rules.is_for_detail(on_frames.candidate):  # no network for whole frames was in question
+    if not schedule.candidate.patches:
+        reason = "the structures fill little of the picture"
+    elif rules.is_for_detail(on_frames.candidate):  # no network for whole frames was in question
         reason = "this network is made for patches"
     size = " x ".join(map(str, schedule.patch))
     return Choice(

@@ -4,4 +4,4 @@ HANDFUL = 8
 """Fewer patients than this choose a checkpoint by chance, and do not show in which ways anatomy may lie."""
 
 FEW_PATIENTS = 50
-"""Fewer training patients than this get more regularisation: mirrored clips, a teacher, and no large network."""
+"""Fewer training patients than this get more regularisation: mirrored clips, patches, and no large network."""

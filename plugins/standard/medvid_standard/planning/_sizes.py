@@ -5,10 +5,14 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
+from medvid_core.tasks import without_masks
 from medvid_standard.planning._layout import ALL_WINDOWS
+from medvid_standard.planning._patients import FEW_PATIENTS
 from medvid_standard.planning.budget import Schedule
 from medvid_standard.planning.detail import SCALES
 from medvid_standard.planning.rules import fit_whole_videos, frame_shape, is_for_detail
+from medvid_standard.planning.survey import Survey
+from medvid_standard.vocabulary import names_sides
 
 AMPLE = 3
 """Larger frames are worth their cost once training has this many times the candidate's ``least_steps``."""
@@ -18,6 +22,15 @@ LEAST_AREA = 150
 
 LEAST_CEILING, AMPLE_CEILING = 0.9, 0.95
 """The Dice that masks keep at a size: below the first it loses much detail, and from the second on little."""
+
+SMALL_EXTENT, PATCH_SIDE = 0.4, 0.6
+"""Structures that span up to the first share of a frame's side are learnt from patches with the second."""
+
+LARGE_VIDEO_SIDE = 192
+"""Videos with fewer pixels than a square of this side gain nothing from such patches."""
+
+_LEAST_PATCH_SIDE = 48
+"""A smaller patch leaves too few places at the coarsest level of a network that is made for whole frames."""
 
 LEAST_POINT_GAP = 2
 """Two landmarks can be told apart if they lie so many pixels of the network's output from each other."""
@@ -41,7 +54,7 @@ def fitted(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
     sizes = [draft.size] if "clip.size" in draft.fixed else [frame_shape(data, candidate, s, multiple) for s in sides]
     if draft.reads_whole_videos:
         draft = _fit_length(replace(draft, size=sizes[0]))
-    options = [_fewer_windows(replace(draft, size=size)) for size in sizes]
+    options = [_fewer_windows(_focus_on_structures(replace(draft, size=size), multiple)) for size in sizes]
     if len(candidate.sides) == 1:
         return options[0], f"the recipe is made for this size; {source}"
     # where decoding takes most of the time, small frames buy hardly any steps
@@ -64,6 +77,24 @@ def fitted(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
     if best is not options[-1]:
         return best, f"{source}, but a larger size would leave too few steps in the time budget"
     return best, source + ("" if len(sides) < len(candidate.sides) else ", and this network is not made for more")
+
+
+def _focus_on_structures(draft: Schedule, multiple: int) -> Schedule:
+    """Train on patches if the candidate and the settings allow it, and most pixels of the frames would be wasted."""
+    if not draft.candidate.allows_patches or "clip.patch" in draft.fixed or not _suits_patches(draft.data):
+        return draft
+    step = math.lcm(16, multiple)
+    patch = tuple(step * round(PATCH_SIDE * side / step) for side in draft.size)
+    return replace(draft, patch=patch) if min(patch) >= _LEAST_PATCH_SIDE else draft
+
+
+def _suits_patches(data: Survey) -> bool:
+    """Whether few patients show small structures in large pictures, and nothing depends on their place in these."""
+    has_sides = data.has_sided_masks or names_sides(data.outputs)
+    if has_sides or data.shows_sectors or data.has_other_streams or without_masks(data.outputs):
+        return False
+    has_small_structures = data.detail is not None and data.detail.extent <= SMALL_EXTENT
+    return has_small_structures and math.prod(data.size) >= LARGE_VIDEO_SIDE**2 and data.patients < FEW_PATIENTS
 
 
 def _separates_points(schedule: Schedule) -> bool:

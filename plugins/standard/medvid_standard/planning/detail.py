@@ -40,11 +40,14 @@ class Detail:
             median over the masks, for the thickest class.
         stillness: the lowest Dice between the first mask of a video and later ones. It is the median over the videos,
             for the class that moves most; None if no video has two masks.
+        extent: the share of the frame's height or width, whichever is more, that all structures span together. It is
+            the median over the videos, for the mask in which they span most.
     """
 
     ceilings: Mapping[float, float]
     thickness: float
     stillness: float | None = None
+    extent: float = 1.0
 
     def interpolate_ceiling(self, scale: float) -> float:
         """Return the Dice that masks keep at any scale. Networks rarely score higher at that resolution."""
@@ -58,7 +61,10 @@ def measure_detail(cases: Sequence[Case], size: tuple[int, int]) -> Detail | Non
     ``size`` is the usual height and width of their frames.
     """
     ceilings, thickness, stillness = (defaultdict[int, list[Array]](list) for _ in range(3))
+    extents = []
     for masks in _read_masks(cases, size):
+        if (structures := (masks > 0) & (masks != UNLABELLED)).any():
+            extents.append(max(_measure_extent(shape) for shape in structures if shape.any()))
         for label in set(np.unique(masks).tolist()) - {0, UNLABELLED}:
             first, *later = shapes = masks == label
             present = [shape for shape in shapes if shape.any()]
@@ -75,6 +81,7 @@ def measure_detail(cases: Sequence[Case], size: tuple[int, int]) -> Detail | Non
         ceilings=dict(zip(SCALES, worst.tolist(), strict=True)),
         thickness=max(float(np.median(values)) for values in thickness.values()),
         stillness=min((float(np.median(values)) for values in stillness.values()), default=None),
+        extent=float(np.median(extents)),
     )
 
 
@@ -110,6 +117,11 @@ def _measure_thickness(shape: Bools) -> float:
     (around,) = ndimage.find_objects(shape.astype(np.uint8))
     radius = ndimage.distance_transform_edt(np.pad(shape[around], 1)).max()
     return float(2 * radius / math.sqrt(shape.size))
+
+
+def _measure_extent(shape: Bools) -> float:
+    (around,) = ndimage.find_objects(shape.astype(np.uint8))
+    return float(np.divide(shape[around].shape, shape.shape).max())
 
 
 def _compute_dice(one: Bools, other: Bools) -> float:

@@ -14,7 +14,7 @@ def choose_exposure(outline: Outline) -> Iterator[Choice]:
     """Take brightness and contrast out of the frames if the training patients are too few to show their range."""
     settings, patients = outline.settings, outline.patients
     is_able = "model.standardise" in settings and settings.get("model.encoder")  # other models reuse these candidates
-    if is_able and not settings["clip.patch"] and patients < FEW_PATIENTS:
+    if is_able and not settings.get("model.local_contrast") and patients < FEW_PATIENTS:
         reason = f"each frame is standardised: the brightness varies more than {counted(patients, 'patient')} can show"
         yield Choice("exposure", reason, {"model.standardise": True})
 

@@ -35,6 +35,7 @@ LARGE = Candidate(
     memory=2.0,
     least_steps=10_000,
     output_stride=2,
+    allows_patches=True,
     least_patients=FEW_PATIENTS,
 )
 USUAL = Candidate(
@@ -48,6 +49,7 @@ USUAL = Candidate(
     memory=0.7,
     least_steps=4000,
     output_stride=2,
+    allows_patches=True,
 )
 SMALL = Candidate(
     summary="ResNet-18 pretrained on ImageNet, without its last stage",
@@ -60,6 +62,7 @@ SMALL = Candidate(
     memory=0.7,
     least_steps=550,
     output_stride=2,
+    allows_patches=True,
 )
 RANDOM = replace(SMALL, summary="ResNet-18 with random weights, without its last stage", weights="")
 
