@@ -1,6 +1,6 @@
 """How good are the masks from a few labelled patients, with and without the unlabelled videos of the others?
 
-    python benchmarks/few_labels.py PATIENTS --out runs/few --plot docs/images/few-labels.svg
+    python benchmarks/few_labels.py PATIENTS --out runs/few
 
 PATIENTS holds ``camus-ends``, ``sunnybrook-ends`` and ``york-cines``. Test patients are set aside first, and no run
 sees their videos. Each run is planned for one thread, without timings, so that it does not depend on the machine's
@@ -28,18 +28,22 @@ from real_patients import HOLD_SEED
 from whole_videos import HEART, YORK_HELD, pool_dice, remember_embeddings, run_taught_rival
 
 import medvid
+from medvid_core.arrays import Array
 from medvid_core.data import Case, read_case_masks, read_images
+from medvid_standard.measuring.ventricle import discs, summed_discs
 
 FOLDERS = {"camus": "camus-ends", "sunnybrook": "sunnybrook-ends", "york": "york-cines"}
 READING = {"camus": (), "sunnybrook": ("dataset.classes=[lv]",), "york": (HEART,)}
-VARIANTS = ("taught", "masks-alone", "rival")
+VARIANTS = {"planned": (), "taught": ("train.unlabelled=true",), "masks-alone": ("train.unlabelled=false",)}
+RIVAL = "rival"
+"""It is ``taught_unet.py``, which gets the CPU time of the planned run."""
 
 
 class Row(NamedTuple):
     """The data set, how many of its patients are labelled (0: all), and which ones.
 
     ``target`` is another data set, which gives the unlabelled videos and the test patients. ``strangers`` is a data set
-    of another organ, which gives a fifth of the unlabelled videos. ``added`` patients join those of the draw.
+    of another organ, which gives a fifth of the unlabelled videos. ``named`` patients take the place of a draw.
     """
 
     data: str
@@ -47,13 +51,16 @@ class Row(NamedTuple):
     draw: int = 0
     target: str = ""
     strangers: str = ""
-    added: int = 0
+    named: tuple[str, ...] = ()
 
 
 ROWS = {
-    **{f"camus-5-{'abc'[draw]}": Row("camus", 5, draw) for draw in range(3)},
+    "camus-5-a": Row("camus", 5),
+    "camus-5-b": Row("camus", 5, draw=1),
+    "camus-5-c": Row("camus", 5, draw=2),
+    "camus-5-d": Row("camus", 5, named=tuple(f"patient{number:04}" for number in (3, 22, 44, 66, 86))),
     "camus-5-a-strangers": Row("camus", 5, strangers="sunnybrook"),
-    "camus-10": Row("camus", 5, added=5),
+    "camus-10": Row("camus", 10),
     "camus-20": Row("camus", 20),
     "camus-all": Row("camus", 0),
     "sunnybrook-3": Row("sunnybrook", 3),
@@ -99,9 +106,7 @@ def write_data(data: str, patients: Path, out: Path, labelled: Iterable[str], un
 
 
 def choose_labelled(row: Row, training: Sequence[str]) -> list[str]:
-    chosen = random.Random(row.draw).sample(training, row.labelled or len(training))
-    others = [name for name in training if name not in chosen]
-    return chosen + random.Random(row.draw).sample(others, row.added)
+    return list(row.named) or random.Random(row.draw).sample(training, row.labelled or len(training))
 
 
 def list_cases(path: Path, data: str) -> list[Case]:
@@ -110,9 +115,25 @@ def list_cases(path: Path, data: str) -> list[Case]:
     return list(medvid.open_dataset(str(path), **reading).cases)
 
 
+def measure_cavity(masks: Array, is_long_axis: bool) -> Array:
+    """Return the size of the cavity in each frame: its volume in a view along its long axis, and else its area."""
+    if not is_long_axis:
+        return (masks == 1).sum((1, 2))
+    diameters = [discs(mask == 1, (1, 1)) for mask in masks]
+    return np.nan_to_num([summed_discs(each, each) for each in diameters])
+
+
+def compute_ejection_error(found: Array, true: Array, is_long_axis: bool) -> float:
+    """Return by how many points the masks overstate the share of its size that the cavity loses in a beat."""
+    sizes, true_sizes = (measure_cavity(masks, is_long_axis) for masks in (found, true))
+    full, empty = true_sizes.argmax(), true_sizes.argmin()
+    remaining = min(1, sizes[empty] / sizes[full]) if sizes[full] else 1
+    return float(100 * (true_sizes[empty] / true_sizes[full] - remaining))
+
+
 def score_run(run: Path, test: Path, data: str) -> dict[str, float]:
-    """Return the Dice as the rival counts it, and how many of the failures and of the good videos get a caution."""
-    predictor, scores, cautions = medvid.Predictor.load(run), [], []
+    """Return the Dice as the rival counts it, the bias of the ejection, and how many videos get a caution."""
+    predictor, scores, errors, cautions = medvid.Predictor.load(run), [], [], []
     remember_embeddings(predictor.model)
     classes = len(predictor.info.outputs[0].mask_classes)
     for case in list_cases(test, data):
@@ -121,38 +142,38 @@ def score_run(run: Path, test: Path, data: str) -> dict[str, float]:
         found = predictor(frames)
         scores.append(pool_dice(found.masks, np.where(true < classes, true, 0)))
         cautions.append(bool(found.quality.doubt))
-    result = {"dice": float(np.mean(scores))}
+        if case.frames > 1:
+            errors.append(compute_ejection_error(found.masks, true, is_long_axis=data == "camus"))
+    result = {"dice": float(np.mean(scores)), "bias": float(np.mean(errors))}
     for kind, chosen in (("failed", np.array(scores) < 0.7), ("good", np.array(scores) > 0.85)):
         result |= {kind: int(chosen.sum()), f"{kind}_cautioned": int(np.array(cautions)[chosen].sum())}
     return result
 
 
 def run_variant(name: str, model: str, variant: str, arguments: argparse.Namespace) -> None:
-    """Train and score one run, unless that has been done. The rival gets the CPU time of our run."""
+    """Train and score one run, unless that has been done."""
     row, patients, home = ROWS[name], arguments.patients.resolve(), arguments.out / name
     folder, target = home / model / variant, row.target or row.data
     has_unlabelled = bool(row.labelled or row.target)
-    if (folder / "result.json").exists() or (variant == "taught" and not has_unlabelled):
+    if (folder / "result.json").exists() or (variant in ("taught", "masks-alone") and not has_unlabelled):
         return
     shutil.rmtree(folder, ignore_errors=True)
     training, (in_target, held) = divide_patients(row.data, patients)[0], divide_patients(target, patients)
     labelled = choose_labelled(row, training)
     others = in_target if row.target else [each for each in training if each not in labelled]
     test = write_data(target, patients, folder / "test", held)
-    if variant == "rival":
-        ours = home / model / ("taught" if has_unlabelled else "masks-alone")
-        seconds = json.loads((ours / "result.json").read_text())["cpu_s"]
+    if variant == RIVAL:
+        seconds = json.loads((home / model / "planned" / "result.json").read_text())["cpu_s"]
         with_masks = write_data(row.data, patients, folder / "labelled", labelled)
         without = write_data(target, patients, folder / "unlabelled", (), others) if has_unlabelled else None
         result = {"cpu_s": seconds, "dice": run_taught_rival(seconds, with_masks, test, without)}
     else:
         data = write_data(row.data, patients, folder / "data", labelled, () if row.target else others)
         settings = [*READING[row.data], "split.test=0", f"train.minutes={arguments.minutes}", "train.measure=false"]
-        if variant == "masks-alone":
-            settings.append("train.unlabelled=false")
-        elif row.target:
+        settings += VARIANTS[variant]
+        if row.target and variant != "masks-alone":
             settings.append(f"train.unlabelled_data={write_data(target, patients, folder / 'more', (), others)}")
-        elif row.strangers:
+        elif row.strangers and variant != "masks-alone":
             settings.append(f"train.unlabelled_data={write_strangers(row.strangers, patients, folder, len(others))}")
         command = (sys.executable, "-m", "medvid", "--model", model, "--data", data, "--yes", "--out", folder / "run")
         result = measured("env", "OMP_NUM_THREADS=1", *command, *settings, f"cache={folder / 'cache'}")
@@ -174,45 +195,27 @@ def read_results(out: Path) -> dict[tuple[str, ...], dict[str, float]]:
 
 
 def format_results(results: Mapping[tuple[str, ...], Mapping[str, float]]) -> str:
-    rows = []
+    def format_cell(result: Mapping[str, float]) -> str:
+        bias = f"; {result['bias']:+.1f}" if "bias" in result else ""
+        return f"{result['dice']:.3f}{bias} ({result['cpu_s'] / 60:.1f})"
+
+    rows, variants = [], [each for each in (*VARIANTS, RIVAL) if any(key[2] == each for key in results)]
     for name, model in itertools.product(ROWS, dict.fromkeys(key[1] for key in results)):
-        found = [results.get((name, model, variant)) for variant in VARIANTS]
+        found = [results.get((name, model, variant)) for variant in variants]
         if any(found):
-            rows.append([name, model, *(f"{r['dice']:.3f} ({r['cpu_s'] / 60:.1f})" if r else "" for r in found)])
-    return table(["Dice (CPU minutes)", "model", "with unlabelled videos", "masks alone", "`taught_unet.py`"], rows)
+            rows.append([name, model, *(format_cell(result) if result else "" for result in found)])
+    return table(["Dice; bias (CPU minutes)", "model", *variants], rows)
 
 
 def format_cautions(results: Mapping[tuple[str, ...], Mapping[str, float]]) -> str:
-    """Count the cautions over all runs that exist both with and without the unlabelled videos."""
-    pairs = [key[:2] for key in results if key[2] == "taught" and (*key[:2], "masks-alone") in results]
+    """Count the cautions over all planned runs."""
 
-    def count(variant: str, name: str) -> int:
-        return int(sum(results[*pair, variant][name] for pair in pairs))
+    def count(name: str) -> int:
+        return int(sum(result[name] for key, result in results.items() if key[2] == "planned"))
 
-    rows = [
-        [title, *(f"{count(variant, f'{kind}_cautioned')} of {count(variant, kind)}" for variant in VARIANTS[:2])]
-        for kind, title in (("failed", "below Dice 0.7"), ("good", "above Dice 0.85"))
-    ]
-    return table(["videos with a caution", "with unlabelled videos", "masks alone"], rows)
-
-
-def plot_camus(results: Mapping[tuple[str, ...], Mapping[str, float]], everyone: int, file: Path) -> None:
-    """Plot Vivim's Dice on CAMUS against the number of labelled patients, chosen at random."""
-    from matplotlib.figure import Figure
-
-    axes = Figure(figsize=(4.6, 2.6), layout="constrained").subplots()
-    for variant, label in (("taught", "with the unlabelled videos"), ("masks-alone", "from the masks alone")):
-        scores: dict[int, list[float]] = {}
-        for name, row in ROWS.items():
-            is_plain = row.data == "camus" and not row.strangers
-            if is_plain and (result := results.get((name, "vivim", variant))):
-                scores.setdefault((row.labelled or everyone) + row.added, []).append(result["dice"])
-        axes.plot(sorted(scores), [np.mean(scores[count]) for count in sorted(scores)], "o-", label=label)
-    axes.set(xscale="log", xlabel="labelled patients", ylabel="Dice")
-    axes.set_xticks(ticks := (5, 10, 20, everyone), map(str, ticks))
-    axes.spines[["top", "right"]].set_visible(False)
-    axes.legend(frameon=False, loc="lower right")
-    axes.figure.savefig(file, metadata={"Date": None})
+    kinds = ("failed", "below Dice 0.7"), ("good", "above Dice 0.85")
+    rows = [[title, f"{count(f'{kind}_cautioned')} of {count(kind)}"] for kind, title in kinds]
+    return table(["videos", "with a caution"], rows)
 
 
 def main() -> None:
@@ -221,17 +224,14 @@ def main() -> None:
     parser.add_argument("--out", type=Path, required=True)
     parser.add_argument("--only", nargs="*", choices=ROWS, default=list(ROWS))
     parser.add_argument("--models", nargs="+", default=("vivim",))
-    parser.add_argument("--variants", nargs="+", choices=VARIANTS, default=VARIANTS)
+    parser.add_argument("--variants", nargs="+", choices=(*VARIANTS, RIVAL), default=("planned", RIVAL))
     parser.add_argument("--minutes", type=float, default=4.0, help="train.minutes of each run")
-    parser.add_argument("--plot", type=Path, help="where to write the plot of CAMUS")
     arguments = parser.parse_args()
     torch.set_num_threads(1)
     for name, model, variant in itertools.product(arguments.only, arguments.models, arguments.variants):
         run_variant(name, model, variant, arguments)
     results = read_results(arguments.out)
     print(format_results(results), format_cautions(results), sep="\n\n")
-    if arguments.plot:
-        plot_camus(results, len(divide_patients("camus", arguments.patients)[0]), arguments.plot)
 
 
 if __name__ == "__main__":
