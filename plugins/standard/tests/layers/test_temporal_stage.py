@@ -2,6 +2,7 @@
 
 import functools
 import weakref
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -13,7 +14,7 @@ from medvid_medivista_sam.network.attention import NearbyAttention
 from medvid_standard.layers import TemporalStage
 from medvid_standard.layers._temporal_stage import cues
 from medvid_standard.layers._temporal_stage.examples import SegmentedClip, draw_example
-from medvid_standard.layers._temporal_stage.fitting import fit_stage, measure_overlap
+from medvid_standard.layers._temporal_stage.fitting import _divide_videos, fit_stage, measure_overlap
 from medvid_standard.layers._temporal_stage.proof import DrawnClip, judge_stage
 from medvid_standard.layers._temporal_stage.stage import MARGIN, SECTION, fit_parabolas
 from medvid_standard.layers._temporal_stage.views import VIEW, Views
@@ -237,6 +238,14 @@ def test_a_stage_is_kept_unless_it_harms_dice_or_the_extremes(change, is_kept):
     assert evidence.startswith("on 2 validation patients, Dice is ")
     assert "and 1.000 without" in evidence
     assert evidence.endswith("and 0.0 % without")
+
+
+def test_validation_videos_are_scaled_and_turned_like_those_of_training():
+    stored, harmonised = mock.Mock(frames=8), mock.Mock()
+    stored.drop_model_labels.return_value = stored
+    session = mock.Mock(items=[], **{"data.splits": {"val": [stored]}})
+    session.registry.manager.hook.medvid_harmonise.return_value = [harmonised]
+    assert _divide_videos(session, np.random.default_rng(0))[1] == [harmonised]
 
 
 def test_a_stage_is_unproven_without_drawn_structures():

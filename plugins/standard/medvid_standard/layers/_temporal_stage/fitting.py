@@ -88,7 +88,8 @@ def _divide_videos(session: Session, random: Random) -> tuple[list[Case], list[C
     numbers = sorted({item.case for item in session.items})
     training = _select_usable(session.training_cases[number] for number in numbers)
     if validation := _select_usable(video.drop_model_labels() for video in session.data.splits["val"]):
-        return training, validation, "validation patient"
+        harmonised = session.registry.manager.hook.medvid_harmonise(model=session.info, videos=validation)
+        return training, list(harmonised or validation), "validation patient"
     drawn = _select_usable(video.drop_model_labels() for video in training)
     patients = sorted({video.group_id for video in drawn})
     left_out = {patients[number] for number in random.permutation(len(patients))[::4]}
