@@ -81,11 +81,18 @@ def fitted(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
 
 def _focus_on_structures(draft: Schedule, multiple: int) -> Schedule:
     """Train on patches if the candidate and the settings allow it, and most pixels of the frames would be wasted."""
-    if not draft.candidate.allows_patches or "clip.patch" in draft.fixed or not _suits_patches(draft.data):
+    if not _allows_patches(draft) or not _suits_patches(draft.data):
         return draft
     step = math.lcm(16, multiple)
     patch = tuple(step * round(PATCH_SIDE * side / step) for side in draft.size)
     return replace(draft, patch=patch) if min(patch) >= _LEAST_PATCH_SIDE else draft
+
+
+def _allows_patches(draft: Schedule) -> bool:
+    """Whether the plan may choose patches. A network that the user has changed may need whole frames."""
+    own = {key: value for key, value in draft.candidate.settings.items() if key.startswith("model.")}
+    is_unchanged = all(draft.fixed.get(key, value) == value for key, value in own.items())
+    return draft.candidate.allows_patches and is_unchanged and "clip.patch" not in draft.fixed
 
 
 def _suits_patches(data: Survey) -> bool:
