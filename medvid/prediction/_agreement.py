@@ -75,14 +75,16 @@ def recall_agreement(model: nn.Module, runs: Sequence[StoredRun], home: Path) ->
     Args:
         model: its file may hold a check.
         runs: those whose test cases speak for the model.
-        home: the folder in which to look for evaluations of these very weights.
+        home: the folder in which to look for evaluations of these very weights. One that blended its windows in
+            another way does not count, and so neither does one without the temporal stage.
     """
-    checks = [describe(model).agreement, measure_agreement([run for run in runs if run.is_run])]
+    info = describe(model)
+    checks = [info.agreement, measure_agreement([run for run in runs if run.is_run])]
     evaluations, own_hash = [], ""
     for folder in (StoredRun(file.parent) for file in home.glob(f"*/{StoredRun.SUMMARY}")):
         if check := measure_agreement([folder]):
             own_hash = own_hash or weights_hash(model)
-            if folder.record.get("weights_hash") == own_hash:
+            if folder.record.get("weights_hash") == own_hash and folder.record.get("blend", info.blend) == info.blend:
                 evaluations.append((str(folder.record.get("finished")), check))
     checks += [check for _, check in sorted(evaluations, key=lambda each: each[0])]
     chosen: dict[str, Mapping[str, float]] = {}

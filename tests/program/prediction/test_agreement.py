@@ -116,7 +116,7 @@ def test_a_model_knows_the_checks_of_its_run_and_of_its_evaluations(medvid, vtus
     for text in (row["caveats"], (tmp_path / "out/predictions.html").read_text("utf-8"), capsys.readouterr().err):
         assert f"{UNCHECKED}area of nodule" in " ".join(text.split())
 
-    evaluate(run, data=others, settings={"evaluate.overlays": 0})
+    check = evaluate(run, data=others, settings={"evaluate.overlays": 0})
     found = Predictor.load(run)(np.full((2, 36, 40), 128, np.uint8))
     assert (count_patients(run), UNCHECKED in " ".join(found.caveats)) == ([20], False)
 
@@ -124,3 +124,6 @@ def test_a_model_knows_the_checks_of_its_run_and_of_its_evaluations(medvid, vtus
     next(changed.parameters()).data += 1
     save_model(changed, run / "changed.safetensors")
     assert count_patients(run / "changed.safetensors") == []
+
+    (check / "summary.json").write_text(json.dumps({**check.record, "blend": "centre"}), "utf-8")  # as without a stage
+    assert count_patients(run) == [5]
