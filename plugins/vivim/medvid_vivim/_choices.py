@@ -23,7 +23,7 @@ def choose_settings(outline: Outline) -> Iterator[Choice]:
     is_too_fine = not is_required and settings["model.full_resolution"]  # the stage learns from coarse masks
     stage = [] if needs_clips or is_too_fine else list(choose_temporal_stage(outline, is_required))
     yield from stage
-    if settings["clip.patch"] and "model.mamba_depths" in outline.fixed:  # it has its own clips and layers
+    if settings["clip.patch"] and settings["model.full_resolution"]:  # that candidate has its own clips and layers
         return
     if stage:
         reason = "Mamba scans only in the temporal stage, which leaves time for more training steps"

@@ -46,6 +46,7 @@ def test_a_disc_is_thick_and_survives_shrinking(tmp_path):
     detail = measure(write_videos(tmp_path, draw_disc, drift=24))
     assert detail.interpolate_ceiling(0.125) > 0.98
     assert detail.thickness == pytest.approx(96 / SIDE, abs=0.01)
+    assert detail.extent == pytest.approx(97 / SIDE, abs=0.005)
     assert detail.stillness == pytest.approx(0.39, abs=0.02)  # the overlap of two discs that are one radius apart
 
 
@@ -54,6 +55,7 @@ def test_fibres_are_thin_and_vanish(tmp_path):
     assert (detail.ceilings[1.0], detail.stillness) == (1, 1)
     assert detail.ceilings[0.25] < 0.1
     assert detail.thickness < 0.02
+    assert detail.extent > 0.7
 
 
 def test_a_structure_that_returns_to_its_place_does_not_stand_still(tmp_path):
@@ -68,9 +70,10 @@ def test_test_cases_are_not_measured(tmp_path):
     assert measure(tmp_path) == before
 
 
-@pytest.mark.parametrize(("paint", "on_patches"), [(draw_fibres, True), (draw_disc, False)])
-def test_only_fibres_are_trained_on_patches(medvid, capsys, tmp_path, paint, on_patches):
+@pytest.mark.parametrize(("paint", "is_thin"), [(draw_fibres, True), (draw_disc, False)])
+def test_only_fibres_get_the_network_for_thin_structures(medvid, capsys, tmp_path, paint, is_thin):
     medvid("--model", "vivim", "--data", write_videos(tmp_path, paint), "--weights", "random", "--print-config")
     printed = capsys.readouterr().out
-    assert ("clip.patch=[]" not in printed) == on_patches
-    assert ("model.clip_maximum=true" in printed) == on_patches
+    assert "clip.patch=[]" not in printed
+    assert ("model.full_resolution=true" in printed) == is_thin
+    assert ("model.clip_maximum=true" in printed) == is_thin

@@ -93,6 +93,39 @@ def test_few_and_many_patients_get_the_same_network_and_augmentation(model):
     assert (few.model.config.standardise, few.augment.rotation_deg, few.augment.brightness) == (False, 10, 0.2)
 
 
+COMPACT = Detail(ceilings=dict.fromkeys(SCALES, 0.99), thickness=0.2, extent=0.3)
+SMALL_HEARTS = replace(MASKS, videos=5, patients=5, detail=COMPACT)
+
+
+@pytest.mark.parametrize("model", ["vivim", "unet"])
+def test_small_structures_in_large_pictures_are_learnt_from_patches_by_the_usual_network(model):
+    plan, on_patches = planned(SMALL_HEARTS, model=model)
+    on_frames = planned(SMALL_HEARTS, "clip.patch=[]", model=model)[1]
+    assert reason(plan, "patches").endswith("the structures fill little of the picture")
+    assert on_patches.clip.patch[0] == pytest.approx(0.6 * on_patches.clip.size[0], abs=8)
+    assert (on_frames.clip.patch, on_frames.train.batch_size, on_patches.train.batch_size) == ((), 4, 8)
+    assert (on_patches.model.config, on_patches.augment) == (on_frames.model.config, on_frames.augment)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"detail": replace(COMPACT, extent=0.5)},
+        {"size": (160, 160)},
+        {"videos": 50, "patients": 50},
+        {"shows_sectors": True},
+        {"has_sided_masks": True},
+        {"outputs": (replace(HEART, classes=("background", "left_kidney", "right_kidney")),)},
+    ],
+)
+def test_whole_frames_stay_where_patches_would_lose_something_or_gain_nothing(change):
+    assert planned(replace(SMALL_HEARTS, **change))[1].clip.patch == ()
+
+
+def test_another_network_than_the_candidates_keeps_whole_frames():
+    assert planned(SMALL_HEARTS, "preset=auto", "model.encoder=''")[1].clip.patch == ()
+
+
 @pytest.mark.parametrize(("patients", "chosen"), [(30, [{"model.standardise": True}]), (50, [])])
 def test_a_plugin_can_still_standardise_the_frames_of_few_patients(patients, chosen):
     own = {"model.standardise": False, "model.encoder": "resnet18", "clip.patch": ()}
