@@ -65,7 +65,7 @@ def change_tone(pixels: Tensor, config: AugmentConfig) -> Tensor:
     gain = _draw_fields(pixels, 1, _UNEVEN_GAIN * _draw_flags(count, config.scanner)).exp()[:, None]
     pixels = pixels.lerp(blurred, blur) * brightness * gain
     mean = pixels.mean((1, 2, 3, 4), keepdim=True)
-    return (mean + contrast * (pixels - mean)).clamp(0, 1) ** gamma
+    return torch.pow((mean + contrast * (pixels - mean)).clamp(0, 1), gamma)
 
 
 def draw_boxes(count: int, size: tuple[int, ...], device: torch.device) -> Tensor:

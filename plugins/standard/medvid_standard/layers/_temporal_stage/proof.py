@@ -62,7 +62,7 @@ def _score_structures(logits: Tensor, mask: Tensor) -> Iterator[tuple[float, flo
     is_drawn = (mask != UNLABELLED).flatten(1).any(1)
     true = mask[is_drawn]
     found = add_background(logits[is_drawn]).argmax(1).masked_fill(true == UNLABELLED, UNLABELLED)
-    for label in sorted(set(true.unique().tolist()) - {0, UNLABELLED}):
+    for label in sorted(set(torch.unique(true).tolist()) - {0, UNLABELLED}):
         areas, true_areas = (found == label).sum((1, 2)), (true == label).sum((1, 2))
         dice = 2 * ((found == label) & (true == label)).sum() / (areas.sum() + true_areas.sum())
         errors = ((areas - true_areas).abs() / true_areas.max()).clamp(max=1)
