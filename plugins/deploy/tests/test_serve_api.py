@@ -172,7 +172,8 @@ def test_masks_are_those_of_predict_at_the_size_of_the_source(served, clip, tmp_
     assert answer["areas"]["values"]["bright"] == (expected == 3).sum((1, 2)).tolist()
     assert (answer["areas"]["unit"], answer["measurements"]) == ("pixels", [])
     (row,) = read_rows(folder / "prediction.csv")
-    assert {name: float(value) for name, value in row.items() if name != "case_id"} == answer["row"]
+    numbers = {name: float(value) for name, value in row.items() if name not in ("case_id", "caveats")}
+    assert numbers | {"caveats": row["caveats"]} == answer["row"]
 
     zipped = api(form(("clip", clip.read_bytes())), query={"masks": "png"}, **FORM)
     assert zipped.files == {f"masks/{file.name}": file.read_bytes() for file in files}
