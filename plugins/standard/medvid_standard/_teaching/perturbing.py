@@ -1,4 +1,4 @@
-"""Make the clips that the teacher has labelled harder for the network.
+"""Augment the clips for which the teacher has drawn masks.
 
 The loader cannot do this, because the masks do not exist yet when it makes a clip. So the main changes of
 ``augment.…`` are made here, for all clips at once on their device. Random numbers are drawn on the host.
@@ -15,9 +15,7 @@ from torch import Tensor
 from medvid_core import send
 from medvid_core.config import AugmentConfig
 from medvid_core.data import UNLABELLED
-
-_WIDE = 3
-"""The factor by which ``augment.wide`` widens the ranges of rotation, zoom and shift."""
+from medvid_standard.feeding._scanner import WIDE
 
 _BEND, _UNEVEN_GAIN = 0.06, 0.25
 """The standard deviations of a bend, as a share of half the frame's side, and of the logarithm of an uneven gain."""
@@ -30,7 +28,7 @@ _BOX_SIDES = (1 / 3, 3 / 4)
 
 
 def move_clips(video: Tensor, masks: Tensor, config: AugmentConfig) -> tuple[Tensor, Tensor]:
-    """Mirror, turn, zoom, shift and bend clips [N,T,C,H,W] with their masks [N,T,H,W]. What enters is unlabelled."""
+    """Mirror, turn, zoom, shift and bend clips [N,T,C,H,W] with their masks [N,T,H,W]. New pixels are unlabelled."""
     count, (height, width) = len(video), video.shape[-2:]
     grid = F.affine_grid(send(_draw_movements(count, width / height, config), video.device), [*masks.shape], False)
     grid = grid + _draw_fields(video, 2, _BEND * _draw_flags(count, config.deform)).permute(0, 2, 3, 1)
@@ -42,7 +40,7 @@ def move_clips(video: Tensor, masks: Tensor, config: AugmentConfig) -> tuple[Ten
 
 def _draw_movements(count: int, aspect: float, config: AugmentConfig) -> Tensor:
     """Return affine maps [N,2,3] from the places of a moved frame to those of the original, both from -1 to 1."""
-    strength = _draw_flags(count, config.affine) * (1 + (_WIDE - 1) * _draw_flags(count, config.wide))
+    strength = _draw_flags(count, config.affine) * (1 + (WIDE - 1) * _draw_flags(count, config.wide))
     turn, zoom, *shifts = strength * torch.empty(4, count).uniform_(-1, 1)
     angle = math.radians(config.rotation_deg) * turn
     rotation = torch.stack([angle.cos(), -angle.sin() / aspect, angle.sin() * aspect, angle.cos()], 1).view(-1, 2, 2)

@@ -13,6 +13,9 @@ from medvid_core.data import UNLABELLED
 
 Random = np.random.Generator
 
+WIDE = 3
+"""The factor by which ``augment.wide`` widens the ranges of a movement."""
+
 BLACK = 4
 """Pixels up to this value are taken for the empty screen around a picture, which no scanner setting changes."""
 

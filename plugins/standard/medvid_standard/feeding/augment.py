@@ -16,9 +16,7 @@ from medvid_core.config import AugmentConfig
 from medvid_core.data import UNLABELLED
 from medvid_core.errors import ConfigError
 from medvid_standard.feeding import _scanner
-
-_WIDE = 3
-"""The factor by which ``augment.wide`` widens the ranges of rotation and shift."""
+from medvid_standard.feeding._scanner import WIDE
 
 _FLUID = 0.3
 """The share of the movements within a sector that also get an effusion."""
@@ -57,7 +55,7 @@ def _build_movement(config: AugmentConfig) -> nn.Module:
     if not config.wide:
         return usual
     # zooming in cuts the structures off, so the range grows more on the other side
-    wide = build_affine(_WIDE, ((1 + config.scale) ** -(_WIDE + 1), (1 + config.scale) ** (_WIDE - 1)))
+    wide = build_affine(WIDE, ((1 + config.scale) ** -(WIDE + 1), (1 + config.scale) ** (WIDE - 1)))
     shares = [1 - config.wide, config.wide * (1 - config.sector), config.wide * config.sector]
     movement: nn.Module = v2.RandomChoice([usual, wide, _WithinSector(wide)], shares)
     return movement
