@@ -24,8 +24,8 @@ class Anatomy(NamedTuple):
 
     Attributes:
         always: the classes that they show.
-        in_one_piece: those of them that have one piece, and are known anatomy. A second lesion is no stray piece, even
-            if no training patient had two.
+        in_one_piece: the classes that have one piece wherever they appear, and are known anatomy. A second lesion is no
+            stray piece, even if no training patient had two.
         is_sided: whether the masks look like those of paired organs, or of one such organ.
         areas: for each class, the share of each of these frames that it covers.
     """
@@ -50,7 +50,7 @@ def survey_anatomy(videos: Sequence[Case], output: OutputSpec) -> Anatomy:
     classes = dict(zip(labels, np.transpose(rows, (1, 2, 0)), strict=True))
     known = [label for label in labels if term(output.mask_classes[label], "structure")]
     always = [label for label, (pieces, *_) in classes.items() if np.mean(pieces > 0) >= _NEARLY_ALL]
-    whole = [label for label in always if label in known and np.mean(classes[label][0] == 1) >= _NEARLY_ALL]
+    whole = [label for label in known if _has_one_piece(classes[label])]
     others = [measured for label, measured in classes.items() if label not in known]
     has_pair = any(itertools.starmap(_are_paired, itertools.combinations(others, 2)))
     areas = [measured[1].tolist() for measured in classes.values()]
@@ -65,6 +65,11 @@ def _measure_mask(mask: Array) -> tuple[float, ...]:
     on_left = np.count_nonzero(mask[:, : mask.shape[1] // 2])
     pieces = cv2.connectedComponents(mask)[0] - 1
     return pieces, area / mask.size, moments["m10"] / area, moments["m01"] / area, on_left / area
+
+
+def _has_one_piece(measured: Floats) -> bool:
+    pieces = measured[0]
+    return bool(pieces.any() and np.mean(pieces[pieces > 0] == 1) >= _NEARLY_ALL)
 
 
 def _keeps_to_one_half(measured: Floats) -> bool:

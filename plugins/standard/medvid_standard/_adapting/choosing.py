@@ -81,7 +81,8 @@ def _choose(match: Match, segment: Callable[[Match], Sequence[FrameBlock]]) -> M
     fit, dice = match.form.quality, _estimate(segment(match), match)
     if dice >= fit.unsure:
         return match
-    may_be_healthy = not (dice or match.form.in_one_piece)  # no view is searched for a lesion that may not be there
+    expects_anatomy = any(label in fit.always for label in match.form.in_one_piece)
+    may_be_healthy = not (dice or expects_anatomy)  # no view is searched for a lesion that may not be there
     plain = replace(match, is_plain=True)
     others = [] if may_be_healthy else _list_orientations(match)
     others += [plain] if plain.adaptation != match.adaptation else []

@@ -6,6 +6,7 @@ from PIL import Image
 
 import medvid as api
 from medvid_standard._adapting import fitting
+from medvid_standard._adapting.anatomy import survey_anatomy
 from medvid_standard._adapting.form import QualityFit, read_form
 
 SETTINGS = {"preset": "tiny", "clip.size": [32, 32], "clip.frames": 1, "augment.preset": "none", "optimizer.lr": 0.01}
@@ -29,6 +30,16 @@ def write_pairs(folder, seeds, noise=10):
                 Image.fromarray(picture).save(folder / kind / str(seed) / f"{number}.png")
     (folder / "manifest.csv").write_text("\n".join(["file,mask", *(f"frames/{n},masks/{n}" for n in seeds)]))
     return str(folder)
+
+
+@pytest.mark.parametrize(("name", "in_one_piece"), [("rv", [1, 2]), ("lesion", [1])])
+def test_anatomy_has_one_piece_even_if_some_slices_miss_it(tmp_path, name, in_one_piece):
+    write_pairs(tmp_path, range(4))
+    for file in (tmp_path / "masks" / "0").iterdir():
+        Image.fromarray(np.asarray(Image.open(file)) % 2).save(file)
+    data = api.open_dataset(str(tmp_path), classes=["background", "lv", name, "la"])
+    anatomy = survey_anatomy(data.cases, data.outputs[0])
+    assert (anatomy.always, anatomy.in_one_piece) == ([1], in_one_piece)
 
 
 @pytest.fixture(scope="module")
