@@ -21,10 +21,9 @@ from medvid_core.hookspecs import hookimpl
 from medvid_core.io import read_rows
 from medvid_core.runs import StoredRun
 from medvid_core.training import Session, TrainingMethod, step
-from medvid_standard._teaching.drafts import Drafts, draft_masks, replace_doubtful
 from medvid_standard._teaching.next_round import choose_videos
 from medvid_standard._teaching.perturbing import change_tone, draw_boxes, move_clips
-from medvid_standard._teaching.teacher import MeanTeacher
+from medvid_standard._teaching.teacher import MeanTeacher, draw_masks
 
 SIDE = 32
 DISC = (np.hypot(*(np.indices((SIDE, SIDE)) - SIDE / 2)) < 9).astype(np.uint8)
@@ -240,24 +239,24 @@ def test_the_clips_to_decode_do_not_grow_with_the_number_of_videos():
     assert count_clips(30) == count_clips(3000) <= 30
 
 
-def test_the_teacher_leaves_both_sides_of_each_outline_unlabelled():
-    row = torch.nn.functional.one_hot(torch.tensor([0, 0, 0, 1, 1, 1, 2, 2]), 4)
-    drafts = draft_masks(9.0 * row.T[None, None, :, None].expand(1, 1, -1, 3, -1), torch.tensor([[True]]))
-    assert drafts.masks[0, 0, 1].tolist() == [0, 0, 255, 255, 1, 255, 255, 2]
-    assert drafts.structures.tolist() == [[True, True, False]]
+def test_the_teacher_draws_the_likeliest_class_of_each_pixel():
+    masks = torch.arange(2 * 3 * 5 * 7).view(2, 3, 5, 7) % 4
+    assert torch.equal(draw_masks(torch.nn.functional.one_hot(masks).movedim(-1, 2).float()), masks)
 
 
-def test_padding_and_overflows_teach_nothing():
-    logits = torch.tensor([[np.log(3), -np.log(3)], [0.1, 0.1], [np.nan, np.nan]]).view(1, 3, 1, 1, 2)
-    drafts = draft_masks(logits, torch.tensor([[True, False, True]]))
-    assert drafts.uncertainty.item() == pytest.approx(0.25)
-    assert (drafts.masks[0, 1:] == UNLABELLED).all()
+def test_overflows_teach_nothing():
+    logits = torch.tensor([0.1, -0.1, np.nan, np.inf]).view(1, 1, 1, 1, 4)
+    assert draw_masks(logits).flatten().tolist() == [1, 0, UNLABELLED, UNLABELLED]
 
 
-def test_the_more_certain_clip_of_a_pair_takes_both_places_if_they_show_the_same():
-    structures = torch.tensor([[True, False]] * 5 + [[True, True], [True, False]])
-    drafts = Drafts(torch.empty(7), structures, torch.tensor([0.1, 0.2, 0.4, 0.3, 0.1, 0.9, 0.5]))
-    assert replace_doubtful(drafts).tolist() == [0, 0, 3, 3, 4, 5, 6]
+def test_a_clip_in_two_places_is_augmented_in_two_ways_and_its_padding_teaches_nothing(medvid, tmp_path, monkeypatch):
+    root, batches = write_videos(tmp_path / "data", LABELLED, OTHERS[:1]), watch_batches(monkeypatch)
+    monkeypatch.setattr("medvid_standard._teaching.perturbing._PASTING", 0)
+    medvid(*TAUGHT, "--data", root, "clip.frames=4", "train.max_steps=1", "--out", tmp_path / "run")
+    (batch,) = batches
+    assert batch["case_id"][1::2] == ["u0a", "u0a"]
+    assert not torch.equal(batch["video"][1], batch["video"][3])
+    assert (batch["mask"][1::2] != UNLABELLED).flatten(2).any(2).tolist() == [[True, True, True, False]] * 2
 
 
 def test_drafts_move_with_their_pictures_and_each_clip_in_its_own_way():
@@ -309,13 +308,6 @@ def test_a_rehearsal_times_the_teacher(medvid, data, tmp_path, monkeypatch):
     words = ("--weights", "random", "clip.size=[32,32]", "train.unlabelled=true", f"cache={tmp_path / 'cache'}")
     with pytest.raises(Rehearsed, match="rehearsal"):
         medvid("--model", "unet", "--data", data, *words, "--out", tmp_path / "run")
-
-
-@pytest.mark.parametrize(("side", "batch_size"), [(32, 8), (2048, 4)])
-def test_the_plan_gives_the_teacher_pairs_if_they_fit_into_the_memory(medvid, data, capsys, side, batch_size):
-    words = (f"clip.size=[{side},{side}]", "clip.frames=2", "train.accumulate=2", "train.unlabelled=true")
-    medvid("--model", "unet", "--data", data, "--weights", "random", "--print-config", *words)
-    assert f"train.batch_size={batch_size}" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(

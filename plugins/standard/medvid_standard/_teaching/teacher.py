@@ -1,9 +1,9 @@
 """A mean teacher: the network's moving average draws masks for unlabelled clips, and the network learns from them.
 
 The teacher sees a clip as it was recorded. The network sees it augmented, and often with a box from a labelled clip
-pasted into it. It thereby learns to find in a hard view what the teacher has found in an easy one. The more certain
-of two unlabelled clips replaces the other. The ordinary loss serves labelled and unlabelled clips alike. See Tarvainen
-and Valpola (NeurIPS 2017), UniMatch (Yang et al., CVPR 2023) and BCP (Bai et al., CVPR 2023).
+pasted into it. It thereby learns to find in a hard view what the teacher has found in an easy one. The ordinary loss
+serves labelled and unlabelled clips alike. See Tarvainen and Valpola (NeurIPS 2017), UniMatch (Yang et al., CVPR 2023)
+and BCP (Bai et al., CVPR 2023).
 """
 
 from __future__ import annotations
@@ -20,17 +20,14 @@ from medvid_core.data import UNLABELLED, Batch, Case, ChosenClip, select_clips
 from medvid_core.errors import ConfigError
 from medvid_core.tasks import masks_of
 from medvid_core.training import Session, Strategy, TrainingMethod
-from medvid_standard._teaching.drafts import draft_masks, replace_doubtful
 from medvid_standard._teaching.perturbing import change_tone, draw_boxes, move_clips
+from medvid_standard.layers._temporal_stage.cues import add_background
 
 WARM_UP = 0.25
 """For this share of the steps, the network sees labelled clips alone. Then half of the clips are unlabelled."""
 
 REPEATS = 4
 """An unlabelled clip is drawn about this often. The number of clips to decode thus depends only on the steps."""
-
-PAIRED_BATCH = 4
-"""A micro-batch of this size holds two unlabelled clips, between which the teacher can choose."""
 
 _ORDER, _STEP, _CLIP = range(2, 5)
 """The spawn keys of the teacher's random numbers, which keep them apart from the loader's."""
@@ -87,7 +84,7 @@ class MeanTeacher(TrainingMethod):
         return ChosenClip(case, tuple(range(start, start + span, clip.stride)), is_augmented=False)
 
     def change_batch(self, batch: Batch, step: int) -> Batch:
-        """Give the more certain unlabelled clips the teacher's masks, augment them, and paste boxes into some."""
+        """Give the unlabelled clips the teacher's masks, augment them, and paste boxes into some."""
         if step < self.first_step:
             return batch
         self._share_statistics()
@@ -98,9 +95,7 @@ class MeanTeacher(TrainingMethod):
                 self._run_teacher(select_clips(batch, [0]))
             return batch
         unlabelled = select_clips(batch, places)
-        drafts = draft_masks(self._run_teacher(unlabelled), unlabelled["frame_real"])
-        chosen = replace_doubtful(drafts)
-        video, masks = self._augment(unlabelled["video"][chosen], drafts.masks[chosen])
+        video, masks = self._augment(unlabelled["video"], draw_masks(self._run_teacher(unlabelled)))
         if labelled := [place for place, name in readable.items() if name in self.fully_labelled]:
             sources = [labelled[number] for number in torch.randint(len(labelled), [len(places)]).tolist()]
             video, masks = _paste_boxes(video, masks, select_clips(batch, sources))
@@ -132,6 +127,12 @@ class MeanTeacher(TrainingMethod):
         mean, std = (send(values, video.device).view(-1, 1, 1) for values in (spec.mean, spec.std))
         pixels, masks = move_clips(video * std + mean, masks, config)
         return (change_tone(pixels, config) - mean) / std, masks
+
+
+def draw_masks(logits: Tensor) -> Tensor:
+    """Return the likeliest classes [N,T,H,W] of logits [N,T,K,H,W]. Pixels whose logits overflowed are unlabelled."""
+    highest, classes = add_background(logits.flatten(0, 1)).max(1)
+    return torch.unflatten(classes.masked_fill(~highest.isfinite(), UNLABELLED), 0, logits.shape[:2])
 
 
 def _paste_boxes(video: Tensor, masks: Tensor, sources: Batch) -> tuple[Tensor, Tensor]:

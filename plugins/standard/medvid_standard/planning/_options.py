@@ -74,14 +74,27 @@ def _fit_rate(request: PlanRequest, data: Survey, machine: Machine, candidate: C
         data = replace(data, anomaly_labels="videos")
     rates = list_rates(data, candidate, fixed)
     for thinned in rates:
-        if (option := _fit_candidate(request, thinned, machine, candidate)).schedule.affordable:
+        if (option := _fit_teacher(request, thinned, machine, candidate, fixed)).schedule.affordable:
             break
     if not thinned.rate or "clip.rate" in fixed:
         return option
     return replace(option, own=(describe_rate(thinned, rates[0]), *option.own))
 
 
-def _fit_candidate(request: PlanRequest, data: Survey, machine: Machine, candidate: Candidate) -> Option:
+def _fit_teacher(request: PlanRequest, data: Survey, machine: Machine, candidate: Candidate, fixed: Settings) -> Option:
+    """Fit a candidate with a teacher if that is likely to help, and else without one."""
+    if not data.unlabelled_videos:
+        return _fit_candidate(request, data, machine, candidate, fixed)
+    option = _fit_candidate(request, data, machine, candidate, {**fixed, "train.unlabelled": True})
+    choice = choose_unlabelled(option.schedule, option.patients, request.draft)
+    if not choice.settings["train.unlabelled"]:
+        option = _fit_candidate(request, data, machine, candidate, fixed)
+    return replace(option, own=(*option.own, choice))
+
+
+def _fit_candidate(
+    request: PlanRequest, data: Survey, machine: Machine, candidate: Candidate, fixed: Settings
+) -> Option:
     """Fit a candidate, let it make its own choices, and fit it again with those."""
 
     def fit(fixed: Settings, validation: Choice) -> Option:
@@ -90,7 +103,6 @@ def _fit_candidate(request: PlanRequest, data: Survey, machine: Machine, candida
         draft = Schedule(data=data, machine=machine, candidate=candidate, fixed=fixed, val=val, size=(size[0], size[1]))
         return Option(*fitted(replace(draft, patch=clip.patch), request.draft.model.clip.multiple), validation)
 
-    fixed = {**candidate.settings, **find_foreign_settings(request, candidate), **request.given}
     is_needed = data.val_fixed or _needs_validation(request, data, candidate)
     shrinks = bool(fixed.get("train.shrink", rules.has_numbers(data))) and fixed.get("train.max_steps") != 0
     validation = rules.choose_validation(data, is_needed, str(fixed.get("train.calibrate")).lower() == "true", shrinks)
@@ -102,12 +114,8 @@ def _fit_candidate(request: PlanRequest, data: Survey, machine: Machine, candida
                 own.append(omit_fixed(choice, fixed, request.given))
             elif not is_needed:
                 validation = choice
-        fixed |= {key: value for choice in own for key, value in choice.settings.items()}
-        option = fit(fixed, validation)
-    if data.unlabelled_videos:
-        taught = fit(fixed | {"train.unlabelled": True}, validation)
-        own.append(choice := choose_unlabelled(taught.schedule, taught.patients, request.draft))
-        option = taught if choice.settings["train.unlabelled"] else option
+        chosen = {key: value for choice in own for key, value in choice.settings.items()}
+        option = fit({**fixed, **chosen}, validation)
     return replace(option, own=tuple(own))
 
 

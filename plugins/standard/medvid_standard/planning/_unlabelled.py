@@ -48,7 +48,7 @@ def _find_doubt(schedule: Schedule, patients: int) -> str:
     if patients >= _ENOUGH_PATIENTS:
         return f"with {_ENOUGH_PATIENTS} labelled patients or more, the time is better spent on those"
     if is_for_detail(schedule.candidate):
-        return "the teacher leaves out the outlines of its masks, and thin structures consist of little else"
+        return "no gain from them is known for such thin structures"
     if schedule.data.unlabelled_videos < schedule.training_videos:
         return "they are fewer than the labelled training videos"
     if schedule.affordable_steps < _LEAST_STEPS:

@@ -9,7 +9,7 @@ import math
 from dataclasses import dataclass
 from functools import cached_property
 
-from medvid_standard._teaching.teacher import PAIRED_BATCH, REPEATS, WARM_UP
+from medvid_standard._teaching.teacher import REPEATS, WARM_UP
 from medvid_standard.planning._layout import Layout
 from medvid_standard.planning._timing import correct_cost
 from medvid_standard.planning.survey import MOST_PREPARED
@@ -119,8 +119,6 @@ class Workload(Layout):
         """The number of clips in a step. It can be divided evenly among the processes and their micro-batches."""
         micro_batches = self.machine.processes * self._given("train.accumulate", 1)
         clips = max(self._fewest_clips, math.ceil(self._choose_usual_batch() / micro_batches))
-        if self.has_teacher and self._can_hold(PAIRED_BATCH):
-            clips = max(clips, PAIRED_BATCH)
         if not self._can_hold(clips):
             clips += clips % self._fewest_clips  # so that it can be divided into pairs
         return self._given("train.batch_size", micro_batches * clips)

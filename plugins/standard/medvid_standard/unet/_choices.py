@@ -20,9 +20,7 @@ def choose_exposure(outline: Outline) -> Iterator[Choice]:
 
 
 def choose_common_exposure(outline: Outline) -> Iterator[Choice]:
-    """Standardise only beside unlabelled videos from elsewhere, whose exposure would mislead the teacher.
-
-    Within one hospital, the absolute brightness helps.
-    """
-    if outline.data.unlabelled_videos and outline.settings["train.unlabelled_data"]:
+    """Standardise only for a teacher, which would draw poor masks for videos of an unfamiliar exposure."""
+    settings = outline.settings
+    if outline.data.unlabelled_videos and (settings.get("train.unlabelled") or settings["train.unlabelled_data"]):
         yield from choose_exposure(outline)

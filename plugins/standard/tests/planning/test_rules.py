@@ -705,14 +705,15 @@ def test_weights_for_one_frame_size_give_way_to_the_size_of_the_user(model, side
 
 
 @pytest.mark.parametrize("model", ["vivim", "unet"])
-def test_frames_are_standardised_only_beside_unlabelled_videos_from_elsewhere(model):
-    def is_standardised(*words):
-        data = replace(MASKS, videos=20, patients=20, unlabelled_videos=40, unlabelled_patients=40)
+def test_frames_are_standardised_only_for_a_teacher(model):
+    def is_standardised(*words, patients=40):
+        data = replace(MASKS, videos=patients, patients=patients, unlabelled_videos=40, unlabelled_patients=40)
         return planned(data, *words, model=model)[1].model.config.standardise
 
     assert is_standardised("train.unlabelled_data=elsewhere")
     assert not is_standardised("train.unlabelled_data=elsewhere", "model.standardise=false")
     assert not is_standardised()
+    assert is_standardised(patients=5)
 
 
 PHASE = OutputSpec(name="phase", task="frame_classification", classes=("a", "b", "c"))
