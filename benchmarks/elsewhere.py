@@ -162,7 +162,7 @@ def list_figures(name: str, result: dict[str, Any]) -> Iterator[tuple[str, str]]
     if "rival" in result:
         yield "Dice of `varied_unet.py` in the same CPU time", f"{result['rival']:.3f}"
     if "time" in result:
-        yield "time to predict, against no form", f"{result['time']:.2f}"
+        yield "time to predict, relative to no adapting or judging", f"{result['time']:.2f}"
     yield "CPU minutes of the run", f"{result['cost']['cpu_s'] / 60:.0f}"
 
 

@@ -3,8 +3,9 @@
     python benchmarks/few_labels.py PATIENTS --out runs/few
 
 PATIENTS holds ``camus-ends``, ``sunnybrook-ends`` and ``york-cines``. Test patients are set aside first, and no run
-sees their videos. Each run is planned for one thread, without timings, so that it does not depend on the machine's
-load. Finished runs are kept, so ``--only``, ``--models`` and ``--variants`` can divide the work.
+sees their videos. Each run is the bare command on one thread. With ``--minutes``, it is planned without timings, so
+that it does not depend on the machine's load. Finished runs are kept, so ``--only``, ``--models`` and ``--variants``
+can divide the work.
 """
 
 from __future__ import annotations
@@ -169,8 +170,9 @@ def run_variant(name: str, model: str, variant: str, arguments: argparse.Namespa
         result = {"cpu_s": seconds, "dice": run_taught_rival(seconds, with_masks, test, without)}
     else:
         data = write_data(row.data, patients, folder / "data", labelled, () if row.target else others)
-        settings = [*READING[row.data], "split.test=0", f"train.minutes={arguments.minutes}", "train.measure=false"]
-        settings += VARIANTS[variant]
+        settings = [*READING[row.data], "split.test=0", *VARIANTS[variant]]
+        if arguments.minutes:
+            settings += [f"train.minutes={arguments.minutes}", "train.measure=false"]
         if row.target and variant != "masks-alone":
             settings.append(f"train.unlabelled_data={write_data(target, patients, folder / 'more', (), others)}")
         elif row.strangers and variant != "masks-alone":
@@ -225,7 +227,7 @@ def main() -> None:
     parser.add_argument("--only", nargs="*", choices=ROWS, default=list(ROWS))
     parser.add_argument("--models", nargs="+", default=("vivim",))
     parser.add_argument("--variants", nargs="+", choices=(*VARIANTS, RIVAL), default=("planned", RIVAL))
-    parser.add_argument("--minutes", type=float, default=4.0, help="train.minutes of each run")
+    parser.add_argument("--minutes", type=float, help="train.minutes of each run")
     arguments = parser.parse_args()
     torch.set_num_threads(1)
     for name, model, variant in itertools.product(arguments.only, arguments.models, arguments.variants):
