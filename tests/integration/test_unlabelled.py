@@ -1,6 +1,7 @@
 """Learning from videos without masks: what reaches the network, resuming, the plan, and what is remembered."""
 
 import json
+import shlex
 import shutil
 from types import SimpleNamespace
 
@@ -12,6 +13,7 @@ from PIL import Image
 from safetensors.torch import load_file
 
 from medvid import FrameByFrame, open_dataset, train
+from medvid.settings import parse_overrides
 from medvid.training import Outset
 from medvid.training._partial_loss import MarginalLoss
 from medvid_core import plugins
@@ -21,7 +23,7 @@ from medvid_core.hookspecs import hookimpl
 from medvid_core.io import read_rows
 from medvid_core.runs import StoredRun
 from medvid_core.training import Session, TrainingMethod, step
-from medvid_standard._teaching.next_round import choose_videos
+from medvid_standard._teaching.next_round import _list_annotate_commands, choose_videos
 from medvid_standard._teaching.perturbing import change_tone, draw_boxes, move_clips
 from medvid_standard._teaching.teacher import MeanTeacher, draw_masks
 
@@ -98,6 +100,7 @@ def test_the_record_counts_both_kinds_of_patients_and_leaves_nobody_out(taught):
 
 def test_a_plan_teaches_a_network_of_ones_own(data, tmp_path, monkeypatch):
     batches, settings = watch_batches(monkeypatch), {"train.max_steps": 4, "train.measure": False, "clip.frames": 1}
+    settings["train.unlabelled"] = True
     run = train(FrameByFrame(torch.nn.Conv2d(3, 1, 3, padding=1)), data=data, settings=settings, out=tmp_path / "run")
     assert set(batches[-1]["case_id"][1::2]) <= set(run.unlabelled)
     assert batches[-1]["mask_labelled"].all()
@@ -259,7 +262,7 @@ def test_a_clip_in_two_places_is_augmented_in_two_ways_and_its_padding_teaches_n
     assert (batch["mask"][1::2] != UNLABELLED).flatten(2).any(2).tolist() == [[True, True, True, False]] * 2
 
 
-def test_drafts_move_with_their_pictures_and_each_clip_in_its_own_way():
+def test_masks_move_with_their_pictures_and_each_clip_in_its_own_way():
     torch.manual_seed(0)
     masks = torch.zeros(16, 2, 48, 64, dtype=torch.long)
     masks[:, 0, 10:30, 14:34], masks[:, 1, 20:36, 30:50] = 1, 1
@@ -316,6 +319,7 @@ def test_a_rehearsal_times_the_teacher(medvid, data, tmp_path, monkeypatch):
         (8, (), "train.unlabelled=true"),
         (2, (), "2 unlabelled videos will not be used (5 patients with labels, and 2 without), because they are fewer"),
         (8, ("train.minutes=2",), "because the run is too short"),
+        (8, ("train.max_steps=999",), "because the run is too short"),
         (8, ("train.unlabelled=false",), "train.unlabelled=false"),
         (8, ("preset=tiny",), "train.unlabelled=null"),
     ],
@@ -428,6 +432,12 @@ def test_the_report_names_videos_to_outline_and_the_command(taught, data):
     assert command.startswith(f"medvid-run annotate {data} --page --model ")
     assert command.endswith(" ".join(["--only", *found["videos"]]))
     assert "Videos to outline next" in taught.run.report.read_text("utf-8")
+
+
+def test_the_command_to_outline_can_be_pasted_into_a_shell():
+    given = {"dataset.classes": ["left ventricle", "wall, inner", "1"], "dataset.group_column": "Patient's #"}
+    (command,) = _list_annotate_commands("run", {"dataset.root": "my data"}, given, [SimpleNamespace(case_id="a")])
+    assert parse_overrides(shlex.split(command)[3:5]) == given
 
 
 def test_the_videos_to_outline_are_of_different_patients_and_new_ones_come_first():

@@ -20,12 +20,12 @@ _NEARLY_ALL = 0.95
 
 
 class Anatomy(NamedTuple):
-    """What holds for nearly all annotated frames.
+    """What the annotated frames have in common.
 
     Attributes:
-        always: the classes that they show.
-        in_one_piece: the classes that have one piece wherever they appear, and are known anatomy. A second lesion is no
-            stray piece, even if no training patient had two.
+        always: the classes that nearly all of them show.
+        in_one_piece: the classes of known anatomy that most frames show, nearly always in one piece. A second lesion is
+            no stray piece, even if no training patient had two.
         is_sided: whether the masks look like those of paired organs, or of one such organ.
         areas: for each class, the share of each of these frames that it covers.
     """
@@ -69,7 +69,7 @@ def _measure_mask(mask: Array) -> tuple[float, ...]:
 
 def _has_one_piece(measured: Floats) -> bool:
     pieces = measured[0]
-    return bool(pieces.any() and np.mean(pieces[pieces > 0] == 1) >= _NEARLY_ALL)
+    return bool(np.mean(pieces > 0) > 0.5 and np.mean(pieces[pieces > 0] == 1) >= _NEARLY_ALL)
 
 
 def _keeps_to_one_half(measured: Floats) -> bool:

@@ -79,7 +79,7 @@ def record_form(session: Session, videos: Sequence[Case]) -> dict[str, Any]:
     trials = Trials(session.network, scorer.masks, scorer.windows, QualityFit(always=anatomy.always))
     form = replace(form, in_one_piece=anatomy.in_one_piece, is_sided=form.is_sided or anatomy.is_sided)
     areas = {f"area/{label}": find_span(shares) for label, shares in enumerate(anatomy.areas, 1) if max(shares)}
-    form = replace(form, spans=form.spans | areas)
+    form = replace(form, spans=form.spans | areas, quality=trials.default)
     try:
         form = fit_form(form, trials, training[:most], harmonise_all(info, unseen[:most]), min(most, CHANGED_CLIPS))
     except Exception as error:  # a plugin's code meets unusual videos here, and the run's results are still to come

@@ -61,13 +61,8 @@ def _measure_mask(probabilities: Array, mask: Array) -> tuple[float, float, floa
         return 0.0, float(probabilities.max()), 0.0
     count, pieces = cv2.connectedComponents(mask.view(np.uint8))
     largest = area if count == 2 else np.bincount(pieces[mask]).max()
-    return area / mask.size, measure_uncertainty(probabilities, mask), 1 - largest / area
-
-
-def measure_uncertainty(probabilities: Array, mask: Array) -> float:
-    """Return one minus the soft Dice between the probabilities of a class and its mask; 1 for an empty mask."""
-    area = np.count_nonzero(mask)
-    return float(1 - 2 * probabilities[mask].sum() / (probabilities.sum() + area)) if area else 1.0
+    soft_dice = float(2 * probabilities[mask].sum() / (probabilities.sum() + area))
+    return area / mask.size, 1 - soft_dice, 1 - largest / area
 
 
 def remove_strays(maps: Array, labels: Sequence[int]) -> None:

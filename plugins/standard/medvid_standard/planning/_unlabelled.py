@@ -51,6 +51,6 @@ def _find_doubt(schedule: Schedule, patients: int) -> str:
         return "no gain from them is known for such thin structures"
     if schedule.data.unlabelled_videos < schedule.training_videos:
         return "they are fewer than the labelled training videos"
-    if schedule.affordable_steps < _LEAST_STEPS:
+    if schedule.steps < _LEAST_STEPS:
         return "the run is too short for the network to draw useful masks"
     return ""

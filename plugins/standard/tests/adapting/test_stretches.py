@@ -213,12 +213,16 @@ def test_a_smaller_picture_at_the_top_of_the_screen_is_found():
     assert build()(np.roll(put_on_screen(draw()[0]), -14, 1)).adaptation.steps == ("cut to its picture",)
 
 
-def test_a_healthy_video_is_not_turned_in_search_of_a_lesion():
+@pytest.mark.parametrize(
+    ("in_one_piece", "always", "is_turned"), [([], [1], False), ([1], [], False), ([1], [1], True)]
+)
+def test_an_empty_video_is_turned_only_in_search_of_anatomy_that_is_always_there(in_one_piece, always, is_turned):
     predictor = build()
-    form = replace(read_form(predictor.info), turns=("mirror", "invert"))
+    form = replace(read_form(predictor.info), turns=("mirror", "invert"), in_one_piece=in_one_piece)
+    form = replace(form, quality=replace(form.quality, always=always))
     predictor.model.medvid = replace(predictor.info, form=form.to_dict())
     predictor(draw(centres=())[0])
-    assert all(batch["affine"][:, :2, :2].min() >= 0 for batch in predictor.model.batches)
+    assert any(batch["affine"][:, :2, :2].min() < 0 for batch in predictor.model.batches) == is_turned
 
 
 def test_an_adaptation_that_makes_the_model_unsure_is_dropped():

@@ -714,6 +714,8 @@ def test_frames_are_standardised_only_for_a_teacher(model):
     assert not is_standardised("train.unlabelled_data=elsewhere", "model.standardise=false")
     assert not is_standardised()
     assert is_standardised(patients=5)
+    assert not is_standardised("train.max_steps=200", patients=5)
+    assert not is_standardised("clip.patch=[64,64]", patients=5)
 
 
 PHASE = OutputSpec(name="phase", task="frame_classification", classes=("a", "b", "c"))
