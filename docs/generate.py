@@ -20,6 +20,7 @@ import medvid
 from medvid.cli import main
 from medvid.cli.new_plugin import TEMPLATE
 from medvid_core import errors, hookspecs, plugins
+from medvid_core.config import format_value
 from medvid_core.config.settings import SECTIONS
 from medvid_core.specs import ModelSpec, Spec, resolve
 
@@ -125,16 +126,8 @@ def _escape(cell: str) -> str:
 
 def code(value: object) -> str:
     """Return a value as a span of code."""
-    return f"`{_format_value(value)}`" if value != "" else "empty"
-
-
-def _format_value(value: object) -> str:
-    """Return a value as it is typed on the command line."""
-    if isinstance(value, bool) or value is None:
-        return "null" if value is None else str(value).lower()
-    if isinstance(value, tuple | list):
-        return f"[{','.join(map(_format_value, value))}]"
-    return str(value)
+    text = value if isinstance(value, str) else format_value(value)
+    return f"`{text}`" if text else "empty"
 
 
 def commands() -> dict[str, argparse.ArgumentParser]:
@@ -323,7 +316,7 @@ def presets(name: str, listed: dict[tuple[str, str], str]) -> str:
     assert isinstance(spec, ModelSpec)
     lines = []
     for title, values in {"recipe": spec.recipe, **spec.presets}.items():
-        typed = ", ".join(f"`{key}={_format_value(value)}`" for key, value in values.items())
+        typed = ", ".join(f"`{key}={format_value(value)}`" for key, value in values.items())
         if title in ("tiny", "small") or not typed:
             continue
         if (first := listed.setdefault((title, typed), name)) != name:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import json
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -65,11 +65,13 @@ class ResolvedConfig:
 
 
 def format_value(value: Any) -> str:
-    """Write a value as the command line reads it."""
+    """Write a value as the command line reads it, and leave double quotes to the shell that it may be pasted into."""
+    if isinstance(value, str) and re.search(r"""[][{},#?]|:(\s|$)|^[\s'"&*!|>%@`]""", value):  # YAML's own signs
+        return "'" + value.replace("'", "''") + "'"
     if isinstance(value, list | tuple):
         return f"[{','.join(map(format_value, value))}]"
     if isinstance(value, Mapping):
-        return f"{{{', '.join(f'{json.dumps(key)}: {format_value(item)}' for key, item in value.items())}}}"
+        return f"{{{', '.join(f'{format_value(key)}: {format_value(item)}' for key, item in value.items())}}}"
     return "null" if value is None else str(value).lower() if isinstance(value, bool) else str(value)
 
 

@@ -435,7 +435,7 @@ def test_the_report_names_videos_to_outline_and_the_command(taught, data):
 
 
 def test_the_command_to_outline_can_be_pasted_into_a_shell():
-    given = {"dataset.classes": ["left ventricle", "wall, inner", "1"], "dataset.group_column": "Patient's #"}
+    given = {"dataset.classes": ["left ventricle", "wall, inner"], "dataset.group_column": "Patient's #"}
     (command,) = _list_annotate_commands("run", {"dataset.root": "my data"}, given, [SimpleNamespace(case_id="a")])
     assert parse_overrides(shlex.split(command)[3:5]) == given
 

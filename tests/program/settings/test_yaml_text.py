@@ -1,5 +1,7 @@
 """YAML and JSON are plain data of limited size, and text in them stays text."""
 
+import shlex
+
 import pytest
 
 from medvid.settings._words import as_word
@@ -7,9 +9,10 @@ from medvid.settings._yaml import parse_yaml
 from medvid.settings.composition import compose
 from medvid.settings.parsing import parse_overrides, read_config_file
 from medvid_core import limits
+from medvid_core.config import format_value
 from medvid_core.config.sections import build_section
 from medvid_core.config.yaml_text import to_yaml
-from medvid_core.errors import ConfigError
+from medvid_core.errors import ConfigError, quoted
 from medvid_core.io.json import parse_json
 from medvid_core.plugins import registry
 from medvid_standard.tools.checklist.write import read_study
@@ -63,6 +66,13 @@ def test_what_is_written_is_read_back():
     data = {"names": [*NAMES, "a\x85b\n", "\U0001fac0", ""], "rate": 1e-05, "scale": {"${a}": 0.5}, "none": None}
     assert parse_yaml(to_yaml(data))[0] == data
     assert parse_overrides([as_word("dataset.classes", data["names"])]) == {"dataset.classes": data["names"]}
+
+
+@pytest.mark.parametrize("name", ["wall, inner", "Patient's #", "a: b", "[x]", "*a", "why?", "left ventricle", "C:/a"])
+def test_a_printed_setting_can_be_pasted_into_a_shell(name):
+    for value in (name, [name, "b"], {name: 0.5}):
+        (word,) = shlex.split(quoted(f"value: {format_value(value)}"))
+        assert parse_yaml(word)[0] == {"value": value}
 
 
 def test_names_and_paths_survive_a_stored_configuration(tmp_path):

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import math
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-import yaml
-
 from medvid.settings import read_config_file
+from medvid_core.config import format_value
 from medvid_core.data import Case
 from medvid_core.errors import quoted
 from medvid_core.evaluation import Scored
@@ -34,7 +32,7 @@ def describe_next_round(scored: Scored) -> dict[str, Any]:
     run = scored.folder.resolve()
     settings = read_config_file(run / StoredRun.CONFIG)
     given = {key: value for key, value in settings.items() if scored.record["origins"].get(key) == "command line"}
-    repeated = [_format_setting(key, value) for key, value in given.items() if key.startswith(_REPEATED_SETTINGS)]
+    repeated = [f"{key}={format_value(given[key])}" for key in given if key.startswith(_REPEATED_SETTINGS)]
     entry = {
         "videos": {video.case_id: video.group_id for video in videos},
         "commands": list(_list_annotate_commands(run, settings, given, videos)),
@@ -52,7 +50,7 @@ def choose_videos(unlabelled: Sequence[Case], labelled_patients: set[str]) -> li
 def _list_annotate_commands(run: Path, settings: Settings, given: Settings, videos: Sequence[Case]) -> Iterator[str]:
     """Yield a command for each folder that holds some of the videos."""
     options = [
-        _format_setting(key, given[key]) for key in given if key.startswith("dataset.") and key != "dataset.root"
+        f"{key}={format_value(given[key])}" for key in given if key.startswith("dataset.") and key != "dataset.root"
     ]
     extra_folder = settings.get("train.unlabelled_data")
     names_by_source = defaultdict[tuple[str, ...], list[str]](list)
@@ -63,12 +61,6 @@ def _list_annotate_commands(run: Path, settings: Settings, given: Settings, vide
             names_by_source[(settings["dataset.root"], *options)].append(video.case_id)
     for source, names in names_by_source.items():
         yield _format_command("annotate", *source, "--page", "--model", run, "--only", *names)
-
-
-def _format_setting(key: str, value: object) -> str:
-    """Write a setting without double quotes, which would end those that a shell needs around it."""
-    in_brackets = yaml.safe_dump([value], default_flow_style=True, allow_unicode=True, width=math.inf).strip()
-    return f"{key}={in_brackets[1:-1]}"
 
 
 def _format_command(*arguments: object) -> str:
