@@ -84,7 +84,7 @@ class VivimConfig:
         full_resolution: add a level at the frames' own resolution to the network on ``encoder``, for thin structures.
             Without it, masks are computed at half that resolution.
         local_contrast: before ``encoder``, subtract from each pixel the mean of the 15 x 15 pixels around it. Like
-            ``standardise``, this evens out the exposure, but it suits thin structures and also works with
+            ``standardise``, this evens out the exposure, but it suits thin structures and also works with a small
             ``clip.patch``.
         clip_maximum: at every level of ``encoder``, give each pixel the maximum of its features over the clip. This
             gathers the evidence for structures that stand still but show in only some frames.
