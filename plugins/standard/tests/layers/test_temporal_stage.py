@@ -237,7 +237,16 @@ def test_a_stage_is_kept_unless_it_harms_dice_or_the_extremes(change, is_kept):
     assert verdict == is_kept
     assert evidence.startswith("on 2 validation patients, Dice is ")
     assert "and 1.000 without" in evidence
-    assert evidence.endswith("and 0.0 % without")
+
+
+def test_steady_structures_do_not_hide_that_the_stage_flattens_another():
+    mask = torch.zeros(20, 3, 100, dtype=torch.long) + torch.arange(1, 4)[:, None]
+    flattened = mask.clone()
+    mask[10, 0, 40:], flattened[10, 0, 50:] = 0, 0
+    right, wrong = (torch.nn.functional.one_hot(each).movedim(-1, 1).float() for each in (mask, flattened))
+    is_kept, evidence = judge_stage(lambda *_: wrong[None], [DrawnClip("a", right, right, mask)], "patient")
+    assert not is_kept
+    assert "Dice is 0.999 with it and 1.000 without. It adds 10.0 points" in evidence
 
 
 def test_validation_videos_are_scaled_and_turned_like_those_of_training():

@@ -17,7 +17,7 @@ from medvid_core.data import UNLABELLED
 from medvid_core.errors import counted
 from medvid_standard.layers._temporal_stage.cues import add_background
 
-_ALLOWED_DICE_LOSS, _ALLOWED_AREA_ERROR = 0.01, 0.02
+_ALLOWED_DICE_LOSS, _ALLOWED_CHANGE_ERROR = 0.01, 0.05
 """How much worse the stage may score. Smaller differences arise by chance among a few clips."""
 
 
@@ -41,7 +41,7 @@ class DrawnClip(NamedTuple):
 def judge_stage(stage: nn.Module, clips: Iterable[DrawnClip], kind: str) -> tuple[bool, str]:
     """Return whether a fitted stage may be kept, and the evidence in words. ``kind`` says whose clips these are."""
     patients = set[str]()
-    staged, alone = list[tuple[float, float]](), list[tuple[float, float]]()
+    staged, alone = list[tuple[int, float, float]](), list[tuple[int, float, float]]()
     for clip in clips:
         if scores := list(_score_structures(clip.logits, clip.mask)):
             patients.add(clip.patient)
@@ -49,21 +49,23 @@ def judge_stage(stage: nn.Module, clips: Iterable[DrawnClip], kind: str) -> tupl
             staged += _score_structures(stage(clip.video[None], clip.logits[None])[0], clip.mask)
     if not patients:
         return True, "it is unproven, since none of the clips that could judge it has a structure that people drew"
-    (dice, error), (dice_alone, error_alone) = np.mean(staged, 0).tolist(), np.mean(alone, 0).tolist()
+    (labels, dice, errors), (_, dice_alone, errors_alone) = np.transpose(staged), np.transpose(alone)
+    added_error = max((errors - errors_alone)[labels == label].mean() for label in set(labels))
     evidence = (
-        f"on {counted(len(patients), kind)}, Dice is {dice:.3f} with it and {dice_alone:.3f} without. The smallest and "
-        f"largest areas are off by {100 * error:.1f} % with it and {100 * error_alone:.1f} % without"
+        f"on {counted(len(patients), kind)}, Dice is {dice.mean():.3f} with it and {dice_alone.mean():.3f} without"
     )
-    return dice >= dice_alone - _ALLOWED_DICE_LOSS and error <= error_alone + _ALLOWED_AREA_ERROR, evidence
+    if added_error > 0:
+        evidence += f". It adds {100 * added_error:.1f} points to the error of a structure's change in area"
+    return bool((dice_alone - dice).mean() <= _ALLOWED_DICE_LOSS and added_error <= _ALLOWED_CHANGE_ERROR), evidence
 
 
-def _score_structures(logits: Tensor, mask: Tensor) -> Iterator[tuple[float, float]]:
-    """Yield each drawn structure's Dice, and the error at the extremes of its area as a share of the largest area."""
+def _score_structures(logits: Tensor, mask: Tensor) -> Iterator[tuple[int, float, float]]:
+    """Yield each drawn class, its Dice, and the error of its change in area as a share of its largest area."""
     is_drawn = (mask != UNLABELLED).flatten(1).any(1)
     true = mask[is_drawn]
     found = add_background(logits[is_drawn]).argmax(1).masked_fill(true == UNLABELLED, UNLABELLED)
     for label in sorted(set(torch.unique(true).tolist()) - {0, UNLABELLED}):
         areas, true_areas = (found == label).sum((1, 2)), (true == label).sum((1, 2))
         dice = 2 * ((found == label) & (true == label)).sum() / (areas.sum() + true_areas.sum())
-        errors = ((areas - true_areas).abs() / true_areas.max()).clamp(max=1)
-        yield float(dice), float(errors[true_areas.argmin()] + errors[true_areas.argmax()]) / 2
+        excess = (areas - true_areas) / true_areas.max()
+        yield label, float(dice), min(1.0, abs(float(excess[true_areas.argmax()] - excess[true_areas.argmin()])))
