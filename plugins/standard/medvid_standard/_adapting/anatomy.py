@@ -24,7 +24,7 @@ class Anatomy(NamedTuple):
 
     Attributes:
         always: the classes that nearly all of them show.
-        in_one_piece: the classes of known anatomy that most frames show, nearly always in one piece. A second lesion is
+        in_one_piece: the classes of known anatomy that most videos show, nearly always in one piece. A second lesion is
             no stray piece, even if no training patient had two.
         is_sided: whether the masks look like those of paired organs, or of one such organ.
         areas: for each class, the share of each of these frames that it covers.
@@ -38,19 +38,20 @@ class Anatomy(NamedTuple):
 
 def survey_anatomy(videos: Sequence[Case], output: OutputSpec) -> Anatomy:
     """Measure the first, middle and last mask of each video that has any."""
-    labels, rows = range(1, len(output.mask_classes)), []
+    labels, rows, shown = range(1, len(output.mask_classes)), [], []
     for video in (each for each in videos if each.mask_count):
         labelled = video.labelled or range(video.frames)
         frames = sorted({labelled[0], labelled[len(labelled) // 2], labelled[-1]})
         with suppress(DataError):  # training names the damaged ones
             masks = read_case_masks(video, frames, frame_size(video))[0]
             rows += [[_measure_mask((mask == label).view(np.uint8)) for label in labels] for mask in masks]
+            shown.append(np.isin(labels, masks))
     if not rows:
         return Anatomy()
     classes = dict(zip(labels, np.transpose(rows, (1, 2, 0)), strict=True))
     known = [label for label in labels if term(output.mask_classes[label], "structure")]
     always = [label for label, (pieces, *_) in classes.items() if np.mean(pieces > 0) >= _NEARLY_ALL]
-    whole = [label for label in known if _has_one_piece(classes[label])]
+    whole = [label for label in known if np.mean(shown, 0)[label - 1] > 0.5 and _has_one_piece(classes[label])]
     others = [measured for label, measured in classes.items() if label not in known]
     has_pair = any(itertools.starmap(_are_paired, itertools.combinations(others, 2)))
     areas = [measured[1].tolist() for measured in classes.values()]
@@ -69,7 +70,7 @@ def _measure_mask(mask: Array) -> tuple[float, ...]:
 
 def _has_one_piece(measured: Floats) -> bool:
     pieces = measured[0]
-    return bool(np.mean(pieces > 0) > 0.5 and np.mean(pieces[pieces > 0] == 1) >= _NEARLY_ALL)
+    return bool(np.mean(pieces[pieces > 0] == 1) >= _NEARLY_ALL)
 
 
 def _keeps_to_one_half(measured: Floats) -> bool:

@@ -33,11 +33,12 @@ def write_pairs(folder, seeds, noise=10):
 
 
 @pytest.mark.parametrize(
-    ("name", "missing", "in_one_piece"), [("rv", "0", [1, 2]), ("rv", "[012]", [1]), ("lesion", "0", [1])]
+    ("name", "missing", "in_one_piece"),
+    [("rv", "0/*", [1, 2]), ("rv", "*/0.png", [1, 2]), ("rv", "[012]/*", [1]), ("lesion", "0/*", [1])],
 )
 def test_anatomy_has_one_piece_even_if_some_slices_miss_it(tmp_path, name, missing, in_one_piece):
     write_pairs(tmp_path, range(4))
-    for file in tmp_path.glob(f"masks/{missing}/*"):
+    for file in tmp_path.glob(f"masks/{missing}"):
         Image.fromarray(np.asarray(Image.open(file)) % 2).save(file)
     data = api.open_dataset(str(tmp_path), classes=["background", "lv", name, "la"])
     anatomy = survey_anatomy(data.cases, data.outputs[0])
