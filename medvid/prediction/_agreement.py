@@ -36,6 +36,7 @@ _DISQUALIFYING_NOTES = (
     StoredRun.SCRIBBLES,
     "no record of the recordings the model was trained on",
     "so its patients cannot be recognised",
+    "other recordings of its patients may go unnoticed",
     "in training, but without labels",
     "without labels, which may flatter them",
 )
@@ -57,39 +58,40 @@ def warn_of_measurements(agreement: Agreement, names: Iterable[str]) -> list[str
     unchecked, biased = [], []
     for name in (name for name in names if name in _OF_VENTRICLE or name.startswith("area/")):
         title = _OF_VENTRICLE[name][1] if name in _OF_VENTRICLE else name.replace("/", " of ", 1)
-        patients, bias, margin = (agreement.get(name, {}).get(key, 0) for key in ("patients", "bias", "margin"))
+        check = agreement.get(name, {})
+        patients, bias = check.get("patients", 0), check.get("bias", 0)
         if patients < ENOUGH_PATIENTS:
             unchecked.append(title)
-        if abs(bias) > max(margin, TOLERATED_BIAS):
+        if _is_biased(check):
             amount = f"{abs(bias):.0f} {'points' if _is_in_points(name) else '%'} too {'high' if bias > 0 else 'low'}"
             biased.append(f"On {patients:.0f} other patients, the {title} was {amount} on average.")
     if not unchecked:
         return biased
-    reason = f"Not checked on enough other patients (no check on {ENOUGH_PATIENTS} or more is on record)"
+    reason = f"Not checked on enough other patients (a check needs {ENOUGH_PATIENTS})"
     return [*biased, f"{reason}, so possibly biased: {', '.join(unchecked)}."]
 
 
 def recall_agreement(model: nn.Module, runs: Sequence[StoredRun], home: Path) -> Agreement:
-    """Return for each measurement its latest check on enough patients, or else its largest check.
+    """Return for each measurement its latest check that has enough patients or finds a bias, or else its largest.
 
     Args:
         model: its file may hold a check.
         runs: those whose test cases speak for the model.
         home: the folder in which to look for evaluations of these very weights. One that blended its windows in
-            another way does not count, and so neither does one without the temporal stage.
+            another way does not count, nor does one that turned off the temporal stage or the adapting of videos.
     """
     info = describe(model)
     checks = [info.agreement, measure_agreement([run for run in runs if run.is_run])]
     evaluations, own_hash = [], ""
     for folder in (StoredRun(file.parent) for file in home.glob(f"*/{StoredRun.SUMMARY}")):
-        if check := measure_agreement([folder]):
+        if (check := measure_agreement([folder])) and not (info.form and folder.record.get("adapt") is False):
             own_hash = own_hash or weights_hash(model)
             if folder.record.get("weights_hash") == own_hash and folder.record.get("blend", info.blend) == info.blend:
                 evaluations.append((str(folder.record.get("finished")), check))
     checks += [check for _, check in sorted(evaluations, key=lambda each: each[0])]
     chosen: dict[str, Mapping[str, float]] = {}
     for name, own in (entry for check in checks for entry in check.items()):
-        if own.get("patients", 0) >= min(ENOUGH_PATIENTS, chosen.get(name, {}).get("patients", 0)):
+        if _is_biased(own) or own.get("patients", 0) >= min(ENOUGH_PATIENTS, chosen.get(name, {}).get("patients", 0)):
             chosen[name] = own
     return chosen
 
@@ -109,6 +111,10 @@ def measure_agreement(folders: Sequence[StoredRun]) -> Agreement:
             bias, margin = errors.mean(), stdtrit(count - 1, 0.975) * errors.std(ddof=1) / math.sqrt(count)
             agreement[name] = {"patients": count, "bias": round(float(bias), 1), "margin": round(float(margin), 1)}
     return agreement
+
+
+def _is_biased(check: Mapping[str, float]) -> bool:
+    return abs(check.get("bias", 0)) > max(check.get("margin", 0), TOLERATED_BIAS)
 
 
 def _is_in_points(name: str) -> bool:

@@ -2,17 +2,20 @@
 
 import json
 import shutil
+from dataclasses import replace
 
 import numpy as np
 import pytest
 
 from medvid import Predictor, StoredRun, evaluate, load_model, predict, save_model
-from medvid.prediction._agreement import measure_agreement, warn_of_measurements
+from medvid.cohort.memory import Memory
+from medvid.prediction._agreement import measure_agreement, recall_agreement, warn_of_measurements
 from medvid_core.io import checkpoint
 from medvid_core.io.tables import read_rows, write_rows
+from medvid_core.models.build import weights_hash
 
 EF, AREA = "ejection_fraction_percent", "area/lv"
-UNCHECKED = "Not checked on enough other patients (no check on 20 or more is on record), so possibly biased: "
+UNCHECKED = "Not checked on enough other patients (a check needs 20), so possibly biased: "
 
 
 def write_evaluation(folder, errors, *, views=1, dataset=None, **record):
@@ -76,6 +79,7 @@ def test_each_measurement_has_its_own_check(tmp_path):
         ({"dataset": {"synthetic": True}}, 0),
         ({"notes": [StoredRun.MODEL_LABELLED]}, 0),
         ({"notes": ["the model has seen the patients of 3 case(s) in training, but without labels: p0-0"]}, 0),
+        ({"notes": Memory("", {}, "").key_notes([])}, 0),
         ({"evaluate": {"prompt": "box"}}, 0),
         ({"evaluate": {"map": ["lv+myo:lv"]}}, 0),
         ({"evaluate": "damaged"}, 0),
@@ -84,6 +88,18 @@ def test_each_measurement_has_its_own_check(tmp_path):
 def test_only_a_fair_test_counts(tmp_path, record, patients):
     agreement = measure_agreement([write_evaluation(tmp_path / "test", [0] * 20, **record)])
     assert [agreement.get(name, {}).get("patients", 0) for name in (EF, AREA)] == [patients] * 2
+
+
+@pytest.mark.parametrize(
+    ("errors", "adapt", "wanted"),
+    [([-12] * 15, None, -12), ([2] * 15, None, 0), ([2] * 20, None, 2), ([-12] * 20, False, 0)],
+)
+def test_a_later_check_counts_if_it_is_large_or_finds_a_bias(tiny_run, tmp_path, errors, adapt, wanted):
+    model = load_model(tiny_run)
+    model.medvid = replace(model.medvid, form={"turns": []})
+    write_evaluation(tmp_path / "b", [0] * 30, weights_hash=weights_hash(model), finished="2027-01-01")
+    write_evaluation(tmp_path / "a", errors, weights_hash=weights_hash(model), finished="2027-01-02", adapt=adapt)
+    assert recall_agreement(model, [], tmp_path)[EF]["bias"] == wanted
 
 
 @pytest.mark.slow
