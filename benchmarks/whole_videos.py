@@ -109,10 +109,12 @@ def run_taught_rival(seconds: float, labelled: Path, test: Path, unlabelled: Pat
 def score_heartbeat(found: Array, true: Array) -> dict[str, float]:
     """Return Dice, and how steadily and how far the cavity's area changes."""
     area, true_area = ((masks == 1).sum((1, 2)) for masks in (found, true))
+    error = 100 * (true_area.min() / true_area.max() - area.min() / max(area.max(), 1))
     return {
         "Dice": pool_dice(found, true),
         "jitter": np.abs(np.diff(area, 2)).mean() / true_area.mean(),
-        "error of the change in area": 100 * abs(true_area.min() / true_area.max() - area.min() / max(area.max(), 1)),
+        "error of the change in area": abs(error),
+        "bias of the change in area": error,
     }
 
 
@@ -218,7 +220,7 @@ def format_scores(name: str, out: Path) -> str:
         if runs := [json.loads(file.read_text()) for file in sorted((out / name / model).glob("*/scores.json"))]:
             columns[model] = {"Dice of each seed": ", ".join(f"{run['Dice']:.3f}" for run in runs)}
             for title in runs[0]:
-                digits = 1 if title.startswith(("CPU", "error")) else 3
+                digits = 1 if title.startswith(("CPU", "error", "bias")) else 3
                 columns[model][title] = f"{np.mean([run[title] for run in runs]):z.{digits}f}"
     titles = dict.fromkeys(title for column in columns.values() for title in column)
     rows = [[title, *(column.get(title, "") for column in columns.values())] for title in titles]
