@@ -1,6 +1,6 @@
 """A mean teacher: the network's moving average draws masks for unlabelled clips, and the network learns from them.
 
-The teacher sees a clip as it was recorded. The network sees it augmented, and often with a box from a labelled clip
+The teacher sees a clip or patch unchanged. The network sees it augmented, and often with a box from a labelled clip
 pasted into it. It thereby learns to find in a hard view what the teacher has found in an easy one. The ordinary loss
 serves labelled and unlabelled clips alike. See Tarvainen and Valpola (NeurIPS 2017), UniMatch (Yang et al., CVPR 2023)
 and BCP (Bai et al., CVPR 2023).
