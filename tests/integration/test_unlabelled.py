@@ -319,7 +319,7 @@ def test_a_rehearsal_times_the_teacher(medvid, data, tmp_path, monkeypatch):
         (8, (), "train.unlabelled=true"),
         (2, (), "2 unlabelled videos will not be used (5 patients with labels, and 2 without), because they are fewer"),
         (8, ("train.minutes=2",), "because the run is too short"),
-        (8, ("train.max_steps=999",), "because the run is too short"),
+        (8, ("train.max_steps=499",), "because the run is too short"),
         (8, ("train.unlabelled=false",), "train.unlabelled=false"),
         (8, ("preset=tiny",), "train.unlabelled=null"),
     ],

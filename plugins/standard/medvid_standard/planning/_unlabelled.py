@@ -11,7 +11,7 @@ from medvid_standard.planning.rules import is_for_detail
 _ENOUGH_PATIENTS = 20
 """With so many labelled patients, the steps are better spent on their masks."""
 
-_LEAST_STEPS = 1000
+_LEAST_STEPS = 500
 """In a shorter run, the teacher begins with poor masks, and the network learns their errors."""
 
 _DECAY = 0.99
