@@ -38,6 +38,7 @@ FROZEN = "preset=auto model.encoder=test_resnet model.frozen=true"
 RUNS = {
     "stage": f"--model vivim {FRAMEWISE} train.max_steps=2 train.temporal_steps=1 train.temporal_clips=2",
     "teacher": f"--model unet {FRAMEWISE} train.max_steps=3 train.unlabelled=true",
+    "patches": f"--model unet {FRAMEWISE} train.max_steps=3 train.unlabelled=true clip.patch=[32,32] clip.size=[48,48]",
     "points": f"--model unet-points {FRAMEWISE} train.max_steps=2",
     "classes": MOTION,
     "grades": f"{CLIPS} dataset.ordinal=true dataset.labels=[none,mild,severe]",
@@ -51,6 +52,7 @@ RUNS = {
 PREDICTED = {
     "stage": "frames/foreground",
     "teacher": "frames/foreground",
+    "patches": "frames/foreground",
     "points": "predicted/points/centre/x",
     "classes": "p/label/b",
     "grades": "p/label/>none",
@@ -85,6 +87,7 @@ def list_rows(name):
         labels = {
             "stage": {"mask": f"masks/v{number}"},
             "teacher": {"mask": f"masks/v{number}" if number >= 2 else ""},
+            "patches": {"mask": f"masks/v{number}" if number >= 2 else ""},
             "points": {"points": f"v{number}.csv"},
             "classes": {"label": "ab"[number % 2]},
             "grades": {"label": ("none", "mild", "severe")[number % 3]},
@@ -120,7 +123,7 @@ def run_all(folder, *options):
         write_manifest(
             folder / f"new-{name}.csv", list_rows(name)[-2:] if name == "forecasts" else list_rows(name)[-1:]
         )
-        commands[name] = f"{words} --data {name}.csv {SHORT} --out {name}"
+        commands[name] = f"--data {name}.csv {SHORT} {words} --out {name}"
         commands[f"predict-{name}"] = f"predict {name} new-{name}.csv --no-video --out predicted-{name}"
     environment = {**os.environ, "XDG_CACHE_HOME": str(folder / "cache")}
     environment |= {} if "--real" in options else {"CUDA_VISIBLE_DEVICES": ""}
@@ -174,14 +177,15 @@ def test_the_plans_hold_the_parts_that_are_meant(on_standin):
 
 
 @needs_standin
-@pytest.mark.parametrize("name", [name for name in RUNS if name not in ("teacher", "anomalies")])
+@pytest.mark.parametrize("name", [name for name in RUNS if name not in ("teacher", "patches", "anomalies")])
 def test_a_planned_step_waits_for_the_device_once(on_standin, name):
     waits = on_standin[1][name]["waits"][-1]  # the first step checks the network's outputs
     assert sum(count for where, count in waits.items() if "features" not in where) == 1, waits  # these are cached
 
 
 @needs_standin
-def test_a_step_with_the_teacher_waits_no_more_often_than_one_without(on_standin):
-    _, *taught = on_standin[1]["teacher"]["waits"]
+@pytest.mark.parametrize("name", ["teacher", "patches"])
+def test_a_step_with_the_teacher_waits_no_more_often_than_one_without(on_standin, name):
+    _, *taught = on_standin[1][name]["waits"]
     plain = on_standin[1]["stage"]["waits"][-1]
     assert max(sum(step.values()) for step in taught) <= sum(plain.values()), taught
