@@ -214,6 +214,8 @@ class AugmentConfig:
             A frozen encoder's features can then be cached. It needs ``clip.sampling=all``.
         skip_encoder: probability that a clip is augmented afresh, and gets zeros for a frozen encoder's cached
             features. It suits a network whose trained layers also read the frames. Other clips follow ``variants``.
+        contraction: if above 0, ``deform`` imitates a heartbeat: the structure loses up to this share of its width,
+            and the wall around it thickens.
     """
 
     preset: str = "custom"
@@ -243,6 +245,7 @@ class AugmentConfig:
     scanner: float = 0.0
     variants: int = 0
     skip_encoder: float = 0.0
+    contraction: float = 0.0
 
     def __post_init__(self) -> None:
         require_choice("augment.preset", self.preset, ("custom", *AUGMENT_PRESETS))
@@ -260,6 +263,7 @@ class AugmentConfig:
             check_setting(0 <= getattr(self, name) <= 1, f"augment.{name}", getattr(self, name), "from 0 to 1")
         check_setting(self.variants >= 0, "augment.variants", self.variants, "0 or more")
         check_setting(0 <= self.scale < 1, "augment.scale", self.scale, "from 0 to below 1")  # 1 would zoom to nothing
+        check_setting(0 <= self.contraction < 1, "augment.contraction", self.contraction, "from 0 to below 1")
         check_setting(0 <= self.rotation_deg <= 180, "augment.rotation_deg", self.rotation_deg, "from 0 to 180")
         check_setting(self.sharpness >= 0, "augment.sharpness", self.sharpness, "0 or more")
         for name, most in (("crop_side", 1.0), ("gamma_range", math.inf), ("blur_sigma", math.inf)):

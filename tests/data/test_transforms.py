@@ -222,7 +222,7 @@ def changed(clip, seed=0, **settings) -> torch.Tensor:
 
 
 def test_every_setting_is_tried():
-    of_standard = ("wide", "sector", "deform", "scanner", "variants", "skip_encoder")  # see its test_scanner.py
+    of_standard = ("wide", "sector", "deform", "scanner", "variants", "skip_encoder", "contraction")
     assert {*ONE_BY_ONE, *OF_ANOTHER, *of_standard, "preset", "pad"} == {*vars(AugmentConfig())}  # pad is the loader's
 
 

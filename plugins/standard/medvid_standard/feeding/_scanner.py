@@ -74,7 +74,7 @@ def add_marks(frames: Array, random: Random) -> Array:
 SCANNER_CHANGES = (add_clutter, change_sharpness, change_gain, change_tint, add_marks)
 
 
-def deform(frames: Array, masks: Array, random: Random) -> tuple[Array, Array]:
+def deform(frames: Array, masks: Array, random: Random, contraction: float = 0.0) -> tuple[Array, Array]:
     """Shrink or enlarge one structure of the masks [T,H,W] among its surroundings, and bend the whole picture a little.
 
     A cavity that shrinks gets a thicker wall, as in hypertrophy, and one that grows gets a thinner wall.
@@ -85,8 +85,13 @@ def deform(frames: Array, masks: Array, random: Random) -> tuple[Array, Array]:
     if labels := np.flatnonzero(np.bincount(masks.ravel())[1:UNLABELLED]).tolist():
         pixels = np.argwhere((masks == 1 + random.choice(labels)).any(0))
         offsets = places - pixels.mean(0)[:, None, None]
-        nearness = np.exp(-0.5 * ((offsets / (1 + 1.6 * pixels.std(0))[:, None, None]) ** 2).sum(0))
-        shifts += offsets * nearness * (random.uniform(-0.3, 0.9) * random.uniform(0.5, 1.2, (2, 1, 1)))
+        if contraction:
+            radii = np.linalg.norm(offsets / (0.5 + 2 * pixels.std(0))[:, None, None], axis=0)
+            stretch = _compute_stretch(radii, width=random.uniform(1 - contraction, 1.2))
+            shifts += offsets * (stretch - 1) * random.uniform(0.7, 1.0, (2, 1, 1))
+        else:
+            nearness = np.exp(-0.5 * ((offsets / (1 + 1.6 * pixels.std(0))[:, None, None]) ** 2).sum(0))
+            shifts += offsets * nearness * (random.uniform(-0.3, 0.9) * random.uniform(0.5, 1.2, (2, 1, 1)))
     room = np.minimum(places, places[:, ::-1, ::-1]) + 0.1  # nothing is fetched from beyond the border
     rows, columns = (places + 0.7 * room * np.tanh(shifts / (0.7 * room))).astype(np.float32)
 
@@ -96,6 +101,16 @@ def deform(frames: Array, masks: Array, random: Random) -> tuple[Array, Array]:
         )
 
     return move(frames, cv2.INTER_LINEAR), move(masks, cv2.INTER_NEAREST)
+
+
+def _compute_stretch(radii: Array, width: float) -> Array:
+    """Return how many times as far from the centre each pixel lay before a cavity of radius 1 shrank to ``width``.
+
+    The tissue next to the cavity keeps its area, as muscle does. Further out, the movement fades.
+    """
+    radii = np.maximum(radii, width)
+    lost_area = (1 - width**2) * np.exp(-0.5 * (radii - width) ** 2)
+    return np.asarray(np.sqrt(1 + lost_area / radii**2))
 
 
 def find_lit_pixels(frames: Array) -> Bools:

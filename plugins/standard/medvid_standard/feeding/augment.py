@@ -33,7 +33,9 @@ def build_augmentation(config: AugmentConfig) -> nn.Module:
     """
     if config.colour_per_frame:
         raise ConfigError("augment.colour_per_frame=true needs augment.backend=torchvision. Set that too.")
-    steps: list[nn.Module] = [v2.RandomApply([_RandomDeformation()], config.deform)] if config.deform else []
+    steps: list[nn.Module] = []
+    if config.deform:
+        steps.append(v2.RandomApply([_RandomDeformation(config.contraction)], config.deform))
     if config.affine and (config.rotation_deg or config.scale or config.translate):
         steps.append(v2.RandomApply([_build_movement(config)], config.affine))
     if config.scanner:
@@ -79,10 +81,14 @@ def _to_video(frames: Array, like: Tensor) -> Tensor:
 class _RandomDeformation(nn.Module):
     """Changes the size and shape of the structures in the masks."""
 
+    def __init__(self, contraction: float) -> None:
+        super().__init__()
+        self.contraction = contraction
+
     def forward(self, video: Tensor, mask: Tensor, *others: Tensor) -> tuple[Tensor, ...]:
         if others:
             raise ConfigError("augment.deform cannot move points or other streams with the video. Set it to 0.")
-        frames, masks = _scanner.deform(_to_frames(video), mask.numpy(), _fork_random())
+        frames, masks = _scanner.deform(_to_frames(video), mask.numpy(), _fork_random(), self.contraction)
         return _to_video(frames, video), tv_tensors.Mask(masks)
 
 

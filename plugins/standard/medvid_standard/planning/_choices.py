@@ -17,7 +17,7 @@ from medvid_standard.planning._patients import HANDFUL
 from medvid_standard.planning.budget import Schedule
 from medvid_standard.planning.suitable import find_foreign_settings, find_given_backbone
 
-_ONLY_IN_OPENCV = ("augment.wide", "augment.sector", "augment.deform", "augment.scanner")
+_ONLY_IN_OPENCV = ("augment.wide", "augment.sector", "augment.deform", "augment.contraction", "augment.scanner")
 
 _BF16 = Choice("precision", "bf16 in training steps: this GPU has it", {"train.precision": "bf16"})
 

@@ -13,7 +13,7 @@ from medvid_core.tasks import masks_of, task_of, without_masks
 from medvid_standard.planning._patients import FEW_PATIENTS, HANDFUL
 from medvid_standard.planning.survey import Survey
 from medvid_standard.tasks.clips import has_findings
-from medvid_standard.vocabulary import names_sides
+from medvid_standard.vocabulary import names_sides, term
 
 LEAST_VALIDATION, ENOUGH_VALIDATION = HANDFUL, 30
 """With a label for every pixel, more validation patients than the second number add time and no certainty."""
@@ -199,6 +199,14 @@ def _choose_changes(data: Survey, candidate: Candidate, is_cached: bool) -> Iter
         yield f"turned in all directions, since the landmarks turn by {data.turning_deg:.0f}°", {"rotation_deg": 60.0}
     if chances := _imitate_scanners(data, 2 if is_cached else 1):  # cached variants alternate with unchanged clips
         yield f"some clips differ in {', '.join(_IMITATED[key] for key in chances)}, as at other hospitals", chances
+    if "deform" in chances and _lacks_heartbeat(data):
+        yield "many contract, since one mask a video shows no heartbeat", {"deform": 0.6, "contraction": 0.65}
+
+
+def _lacks_heartbeat(data: Survey) -> bool:
+    """Whether cardiac structures are drawn on only one frame of each video, although it has more."""
+    is_cardiac = any(term(name, "structure") for output in data.outputs for name in output.classes)
+    return is_cardiac and data.length > 1 and data.detail is not None and data.detail.stillness is None
 
 
 def _imitate_scanners(data: Survey, factor: int) -> dict[str, float]:
@@ -222,6 +230,8 @@ def _choose_mirroring(data: Survey, candidate: Candidate, patients: int) -> tupl
             how = "mirrored and sometimes upside down" if turns else "mirrored"
             return f"{how}, since so few patients do not show how the anatomy may lie", {"horizontal_flip": 0.5} | turns
         if len(task_of(masks).classes(masks)) == 1:
+            if data.unlabelled_videos and candidate.settings.get("train.unlabelled"):
+                return "not mirrored, since the unlabelled videos show how the anatomy lies", {}
             return "mirrored, since with a single class, left and right cannot be confused", {"horizontal_flip": 0.5}
     return "not mirrored, since a label may depend on left and right", {}
 

@@ -26,7 +26,7 @@ def change(seed, **settings):
     return augment(VIDEO, MASKS, augmentation(AugmentConfig(backend="opencv", **settings)), seed)
 
 
-@pytest.mark.parametrize("settings", [{"deform": 1}, MOVES, {**MOVES, "sector": 1}])
+@pytest.mark.parametrize("settings", [{"deform": 1}, {"deform": 1, "contraction": 0.4}, MOVES, {**MOVES, "sector": 1}])
 def test_masks_move_with_the_picture(settings):
     areas = []
     for seed in range(20):
@@ -36,6 +36,16 @@ def test_masks_move_with_the_picture(settings):
         assert (masks[1] == UNLABELLED).all()
         areas.append(drawn.sum() / DISC.sum())
     assert min(areas) < 0.6 < 1.1 < max(areas)
+
+
+def test_a_contraction_halves_the_width_of_the_cavity_and_keeps_its_wall():
+    wall = (np.hypot(X - 64, Y - 55) < 22) & ~DISC
+    video = tv_tensors.Video(torch.tensor(wall * 255, dtype=torch.uint8).repeat(2, 3, 1, 1))
+    changes = augmentation(AugmentConfig(backend="opencv", deform=1, contraction=0.65))
+    clips = [augment(video, MASKS, changes, seed) for seed in range(40)]
+    frames, masks = min(clips, key=lambda clip: int((clip[1] == 1).sum()))
+    assert (masks == 1).sum() < 0.25 * DISC.sum()
+    assert float((frames[0, 0] > 127).sum() / wall.sum()) == pytest.approx(1, abs=0.35)
 
 
 @pytest.mark.parametrize("seed", range(3))
