@@ -199,7 +199,7 @@ def _choose_changes(data: Survey, candidate: Candidate, is_cached: bool) -> Iter
         yield f"turned in all directions, since the landmarks turn by {data.turning_deg:.0f}°", {"rotation_deg": 60.0}
     if chances := _imitate_scanners(data, 2 if is_cached else 1):  # cached variants alternate with unchanged clips
         yield f"some clips differ in {', '.join(_IMITATED[key] for key in chances)}, as at other hospitals", chances
-    if "deform" in chances and _lacks_heartbeat(data):
+    if "deform" in chances and _lacks_heartbeat(data) and not data.shows_sectors:  # echocardiograms gain nothing
         yield "many contract, since one mask a video shows no heartbeat", {"deform": 0.6, "contraction": 0.65}
 
 
