@@ -230,8 +230,6 @@ def _choose_mirroring(data: Survey, candidate: Candidate, patients: int) -> tupl
             how = "mirrored and sometimes upside down" if turns else "mirrored"
             return f"{how}, since so few patients do not show how the anatomy may lie", {"horizontal_flip": 0.5} | turns
         if len(task_of(masks).classes(masks)) == 1:
-            if data.unlabelled_videos and candidate.settings.get("train.unlabelled"):
-                return "not mirrored, since the unlabelled videos show how the anatomy lies", {}
             return "mirrored, since with a single class, left and right cannot be confused", {"horizontal_flip": 0.5}
     return "not mirrored, since a label may depend on left and right", {}
 

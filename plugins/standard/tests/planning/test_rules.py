@@ -729,12 +729,6 @@ def test_hearts_contract_in_training_only_if_their_masks_show_no_beat():
     assert plan_contraction(outputs=(replace(HEART, classes=("polyp",)),)) == 0
 
 
-def test_a_single_class_is_not_mirrored_for_a_teacher():
-    data = replace(MASKS, outputs=(replace(HEART, classes=("lv",)),), videos=15, patients=15, unlabelled_videos=40)
-    assert planned(data)[1].augment.horizontal_flip == 0
-    assert planned(replace(data, unlabelled_videos=2))[1].augment.horizontal_flip == 0.5
-
-
 PHASE = OutputSpec(name="phase", task="frame_classification", classes=("a", "b", "c"))
 HOURS = replace(CLASSES, videos=40, patients=40, fps=25.0, size=(480, 854), aspect=1.78, compressed=True)
 HOURS = replace(HOURS, length=90_000, mean_length=90_000, labelled=90_000, longest=90_000, long_length=90_000)
