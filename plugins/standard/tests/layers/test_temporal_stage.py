@@ -249,6 +249,16 @@ def test_steady_structures_do_not_hide_that_the_stage_flattens_another():
     assert "Dice is 0.999 with it and 1.000 without. It adds 10.0 points" in evidence
 
 
+def test_a_single_drawn_frame_shows_that_the_stage_enlarges_a_structure():
+    places = torch.arange(200).expand(4, 1, 200)
+    mask = (places < 100).long()
+    mask[1:] = 255
+    shifted, enlarged = (each[:, None] - 0.5 for each in (((places >= 10) & (places < 110)) * 1, (places < 120) * 1))
+    is_kept, evidence = judge_stage(lambda *_: enlarged[None], [DrawnClip("a", shifted, shifted, mask)], "patient")
+    assert not is_kept
+    assert "Dice is 0.909 with it and 0.900 without. It adds 20.0 points" in evidence
+
+
 def test_validation_videos_are_scaled_and_turned_like_those_of_training():
     stored, harmonised = mock.Mock(frames=8), mock.Mock()
     stored.drop_model_labels.return_value = stored

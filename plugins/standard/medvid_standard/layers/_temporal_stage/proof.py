@@ -60,7 +60,10 @@ def judge_stage(stage: nn.Module, clips: Iterable[DrawnClip], kind: str) -> tupl
 
 
 def _score_structures(logits: Tensor, mask: Tensor) -> Iterator[tuple[int, float, float]]:
-    """Yield each drawn class, its Dice, and the error of its change in area as a share of its largest area."""
+    """Yield each drawn class, its Dice, and the error of its change in area as a share of its largest area.
+
+    A single drawn frame shows no change, so the error of its area counts instead.
+    """
     is_drawn = (mask != UNLABELLED).flatten(1).any(1)
     true = mask[is_drawn]
     found = add_background(logits[is_drawn]).argmax(1).masked_fill(true == UNLABELLED, UNLABELLED)
@@ -68,4 +71,5 @@ def _score_structures(logits: Tensor, mask: Tensor) -> Iterator[tuple[int, float
         areas, true_areas = (found == label).sum((1, 2)), (true == label).sum((1, 2))
         dice = 2 * ((found == label) & (true == label)).sum() / (areas.sum() + true_areas.sum())
         excess = (areas - true_areas) / true_areas.max()
-        yield label, float(dice), min(1.0, abs(float(excess[true_areas.argmax()] - excess[true_areas.argmin()])))
+        error = excess[true_areas.argmax()] - excess[true_areas.argmin()] if len(true) > 1 else excess[0]
+        yield label, float(dice), min(1.0, abs(float(error)))
