@@ -67,12 +67,16 @@ class ResolvedConfig:
 def format_value(value: Any) -> str:
     """Write a value as the command line reads it, and leave double quotes to the shell that it may be pasted into."""
     if isinstance(value, str) and re.search(r"""[][{},#?]|:(\s|$)|^[\s'"&*!|>%@`]""", value):  # YAML's own signs
-        return "'" + value.replace("'", "''") + "'"
+        return _quote(value)
     if isinstance(value, list | tuple):
         return f"[{','.join(map(format_value, value))}]"
     if isinstance(value, Mapping):
-        return f"{{{', '.join(f'{format_value(key)}: {format_value(item)}' for key, item in value.items())}}}"
+        return f"{{{', '.join(f'{_quote(str(key))}: {format_value(item)}' for key, item in value.items())}}}"
     return "null" if value is None else str(value).lower() if isinstance(value, bool) else str(value)
+
+
+def _quote(text: str) -> str:
+    return "'" + text.replace("'", "''") + "'"
 
 
 def get_preset_settings(spec: ModelSpec, name: str) -> Settings:

@@ -104,7 +104,7 @@ def test_own_files_bring_their_settings(echonet, refused):
 
 
 def test_only_trained_encoders_learn_more_slowly(capsys):
-    for start, scale in (("encoder=dinov2-s", "{}"), ("--weights=dinov2-s", "{encoder: 0.05}")):
+    for start, scale in (("encoder=dinov2-s", "{}"), ("--weights=dinov2-s", "{'encoder': 0.05}")):
         run("--model", "probe", "model.tuning=full", start, "--print-config")
         assert f"optimizer.lr_scale={scale}" in capsys.readouterr().out
 

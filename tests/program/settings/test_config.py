@@ -118,7 +118,7 @@ def test_factors_of_the_learning_rate_are_one_setting(tmp_path):
     assert result.config.optimizer.lr_scale == {"frames.encoder": 0.5, "*.bias": 2.0}
     assert result.origins["optimizer.lr_scale"] == "command line"
     line = next(line for line in result.explain().splitlines() if "lr_scale" in line).partition("#")[0].strip()
-    assert line == "optimizer.lr_scale={frames.encoder: 0.5, '*.bias': 2.0}"
+    assert line == "optimizer.lr_scale={'frames.encoder': 0.5, '*.bias': 2.0}"
     assert composed(line).config == result.config
     file = tmp_path / "config.yaml"
     file.write_text(result.config.to_yaml())

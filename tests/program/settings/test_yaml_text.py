@@ -70,7 +70,7 @@ def test_what_is_written_is_read_back():
 
 @pytest.mark.parametrize("name", ["wall, inner", "Patient's #", "a: b", "[x]", "*a", "why?", "left ventricle", "C:/a"])
 def test_a_printed_setting_can_be_pasted_into_a_shell(name):
-    for value in (name, [name, "b"], {name: 0.5}):
+    for value in (name, [name, "b"], {name: 0.5, "0": 1}):
         (word,) = shlex.split(quoted(f"value: {format_value(value)}"))
         assert parse_yaml(word)[0] == {"value": value}
 
