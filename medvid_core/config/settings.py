@@ -214,8 +214,8 @@ class AugmentConfig:
             A frozen encoder's features can then be cached. It needs ``clip.sampling=all``.
         skip_encoder: probability that a clip is augmented afresh, and gets zeros for a frozen encoder's cached
             features. It suits a network whose trained layers also read the frames. Other clips follow ``variants``.
-        contraction: if above 0, ``deform`` imitates a heartbeat: the structure loses up to this share of its width,
-            and the wall around it thickens.
+        contraction: if above 0, ``deform`` imitates a heartbeat: a structure loses up to this share of its width,
+            and the tissue around it thickens.
     """
 
     preset: str = "custom"

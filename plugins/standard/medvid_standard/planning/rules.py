@@ -204,9 +204,9 @@ def _choose_changes(data: Survey, candidate: Candidate, is_cached: bool) -> Iter
 
 
 def _lacks_heartbeat(data: Survey) -> bool:
-    """Whether cardiac structures are drawn on only one frame of each video, although it has more."""
-    is_cardiac = any(term(name, "structure") for output in data.outputs for name in output.classes)
-    return is_cardiac and data.length > 1 and data.detail is not None and data.detail.stillness is None
+    """Whether a ventricle is drawn on only one frame of each video, although it has more."""
+    has_ventricle = any(term(name) in (term("lv"), term("rv")) for output in data.outputs for name in output.classes)
+    return has_ventricle and data.length > 1 and data.detail is not None and data.detail.stillness is None
 
 
 def _imitate_scanners(data: Survey, factor: int) -> dict[str, float]:

@@ -726,7 +726,7 @@ def test_hearts_contract_in_training_only_if_their_masks_show_no_beat():
     assert plan_contraction(detail=replace(COMPACT, stillness=0.6)) == 0
     assert plan_contraction(length=1) == 0
     assert plan_contraction(shows_sectors=True) == 0
-    assert plan_contraction(outputs=(replace(HEART, classes=("polyp",)),)) == 0
+    assert plan_contraction(outputs=(replace(HEART, classes=("polyp", "aorta", "septum")),)) == 0
 
 
 PHASE = OutputSpec(name="phase", task="frame_classification", classes=("a", "b", "c"))
