@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 
 from medvid_core.plan import Choice, PlanRequest
 from medvid_core.plugins import registry
@@ -83,12 +84,12 @@ def _fit_rate(request: PlanRequest, data: Survey, machine: Machine, candidate: C
 
 def _fit_teacher(request: PlanRequest, data: Survey, machine: Machine, candidate: Candidate, fixed: Settings) -> Option:
     """Fit a candidate with a teacher if that is likely to help, and else without one."""
+    fit = partial(_fit_candidate, request, data, machine, candidate)
     if not data.unlabelled_videos:
-        return _fit_candidate(request, data, machine, candidate, fixed)
-    option = _fit_candidate(request, data, machine, candidate, {**fixed, "train.unlabelled": True})
-    choice = choose_unlabelled(option.schedule, option.patients, request.draft)
-    if not choice.settings["train.unlabelled"]:
-        option = _fit_candidate(request, data, machine, candidate, fixed)
+        return fit(fixed)
+    taught = fit({**fixed, "train.unlabelled": True})
+    choice = choose_unlabelled(taught.schedule, taught.patients, request.draft)
+    option = taught if choice.settings["train.unlabelled"] else fit(fixed)
     return replace(option, own=(*option.own, choice))
 
 
