@@ -85,8 +85,8 @@ def test_a_fast_stream_that_starts_black_and_breaks_off_is_adapted(tmp_path):
     watch = SimpleNamespace(columns=lambda image: seen.append(image) or {})
     with pytest.raises(DataError, match="broke off"):
         stream(Streamer(make_model(), CPU), frames(), tmp_path / "stream.csv", watch=watch)
-    assert [int(row["frame"]) for row in read_rows(tmp_path / "stream.csv")] == [0, 1, 2, 4, 6]
-    assert not np.ptp(seen[2:], axis=-1).any()  # the cautions are about grey frames
+    assert [int(row["frame"]) for row in read_rows(tmp_path / "stream.csv")] == [0, 2, 4, 6]
+    assert not np.ptp(seen[1:], axis=-1).any()  # the cautions are about grey frames
 
 
 @pytest.mark.parametrize("zoom", [1, 2])

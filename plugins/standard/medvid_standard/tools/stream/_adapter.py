@@ -52,46 +52,55 @@ class StreamAdapter:
     """The adaptation of one stream, given the model and ``clip.adapt``.
 
     Attributes:
-        stride: one in so many frames is to be predicted.
-        pacer: chooses the frames instead, if the model has a rate.
+        stride: the number of passes. A temporal stage follows all frames in one.
+        admitted: the frame that is about to be pushed, if it is already known to belong to the first pass.
         redrawn: the latest result of `redraw`; None if the frames stay as they are.
     """
 
-    def __init__(self, info: ModelInfo, adapt: bool | None) -> None:
-        self._info, self._is_on = info, bool(info.form) if adapt is None else adapt
+    def __init__(self, info: ModelInfo, adapt: bool | None, has_stage: bool = False) -> None:
+        self._info, self._has_stage = info, has_stage
+        self.is_on = bool(info.form) if adapt is None else adapt
         self._chosen: tuple[Adaptation, _Buffer] | None = None
-        self.stride: int = info.stride
+        self.stride: int = 1 if has_stage else info.stride
+        self.admitted: LiveFrame | None = None
         self.redrawn: Array | None = None
         self._fps: float | None = None
         self._cuts, self._latest = CutFinder(), deque[Array](maxlen=LASTING)
         self.pacer = Pacer(info)
 
-    def admit(self, frame: LiveFrame) -> bool:
-        """Count the next frame, and return whether it is to be predicted."""
-        return self.pacer.admit(frame.time_s) if self._info.rate else frame.number % self.stride == 0
+    def keep_pace(self, frame: LiveFrame) -> LiveFrame:
+        """Pass the next frame on, and choose the stride anew if it tells more about the frame rate."""
+        fps = self.pacer.measure_fps(frame) or self._fps
+        if (fps != self._fps or not frame.number) and not self._has_stage:
+            self._fps = fps
+            self.stride = self._ask_plugins([frame.image])[0].clip.get("stride", self._info.stride)
+        return frame
 
-    def choose(self, images: Sequence[Array], fps: float | None = None) -> Adaptation:
+    def choose(self, images: Sequence[Array]) -> Adaptation:
         """Choose the adaptation from some frames, each uint8 [H,W,3]."""
-        buffer, self._fps = _Buffer(images, images[0].shape[:2]), fps
-        hook, video = registry().manager.hook.medvid_adapt, _as_case(buffer, fps)
-        adaptation = (hook(model=self._info, video=video, preview=None) if self._is_on else None) or Adaptation()
+        self._chosen = self._ask_plugins(images)
+        return self._chosen[0]
+
+    def _ask_plugins(self, images: Sequence[Array]) -> tuple[Adaptation, _Buffer]:
+        buffer = _Buffer(images, images[0].shape[:2])
+        hook, video = registry().manager.hook.medvid_adapt, _as_case(buffer, self._fps)
+        adaptation = (hook(model=self._info, video=video, preview=None) if self.is_on else None) or Adaptation()
         buffer.images = ()
-        self._chosen, self.stride = (adaptation, buffer), adaptation.clip.get("stride", self._info.stride)
-        return adaptation
+        return adaptation, buffer
 
     def begins_stretch(self, image: Array) -> bool:
         """Take in the next frame. If a change of the picture has now lasted, choose anew from the frames since."""
-        if not self._is_on:
+        if not self.is_on:
             return False
         self._latest.append(image.copy())  # the caller may use its array again
         if self._cuts.add(image) is None or self._chosen is None or _is_blank(self._latest[0]):
             return False
-        self.choose(list(self._latest), self._fps)
+        self.choose(list(self._latest))
         return True
 
     def redraw(self, image: Array) -> tuple[Array, Tensor]:
         """Return a frame as the network is to see it, and the map [3,3] from its own pixels to those of the result."""
-        if self._is_on and self._chosen is None and not _is_blank(image):
+        if self.is_on and self._chosen is None and not _is_blank(image):
             self.choose([image])
         chosen, self.redrawn = self._chosen, None  # the thread that takes in frames may choose meanwhile
         if chosen is None or "video" not in chosen[0].streams:
@@ -117,7 +126,7 @@ class StreamAdapter:
         for arrival in arrivals:
             if self._info.rate and arrival[0].number == 0 and arrival[0].time_s is None:
                 say(f"the frames have no times, and are taken to be recorded at {self._info.assumed_fps:.3g} fps")
-            if self._is_on and self._chosen is None and not _is_blank(arrival[0].image):
+            if self.is_on and self._chosen is None and not _is_blank(arrival[0].image):
                 yield from self._begin(arrival, itertools.islice(arrivals, FIRST_FRAMES - 1), say)
             else:
                 yield arrival
@@ -133,9 +142,7 @@ class StreamAdapter:
         except DataError as error:  # the frames before it are still predicted
             failure = error
         images = [frame.image for frame, _ in (taken if waits else [first])]
-        steps_s = np.diff([frame.time_s for frame, _ in taken if frame.time_s is not None])
-        step_s = float(np.median(steps_s)) if len(steps_s) else 0.0
-        if summary := self.choose(images, 1 / step_s if step_s > 0 else None).summary:
+        if summary := self.choose(images).summary:
             say(note_adapted(_as_case(_Buffer(images, images[0].shape[:2])), summary))
         if waits:
             yield from taken

@@ -1,31 +1,49 @@
-"""Choose the frames of a stream that a model with ``clip.rate`` analyses: the same ones as ``predict``."""
+"""Deal the frames of a stream to the passes of a model's stride, at the model's rate, as ``predict`` does."""
 
 from __future__ import annotations
 
 import math
+from statistics import median_low
+
+import numpy as np
 
 from medvid_core.data import count_ticks
 from medvid_core.models import ModelInfo
+from medvid_standard.tools.stream.live import LiveFrame
+
+_MEASURED_STEPS = (1, 2, 4, 8, 16, 32, 64)
+"""The frame rate is needed from the second frame on. Time stamps jitter, so it is measured again as more arrive."""
 
 
 class Pacer:
     """Keeps the time of one stream."""
 
     def __init__(self, info: ModelInfo) -> None:
-        self._info = info
-        self._frames = self._ticks = 0
+        self._info, self._times_s = info, list[float]()
+        self._ticks = 0
         self._first_s, self._tick = 0.0, math.nan
 
-    def admit(self, time_s: float | None) -> bool:
-        """Count the next frame, and return whether it is to be analysed. Without a time, ``assumed_fps`` applies."""
-        if time_s is None or math.isnan(time_s):
-            time_s = self._first_s + self._frames / self._info.assumed_fps
-        if not self._frames:
+    def measure_fps(self, frame: LiveFrame) -> float | None:
+        """Take in the next frame, and return the frame rate if there is a new estimate. Pauses do not count."""
+        if frame.fps or frame.time_s is None or len(self._times_s) > _MEASURED_STEPS[-1]:
+            return frame.fps
+        self._times_s.append(frame.time_s)
+        steps_s = np.diff(self._times_s)
+        if len(steps_s) not in _MEASURED_STEPS or not (usual_s := median_low(steps_s)) > 0:
+            return None
+        return round(float(1 / steps_s[(steps_s >= 0) & (steps_s < 3 * usual_s)].mean()), 6)
+
+    def choose_pass(self, frame: LiveFrame, stride: int) -> int | None:
+        """Count the next frame, and return the number of its pass; None if the model's rate leaves it out."""
+        if not self._info.rate:
+            return frame.number % stride
+        if (time_s := frame.time_s) is None or math.isnan(time_s):
+            time_s = self._first_s + frame.number / self._info.assumed_fps
+        if not self._ticks:
             self._first_s = time_s
-        self._frames += 1
         tick = float(count_ticks(time_s - self._first_s, self._info.rate))
         if tick == self._tick:
-            return False
+            return None
         self._tick = tick
         self._ticks += 1
-        return (self._ticks - 1) % self._info.stride == 0
+        return (self._ticks - 1) % stride

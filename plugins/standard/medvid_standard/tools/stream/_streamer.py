@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Mapping
 from typing import Any
@@ -20,6 +21,7 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of, without_masks
 from medvid_standard.render.draw import with_prediction
 from medvid_standard.tools.stream._adapter import StreamAdapter
+from medvid_standard.tools.stream.live import LiveFrame
 
 ALARM = ":alarm"
 """After the name of an output of anomalies: whether its alarm is on."""
@@ -62,47 +64,63 @@ class Streamer:
         self.model: Any = model
         self.device = device
         self.clip = self.info.clip_config(adapt=adapt)
+        is_of_video = all(task_of(output).belongs_to == "clip" for output in self.info.outputs)
+        self._makes_one_pass = bool(self.info.rate) or is_of_video or hasattr(model, "revise_answers")
         self.reset()
 
     def reset(self) -> None:
         """Forget all frames: the next one starts a new video."""
         self.state = self.model.initial_state(1)
-        self._adapter = StreamAdapter(self.info, self.clip.adapt)
+        self._pass, self._states_by_pass = 0, dict[int, Any]()
+        has_stage = getattr(self.model, "temporal_stage", None) is not None
+        self._adapter = StreamAdapter(self.info, self.clip.adapt, has_stage)
         self._held: dict[str, Tensor] = {}
         self._last_high_s: dict[str, float] = {}
-        self._time_s = 0.0
+        self._frame_numbers = itertools.count()
 
     def warm_up(self) -> None:
         """Predict on one black frame and forget it, so that the first real one need not wait for kernel compilation."""
         black = np.zeros((*self.clip.size, 3), np.uint8)
         self._adapter.choose([black])
-        self._analyse(black, 0.0)
+        self.push(black, 0.0)
         self.reset()
 
     def push(self, image: np.ndarray[Any, Any], time_s: float | None = None) -> dict[str, Tensor]:
         """Take one frame and return the prediction.
 
-        Give a model with ``clip.rate`` every frame. It analyses those that are due, and repeats its answer in between.
+        Give it every frame: it keeps the model's pace itself, and repeats its answer for a frame that it skips.
 
         Args:
             image: uint8 [H,W,3].
-            time_s: when it was taken, in seconds. Without it, such a model assumes the frame rate of its training.
+            time_s: when it was taken, in seconds. Without it, the model assumes the frame rate of its training.
 
         Returns:
             By output, on the CPU: for outputs with a value per frame, that of this frame; for the others, that of all
             frames so far. Probabilities, numbers and scores as in `ScoredCase.predicted`, without the frame axis.
             A mask is the class of each pixel of the image, uint8 [H,W]. ``<output>:alarm`` says if an alarm is on.
         """
-        if not self.info.rate:
-            return self._analyse(image, time_s)
-        if self._adapter.pacer.admit(time_s) or not self._held:
-            self._held = self._analyse(image, time_s)
+        adapter = self._adapter
+        frame = adapter.admitted or adapter.keep_pace(LiveFrame(next(self._frame_numbers), image, time_s))
+        own_pass = 0 if adapter.admitted else adapter.pacer.choose_pass(frame, adapter.stride)
+        adapter.admitted = None
+        if own_pass == 0 or not self._makes_one_pass or not self._held:
+            self._switch_state(image, own_pass or 0)
+            found = self._analyse(image, time_s)
+            alarms = self._raise_alarms(found, frame.number / USUAL_FPS if time_s is None else time_s)
+            self._held = self.predictor.calibrated(found) | alarms
         return {name: value.clone() for name, value in self._held.items()}
+
+    def _switch_state(self, image: Array, own_pass: int) -> None:
+        """Take up the state of the frame's pass. Masks and points begin afresh in each stretch."""
+        states = self._states_by_pass
+        states[self._pass] = self.state
+        if self._adapter.begins_stretch(image) and all(map(_is_in_picture, self.info.outputs)):
+            states.clear()
+        self.state = states.pop(own_pass) if own_pass in states else self.model.initial_state(1)
+        self._pass = own_pass
 
     def _analyse(self, image: Array, time_s: float | None) -> dict[str, Tensor]:
         size = image.shape[:2]
-        if self._adapter.begins_stretch(image) and all(map(_is_in_picture, self.info.outputs)):
-            self.state = self.model.initial_state(1)
         image, to_adapted = self._adapter.redraw(image)
         video = resize_frames(image[None], self.clip.size)
         taken = torch.tensor([[math.nan if time_s is None else time_s]], dtype=torch.float64)
@@ -116,16 +134,14 @@ class Streamer:
         if masks := masks_of(self.info.outputs):
             probabilities = task_of(masks).activate(outputs[masks.name].float()).cpu()[0]
             found[masks.name] = torch.from_numpy(self._adapter.restore_mask(probabilities, affine, size))
-        return self.predictor.calibrated(found) | self._raise_alarms(found, time_s)
+        return found
 
-    def _raise_alarms(self, found: Mapping[str, Tensor], time_s: float | None) -> dict[str, Tensor]:
-        step_s = self.clip.stride / (self.info.rate or USUAL_FPS)
-        self._time_s = self._time_s + step_s if time_s is None else time_s
+    def _raise_alarms(self, found: Mapping[str, Tensor], time_s: float) -> dict[str, Tensor]:
         alarms = {}
         for name, score in found.items():
             if rule := AlarmRule.find(self.info.alarms, name):
                 last_high_s = self._last_high_s.get(name, -math.inf)
-                is_on, last_high_s = rule.apply(np.array([float(score)]), np.array([self._time_s]), last_high_s)
+                is_on, last_high_s = rule.apply(np.array([float(score)]), np.array([time_s]), last_high_s)
                 self._last_high_s[name] = last_high_s
                 alarms[name + ALARM] = torch.tensor(is_on.item())
         return alarms

@@ -17,7 +17,7 @@ import av.error
 import numpy as np
 from av.video.reformatter import VideoReformatter
 
-from medvid.media import decoder_limits, live_stream, video
+from medvid.media import decoder_limits, live_stream, opened, video
 from medvid_core.arrays import Array
 from medvid_core.data import Case, read_images
 from medvid_core.data.readers.frames import SUFFIXES, read_image
@@ -49,11 +49,13 @@ class LiveFrame:
         number: number of frames before it.
         image: uint8 [H,W,3].
         time_s: when it was taken, in seconds, according to the stream; None if unknown.
+        fps: the frame rate of a finished recording. Without it, the rate is measured from the first times.
     """
 
     number: int
     image: Array
     time_s: float | None
+    fps: float | None = None
 
 
 def live_frames(
@@ -81,7 +83,9 @@ def live_frames(
     elif Path(path).is_dir():
         yield from _folder(Path(path), idle_s)
     else:
-        yield from (LiveFrame(number, *frame) for number, frame in enumerate(video.iterate(path)))
+        with opened(path) as (container, _):  # a transport stream would have to be decoded to its end
+            fps = None if container.format.name == "mpegts" else video.probe(path).fps
+        yield from (LiveFrame(number, *frame, fps) for number, frame in enumerate(video.iterate(path)))
 
 
 def open_cine(path: Path, black_out: bool) -> Case | None:
@@ -96,7 +100,7 @@ def play_cine(cine: Case) -> Iterator[LiveFrame]:
     """Yield the frames of a cine. DataError: one cannot be read."""
     for number in range(cine.frames):
         time_s = cine.times_s[number] if cine.times_s else number / cine.fps if cine.fps else None
-        yield LiveFrame(number, read_images(cine.streams["video"], [number])[0], time_s)
+        yield LiveFrame(number, read_images(cine.streams["video"], [number])[0], time_s, cine.fps)
 
 
 def _decoded(path: str, device_format: str | None) -> Iterator[LiveFrame]:

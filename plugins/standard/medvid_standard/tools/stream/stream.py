@@ -6,7 +6,6 @@ source, either the source waits (``queue``) or the oldest waiting frame is dropp
 
 from __future__ import annotations
 
-import contextlib
 import csv
 import itertools
 import math
@@ -14,7 +13,7 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import IO, Any
@@ -172,7 +171,7 @@ class _Intake(threading.Thread):
         try:
             for frame, arrived in self.frames:
                 self.taken += 1
-                if not self.adapter.admit(frame):
+                if self.adapter.pacer.choose_pass(frame, self.adapter.stride) != 0:
                     self.skipped += 1
                 elif not self._put((frame, arrived)):
                     return
@@ -189,15 +188,10 @@ class _Intake(threading.Thread):
                 return True
             except queue.Full:
                 if dropping:
-                    self._drop_oldest()
+                    with suppress(queue.Empty):
+                        self.waiting.get_nowait()
+                        self.dropped += 1
         return False
-
-    def _drop_oldest(self) -> None:
-        try:
-            self.waiting.get_nowait()
-            self.dropped += 1
-        except queue.Empty:
-            pass
 
 
 def stream(
@@ -240,26 +234,24 @@ def stream(
     result = StreamResult() if result is None else result
     line: queue.Queue[Any] = queue.Queue(waiting)
     adapter = getattr(streamer, "_adapter", None) or StreamAdapter(streamer.info, False)  # a stand-in has none
-    intake = _Intake(adapter.follow(((frame, time.perf_counter()) for frame in frames), note), line, drop, adapter)
-    predict = streamer._analyse if streamer.info.rate else streamer.push  # the intake has kept the pace
+    arrivals = ((adapter.keep_pace(frame), time.perf_counter()) for frame in frames)
+    intake = _Intake(adapter.follow(arrivals, note), line, drop, adapter)
     watch = watch or Watch(streamer.info)
     masks = masks_of(streamer.info.outputs)
     for taken in filter(Path.exists, [path, *map(path.with_name, (MASKS, OVERLAY) if masks else ())]):
         raise _taken(taken)
     if path.parent.exists() and not path.parent.is_dir():
         raise DataError(f"Choose another --out: {path.parent} is a file; it must be a folder.")
-    with contextlib.ExitStack() as opened:
+    with ExitStack() as opened:
         writer: csv.DictWriter[str] | None = None
         intake.start()
         started = time.perf_counter()
         try:
-            while most is None or result.predicted < most:
-                item = line.get()
-                if item is None:
-                    break
+            while (most is None or result.predicted < most) and (item := line.get()):
                 frame, arrived = item
                 begun = time.perf_counter()
-                found = predict(frame.image, frame.time_s)
+                adapter.admitted = frame
+                found = streamer.push(frame.image, frame.time_s)
                 predicted = values(streamer.info.outputs, found)
                 for decision in Decision.all_for(streamer.info, found):
                     predicted |= decision.columns
@@ -316,7 +308,7 @@ def _taken(path: Path) -> DataError:
 def _read_as_in_training(streamer: Streamer, cine: Case, predictor: Predictor) -> Case:
     """Return a cine with the model's scale and orientation, and keep the streamer from scaling it again."""
     info = streamer.info
-    adapts = bool(info.form) if streamer.clip.adapt is None else streamer.clip.adapt
+    adapts = streamer._adapter.is_on
     keeps_pixels = any(output.task in ("points", "segmentation") for output in info.outputs)  # those of the file
     with suppress(DataError):  # the frames before a damaged one are still predicted
         predictor.say("caution", list(list_cautions(info, cine, adapts and not keeps_pixels)))
@@ -377,7 +369,7 @@ def predict_stream(
     streamer.warm_up()
     if rate := streamer.info.rate / streamer.clip.stride:
         progress.say(f"note     the model analyses the stream at {rate:.3g} fps, and skips the other frames")
-    elif streamer.clip.stride > 1:
+    elif streamer._adapter.stride > 1:
         progress.say(f"note     the model was trained on every {streamer.clip.stride}th frame, and uses only these")
     folder = Path(out)
     result = StreamResult()
@@ -410,7 +402,7 @@ def predict_stream(
             write_json(folder / "latency.json", result.summary())
             for text in _words(result):
                 progress.say(text)
-            beside = f", with {MASKS} and {OVERLAY} beside it" if masks_of(streamer.info.outputs) else ""
+            beside = f", with {MASKS} and {OVERLAY} beside it" if masks else ""
             progress.say(f"wrote    {folder / 'stream.csv'}{beside}")
     return result
 
