@@ -5,23 +5,25 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from pathlib import Path
 
 from medvid.cohort import NewData
 from medvid_core.data import Case, CineInfo
-from medvid_core.errors import DataError, together
+from medvid_core.errors import DataError, few, together
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets._class_names import find_frame_classes, list_classes, match_frame_class
-from medvid_standard.datasets._events.files import names_table, open_time_table
-from medvid_standard.datasets._events.forms import read_cell
-from medvid_standard.datasets._events.marks import BACKGROUND, UNKNOWN, Track, place_track
+from medvid_standard.datasets._events.files import names_table
+from medvid_standard.datasets._events.forms import TimeTable, read_cell, read_time_table
+from medvid_standard.datasets._events.marks import BACKGROUND, OVERRUN_S, UNKNOWN, Track, place_track
 from medvid_standard.datasets._events.outputs import FRAME_LABEL, label_frames
 from medvid_standard.datasets._events.unmarked import MarkedVideo
-from medvid_standard.datasets._video_rows import Video, read_table
+from medvid_standard.datasets._video_rows import Video, find_choice_column, read_table
 from medvid_standard.datasets.frame_labels import doubts
 from medvid_standard.datasets.labels import LabelConfig
 from medvid_standard.datasets.manifest_rows import Row
 from medvid_standard.datasets.spans import Span, remarks
 from medvid_standard.tables import Table
+from medvid_standard.tables.spellings import id_key
 
 
 def add_frame_labels(
@@ -45,15 +47,17 @@ def add_frame_labels(
         by_cell.setdefault(text, []).append(video)
     used: list[tuple[int, str]] = []
     is_timed = False
+    reader = _CellReader(manifest.path, config)
     with together() as checked:
         for text, videos in by_cell.items():
             with checked():
-                for video, written in _read_cells(text, videos, marked[videos[0]].where, manifest, config):
+                for video, written in reader.read(text, videos, marked[videos[0]].where):
                     track = written if config.unmarked == "unknown" else _split_labels(written)
                     marked[video].marks += place_track(track, video.clip, marked[video].where, video.notes)
                     implied = ("", BACKGROUND) if track.kind == "flag" else ("",)
                     used += [(video.row, span.name) for span in track.spans if span.name not in implied]
                     is_timed |= any(isinstance(span.start, float) for span in track.spans)
+    reader.check_choices()
     if all(name == UNKNOWN for _, name in used) and (config.subjects or config.observers):
         raise DataError(f"{manifest.path}: no row is left by dataset.subjects and dataset.observers. Check the names.")
     classes, spellings = find_frame_classes(used, config.frame_classes, manifest.path, least=0)
@@ -74,19 +78,53 @@ def add_frame_labels(
     ], outputs
 
 
-def _read_cells(
-    text: str, videos: Sequence[Video], where: str, manifest: Table, config: LabelConfig
-) -> Iterator[tuple[Video, Track]]:
-    """Yield the tracks of the videos whose cells hold the same text. A table is read once for all of them."""
-    if names_table(text):
-        table = open_time_table(manifest.path.parent / text)
-        yield from read_table(table, videos, config)
-        for video in videos:
-            video.notes += remarks(table, "the table of frame labels")
-    elif text == UNKNOWN:
-        yield from ((video, Track([Span(0, video.clip.frames - 1, UNKNOWN, "")])) for video in videos)
-    else:
-        yield from ((video, read_cell(text, where, video.notes)) for video in videos)
+class _CellReader:
+    """Reads the cells of the column, and checks the tables that they name against each other."""
+
+    def __init__(self, manifest: Path, config: LabelConfig) -> None:
+        self._manifest = manifest
+        self._config = config
+        self._names: dict[str, set[str]] = {"observers": set(), "subjects": set()}
+        self._tables_by_unit: dict[tuple[str, type], Path] = {}
+
+    def read(self, text: str, videos: Sequence[Video], where: str) -> Iterator[tuple[Video, Track]]:
+        """Yield the tracks of the videos whose cells hold the same text. A table is read once for all of them."""
+        if names_table(text):
+            table = read_time_table(self._manifest.parent / text)
+            self._compare_units(table, videos)
+            for setting, names in self._names.items():
+                names.update(table.column(find_choice_column(table, setting)).texts.values())
+            yield from read_table(table, videos, self._config)
+            for video in videos:
+                video.notes += remarks(table, "the table of frame labels")
+        elif text == UNKNOWN:
+            yield from ((video, Track([Span(0, video.clip.frames - 1, UNKNOWN, "")])) for video in videos)
+        else:
+            yield from ((video, read_cell(text, where, video.notes)) for video in videos)
+
+    def check_choices(self) -> None:
+        """Refuse a chosen observer or subject whom no table names."""
+        for setting, names in self._names.items():
+            keys = set(map(id_key, names))
+            if missing := [name for name in getattr(self._config, setting) if id_key(name) not in keys]:
+                raise DataError(
+                    f"{self._manifest}: no row has {missing[0]!r} of dataset.{setting}. Check the names; the tables "
+                    f"have {few(sorted(names)) or 'none'}."
+                )
+
+    def _compare_units(self, table: TimeTable, videos: Sequence[Video]) -> None:
+        """Refuse whole numbers that may well be seconds, as those under the same header in another table are."""
+        header = table.found.get("start", "").lower()
+        places = [place for column in table.places for place in column.values() if isinstance(place, int | float)]
+        longest_s = max(video.clip.frames / (video.clip.fps or math.inf) for video in videos)
+        if header and "frame" not in table.found and places and 0 < max(places) <= longest_s + OVERRUN_S:
+            self._tables_by_unit[header, type(places[0])] = table.path
+            counted, timed = (self._tables_by_unit.get((header, unit)) for unit in (int, float))
+            if counted and timed:
+                raise DataError(
+                    f"{counted}: its whole numbers may be frames, or seconds as in {timed.name}. Call its columns "
+                    "start_frame and end_frame, or start_s and end_s."
+                )
 
 
 def _split_labels(track: Track) -> Track:

@@ -36,7 +36,7 @@ def list_videos(manifest: Table, config: ManifestConfig) -> Table:
     get_finder = functools.cache(lambda: _index_files(path.parent))
     cells_of, rows = dict(manifest.rows), []
     for name, own in group_rows(table, "video").items():
-        chosen = select_rows(own, "subject", config.subjects).rows or own.rows
+        chosen = select_rows(own, "subjects", config.subjects).rows or own.rows
         lines = [cells_of[number] for number, _ in chosen if number in cells_of]
         cells = {}
         for key in (*found, *(column for column in manifest.header if column not in {*used, *found.values()})):
@@ -61,7 +61,8 @@ def _is_time_table(table: Table, config: ManifestConfig) -> bool:
         return False
     video = "file" if "file" in table.found else found["video"]
     rows = {(cells.get(video), cells.get("case_id"), cells.get(found[times[0]])) for _, cells in table.rows}
-    if len({row[:2] for row in rows}) < len(rows) or "media duration" in found or config.unmarked == "background":
+    is_asked_for = config.unmarked == "background" or config.observers or config.subjects
+    if len({row[:2] for row in rows}) < len(rows) or "media duration" in found or is_asked_for:
         return True
     if new := NewData.get_current():
         return bool(new.list_classes("frame_classification", "instants"))

@@ -1,19 +1,19 @@
-"""Bring each row of a table of time to its own video, and to that video's clock."""
+"""Bring each row of a table to its own video, and its times to that video's clock."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from pathlib import Path
+from pathlib import Path, PureWindowsPath
 
 from medvid_core.data import CineInfo, stem
 from medvid_core.errors import DataError, few
-from medvid_standard.datasets._events.files import group_rows
-from medvid_standard.datasets._events.forms import read_tracks
+from medvid_standard.datasets._events.files import AnyTable, group_rows
+from medvid_standard.datasets._events.forms import TimeTable, list_other_columns, read_tracks
 from medvid_standard.datasets._events.marks import OVERRUN_S, UNKNOWN, Track, list_times
+from medvid_standard.datasets._events.spans import Span, names_picture
 from medvid_standard.datasets.labels import LabelConfig
-from medvid_standard.datasets.spans import Span
 from medvid_standard.tables import Table
 from medvid_standard.tables.columns import rows_named
 from medvid_standard.tables.numbers import parse
@@ -54,11 +54,11 @@ def _list_tails(path: str) -> list[tuple[str, ...]]:
     return [(*folders[first:], last) for first in range(len(folders) + 1) for last in (name, id_key(stem(Path(name))))]
 
 
-def read_table(table: Table, videos: Sequence[Video], config: LabelConfig) -> Iterator[tuple[Video, Track]]:
+def read_table(table: TimeTable, videos: Sequence[Video], config: LabelConfig) -> Iterator[tuple[Video, Track]]:
     """Yield the tracks that a table holds for the videos that name it. DataError: rows fit no video or time."""
-    observer = "observer" if "observer" in table.found else "observation id"
-    owners = _match_videos(table, videos)
-    chosen = select_rows(table, observer, config.observers)
+    observer = find_choice_column(table, "observers")
+    owners = match_videos(table, videos)
+    chosen = select_rows(table, "observers", config.observers)
     observed = {video for name in group_rows(chosen, "video") for video in owners[name]}
     for video in {video for own in owners.values() for video in own} - observed:
         video.notes.append("none of dataset.observers has marked the video, so it is unlabelled")
@@ -79,27 +79,47 @@ def read_table(table: Table, videos: Sequence[Video], config: LabelConfig) -> It
         yield from _read_observation(observation, owners, config.subjects)
 
 
-def select_rows(table: Table, column: str, wanted: Collection[str]) -> Table:
-    """Keep the rows with one of some names in a column; all if none is wanted, or the column is missing."""
-    if not wanted or column not in table.found:
+def find_choice_column(table: Table, setting: str) -> str:
+    """Return the column in which the setting ``observers`` or ``subjects`` chooses rows."""
+    if setting == "observers" and "observer" not in table.found and "observation id" in table.found:
+        return "observation id"
+    return setting.removesuffix("s")
+
+
+def select_rows(table: AnyTable, setting: str, wanted: Collection[str]) -> AnyTable:
+    """Keep the rows of the wanted observers or subjects; all if none is wanted. DataError: no column names them."""
+    column = find_choice_column(table, setting)
+    if not wanted or not table.rows:
         return table
+    if column not in table.found:
+        raise DataError(
+            f"{table.path}: dataset.{setting} cannot be applied, since no column names the {setting}. Call their "
+            f"column {column!r}, or set dataset.{setting}=[]. Columns found: {table.listing()}."
+        )
+    if not all(cells[column] for _, cells in table.rows):
+        table.column(column).note(f"dataset.{setting} leaves out the rows in which it is empty")
     keys = set(map(id_key, wanted))
     return replace(table, rows=[(number, cells) for number, cells in table.rows if id_key(cells[column]) in keys])
 
 
-def _match_videos(table: Table, videos: Sequence[Video]) -> dict[str, list[Video]]:
-    """Return the videos that each text in the column ``video`` stands for."""
-    groups, column = group_rows(table, "video"), table.column("video")
+def match_videos(table: Table, videos: Sequence[Video]) -> dict[str, list[Video]]:
+    """Return the videos that each text in the column ``video`` stands for. DataError: rows fit no video."""
     by_id = {video.case_id: [video] for video in videos}
     by_file: dict[str, list[Video]] = {}
     for video in videos:
         by_file.setdefault(video.file, []).append(video)
     finder = FileFinder(by_file)
+    _replace_pictures(table, by_file)
+    groups, column = group_rows(table, "video"), table.column("video")
     owners = {name: by_id.get(name) or by_file.get(finder.find(name, table.path), []) for name in groups}
     if len(groups.keys() - {""}) <= 1 and (len(videos) == 1 or not any(owners.values())):
         if column.texts and not any(owners.values()):
             column.note("it names another video than the manifest does: check that the two belong together")
         elif len(by_file) > 1 and table.rows and not column.texts:
+            for other in list_other_columns(table):
+                named = {finder.find(text, table.path) for text in set(other.texts.values()) if not parse(text)}
+                if len(named - {""}) > 1:
+                    raise DataError(f"{table.path}: the column {other.name!r} names several videos. Call it 'video'.")
             column.note("it is missing or empty, so every row labels all the videos that name this table")
         return {name: list(videos) for name in groups}
     if "" in groups:
@@ -114,8 +134,21 @@ def _match_videos(table: Table, videos: Sequence[Video]) -> dict[str, list[Video
     return owners
 
 
+def _replace_pictures(table: Table, files: Collection[str]) -> None:
+    """Let rows that name a picture name its clip, which is its folder or the picture itself; or none, if none fits."""
+    stills, clips = FileFinder(filter(names_picture, files)), FileFinder(files)
+    meant = {
+        name: stills.find(name, table.path) or clips.find(str(PureWindowsPath(name).parent), table.path)
+        for name in filter(names_picture, set(table.column("video").texts.values()))
+    }
+    names_clips = any(meant.values())
+    for _, cells in table.rows:
+        if (name := cells.get("video", "")) in meant:
+            cells["video"] = (meant[name] or name) if names_clips else ""
+
+
 def _read_observation(
-    table: Table, owners: Mapping[str, Sequence[Video]], subjects: Collection[str]
+    table: TimeTable, owners: Mapping[str, Sequence[Video]], subjects: Collection[str]
 ) -> Iterator[tuple[Video, Track]]:
     """Yield the tracks of one observation. If BORIS has played several videos in a row, its clock runs through all."""
     groups = group_rows(table, "video")
@@ -129,7 +162,7 @@ def _read_observation(
                 _compare_recordings(rows, video)
             offset = sum(_read_stated(rows, "time offset"))
             start, end = windows.get(name, (0.0, math.inf))
-            own = select_rows(table if windows else rows, "subject", subjects)
+            own = select_rows(table if windows else rows, "subjects", subjects)
             for track in read_tracks(own, video.clip, video.notes):
                 if offset and any(isinstance(span.start, float) and span.start < offset for span in track.spans):
                     video.notes.append("what is marked before the time offset lies outside the video, and is left out")

@@ -27,7 +27,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import replace
+from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -35,19 +35,14 @@ from medvid.cohort import NewData, Remark, UnlabelledRemark, is_pseudonym
 from medvid_core.data import Case, CineInfo, Index, Source, Target, stem
 from medvid_core.errors import ConfigError, DataError, did_you_mean, few, together
 from medvid_core.specs import OutputSpec
+from medvid_standard.datasets._events.files import names_table
 from medvid_standard.datasets._frame_column import add_frame_labels
+from medvid_standard.datasets._unused_settings import describe_unused
 from medvid_standard.datasets.folders import make_index
 from medvid_standard.datasets.frame_labels import doubts
 from medvid_standard.datasets.labels import Column, find_columns, number_column
 from medvid_standard.datasets.manifest_config import ManifestConfig
-from medvid_standard.datasets.manifest_rows import (
-    FILE,
-    KNOWN,
-    Row,
-    is_manifest,
-    manifests_in,
-    read_rows,
-)
+from medvid_standard.datasets.manifest_rows import FILE, KNOWN, Row, is_manifest, manifests_in, read_rows
 from medvid_standard.datasets.mask_places import ONE_PHASE
 from medvid_standard.datasets.masks import MaskPlan, plan
 from medvid_standard.datasets.matching import require_readable, settle, with_masks
@@ -71,6 +66,12 @@ _NO_HORIZON = (
     "group_id and visit_time"
 )
 _REORDERED = "the DICOM file stores its frames in another order: annotations are taken to count them in order of time"
+_SETTINGS_OF_COLUMNS = {
+    "mask": tuple(each.name for each in fields(ManifestConfig) if each.name.startswith("mask_")),
+    "label": ("labels", "ordinal", "multilabel"),
+    "frame_labels": ("frame_classes", "unmarked"),
+    "points": ("points", "min_likelihood"),
+}
 
 NOTHING_TO_LEARN = "has no mask and no label in any row"
 
@@ -108,9 +109,27 @@ def index(root: Path | None, config: ManifestConfig) -> Index:
         ConfigError: if class names and mask values do not fit, or settings contradict each other.
     """
     rows, table, config = _read(root, config)
+    _check_settings(table, [] if config.progression else rows, config)
     with _explained(table):
         found = _progression(table, rows, config) if config.progression else _annotated(table, rows, config)
     return replace(found, notes=(*found.notes, *table.notes))
+
+
+def _check_settings(table: Table, rows: Sequence[Row], config: ManifestConfig) -> None:
+    """Refuse a choice of rows that cannot be applied, and note the settings of columns that are not read."""
+    if (config.observers or config.subjects) and not any(
+        names_table(row.cells.get("frame_labels", "")) for row in rows
+    ):
+        raise DataError(
+            f"{table.path}: dataset.observers and dataset.subjects choose rows in tables of time, and none is read. "
+            "Set both to [], and remove the unwanted rows from your tables."
+        )
+    filled = {column for row in rows for column, text in row.cells.items() if text}
+    for column, settings in _SETTINGS_OF_COLUMNS.items():
+        if column not in filled:
+            table.notes.extend(describe_unused(config, f"cells of a column {column}", *settings))
+    if "mask" not in filled and (config.labels or "label" not in filled):
+        table.notes.extend(describe_unused(config, "masks", "classes"))
 
 
 def _annotated(read: Table, rows: Sequence[Row], config: ManifestConfig) -> Index:
@@ -161,12 +180,11 @@ def unlabelled(root: Path | None, config: ManifestConfig) -> Index:
         DataError: if the table, a file or a cell is missing or does not fit; the text names the row.
         ConfigError: if settings contradict each other.
     """
+    rows, table, config = _read(root, config, annotated=bool(config.progression))
     if config.progression:
-        rows, table, config = _read(root, config)
         with _explained(table):
             found = _progression(table, rows, config, looks_ahead=True)
         return replace(found, notes=(*found.notes, *table.notes))
-    rows, table, config = _read(root, config, annotated=False)
     cases: list[Case] = []
     skipped: dict[str, str] = {}
     with _explained(table), together() as checked:

@@ -1,22 +1,24 @@
-"""The column ``points`` of a manifest: landmarks, joints or the ends of a line, in a table for each clip."""
+"""The column ``points`` of a manifest: landmarks, joints or the ends of a line, in tables of one clip or of several."""
 
 from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from medvid.cohort import Remark
-from medvid_core.data import Case, Point, image_size
+from medvid_core.data import Case, CineInfo, Point, image_size
 from medvid_core.errors import DataError, did_you_mean
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets._deeplabcut_table import find_frames, open_body_parts
+from medvid_standard.datasets._events.files import COLUMNS, group_rows
+from medvid_standard.datasets._video_rows import Video, match_videos
 from medvid_standard.datasets.coordinates import is_fraction, is_inside, may_be_percent, why_outside
 from medvid_standard.datasets.folders import natural_key
 from medvid_standard.datasets.labels import Numbered
-from medvid_standard.datasets.spans import CLIP_COLUMN, FRAME_COLUMN, frames_in, remarks, require_one_clip
+from medvid_standard.datasets.spans import CLIP_COLUMN, FRAME_COLUMN, frames_in, remarks
 from medvid_standard.tables import Table, open_table
 from medvid_standard.tables.numbers import parse
 from medvid_standard.tables.spellings import listed, name_key, spellings
@@ -37,7 +39,7 @@ _OPTIONAL = {
     "outside": (),
     "image_width": ("frame_width", "video_width", "original_width", "img_width"),
     "image_height": ("frame_height", "video_height", "original_height", "img_height"),
-    **CLIP_COLUMN,
+    "video": (*CLIP_COLUMN["video"], *COLUMNS["video"]),
 }
 _FLAGS = dict.fromkeys(("true", "yes", "y", "visible", "occluded", "wahr"), 1.0)
 _FLAGS |= dict.fromkeys(("false", "no", "n", "invisible", "not visible", "hidden", "absent", "falsch"), 0.0)
@@ -46,7 +48,7 @@ _MARGIN = 0.1  # of the picture's side: a joint may be placed just outside it
 
 @dataclass(frozen=True)
 class PointFile:
-    """The table of one clip.
+    """What a table says about one clip.
 
     Attributes:
         path: its file.
@@ -174,11 +176,14 @@ def find_points(
     Raises:
         DataError: a file cannot be read, or has an invalid line.
     """
-    paths = {number: table.parent / cells["points"] for number, cells in rows if cells.get("points")}
-    for number, path in paths.items():
-        if not path.is_file():
-            raise DataError(f"{table}, row {number}, column points: there is no file {path}. Correct the path.")
-    read = {path: _read(path, min_likelihood) for path in dict.fromkeys(paths.values())}
+    videos: dict[Path, list[Video]] = {}
+    for number, cells in rows:
+        if cells.get("points"):
+            path, clip = table.parent / cells["points"], cells.get("file", f"row {number}")
+            if not path.is_file():
+                raise DataError(f"{table}, row {number}, column points: there is no file {path}. Correct the path.")
+            videos.setdefault(path, []).append(Video(cells.get("case_id") or clip, clip, number, CineInfo(0)))
+    read = {number: file for path, own in videos.items() for number, file in _read(path, own, min_likelihood)}
     meant = _meant(read.values(), names)
     if not meant:
         if causes := [note for file in read.values() for note in file.notes]:
@@ -186,11 +191,10 @@ def find_points(
         return None
     ordered = [meant[name] for file in read.values() for name in file.names if name in meant]
     names = names or tuple(dict.fromkeys([*ordered, *sorted(set(meant.values()), key=natural_key)]))
-    marks = {path: _marks(file, meant, names) for path, file in read.items()}
     return PointColumn(
         OutputSpec(name="points", task="points", classes=names),
-        {number: marks[path] for number, path in paths.items()},
-        files={number: read[path] for number, path in paths.items()},
+        {number: _marks(file, meant, names) for number, file in read.items()},
+        files=read,
         largest=max(max(point) for file in read.values() for point in file.places.values()),
     )
 
@@ -235,27 +239,45 @@ def _marks(file: PointFile, meant: Mapping[str, str], names: Sequence[str]) -> M
     return {frame: tuple(places.get((frame, name), _UNKNOWN) for name in names) for frame in frames}
 
 
-def _read(path: Path, min_likelihood: float) -> PointFile:
-    """Read one file; rows without x and y, and points that were not placed, are skipped."""
+def _read(path: Path, videos: Sequence[Video], min_likelihood: float) -> Iterator[tuple[int, PointFile]]:
+    """Read a table as a whole, and yield each video's row in the manifest with its own points."""
     parts, pictures = open_body_parts(path)
     tables = list(parts.values()) or [open_table(path, _REQUIRED, _OPTIONAL)]
     notes: list[str] = []
-    points: list[tuple[int, Point]] = []
-    found: dict[tuple[int, str], Point] = {}
+    of_row: dict[int, list[tuple[int, str, Point]]] = {}
     for table in tables:
-        require_one_clip(table)
         placed = _placed(table, min_likelihood, notes)
-        points += placed.items()
         column = table.column("frame")
         frames = frames_in(replace(column, texts={row: column.texts[row] for row in placed if row in column.texts}))
         names = table.column("point").texts
         for row, point in placed.items():
-            where = f"{path}, row {row}"
             if row not in frames or row not in names:
-                raise DataError(f"{where}: a point needs the number of its frame, counted from 0, and a name.")
-            key = frames[row], names[row]
-            if found.setdefault(key, point) != point:
-                raise DataError(f"{where}: the point {key[1]!r} of frame {key[0]} is listed twice. Remove one.")
+                raise DataError(
+                    f"{path}, row {row}: a point needs a name, and the number of its frame, counted from 0."
+                )
+            of_row.setdefault(row, []).append((frames[row], names[row], point))
+    if parts:
+        table = replace(table, rows=[(row, {"video": str(pictures.get(row, ""))}) for row in of_row])
+    owners = match_videos(table, videos)
+    own_rows = {video: replace(table, rows=[]) for video in videos}
+    for name, group in group_rows(table, "video").items():
+        for video in owners[name]:
+            own_rows[video].rows.extend(group.rows)
+    for video, own in own_rows.items():
+        yield video.row, replace(_collect_points(own, of_row, list(notes)), names=tuple(parts), pictures=pictures)
+
+
+def _collect_points(table: Table, of_row: Mapping[int, list[tuple[int, str, Point]]], notes: list[str]) -> PointFile:
+    """Return the points in the rows of one video. ``of_row`` gives the frame, the name and the place of each."""
+    path = table.path
+    points: list[tuple[int, Point]] = []
+    found: dict[tuple[int, str], Point] = {}
+    for row, _ in table.rows:
+        for frame, name, point in of_row.get(row, ()):
+            points.append((row, point))
+            earlier = found.setdefault((frame, name), point)
+            if earlier != point:
+                raise DataError(f"{path}, row {row}: the point {name!r} of frame {frame} is listed twice. Remove one.")
     if len(found) < len(points):
         notes.append(Remark("the table of points repeats rows, which count once"))
     fractions = [row for row, point in points if is_fraction(point)]
@@ -267,8 +289,8 @@ def _read(path: Path, min_likelihood: float) -> PointFile:
         )
     if fractions:
         notes.append("some points lie inside the first pixel: they must be pixels, not fractions of width and height")
-    notes += remarks(tables[0], "the table of points")
-    return PointFile(path, found, _size(tables[0]), notes, names=tuple(parts), pictures=pictures)
+    notes += remarks(table, "the table of points")
+    return PointFile(path, found, _size(table), notes)
 
 
 def _placed(table: Table, min_likelihood: float, notes: list[str]) -> dict[int, Point]:
@@ -281,6 +303,8 @@ def _placed(table: Table, min_likelihood: float, notes: list[str]) -> dict[int, 
         visible = {}  # not COCO's flag, but a speed or the like
     if not likely and any(0 < value < 1 for value in visible.values()):
         likely = visible  # MediaPipe's visibility is a probability
+    if min_likelihood and xs and not likely:
+        notes.append("dataset.min_likelihood has no effect on a table of points without a column likelihood")
     found = {}
     for row in filter(ys.__contains__, xs):
         x, y = xs[row], ys[row]

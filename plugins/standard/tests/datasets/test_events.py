@@ -217,6 +217,7 @@ def test_columns_of_actions_on_sampled_frames(root):
         (("0,10,a", "20,30,b"), "has no header"),
         (("file,start,end,label", "v0,1,5,a", "w1,1,5,a"), "row 3, column file: .*'w1' is none"),
         (("file,start,end,label", "v0,1,5,a", ",7,9,a"), "name the video of this row"),
+        (("recording,start,end,label", "v0,1,5,a", "v1,7,9,a"), "'recording' names several videos. Call it 'video'"),
         (("onset,label", "5,a", "15,a"), "if these are instants"),
         (("start,label", "0,a", "50,b"), "frame 50 is labelled"),
     ],
@@ -297,7 +298,111 @@ def test_other_ways_to_write_a_bout_beside_an_empty_export(root, lines, name):
 
 
 def test_unused_durations_and_rows_without_a_video_are_noted(root):
-    write(root / "a.csv", "recording,time,duration,label", "v0,1,1,a", "v1,2,1,a")
+    write(root / "a.csv", "time,duration,label", "1,1,a", "2,1,a")
     notes = " ".join(read(root, "a.csv", "a.csv").notes)
     assert "call this column start" in notes
     assert "every row labels all the videos" in notes
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        ("video,start,end,label", "v0,0.5,1.5,a", "v1,1,2,a"),
+        ("video,onset,duration,label", "v0,1,0.5,a", "v1,1,1,a"),
+        ("video,start,end,label", "v0,0:01,0:03,a", "v1,1,2,a"),
+        ("video;start_s;end_s;label", "v0;0,5;1,5;a", "v1;1;1,500;a", "v1;1,500;2;a"),
+        ("video,start,end,label,status", "v1,1,2,a,STATE", "v0,0.5,,b,POINT"),
+        ("video,start,end,label,tier", "v0,0.5,1.5,a,x", "v1,1,2,,a"),
+    ],
+)
+def test_all_rows_decide_the_unit_of_a_table(root, lines):
+    write(root / "a.csv", *lines)
+    assert describe(read(root, "a.csv", "a.csv"), 1)["frame_label"] == "10-19:a"
+
+
+def test_whole_numbers_beside_a_table_of_seconds_need_a_unit(root):
+    write(root / "a.csv", "start,end,label", "0.5,1.5,a")
+    write(root / "b.csv", "start,end,label", "1,2,a")
+    with pytest.raises(DataError, match=r"b\.csv: .* start_s and end_s"):
+        read(root, "a.csv", "b.csv")
+    for lines in (("start_s,end_s,label", "1,2,a"), ("start,end,label", "10,19,a")):
+        write(root / "b.csv", *lines)
+        assert describe(read(root, "a.csv", "b.csv"), 1) == {"frame_label": "10-19:a"}
+
+
+def test_all_rows_decide_what_a_column_of_flags_means(root):
+    write(root / "a.csv", "video,start,end,a,grade", "v0,0,9,1,1", "v0,10,39,,0", "v1,0,9,1,2", "v1,10,39,0,3")
+    assert describe(read(root, "a.csv", "a.csv")) == {"frame_label": "0-9:a;10-39:?"}
+
+
+@pytest.mark.parametrize("slip", [1, 2])
+@pytest.mark.parametrize("unmarked", ["auto", "background"])
+def test_a_slip_between_two_labels_changes_nothing(root, slip, unmarked):
+    def list_tables(end):
+        return [
+            ("start,end,label", f"0,{end - 1},a", "20,39,b"),
+            ("start_s,end_s,label", f"0,{end / FPS},a", "2,4,b"),
+            ("time,label,status", "0,a,START", "2,b,START", f"{end / FPS},a,STOP", "4,b,STOP"),
+            ("frame,a,b", *(f"{frame},{int(frame < end)},{int(frame >= 20)}" for frame in range(FRAMES))),
+        ]
+
+    for tables in zip(list_tables(20), list_tables(20 + slip), strict=True):
+        exact, slipped = (read(root, write(root / "a.csv", *lines).name, unmarked=unmarked) for lines in tables)
+        assert slipped.outputs == exact.outputs
+        assert describe(slipped) == {"frame_label": "0-19:a;20-39:b"}
+        assert "get the next label" in " ".join(slipped.notes)
+
+
+def test_a_slip_in_rows_of_single_frames(root):
+    write(root / "a.csv", "frame,label", *(f"{n},a" for n in range(5, 11)), *(f"{n},b" for n in range(10, 15)))
+    assert describe(read(root, "a.csv", unmarked="background")) == {"frame_label": "5-9:a;10-14:b"}
+
+
+def test_instants_stay_instants_after_a_slip(root):
+    assert describe(read(root, "5:a;15-16:a;25:a")) == {"instant": "5-5:a;15-16:a;25-25:a"}
+    write(root / "a.csv", "frame,a", *(f"{frame},{int(frame == 5)}" for frame in range(FRAMES - 1)))
+    assert describe(read(root, "a.csv")) == {"instant": "5-5:a;39-39:?"}
+
+
+@pytest.mark.parametrize("column", ["observer", "subject"])
+def test_a_choice_of_rows_is_applied_or_refused(root, column):
+    rows, setting = ("v0,Eva,1,2,a", "v0,Max,2.5,3.5,a"), f"{column}s"
+    with pytest.raises(DataError, match=f"Call their column '{column}'"):
+        open_dataset(write(root / "e.csv", "video,who,start,end,label", *rows), **{setting: ["Eva"]})
+    table = write(root / "e.csv", f"video,{column},start,end,label", *rows)
+    assert describe(open_dataset(table, **{setting: ["eva"]})) == {"frame_label": "10-19:a"}
+    with pytest.raises(DataError, match=r"no row has 'Mux'.*Eva, Max"):
+        open_dataset(table, **{setting: ["Eva", "Mux"]})
+    with pytest.raises(DataError, match="choose rows in tables of time, and none is read"):
+        read(root, "5-9:a", **{setting: ["Eva"]})
+
+
+@pytest.mark.parametrize(
+    "setting", [{"labels": ["a"]}, {"classes": ["a"]}, {"ordinal": True}, {"mask_ignore": 0}, {"min_likelihood": 0.5}]
+)
+def test_a_setting_without_its_column_is_named(root, setting):
+    notes = [note for note in read(root, "5-9:a", **setting).notes if "no effect" in note]
+    assert [note.split()[0] for note in notes] == [f"dataset.{name}" for name in setting]
+
+
+@pytest.mark.parametrize("header", ["tier,start_ms,end_ms,label", "tier,start_ms,end_ms"])
+def test_a_tier_without_text_is_its_own_label(root, header):
+    write(root / "a.csv", header, "tremor,1000,2000")
+    assert describe(read(root, "a.csv")) == {"frame_label": "10-19:tremor"}
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        ("tier,start_s,end_s,label", "tremor,1,2,a", "tremor,3,4,"),
+        ("Begin Time - msec,End Time - msec,task,tremor", "1000,2000,a,", "3000,4000,,"),
+    ],
+)
+def test_ranges_without_a_text_are_named(root, lines):
+    write(root / "a.csv", *lines)
+    assert "tremor) are left out: fill row 3" in " ".join(read(root, "a.csv").notes)
+
+
+def test_a_start_ends_only_the_label_of_its_own_tier(root):
+    write(root / "a.csv", "tier,start,label", "x,0,a", "y,0,c", "y,10,d", "x,20,b")
+    assert describe(read(root, "a.csv")) == {"x": "0-19:a;20-39:b", "y": "0-9:c;10-39:d"}

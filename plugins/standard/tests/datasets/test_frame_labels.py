@@ -126,7 +126,7 @@ def test_a_drop_frame_timecode_skips_two_numbers_a_minute():
     "lines",
     [
         ("Phases of clip a", "", "Start Frame;End Frame;Phase", "0;2;a", "3;7;b"),
-        ("start,end,label", "0.0,2.0,a", "3,7,b", "5,6,"),
+        ("start,end,label", "0.0,2.0,a", "3,7,b"),
         ("Start (s);End (s);label", "0;1,5;a", "1,5;4;b"),
         ("start_ms,end_ms,label", "0,1500,a", "1500,4000,b"),
         ("from\tto\tlabel", "0:00\t0:01.5\ta", "0:01.5\t0:04\tb"),

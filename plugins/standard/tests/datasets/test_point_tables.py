@@ -131,3 +131,45 @@ def test_any_form_gives_the_points_that_were_placed(tmp_path, seed):
     order = rng.sample(range(4), 4)
     lines = [separator.join(row[place] for place in order) for row in (header, *rng.sample(rows, len(rows)))]
     np.testing.assert_array_equal(read(tmp_path, lines).cases[0].positions("points"), truth)
+
+
+def read_shared(folder, *lines, files=("a", "b", "c")):
+    """The points of clips that all name one table."""
+    for clip in "abc":
+        (folder / clip).mkdir()
+        Image.new("L", (80, 40)).save(folder / clip / "0.png")
+    (folder / "all.csv").write_text("\n".join(lines))
+    (folder / "manifest.csv").write_text("\n".join(["file,points", *(f"{file},all.csv" for file in files)]))
+    return [case.points.get("points") for case in index(folder, ManifestConfig()).cases]
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        (f"file,{HEADER}", "b,0,tip,7,8", "a,0,tip,5,6"),
+        (f"Video,{HEADER}", "D:\\lab\\a.avi,0,tip,5,6", "B,0,tip,7,8"),
+        (f"path,{HEADER}", "a/0.png,0,tip,5,6", "b/0.png,0,tip,7,8"),
+        (f"clip,{HEADER},image_width,image_height", "a,0,tip,5,6,80,40", "b,0,tip,14.5,16.5,160,80"),
+        ("scorer,me,me", "bodyparts,tip,tip", "coords,x,y", "a/0.png,5,6", "b/0.png,7,8"),
+    ],
+)
+def test_rows_reach_only_their_own_video(tmp_path, lines):
+    assert read_shared(tmp_path, *lines) == [{0: ((5, 6),)}, {0: ((7, 8),)}, None]
+
+
+def test_rows_reach_only_their_own_picture(tmp_path):
+    lines = (f"filename,{HEADER}", "a/0.png,0,tip,5,6", "b/0.png,0,tip,7,8", "c/0.png,0,tip,9,9")
+    assert read_shared(tmp_path, *lines, files=("a/0.png", "b/0.png", "c/0.png"))[1] == {0: ((7, 8),)}
+
+
+@pytest.mark.parametrize(
+    ("column", "name", "cause"),
+    [("file", "x", "'x' is none"), ("file", "", "name the video"), ("take", "b", "Call it")],
+)
+def test_rows_that_reach_no_video_are_refused(tmp_path, column, name, cause):
+    with pytest.raises(DataError, match=cause):
+        read_shared(tmp_path, f"{column},{HEADER}", "a,0,tip,5,6", f"{name},0,base,7,8")
+
+
+def test_a_threshold_without_likelihoods_is_named(tmp_path):
+    assert "has no effect" in read(tmp_path, (HEADER, "0,a,30,6"), min_likelihood=0.5).cases[0].notes[0]

@@ -7,14 +7,16 @@ import re
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import TypeVar
 
-from medvid_core.data.readers.frames import SUFFIXES
 from medvid_core.errors import DataError
 from medvid_standard.datasets._events.spans import CLIP_COLUMN, FRAME_COLUMN
 from medvid_standard.tables import Table, column_key, is_table, open_table
 from medvid_standard.tables.headers import Header
 from medvid_standard.tables.table import UNKNOWN, lines_of
 from medvid_standard.tables.text import Line, all_lines, decode
+
+AnyTable = TypeVar("AnyTable", bound=Table)
 
 MEDIA_COLUMN = ("media file name", "media file path", "media file")
 """What the versions of BORIS call the column of the video."""
@@ -65,7 +67,7 @@ def find_time_columns(found: Collection[str]) -> tuple[str, ...]:
     return next((keys for keys in forms if all(key in found for key in keys)), ())
 
 
-def group_rows(table: Table, column: str) -> dict[str, Table]:
+def group_rows(table: AnyTable, column: str) -> dict[str, AnyTable]:
     """Divide a table by the cells of a column. If it lacks the column, all rows go by the empty text."""
     groups: dict[str, list[tuple[int, dict[str, str]]]] = {}
     for number, cells in table.rows:
@@ -89,8 +91,6 @@ def open_time_table(path: Path) -> Table:
     for _, row in table.rows:
         if offsets:  # earlier versions of BORIS write it above the header
             row.setdefault("time offset", offsets[0])
-        if row.get("video", "").lower().endswith(tuple(SUFFIXES)):  # the picture of one frame
-            row["video"] = ""
     return table
 
 
@@ -152,9 +152,5 @@ def _name_columns(path: Path, lines: Sequence[Line], notes: list[str]) -> Table:
     if columns[-1][0].endswith(".eaf"):
         places["video"] = len(columns) - 1
     rows = [(line[0], {name: columns[place][k] for name, place in places.items()}) for k, line in enumerate(lines)]
-    named_tiers = {cells.get("tier", "") for _, cells in rows if cells["label"]}
-    for _, cells in rows:
-        if cells.get("tier", "") not in named_tiers:  # the tier itself says what happens
-            cells["label"] = cells.pop("tier", "")
     found = {name: name for name in places} | {"start": "start_s", "end": "end_s"}
     return Table(path, list(found.values()), found, rows, notes)

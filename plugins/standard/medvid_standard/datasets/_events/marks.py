@@ -21,6 +21,7 @@ UNKNOWN = "?"
 OVERRUN_S = 1.0  # the end of a video is often rounded up to a whole second
 SLACK_FRAMES = 2  # tools count and round differently
 ROUNDING_S = 0.0006  # times are written to the millisecond
+_SLIP = "ranges overlap in one frame or two, where one ends and the next starts: these frames get the next label"
 
 Kind = Literal["range", "single", "bout", "action", "instant", "flag", "phase", "start", "line"]
 """What a file says about its marks.
@@ -88,6 +89,12 @@ def join_marks(marks: Iterable[Mark]) -> list[Mark]:
     return sorted(joined)
 
 
+def is_slip(one: Mark, following: Mark) -> bool:
+    """Whether a mark runs into the next one by only a frame or two, which are less than half of each."""
+    shared = one.last + 1 - following.first
+    return 0 < shared <= SLACK_FRAMES and all(2 * shared <= mark.last - mark.first for mark in (one, following))
+
+
 def find_gaps(marks: Iterable[Mark], frames: int) -> list[range]:
     """Return the runs of frames that no mark covers."""
     gaps, reached = [], 0
@@ -102,7 +109,7 @@ def paint_frames(
 ) -> tuple[float, ...]:
     """Give each frame the value of the innermost mark around it, or else the value that it has in ``unmarked``.
 
-    Marks whose label has no value are left out. DataError: marks of different values cross.
+    Marks whose label has no value are left out. DataError: marks of different values cross by more than a slip.
     """
     painted = list(unmarked)
     around: list[Mark] = []
@@ -113,6 +120,8 @@ def paint_frames(
             is_inside = mark.last <= outer.last and mark[:2] != outer[:2]
             if values[mark.name] == values[outer.name]:
                 notes.append(Remark("ranges or rows overlap, so some frames are given the same label twice"))
+            elif is_slip(outer, mark):
+                notes.append(_SLIP)
             elif is_inside:
                 notes.append(
                     "ranges overlap where one lies inside another: its frames get the label of the inner one. If both "
@@ -163,9 +172,7 @@ def _fit_ranges(spans: list[Mark], frames: int, where: str, notes: list[str]) ->
     shared = [each.first < each.last and each.last in starts for each in spans]
     found = [each._replace(last=each.last - cut) for each, cut in zip(spans, shared, strict=True)]
     if any(cut and starts[each.last] != each.name for each, cut in zip(spans, shared, strict=True)):
-        notes.append(
-            "ranges of frames overlap in one frame, where one ends and the next starts: it gets the next label"
-        )
+        notes.append(_SLIP)
     if len(spans) > 1 and all(shared[:-1]) and spans[0].first != 1 and spans[-1].last == frames:
         found[-1] = found[-1]._replace(last=frames - 1)  # no range includes its end
     last = max((each.last for each in found), default=0)

@@ -10,8 +10,14 @@ from dataclasses import replace
 from medvid.cohort import NewData, Remark
 from medvid_core.errors import ConfigError, few
 from medvid_core.specs import OutputSpec
-from medvid_standard.datasets._events.marks import BACKGROUND, SLACK_FRAMES, find_gaps, paint_frames
-from medvid_standard.datasets._events.unmarked import NEARLY_ALL, MarkedVideo, infer_background, is_rest_marked
+from medvid_standard.datasets._events.marks import BACKGROUND, SLACK_FRAMES, find_gaps, join_marks, paint_frames
+from medvid_standard.datasets._events.unmarked import (
+    NEARLY_ALL,
+    MarkedVideo,
+    are_single_frames,
+    infer_background,
+    is_rest_marked,
+)
 
 FRAME_LABEL = "frame_label"
 INSTANT = "instant"
@@ -47,7 +53,8 @@ def label_frames(
         of_model = [output for output in new.outputs if output.task in ("frame_classification", "instants")]
     if all(len({mark.tier for mark in video.marks if mark.name}) <= 1 for video in videos):
         return _label_tier(videos, classes, "", unmarked, of_model, notes)
-    notes.append(f"each tier is an output: {few(sorted(tiers))}. If they are observers or subjects, keep only one")
+    listing = few(sorted(tier or few(sorted(names)) for tier, names in tiers.items()))
+    notes.append(f"each tier is an output: {listing}. If they are observers or subjects, keep only one")
     outputs = []
     for tier, names in sorted(tiers.items()):
         own = [replace(v, marks=[m for m in v.marks if m.tier == tier or not (m.tier or m.name)]) for v in videos]
@@ -65,9 +72,8 @@ def _label_tier(
     notes: list[str],
 ) -> list[OutputSpec]:
     """Label the frames for one tier. New data take their meaning from the outputs of the model."""
-    marks = [mark for video in videos for mark in video.marks]
-    kinds = {mark.kind for mark in marks}
-    instants = {mark.name for mark in marks if mark.kind == "instant" and unmarked != "unknown"}
+    kinds = {mark.kind for video in videos for mark in video.marks}
+    instants = {mark.name for v in videos for mark in v.marks if mark.kind == "instant" and unmarked != "unknown"}
     if kinds & {"flag", "action"}:
         has_background = True
     elif unmarked != "auto":
@@ -77,9 +83,14 @@ def _label_tier(
         has_background &= "bout" in kinds or not is_rest_marked(videos)
     else:
         has_background = infer_background(_select_marks(videos, {"", *classes} - instants))
-    if has_background and not any(mark.kind == "flag" and not mark.name for mark in marks):
-        lasting = {mark.name for mark in marks if mark.first < mark.last or mark.kind not in ("single", "flag")}
-        instants |= {mark.name for mark in marks} - lasting - {BACKGROUND}
+    for video in videos:
+        if has_background and all(mark.kind == "single" for mark in video.marks):
+            video.marks = join_marks(video.marks)  # only runs show what lasts, and what is a slip
+    marks = [mark for video in videos for mark in video.marks]
+    unflagged = sum(mark.last + 1 - mark.first for mark in marks if mark.kind == "flag" and not mark.name)
+    if has_background and unflagged <= SLACK_FRAMES * len(videos):
+        events = set(classes) - {BACKGROUND}
+        instants |= {name for name in events if are_single_frames([mark for mark in marks if mark.name == name])}
 
     states = [name for name in classes if name not in instants]
     outputs = [output for output in of_model if has_background and output.classes[0] == BACKGROUND]
@@ -108,8 +119,7 @@ def _divide_output(output: OutputSpec, videos: Sequence[MarkedVideo], prefix: st
     """Put the background before the classes of an output. If they overlap, each gets an output of its own."""
     names = [name for name in output.classes if name.lower() != BACKGROUND]
     videos = _select_marks(videos, names)
-    overlap = any(other.first <= one.last for video in videos for one, other in video.list_neighbours())
-    if overlap or any(mark.kind == "action" for video in videos for mark in video.marks):
+    if any(video.list_overlaps() or any(mark.kind == "action" for mark in video.marks) for video in videos):
         return [replace(output, name=name_output(prefix, name), classes=(BACKGROUND, name)) for name in names]
     return [replace(output, classes=(BACKGROUND, *names))] if names else []
 

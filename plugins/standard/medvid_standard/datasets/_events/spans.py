@@ -6,6 +6,7 @@ import re
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from medvid_core.data.readers.frames import SUFFIXES
 from medvid_core.errors import DataError
 from medvid_standard.tables import Table, TableColumn
 from medvid_standard.tables.columns import SHOWN
@@ -150,9 +151,14 @@ def frames_in(column: TableColumn) -> dict[int, int]:
     return {row: int(value) for row, value in found.items()}
 
 
+def names_picture(text: str) -> bool:
+    """Whether a cell names a picture, which may be one frame of a clip."""
+    return text.lower().endswith(tuple(SUFFIXES))
+
+
 def require_one_clip(table: Table) -> None:
     """Refuse a table of one clip whose rows name several."""
-    if len(set(table.column("video").texts.values())) > 1:
+    if len({text for text in table.column("video").texts.values() if not names_picture(text)}) > 1:
         raise DataError(
             f"{table.path}: the column {table.found['video']!r} names several clips. Give each clip a table of its own."
         )

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from medvid_core.errors import DataError
-from medvid_standard.datasets._events.marks import BACKGROUND, SLACK_FRAMES, Mark, find_gaps, join_marks
+from medvid_standard.datasets._events.marks import BACKGROUND, SLACK_FRAMES, Mark, find_gaps, is_slip, join_marks
 
 NEARLY_ALL = 0.9
 _REST = {BACKGROUND, "rest", "none", "normal"}
@@ -37,9 +37,20 @@ class MarkedVideo:
         """Return each run of a class, other than the background, with the run that starts next."""
         return list(itertools.pairwise(join_marks(mark for mark in self.marks if mark.name not in ("", BACKGROUND))))
 
+    def list_overlaps(self) -> list[tuple[Mark, Mark]]:
+        """Return the neighbours that happen at once, for longer than a slip."""
+        pairs = self.list_neighbours()
+        return [(one, other) for one, other in pairs if other.first <= one.last and not is_slip(one, other)]
+
     def list_gaps(self) -> list[range]:
         """Return the runs of unmarked frames that are too long to be slips."""
         return [gap for gap in find_gaps(self.marks, self.frames) if len(gap) > SLACK_FRAMES]
+
+
+def are_single_frames(marks: Sequence[Mark]) -> bool:
+    """Whether most marks were put on a single frame, and the others have at most slipped into a second one."""
+    singles = sum(mark.first == mark.last and mark.kind in ("single", "flag") for mark in marks)
+    return 2 * singles > len(marks) and all(mark.last - mark.first <= 1 for mark in marks)
 
 
 def is_rest_marked(videos: Sequence[MarkedVideo]) -> bool:
@@ -54,7 +65,7 @@ def infer_background(videos: Sequence[MarkedVideo]) -> bool:
     pairs = [pair for video in videos for pair in video.list_neighbours()]
     gaps = [(gap, video) for video in videos for gap in video.list_gaps()]
     if any(mark.kind == "bout" for mark in marks):
-        return bool(gaps) or any(other.first <= one.last for one, other in pairs)
+        return bool(gaps) or any(video.list_overlaps() for video in videos)
     frames = sum(video.frames for video in videos)
     marked = frames - sum(len(gap) for gap, _ in gaps)
     before = sum(len(gap) for gap, _ in gaps if gap.start == 0)
@@ -70,7 +81,7 @@ def infer_background(videos: Sequence[MarkedVideo]) -> bool:
         return True
     repeats = sum(one.name == other.name for one, other in pairs)
     advice = ""
-    if all(mark.first == mark.last for mark in marks):
+    if are_single_frames(marks) or all(mark.first == mark.last for mark in marks):
         steps = [{other.first - one.first for one, other in video.list_neighbours()} for video in videos]
         if repeats and all(max(own) - min(own) <= 1 for own in steps if own):
             return False  # frames were sampled at even steps
