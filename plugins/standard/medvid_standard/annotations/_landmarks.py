@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from medvid_core.data import Case, Point
-from medvid_core.errors import DataError
+from medvid_core.errors import DataError, few
 from medvid_standard.annotations._skeletons import SEPARATOR
 from medvid_standard.annotations.shapes import Clicks
 from medvid_standard.annotations.videos import AnnotatedVideo
@@ -16,13 +16,21 @@ from medvid_standard.datasets.points import keep_in_picture
 _BY_MODEL = "points that a model has placed are learnt and scored like all others: check them in the annotation tool"
 
 
-def name_landmarks(videos: Sequence[AnnotatedVideo]) -> dict[str, str]:
-    """Return the name of each label's landmark; nothing if a shape is a prompt: several clicks, or a negative one."""
+def name_landmarks(videos: Sequence[AnnotatedVideo], is_asked_for: bool, notes: list[str]) -> dict[str, str]:
+    """Return the name of each label's landmark.
+
+    A shape of several clicks, or a negative one, is a prompt. Beside prompts, there are landmarks only if they are
+    asked for or form a skeleton.
+    """
     shapes = [shape for video in videos for own in video.drawing.frames.values() for shape in own]
     counts = {(shape.label, len(shape.geometry.inside)) for shape in shapes if isinstance(shape.geometry, Clicks)}
-    if {count for _, count in counts} != {1}:
+    prompts = {label for label, count in counts if count != 1}
+    labels = {label for label, _ in counts} - prompts
+    if prompts:
+        notes.append(f"the label {few(sorted(prompts))} is no landmark, since not all of its shapes are single points")
+    if not labels or (prompts and not is_asked_for and not any(SEPARATOR in label for label in labels)):
         return {}
-    names = {label: label.rpartition(SEPARATOR)[2] for label in videos[0].drawing.classes if (label, 1) in counts}
+    names = {label: label.rpartition(SEPARATOR)[2] for label in videos[0].drawing.classes if label in labels}
     are_distinct = len(set(names.values())) == len(names)
     return names if are_distinct else {label: label.replace(SEPARATOR, "-") for label in names}
 

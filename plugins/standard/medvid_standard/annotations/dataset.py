@@ -10,7 +10,7 @@ import hashlib
 import itertools
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 from pathlib import Path
 
 import numpy as np
@@ -34,6 +34,7 @@ from medvid_standard.annotations.videos import (
 )
 from medvid_standard.datasets import class_folders
 from medvid_standard.datasets._deeplabcut import BLOCKS, ONE_RECORDING, build_picture_cases
+from medvid_standard.datasets._unused_settings import describe_unused
 from medvid_standard.datasets.folders import make_index, require_folder
 from medvid_standard.datasets.manifest_rows import manifests_in
 from medvid_standard.datasets.ovarian import read_cases
@@ -50,6 +51,7 @@ _NO_SPLITS = Remark(
 )
 _BOXES = "frames with a box or clicks in place of an outline are unlabelled: medvid-run annotate makes masks of them"
 _NO_PROMPTS = Remark("the points are read as landmarks; if they mark objects, make masks with medvid-run annotate")
+_MASK_SETTINGS = ("classes", "mask_nonzero", "mask_empty")
 _LANDMARKS = "Landmarks are skeletons, named keypoints, or single points with a label each."
 
 
@@ -151,10 +153,9 @@ def index(root: Path | None, config: AnnotationsConfig) -> Index:
         config = _inherit_settings(root, config, new)
     if config.mask_empty not in ("", "absent", "unlabelled", "unlabeled"):
         raise ConfigError(f"dataset.mask_empty={config.mask_empty} must be absent or unlabelled.")
-    if config.landmarks or (new and new.list_classes("points")):
-        if found := _index_landmarks(root, config, least=1):
-            return found
-        raise DataError(f"The annotations of {root} have no landmarks. {_LANDMARKS}")
+    wants_landmarks = config.landmarks or (new and new.list_classes("points"))
+    if wants_landmarks and (found := _index_landmarks(root, config, is_asked_for=True)):
+        return found
     skipped: dict[str, str] = {}
     paths: dict[str, str] = {}
     notes: list[str] = []
@@ -169,7 +170,7 @@ def index(root: Path | None, config: AnnotationsConfig) -> Index:
         outputs = []
         notes.append(Remark(f"the tags are left out. {str(error).rstrip('.')}"))
     wants_masks = config.classes or (new and new.outputs) or any(s.is_outline for shapes in frames for s in shapes)
-    if not outputs and not wants_masks and (found := _index_landmarks(root, config, least=2)):  # one is likely a prompt
+    if not outputs and not wants_masks and (found := _index_landmarks(root, config, is_asked_for=False)):
         return replace(found, notes=(*found.notes, _NO_PROMPTS))
     labels = _labels(videos, config, root, notes) if has_outlines or not outputs else {}
     classes = (BACKGROUND, *dict.fromkeys(labels.values()))
@@ -193,16 +194,22 @@ def index(root: Path | None, config: AnnotationsConfig) -> Index:
         outputs.insert(
             0, OutputSpec(name="mask", task="segmentation", classes=classes if len(classes) > 2 else classes[1:])
         )
+    else:
+        notes += describe_unused(config, "masks", *_MASK_SETTINGS)
     made = make_index(cases, tuple(outputs), skipped if cases else skipped | unwanted, root, LAYOUT, unwanted)
     return replace(made, notes=(*made.notes, *notes), paths=paths)
 
 
-def _index_landmarks(root: Path, config: AnnotationsConfig, least: int) -> Index | None:
-    """List the videos that have landmarks; None if the files name fewer than ``least``."""
+def _index_landmarks(root: Path, config: AnnotationsConfig, is_asked_for: bool) -> Index | None:
+    """List the videos that have landmarks. If there are none, raise a DataError if asked for, else return None."""
     skipped, paths, notes = dict[str, str](), dict[str, str](), list[str]()
     videos = _read_videos(root, replace(config, landmarks=True), skipped, paths, notes)
-    if len(names := name_landmarks(videos)) < least:
+    names = name_landmarks(videos, is_asked_for, notes)
+    if not is_asked_for and len(names) < 2:  # one is likely a prompt
         return None
+    if not names:
+        raise DataError("; ".join([f"The annotations of {root} have no landmarks", *notes]) + f". {_LANDMARKS}")
+    notes += describe_unused(config, "masks or tags", *_MASK_SETTINGS, *(each.name for each in fields(TagConfig)))
     if config.classes:
         raise ConfigError("dataset.classes chooses masks, but these points are read as landmarks. Leave it out.")
     cases = [add_landmarks(video, names, config.interpolated) for video in videos]
@@ -236,13 +243,7 @@ def chosen_videos(root: Path, config: AnnotationsConfig, skipped: dict[str, str]
     """Return every video with the labels that the settings choose, be they outlines or not. Errors: as in `index`."""
     videos = _read_videos(root, config, skipped, {}, [])
     known = videos[0].drawing.classes if videos else ()
-    asked = [name for name in config.classes if name.lower() != BACKGROUND]
-    if config.mask_nonzero:
-        labels = dict.fromkeys(known, asked[0] if asked else known[0] if len(known) == 1 else "foreground")
-    elif unknown := [name for name in asked if known and name not in known]:
-        raise ConfigError(f"dataset.classes: the files have no label {unknown[0]!r}, but {few(known, 20)}.")
-    else:
-        labels = {label: label for label in asked or known}
+    labels = _choose_labels(config, known, known) or {label: label for label in known}
     classes, config = tuple(dict.fromkeys(labels.values())), replace(config, interpolated=True)
     return [replace(v, drawing=replace(_chosen(v.drawing, labels, config), classes=classes)) for v in videos]
 
@@ -312,24 +313,30 @@ def _labels(
     if not known or (notes and not any(video.drawing.frames for video in videos)):
         why = f"This was found: {'; '.join(notes)}" if notes else "Name the exported file with dataset.annotations=PATH"
         raise DataError(f"No outline or label was drawn on the videos at {root}. {why}.")
+    if not (labels := _choose_labels(config, known, outlined)) and not config.mask_nonzero:
+        labels = {label: label for label in known if label in outlined or (label, False) not in kinds}
+        if unused := [label for label in labels if label not in outlined]:
+            notes.append(Remark(f"nothing was outlined for the label {few(unused)}: choose with dataset.classes=[…]"))
+        if boxed := [label for label in known if label not in labels]:
+            notes.append(Remark(f"the label {few(boxed)} has boxes or clicks only, and is no class of the masks"))
+    if len(set(labels.values())) >= UNLABELLED:
+        raise ConfigError(f"Masks hold {UNLABELLED - 1} labels at most, not {len(labels)}. Set dataset.classes=[…].")
+    return labels
+
+
+def _choose_labels(config: AnnotationsConfig, known: Sequence[str], used: Sequence[str]) -> dict[str, str]:
+    """Return the labels that the settings choose, each with the name of its class; nothing if they choose none."""
     asked = [name for name in config.classes if name.lower() != BACKGROUND]
     if config.mask_nonzero:
         if len(asked) > 1:
             raise ConfigError("dataset.mask_nonzero=true makes one class of all labels: give dataset.classes one name.")
-        return dict.fromkeys(outlined, asked[0] if asked else outlined[0] if len(outlined) == 1 else "foreground")
+        return dict.fromkeys(used, asked[0] if asked else used[0] if len(used) == 1 else "foreground")
     for name in asked:
-        if name not in known:
+        if known and name not in known:
             raise ConfigError(
                 f"dataset.classes: the files have no label {name!r}, but {few(known, 20)}.{did_you_mean(name, known)}"
             )
-    labels = asked or [label for label in known if label in outlined or (label, False) not in kinds]
-    if not asked and (unused := [label for label in labels if label not in outlined]):
-        notes.append(Remark(f"nothing was outlined for the label {few(unused)}: choose with dataset.classes=[…]"))
-    if not asked and (boxed := [label for label in known if label not in labels]):
-        notes.append(Remark(f"the label {few(boxed)} has boxes or clicks only, and is no class of the masks"))
-    if len(labels) >= UNLABELLED:
-        raise ConfigError(f"Masks hold {UNLABELLED - 1} labels at most, not {len(labels)}. Set dataset.classes=[…].")
-    return {label: label for label in labels}
+    return {name: name for name in asked}
 
 
 def _without_incomplete(drawing: Drawing, labels: dict[str, str]) -> Drawing:

@@ -31,11 +31,13 @@ class Tag:
         label: the name of its class.
         frames: those that have it; None for the video as a whole.
         by_player: whether they are counted at the rate of Label Studio's player, which the file does not state.
+        seconds: its start and end, if it was marked on a sound track; the file then gives no ``frames``.
     """
 
     label: str
     frames: range | None = None
     by_player: bool = False
+    seconds: tuple[float, float] | None = None
 
 
 @dataclass(frozen=True, kw_only=True)

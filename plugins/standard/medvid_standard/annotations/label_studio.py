@@ -30,6 +30,7 @@ Entry = Mapping[str, Any]
 _BOX = ("x", "y", "width", "height")
 _SEVERAL = "a task of Label Studio has several annotations: the ground truth is used, or else the latest"
 _UNREAD = "vector regions of Label Studio are left out: draw polygons or use the brush"
+_UNTIMED = "Label Studio's regions in texts and time series are not read: mark the timeline or the sound track"
 _SEEK_S = 0.002
 """The player seeks to just after the start of a frame."""
 
@@ -43,8 +44,8 @@ class _Region(NamedTuple):
     origin: Origin
 
 
-_PLACED = frozenset(("x", "points", "rle", "imageDataURL", "vertices", "sequence"))
-"""Keys of the results that have a place in the picture."""
+_PLACED = frozenset(("x", "points", "rle", "imageDataURL", "vertices", "sequence", "start"))
+"""Keys of the results that have a place in the picture, or in a sound track, a text or a time series."""
 
 
 def recognises(file: AnnotationFile, head: bytes) -> bool:
@@ -75,15 +76,22 @@ def _task(file: AnnotationFile, task: Entry, uploads: Uploads) -> Iterator[Drawi
         yield from (Drawing(file=str(file), image=name) for name in names if reader_by_name(name) == "frames")
         return
     chosen = max(reversed(done or predicted), key=lambda e: (bool(e.get("ground_truth")), e.get("updated_at") or ""))
-    base = Drawing(file=str(file), notes=(_SEVERAL,) if len(done) > 1 else ())
+    notes = [_SEVERAL] if len(done) > 1 else []
     by_name: dict[str, list[_Region]] = {}
-    results, notes = chosen.get("result") or (), dict.fromkeys(base.notes)
+    results = chosen.get("result") or ()
     regions = list(_regions(results, not done, notes))
-    base = replace(base, notes=tuple(notes))
+    base = Drawing(file=str(file), notes=tuple(dict.fromkeys(notes)))
     yield from _list_tags(base, task["data"], results if done else (), uploads)
     for region in regions:
-        names = _media(task["data"], region.result.get("to_name", ""), uploads)
-        by_name.setdefault(names[region.result.get("item_index") or 0], []).append(region)
+        if "start" in region.value and "original_length" not in region.result and "channel" not in region.value:
+            yield replace(base, notes=(_UNTIMED,))
+            continue
+        name = _media(task["data"], region.result.get("to_name", ""), uploads)[region.result.get("item_index") or 0]
+        if "start" not in region.value:
+            by_name.setdefault(name, []).append(region)
+        elif done:
+            seconds = number(region.value["start"]), number(region.value["end"])
+            yield replace(base, video=name, tags=(Tag(region.label, seconds=seconds),))
     if not results:
         empty = replace(base, frames={0: ()}, empty_by_model=frozenset(() if done else (0,)))
         names = _media(task["data"], "", uploads)
@@ -99,8 +107,8 @@ def _task(file: AnnotationFile, task: Entry, uploads: Uploads) -> Iterator[Drawi
             yield replace(base, image=name, fit=functools.partial(_on_image, file, replace(base, image=name), regions))
 
 
-def _regions(results: Sequence[Entry], by_model: bool, notes: dict[str, None]) -> Iterator[_Region]:
-    """Yield what has a place in the picture. Its class is its label, or else the choice that was made for it."""
+def _regions(results: Sequence[Entry], by_model: bool, notes: list[str]) -> Iterator[_Region]:
+    """Yield what has a place. Its class is its label, or else the choice that was made for it."""
     joined: dict[Any, list[Entry]] = {}
     for place, result in enumerate(results):
         joined.setdefault(result.get("id") or place, []).append(result)
@@ -111,9 +119,8 @@ def _regions(results: Sequence[Entry], by_model: bool, notes: dict[str, None]) -
             names += [name for part in parts for name in _list_names(part.get("value") or {}, "choices", "taxonomy")]
             label, *others = dict.fromkeys(names or ["object"])
             if others:
-                notes[Remark(f"a region has one class: the choice or label {others[0]!r} of {label!r} is left out")] = (
-                    None
-                )
+                left_out = f"the choice or label {others[0]!r} of {label!r} is left out"
+                notes.append(Remark(f"a region has one class: {left_out}"))
             untouched = by_model or all(part.get("origin") == "prediction" for part in parts)
             yield _Region(parts[0], value, label, "model" if untouched else "drawn")
 
@@ -130,7 +137,10 @@ def _list_tags(base: Drawing, data: Entry, results: Sequence[Entry], uploads: Up
     for result in results:
         value = result.get("value") or {}
         labels = _list_names(value, "timelinelabels", "choices", "taxonomy")
-        if not labels or value.keys() & _PLACED or result.get("id") in of_regions:
+        if value.keys() & _PLACED or result.get("id") in of_regions:
+            continue
+        if not labels:
+            yield replace(base, notes=(Remark(f"Label Studio's results of type {result.get('type')} are not read"),))
             continue
         names = _media(data, result.get("to_name", ""), uploads)
         spans = [range(round(number(r["start"])) - 1, round(number(r["end"]))) for r in value.get("ranges") or ()]

@@ -7,14 +7,16 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
 from medvid.cohort import NewData, Remark
-from medvid_core.data import Case
+from medvid_core.data import Case, CineInfo
 from medvid_core.errors import ConfigError, DataError, did_you_mean, few
 from medvid_core.specs import OutputSpec
 from medvid_standard.annotations.drawings import Tag
 from medvid_standard.annotations.videos import AnnotatedVideo
-from medvid_standard.datasets._events.marks import Mark, join_marks
+from medvid_standard.datasets._events.marks import SLACK_FRAMES, Mark, Track, join_marks, place_track
 from medvid_standard.datasets._events.outputs import label_frames
-from medvid_standard.datasets._events.unmarked import MarkedVideo
+from medvid_standard.datasets._events.spans import Span
+from medvid_standard.datasets._events.unmarked import NEARLY_ALL, MarkedVideo
+from medvid_standard.datasets._unused_settings import describe_unused
 from medvid_standard.datasets.folders import class_order
 
 _WHOLE = Remark(
@@ -65,6 +67,8 @@ def add_labels(
             f"{did_you_mean(unknown[0], found)}"
         )
     if config.tags == "none" or not found:
+        unused = "labels" if config.tags == "none" else "tags"
+        notes += describe_unused(config, "tags", unused, "untagged", "unmarked", "timeline_fps")
         return list(videos), []
     new = NewData.get_current()
     if new and (chosen := set(new.of_run.get("labels", ()))):
@@ -73,7 +77,9 @@ def add_labels(
             config = replace(config, **new.inherit("labels"))
     names, cases, outputs = config.labels or found, [video.case for video in videos], []
     tags = [[_count_in_video(t, v.case, config) for t in v.drawing.tags if t.label in names] for v in videos]
-    if not config.timeline_fps and any(tag.by_player for video in videos for tag in video.drawing.tags):
+    if not any(tag.by_player for video in videos for tag in video.drawing.tags):
+        notes += describe_unused(config, "timeline labels", "timeline_fps")
+    elif not config.timeline_fps:
         notes.append(_PLAYER)
     is_decided = config.tags or config.untagged or config.unmarked == "background"
     are_whole = not is_decided and all(map(_describe_whole_video, tags, videos))
@@ -92,11 +98,17 @@ def add_labels(
         classes = tuple(dict.fromkeys(filter(None, (config.untagged, *(name for name in names if name in used)))))
         cases, of_frames = _label_frames(cases, tags, videos, classes, config, notes)
         outputs += of_frames
+    else:
+        notes += describe_unused(config, "tags of frames", "untagged", "unmarked")
     return [replace(video, case=case) for video, case in zip(videos, cases, strict=True)], outputs
 
 
 def _count_in_video(tag: Tag, case: Case, config: TagConfig) -> Tag:
     """Return a tag with the frames of its video. Label Studio's player may show one frame more than there is."""
+    if tag.seconds:
+        track = Track([Span(*tag.seconds, tag.label, f"the label {tag.label!r} of the sound track")], "bout")
+        (mark,) = place_track(track, CineInfo(case.frames, case.fps, times_s=case.times_s), case.case_id, [])
+        return replace(tag, frames=range(mark.first, mark.last + 1))
     if tag.frames is None or not tag.by_player:
         return tag
     ratio = case.fps / config.timeline_fps if case.fps and config.timeline_fps else 1.0
@@ -110,17 +122,17 @@ def _count_in_video(tag: Tag, case: Case, config: TagConfig) -> Tag:
 
 
 def _describe_whole_video(tags: Sequence[Tag], video: AnnotatedVideo) -> bool:
-    """Whether all tags of a video stand on the same single frame, or on all frames that the tool showed."""
+    """Whether all tags of a video stand on the same single frame, or on all frames that the tool showed but a slip."""
     frames: dict[str, set[int]] = {}
     for tag in tags:
-        if tag.by_player:
+        if tag.by_player or tag.seconds:
             return False
         if tag.frames is not None:
             frames.setdefault(tag.label, set()).update(tag.frames)
     tagged = set[int]().union(*frames.values())
-    return all(own == tagged for own in frames.values()) and (
-        len(tagged) <= 1 or tagged.issuperset(video.drawing.list_seen_frames())
-    )
+    seen = tagged.union(video.drawing.list_seen_frames())
+    least = max(len(seen) - SLACK_FRAMES, NEARLY_ALL * len(seen))
+    return len(tagged) <= 1 or all(len(own) >= least for own in frames.values())
 
 
 def _list_classes(order: Iterable[str], used: set[str]) -> tuple[str, ...]:
@@ -172,19 +184,21 @@ def _mark_frames(case: Case, tags: Sequence[Tag], shown: Sequence[int], config: 
     for tag in tags:
         for frame in tag.frames or ():
             of_frame.setdefault(frame, set()).add(tag.label)
-    crowded = [frame for frame, names in of_frame.items() if len(names) > 1]
-    is_timeline = config.unmarked == "auto" and all(tag.by_player for tag in tags if tag.frames)
-    if crowded and (config.untagged or not (is_timeline or config.unmarked == "background")):
-        one, other, *_ = sorted(of_frame[crowded[0]])
-        raise DataError(
-            f"Frame {crowded[0]} of {case.case_id} has the tags {one!r} and {other!r}. Choose tags that exclude each "
-            "other with dataset.labels=[…]. If they are actions that happen at once, set dataset.unmarked=background, "
-            "without dataset.untagged."
-        )
     untagged = {config.untagged} if config.untagged and of_frame else set()
     marks = join_marks(
         Mark(place, place, name, f"the tag at frame {frame}", "single")
         for place, frame in enumerate(shown)
         for name in of_frame.get(frame, untagged)
     )
-    return MarkedVideo(len(shown), marks, case.case_id, is_blank=not marks)
+    video = MarkedVideo(len(shown), marks, case.case_id, is_blank=not marks)
+    is_timeline = config.unmarked == "auto" and all(tag.by_player or tag.seconds for tag in tags if tag.frames)
+    if (overlaps := video.list_overlaps()) and (
+        config.untagged or not (is_timeline or config.unmarked == "background")
+    ):
+        one, other = overlaps[0]
+        raise DataError(
+            f"Frame {shown[other.first]} of {case.case_id} has the tags {one.name!r} and {other.name!r}. Choose tags "
+            "that exclude each other with dataset.labels=[…]. If they are actions that happen at once, set "
+            "dataset.unmarked=background, without dataset.untagged."
+        )
+    return video

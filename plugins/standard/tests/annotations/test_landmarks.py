@@ -103,3 +103,12 @@ def test_one_folder_of_pictures_is_divided_into_blocks(root):
 def test_a_skeleton_that_is_outside_has_no_points(root):
     skeletons = "".join(f'<skeleton frame="{n}" outside="{n}">{point("w")}{point("e")}</skeleton>' for n in (0, 1))
     assert list(open_cvat(root, f'<track id="0" label="arm">{skeletons}</track>').cases[0].points["points"]) == [0]
+
+
+@pytest.mark.parametrize("landmarks", [False, True])
+def test_a_group_of_points_does_not_hide_a_skeleton(root, landmarks):
+    shapes = f'<skeleton label="arm">{point("w")}{point("e")}</skeleton><points label="scale" points="1,2;9,2"/>'
+    index = open_cvat(root, f'<image id="0" name="a/0.png">{shapes}</image>', landmarks=landmarks, untagged="x")
+    assert set(index.outputs[0].classes) == {"w", "e"}
+    assert "scale is no landmark" in " ".join(index.notes)
+    assert "dataset.untagged has no effect" in " ".join(index.notes)

@@ -170,6 +170,39 @@ def test_the_timeline_of_label_studio_counts_from_1_at_its_own_rate(exports, roo
     assert read_frame_labels(root, timeline_fps=12.5) == "xxxx..yy"
 
 
+def test_the_sound_track_of_label_studio_counts_seconds(exports, root):
+    first, second = {"start": 0, "end": 0.13}, {"start": 0.12, "end": 0.32}
+    values = [
+        ("r", first | {"labels": ["x"]}),
+        ("s", second | {"labels": ["y"]}),
+        ("s", second | {"choices": ["loud"]}),
+    ]
+    results = [{"id": key, "from_name": "phase", "to_name": "audio", "value": value} for key, value in values]
+    exports.write(root, exports.studio_tasks({"a.mkv": [each | {"original_length": 0.32} for each in results]}))
+    assert read_frame_labels(root) == read_frame_labels(root, timeline_fps=10) == "xxxyyyyy"
+    assert "dataset.timeline_fps has no effect" in " ".join(open_dataset(root, timeline_fps=10).notes)
+
+
+@pytest.mark.parametrize(
+    ("value", "cause"), [({"rating": 3}, "type rating"), ({"start": 1, "end": 2, "timeserieslabels": ["x"]}, "series")]
+)
+def test_results_of_label_studio_that_are_not_read_are_named(exports, root, value, cause):
+    result = {"from_name": "grade", "to_name": "image", "type": list(value)[-1], "value": value}
+    exports.write(root, exports.studio_tasks({"a.mkv": [result]}))
+    with pytest.raises(DataError, match=f"{cause} are not read"):
+        open_dataset(root)
+
+
+def test_a_slip_of_a_tag_keeps_the_task(exports, root):
+    tag(exports, root, "a", dict(enumerate(["x", "x", "x", "xy", "y", "y", "y"])))
+    assert read_frame_labels(root, untagged="o") == "xxxyyyyo"
+    for name, tagged in (("a", 20), ("b", 19)):
+        exports.write_video(root / "long" / f"{name}.mkv", exports.make_frames(20, tagged))
+        images = (exports.image(frame, f'<tag label="{name}"/>') for frame in range(tagged))
+        exports.write(root / "long" / f"{name}.zip", exports.xml(exports.describe_task(f"{name}.mkv", 20), *images))
+    assert [case.targets for case in open_dataset(root / "long").cases] == [{"label": 0}, {"label": 1}]
+
+
 def test_bouts_on_a_timeline_have_a_background_and_may_overlap(exports, root):
     def read(*spans, **settings):
         values = [{"ranges": [{"start": start, "end": end}], "timelinelabels": [label]} for label, start, end in spans]
