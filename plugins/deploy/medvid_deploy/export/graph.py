@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Protocol, cast
 
 import torch
-from onnxscript import ir
+from onnxscript import ir, opset20, optimizer
 from onnxscript.rewriter import pattern
 from torch import Tensor, nn
 
@@ -24,6 +24,13 @@ OPSET = 20
 
 RAW = "/raw"
 """After an output's name: its value before the activation, such as logits."""
+
+_op: Any = opset20
+_EXACT_SIGMOIDS = {
+    torch.ops.aten.sigmoid.default: lambda x: _op.Reciprocal(_op.Add(_op.Exp(_op.Neg(x)), 1.0)),
+    torch.ops.aten.log_sigmoid.default: lambda x: _op.Neg(_op.Softplus(_op.Neg(x))),
+}
+"""onnxruntime's own sigmoid gives 0 for less than 1e-7, which a calibration or a logarithm brings to light."""
 
 
 class ExportError(MedvidError):
@@ -90,16 +97,37 @@ def convert(graph: Graph, batch: dict[str, Tensor], free: Mapping[str, tuple[int
                 input_names=list(batch),
                 output_names=graph.names,
                 dynamic_shapes={"batch": {name: dict.fromkeys(free[name], torch.export.Dim.AUTO) for name in batch}},
-                custom_translation_table=table,
+                custom_translation_table=_EXACT_SIGMOIDS | table,
                 opset_version=OPSET,
+                optimize=False,
                 verbose=False,
             )
+            assert program is not None
+            _optimise(program)
     except Exception as error:
         raise ExportError(reason(error)) from error
-    assert program is not None
     _spell_out_softmax(program.model)
     _tidy(program)
     return program
+
+
+def _optimise(program: torch.onnx.ONNXProgram) -> None:
+    """Run onnxscript's optimiser, but hide from it the arithmetic that it would take for ``+ 0`` or ``* 1``."""
+    optimizer.inline(program.model)
+    optimizer.fold_constants(program.model, onnx_shape_inference=True)
+    arithmetic = (node for node in program.model.graph.all_nodes() if node.op_type in ("Add", "Sub", "Mul", "Div"))
+    hidden = [node for node in arithmetic if any(map(_is_almost_neutral, node.inputs))]
+    for node in hidden:
+        node.domain = "hidden"
+    program.optimize()
+    for node in hidden:
+        node.domain = ""
+
+
+def _is_almost_neutral(value: ir.Value | None) -> bool:
+    if value is None or value.const_value is None or value.const_value.size != 1:
+        return False
+    return any(0 < abs(value.const_value.numpy().item() - neutral) < 1e-4 for neutral in (0, 1))
 
 
 def _spell_out_softmax(model: ir.Model) -> None:

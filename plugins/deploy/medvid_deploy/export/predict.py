@@ -274,11 +274,11 @@ class Model:
             for output, (value,) in zip(outputs, self.session.run([o["name"] for o in outputs], feed), strict=True):
                 name = output["name"]
                 if output["of"] == "clip":
-                    sums[name] = sums.get(name, 0) + value / len(windows)
+                    sums[name] = sums.get(name, 0) + value
                 else:
                     total = sums.setdefault(name, np.zeros((count, *value.shape[1:]), np.float32))
                     total[window[used]] += (value[used].T * weights[used]).T
-        return sums | {o["name"]: (sums[o["name"]].T / shares).T for o in outputs if o["of"] != "clip"}
+        return {o["name"]: (sums[o["name"]].T / (len(windows) if o["of"] == "clip" else shares)).T for o in outputs}
 
     def predict(self, data: Mapping[str, Array], overlap: int | None = None) -> dict[str, Array]:
         """Return every output for a video; masks as probabilities [N,K,h,w] at the model's size, see `classes`.
