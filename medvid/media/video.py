@@ -252,6 +252,12 @@ def release() -> None:
     close_all()
 
 
+def probe_fps(path: str) -> float | None:
+    """Return the frame rate that `probe` finds; None for a transport stream, which it would decode to its end."""
+    with opened(path) as (container, _):
+        return None if container.format.name == "mpegts" else probe(path).fps
+
+
 def iterate(path: str) -> Iterator[tuple[Array, float | None]]:
     """Yield all frames in order, uint8 [H,W,3], with their times in seconds (None: unknown); none is kept in memory.
 

@@ -17,7 +17,7 @@ import av.error
 import numpy as np
 from av.video.reformatter import VideoReformatter
 
-from medvid.media import decoder_limits, live_stream, opened, video
+from medvid.media import decoder_limits, live_stream, video
 from medvid_core.arrays import Array
 from medvid_core.data import Case, read_images
 from medvid_core.data.readers.frames import SUFFIXES, read_image
@@ -83,8 +83,7 @@ def live_frames(
     elif Path(path).is_dir():
         yield from _folder(Path(path), idle_s)
     else:
-        with opened(path) as (container, _):  # a transport stream would have to be decoded to its end
-            fps = None if container.format.name == "mpegts" else video.probe(path).fps
+        fps = video.probe_fps(path)
         yield from (LiveFrame(number, *frame, fps) for number, frame in enumerate(video.iterate(path)))
 
 
