@@ -48,7 +48,7 @@ from medvid_core.errors import DataError
 if TYPE_CHECKING:
     from av.sidedata.sidedata import SideData
 
-__all__ = ["frame_times", "iterate", "list_keyframes", "probe", "read", "upright"]
+__all__ = ["frame_times", "iterate", "list_keyframes", "probe", "probe_fps", "read", "upright"]
 
 _MOST_OBLONG = 8
 """No device records pixels whose sides differ by more than this factor."""

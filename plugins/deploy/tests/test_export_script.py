@@ -226,7 +226,7 @@ def test_frames_for_an_encoder_are_not_resized_in_another_way(tmp_path):
     model = predict.Model(tmp_path / "out/model.onnx")
     with pytest.raises(ValueError, match=r"Crop and resize the frames to \[32, 32\]"):
         model.predict({"video": np.zeros((4, 40, 40), np.uint8)})
-    assert model.predict({"video": np.zeros((3, 32, 32), np.uint8)})["kind"].sum() == pytest.approx(1)
+    assert model.predict({"video": np.zeros((4, 32, 32), np.uint8)})["kind"].sum() == pytest.approx(1)
 
 
 @pytest.mark.exhaustive
