@@ -58,6 +58,7 @@ if TYPE_CHECKING:
     from medvid_core.models.info import Calibration, ModelInfo
     from medvid_core.plan import Plan, PlanRequest
     from medvid_core.runs.record import Run
+    from medvid_core.training._completion import Completion
     from medvid_core.training._method import TrainingMethod
     from medvid_core.training.session import Session, Strategy
 
@@ -217,6 +218,11 @@ def medvid_frame_caches(
     ``epochs`` is the number of epochs still to come, and ``say`` shows a message to the user. All processes of the
     ``accelerator`` enter the context together; if that is None, this process is alone.
     """
+
+
+@hookspec(firstresult=True)
+def medvid_completion(session: Session) -> Completion | None:
+    """Before training, return what completes the model afterwards. That of medvid-standard calls the hooks below."""
 
 
 @hookspec(firstresult=True)

@@ -32,7 +32,7 @@ def require_abnormal_cases(training: Sequence[Case], outputs: Sequence[OutputSpe
     """Raise a `DataError` if only anomalies are to be learnt, and no label shows one."""
     for output in outputs:
         task = task_of(output)
-        if not task.alarms or {name for case in training for name in task.classes_in(case, output)} != {"normal"}:
+        if not task.alarms or {task.stratum(case, output) for case in training} - {"unknown"} != {"normal"}:
             return
     raise DataError(
         f"All training videos are normal, so labels cannot teach {outputs[0].name!r}. Add abnormal ones, or use "

@@ -1,13 +1,29 @@
-"""Choose the scores above which an anomaly raises an alarm."""
+"""What the thresholds and the metrics of alarms need to know of scored cases."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from medvid.prediction._alarm_rule import HOLD_S
+from medvid.prediction._segments import FrameClock
+from medvid_core.arrays import Bools, Floats
 from medvid_core.evaluation.scoring import CaseRow
-from medvid_core.metrics.base import CaseMetric, Metric
+from medvid_core.metrics.base import CaseMetric, Metric, ScoredCase
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
+
+
+def find_normal_time(case: ScoredCase, output: str) -> tuple[Bools, Floats]:
+    """Return which frames are normal [T], and the borders of all frames in seconds [T+1].
+
+    The second before and after an event is left out: its borders are uncertain, and scores rise and fall gradually.
+    """
+    labels = case.label_anomalies(output)
+    borders_s = FrameClock(case, len(labels)).assumed_seconds
+    times_s = borders_s[:-1]
+    abnormal_s = times_s[labels > 0]
+    is_near_event = abnormal_s.searchsorted(times_s - HOLD_S) < abnormal_s.searchsorted(times_s + HOLD_S)
+    return (labels == 0) & ~is_near_event, borders_s
 
 
 def need_alarms(metrics: Sequence[Metric | CaseMetric]) -> list[str]:

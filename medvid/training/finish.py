@@ -6,7 +6,6 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, cast
 
 import torch
 from torch import nn
@@ -17,26 +16,25 @@ from medvid.evaluation._other_answers import score_live, score_single_frames
 from medvid.evaluation.baselines import score_baselines
 from medvid.evaluation.tables import write_tables
 from medvid.prediction._agreement import measure_agreement
+from medvid.prediction._alarm_rule import describe_alarms
 from medvid.prediction._positions import depends_on_position
 from medvid.prediction.clips import plan_clips
-from medvid.prediction.studies import choose_pooling, count_studies, describe_pooling, set_pooling
+from medvid.prediction.studies import count_studies, describe_pooling
 from medvid.system.devices import choose_backends
 from medvid.system.environment import measure_peak_mib
-from medvid.training._alarms import attach_alarms, choose_alarms, drop_damaged
 from medvid.training._epoch import have_targets
 from medvid.training._frozen import find_unchanged_parts
 from medvid.training.frames_alone import score_frames_alone
 from medvid_core.config.settings import AUTO_PRESET
 from medvid_core.data.cases import Case
-from medvid_core.errors import DataError, quoted
+from medvid_core.errors import quoted
 from medvid_core.evaluation.scored import Scored
 from medvid_core.evaluation.scoring import CaseRow
-from medvid_core.inference.pooling import Pooling, get_pooling_spec
+from medvid_core.inference.windows import Answers
 from medvid_core.io import checkpoint
 from medvid_core.models.build import build_model, describe, save_model
 from medvid_core.runs.stored import StoredRun
 from medvid_core.runtime.progress import LineKind, Progress
-from medvid_core.specs import resolve
 from medvid_core.training.session import Session
 from medvid_core.training.validate import score
 
@@ -49,13 +47,13 @@ def finish(session: Session) -> None:
     cases = session.list_cases_to_score(part)
     if is_sampled := part == "train" and session.config.preset == AUTO_PRESET:
         cases = _sample_training_cases(session, cases)
-    _shrink(session)
-    pooling = _fit_pooling(session)
-    _calibrate(session)
+    session.completion.complete()
     _check_positions(session, cases)
-    alarms = choose_alarms(session, network, "alarm thresholds")
-    if attach_alarms(session, alarms):
-        _save_model(session)
+    _save_model(session)
+    _describe_best(session)
+    pooling, alarms = describe(network).pooling, describe(network).alarms
+    for line in (*describe_pooling(session.data.splits[part], pooling), *describe_alarms(describe(network))):
+        session.note(line)
     rows, summary = score(session, network, cases, f"{part} cases", alarms, final=True)
     if remark := own_alarms(session.scorer.metrics, session.scorer.others, alarms, part):
         session.note(remark)
@@ -100,20 +98,12 @@ def _sample_training_cases(session: Session, cases: list[Case]) -> list[Case]:
 
 
 def _restore_best(session: Session) -> nn.Module:
-    """Make the best weights the session's network, let its layers end their training, and save it."""
-    best = session.run.directory / StoredRun.BEST
+    """Make the best weights the session's network."""
     session.accelerator.wait_for_everyone()
-    tensors, header = checkpoint.read(best)
-    network = session.network = session.strategy.gather_weights(session.network)
-    network.load_state_dict(tensors, strict=session.base is None)
-    for module in network.eval().modules():
-        if callable(getattr(type(module), "after_training", None)):
-            cast(Any, module).after_training(session)
-    _save_model(session)  # whatever fails later, the model is there
-    if _describe_training(session) and session.run.main:
-        _save_model(session)
-        checkpoint.write(best, tensors, header | {"training": describe(network).to_header()["training"]})
-    return network
+    tensors, _ = checkpoint.read(session.run.directory / StoredRun.BEST)
+    session.network = session.strategy.gather_weights(session.network)
+    session.network.load_state_dict(tensors, strict=session.base is None)
+    return session.network.eval()
 
 
 def _save_model(session: Session) -> None:
@@ -121,67 +111,17 @@ def _save_model(session: Session) -> None:
         save_model(session.network, session.run.stored.model_file, base=session.base)
 
 
-def _describe_training(session: Session) -> bool:
-    """Record the look and the form of the training videos, unless the network has brought them; say if it got any."""
-    network, cases, info = session.network, session.training_cases, describe(session.network)
-    unread = {*session.data.absent, *session.state.damaged}
-    videos = [cases[n] for n in sorted({item.case for item in session.items}) if cases[n].case_id not in unread]
-    if info.synthetic:  # drawing them is slow: a short run draws no more than its training did
-        videos = videos[: max(1, session.state.step * session.batches.batch_size)]
-    if info.pictures:
-        return False
-    hooks, form = session.registry.manager.hook, None
-    pictures = hooks.medvid_pictures(model=info, videos=videos)
-    if session.config.clip.adapt is not False:
-        with session.stop.waiting():
-            form = session.accelerator.gather_objects(hooks.medvid_form(session=session, videos=videos))[0]
-    form = {**info.form, **(form or {})}
-    network.medvid = replace(info, pictures=pictures or {}, form=form)  # type: ignore[assignment]
-    return bool(pictures or form)
-
-
-def _shrink(session: Session) -> None:
-    """Shrink numbers towards their baselines, if ``train.shrink`` asks, unless the weights have brought such a fit."""
-    info, train = describe(session.network), session.config.train
-    if info.shrinkage and not train.video_shares:
-        shares = [share for fit in info.shrinkage.values() for share in fit["shares"]]
-        session.note(f"numbers stay shrunk as in --weights, where the network has the shares {shares}")
-    if train.shrink and (train.video_shares or not info.shrinkage):
-        fits = session.registry.manager.hook.medvid_shrinkage(session=session)
-        session.network.medvid = replace(info, shrinkage=fits or {})  # type: ignore[assignment]
-        _save_model(session)
-
-
-def _fit_pooling(session: Session) -> Pooling:
-    """Fit the pooling of the trained network, if it needs that, and save it with the model."""
-    config, network = session.config, session.network.eval()
-    pooling = choose_pooling(config.study, session.data.index.cases, session.info.outputs)
-    if pooling and (fit := get_pooling_spec(pooling["pool"]).fit):
-        set_pooling(network, {**pooling, "fitted": resolve(fit)(session)})
-        _save_model(session)
-    for line in describe_pooling(session.data.splits[session.reported_split], pooling):
-        session.note(line)
-    return pooling
-
-
-def _calibrate(session: Session) -> None:
-    """Calibrate the trained network on the validation cases, if ``train.calibrate`` asks, and save it again."""
-    if not session.config.train.calibrate:
-        return
-    network, cases = session.network, session.list_cases_to_score("val")
-    try:
-        rows = score(session, network, cases, "calibration")[0] if cases else []
-    except DataError:  # validation has said why
-        rows = []
-    scored = [row.scored for row in rows if row.scored]
-    if fits := tuple(session.registry.manager.hook.medvid_calibration(session=session, cases=scored) or ()):
-        network.medvid = replace(describe(network), calibration=fits)  # type: ignore[assignment]
-        session.run.update(calibration={fit.output: [list(fit.slope), list(fit.intercept)] for fit in fits})
-        _save_model(session)
+def _describe_best(session: Session) -> None:
+    """Give the best checkpoint the look and the form of the training videos too, since users may predict with it."""
+    info, best = describe(session.network), session.run.directory / StoredRun.BEST
+    if session.run.main and (info.pictures or info.form):
+        tensors, header = checkpoint.read(best)
+        training = replace(session.info, pictures=info.pictures, form=info.form).to_header()["training"]
+        checkpoint.write(best, tensors, header | {"training": training})
 
 
 def _check_positions(session: Session, cases: Sequence[Case]) -> None:
-    """Save with the model whether shifted windows give other answers. If so, every use of it gets a caution."""
+    """Record in the model whether shifted windows give other answers. If so, every use of it gets a caution."""
     network, scorer = session.network, session.scorer
     if scorer.pointing:
         return
@@ -190,7 +130,6 @@ def _check_positions(session: Session, cases: Sequence[Case]) -> None:
         is_faulty = session.accelerator.gather_objects(is_faulty)[0]
     if is_faulty is not None:
         network.medvid = replace(describe(network), depends_on_position=is_faulty)  # type: ignore[assignment]
-        _save_model(session)
 
 
 def _untrained(session: Session) -> nn.Module:
@@ -225,8 +164,9 @@ def _baselines(session: Session, cases: Sequence[Case], with_untrained: bool) ->
 
 
 def _baseline(session: Session, network: nn.Module, cases: Sequence[Case], name: str) -> dict[str, float]:
-    alarms = choose_alarms(session, network, f"alarm thresholds of the {name} baseline")
-    return score(session, network, drop_damaged(session, network, cases), f"{name} baseline", alarms)[1]
+    if isinstance(network, Answers):  # it opens no video, so it would also answer for those that cannot be read
+        cases = [case for case in cases if case.case_id not in session.run.record.get("damaged", {})]
+    return score(session, network, cases, f"{name} baseline", session.completion.choose_thresholds(network, name))[1]
 
 
 def _write_results(

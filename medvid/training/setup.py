@@ -120,6 +120,7 @@ def open_session(start: Start) -> Session:
         say_import(session.progress, session.begun, is_published=bool(start.source))
     if fits_anew(start.composed, session.begun):
         session.run.update(fits_anew=True)
+    session.completion = start.registry.manager.hook.medvid_completion(session=session) or session.completion
     if session.base is not None:
         session.run.update(base=dataclasses.asdict(session.base))
     for line in session.notes:

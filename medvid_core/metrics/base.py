@@ -156,6 +156,11 @@ class ScoredCase:
     uncalibrated: Mapping[str, Floats] = field(default_factory=dict)
     times_s: Floats | None = None
 
+    def label_anomalies(self, output: str) -> Floats:
+        """Return 1 for abnormal frames and 0 for normal ones [T]. Unlabelled ones are NaN, except in a normal video."""
+        true = self.true_frames.get(output, np.full(len(self.predicted[output]), math.nan))
+        return np.nan_to_num(true) if self.true.get(output, math.nan) == 0 else true
+
 
 class _OverBatches:
     """How any metric is used in one's own loop. Each clip counts as a case, and masks are compared at its size."""

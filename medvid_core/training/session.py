@@ -43,6 +43,7 @@ from medvid_core.runtime.progress import LineKind, Progress
 from medvid_core.runtime.stopping import StopControl
 from medvid_core.specs import MetricSpec
 from medvid_core.training import checkpoint
+from medvid_core.training._completion import Completion
 from medvid_core.training._method import TrainingMethod, has_stages
 from medvid_core.weights import ImportReport
 
@@ -116,6 +117,7 @@ class Session:
         strategy: how the processes train the network together.
         batches: which clips this process loads in each step, up to ``batches.last_step``.
         method: chooses clips and changes batches, as a plugin may ask.
+        completion: fits what remains to be fitted after the last step.
         model: ``network`` as the strategy wrapped it for training, for example in DistributedDataParallel.
         fit_into_memory: calls a function on a step's micro-batches, which it divides further if memory runs out.
     """
@@ -147,6 +149,7 @@ class Session:
     strategy: Strategy = field(init=False)
     batches: RankBatches = field(init=False)
     method: TrainingMethod = field(default_factory=TrainingMethod, init=False)
+    completion: Completion = field(default_factory=Completion, init=False)
     model: nn.Module = field(init=False)
     fit_into_memory: Callable[..., Any] = field(default=operator.call, init=False)
 

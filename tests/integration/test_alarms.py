@@ -10,7 +10,6 @@ import torch
 from PIL import Image
 
 import medvid as api
-from medvid.evaluation._false_alarms import fit_alarm_rule
 from medvid.prediction import AlarmRule, Timeline, make_timelines
 from medvid_core.config.settings import TrainConfig
 from medvid_core.errors import CheckpointError, ConfigError
@@ -21,6 +20,7 @@ from medvid_core.models import ModelInfo
 from medvid_core.plugins import registry
 from medvid_core.specs import MetricSpec, OutputSpec
 from medvid_deploy.export.about import metadata
+from medvid_standard._fitting.thresholds import fit_alarm_rule
 from medvid_standard.tools.stream.stream import predict_stream
 
 OUTPUT = OutputSpec(name="stall", task="anomaly", classes=("stall",))

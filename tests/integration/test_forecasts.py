@@ -13,9 +13,9 @@ from medvid_core.evaluation.scoring import metric_names
 from medvid_core.io import read_rows
 from medvid_core.runs import StoredRun
 from medvid_core.specs import OutputSpec
+from medvid_standard._fitting.shrinkage import estimate_share
+from medvid_standard._fitting.shrinkage_forecasts import add_interval, choose_forecaster
 from medvid_standard.analysis.shortcuts.columns import columns_of
-from medvid_standard.baselines._earlier_values import add_interval, choose_forecaster
-from medvid_standard.baselines._shrinkage import estimate_share
 from medvid_standard.baselines.trivial import list_courses
 from medvid_standard.datasets import manifest
 from medvid_standard.datasets.manifest_config import ManifestConfig

@@ -16,8 +16,8 @@ from medvid_deploy.export.golden import answers, arrays, golden_case
 from medvid_deploy.export.graph import ExportError
 from medvid_deploy.export.write import export
 from medvid_deploy.publish import pack
+from medvid_standard._fitting import stage as fitting
 from medvid_standard.layers import TemporalStage
-from medvid_standard.layers._temporal_stage import fitting
 
 pytestmark = pytest.mark.slow
 

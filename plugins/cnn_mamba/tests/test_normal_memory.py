@@ -11,8 +11,8 @@ import medvid
 from medvid.cli.main import main
 from medvid_core import OutputSpec, create_model
 from medvid_core.errors import DataError
+from medvid_standard._fitting.memory_weights import fit_weighting
 from medvid_standard.layers._normal_memory.cues import MemoryBank, estimate_flow
-from medvid_standard.layers._normal_memory.weighing import fit_weighting
 
 ANOMALY = OutputSpec(name="anomaly", task="anomaly", classes=("anomaly",))
 

@@ -40,9 +40,9 @@ if TYPE_CHECKING:
     from medvid_core.models import Calibration, ModelInfo
     from medvid_core.plan import Plan, PlanRequest
     from medvid_core.runs import Run
-    from medvid_core.training import Session, Strategy, TrainingMethod
+    from medvid_core.training import Completion, Session, Strategy, TrainingMethod
 
-MEDVID_PLUGIN_API = (2, 7)
+MEDVID_PLUGIN_API = (2, 8)
 MEDVID_FORMERLY = ("medvid-core",)
 
 
@@ -271,11 +271,11 @@ def medvid_calibration(session: Session, cases: Sequence[ScoredCase]) -> Sequenc
 
 
 @hookimpl(trylast=True)
-def medvid_shrinkage(session: Session) -> Mapping[str, Any]:
-    """Shrink numbers towards the training mean, and forecasts towards the best model of the earlier values."""
-    from medvid_standard.baselines._shrinkage import fit_shrinkage
+def medvid_completion(session: Session) -> Completion:
+    """Fit probes, decoders, temporal stages, memories, shrinkage, pooling, calibration and thresholds."""
+    from medvid_standard._fitting.steps import Fitting
 
-    return fit_shrinkage(session)
+    return Fitting(session)
 
 
 @hookimpl(trylast=True)

@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 import torch
 from torch import Tensor, nn
 
-from medvid_core.arrays import Floats
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
-
-if TYPE_CHECKING:
-    from medvid_core.training import Session
+from medvid_standard.layers._fitted import FittedLayer
 
 TASKS = ("classification", "multilabel", "regression", "ordinal")
 """The tasks that a linear probe answers; other outputs are left to the network."""
@@ -37,25 +34,21 @@ class Line(nn.Module):
         return self.share * network + nn.functional.linear(summary, self.weight, self.bias)
 
 
-class LinearProbe(nn.Module):
+class LinearProbe(FittedLayer):
     """Answers for whole clips from three summaries of each feature over time: its mean, spread and trend.
 
-    It has no effect while the network is trained. Afterwards it is fitted, see `medvid_standard.layers.probing.fit`.
+    It has no effect while the network is trained. Afterwards it is fitted, see `medvid_standard._fitting.probe`.
 
     Args:
         width: features D of a frame, from an encoder that has not seen the training labels.
         outputs: of the model.
         is_rival: whether the network answers by a path of its own, so that either may replace the other. If not, the
             network can only add to the probe.
-
-    Attributes:
-        left_out: after a fit, by output and case, the numbers that were given without that patient. It is not saved.
     """
 
     def __init__(self, width: int, outputs: Sequence[OutputSpec], is_rival: bool = False) -> None:
         super().__init__()
         self.width, self.is_rival = width, is_rival
-        self.left_out: dict[str, dict[str, Floats]] = {}
         self.outputs = tuple(output for output in outputs if output.task in TASKS)
         self.lines = nn.ModuleList(Line(3 * width, len(task_of(output).labels(output))) for output in self.outputs)
 
@@ -98,15 +91,3 @@ class LinearProbe(nn.Module):
             line.weight.zero_()
             line.bias.zero_()
             line.share.fill_(1)
-
-    def after_training(self, session: Session) -> None:
-        """Fit the probe, unless the run has trained nothing and started from a fitted one.
-
-        That one is fitted anew if the run has other outputs, or if its plan takes no steps because this fit is all.
-        """
-        from medvid_standard.layers.probing.fit import fit_probe
-
-        if session.run.record.get("fits_anew"):
-            self.reset()
-        if self.outputs and (session.state.step or not self.fitted):
-            fit_probe(self, session)

@@ -33,11 +33,7 @@ Scored = tuple[Floats, Bools]
 
 def frame_truth(case: ScoredCase, output: OutputSpec) -> Floats:
     """Return 0 or 1 for every frame [T]; NaN where unknown."""
-    unknown = np.full(len(case.predicted[output.name]), math.nan)
-    true = case.true_frames.get(output.name, unknown)
-    if case.true.get(output.name, math.nan) == 0:
-        return np.where(np.isnan(true), 0.0, true)
-    return true
+    return case.label_anomalies(output.name)
 
 
 def video_truth(case: ScoredCase, output: OutputSpec) -> float:

@@ -123,7 +123,7 @@ def _read(session: Session, layer: str | None = None) -> list[Labelled]:
     found = gather_results(found, front.num_processes, group)
     if not found:
         raise DataError(
-            "No validation study can be read, so the pooling cannot be fitted. The saved model takes the mean."
+            "No validation study can be read, so the pooling cannot be fitted. Restore them, and use --resume."
         )
     return [(found[study.case_id], study) for study in studies if study.case_id in found]
 

@@ -1,4 +1,4 @@
-"""Apply what `medvid_standard.baselines._shrinkage` has fitted: ``baseline + share * (network - baseline)``."""
+"""Apply what `medvid_standard._fitting.shrinkage` has fitted: ``baseline + share * (network - baseline)``."""
 
 from __future__ import annotations
 

@@ -133,7 +133,7 @@ class Anomaly(Task):
         return {"abnormal" if value > 0 else "normal" for value in (*of_case, *of_frames([case], output))}
 
     def stratum(self, case: Case, output: OutputSpec) -> str:
-        """Return ``abnormal`` for a case with any abnormal frame."""
+        """Decide whether a video is ``normal``, ``abnormal`` or ``unknown``. One abnormal frame makes it abnormal."""
         return "abnormal" if "abnormal" in self.classes_in(case, output) else super().stratum(case, output)
 
     @property
@@ -231,12 +231,12 @@ def classify_anomaly_labels(cases: Sequence[Case], outputs: Sequence[OutputSpec]
         return ""
     if of_frames(cases, outputs[0]).any():
         return "frames"
-    return "videos" if any("abnormal" in Anomaly().classes_in(case, outputs[0]) for case in cases) else "none"
+    return "videos" if any(Anomaly().stratum(case, outputs[0]) == "abnormal" for case in cases) else "none"
 
 
 def select_normal_cases(cases: Sequence[Case], output: OutputSpec) -> list[Case]:
     """Return the cases that have labels, of the video or of its frames, none of which marks anything as abnormal."""
-    return [case for case in cases if set(Anomaly().classes_in(case, output)) == {"normal"}]
+    return [case for case in cases if Anomaly().stratum(case, output) == "normal"]
 
 
 def of_frames(cases: Sequence[Case], output: OutputSpec) -> Floats:

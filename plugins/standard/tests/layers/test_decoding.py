@@ -7,10 +7,10 @@ import torch
 
 from medvid_core.inference import LIVE, SINGLE_FRAMES
 from medvid_core.specs import OutputSpec
+from medvid_standard._fitting.decoder import Recording, _measure_patients, _Trial, fit_decoder
 from medvid_standard.layers import Decoders
 from medvid_standard.layers._decoding.chain import MarkovChain, list_segments
 from medvid_standard.layers._decoding.decoder import Blend
-from medvid_standard.layers._decoding.fitting import Recording, _measure_patients, _Trial, fit_decoder
 
 CLASSES, WIDTH = 5, 12
 PHASE = OutputSpec(name="phase", task="frame_classification", classes=tuple("abcde"))

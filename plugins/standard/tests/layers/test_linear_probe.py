@@ -16,9 +16,9 @@ from medvid.cli.main import main
 from medvid_core import OutputSpec, load_model
 from medvid_core.inference.ensemble import Ensemble
 from medvid_core.training import loop
+from medvid_standard._fitting.ridge import STRENGTHS, fit_ridge, fit_simplest, ridge_path
+from medvid_standard._fitting.scales import Truth, fit_scales
 from medvid_standard.layers.linear_probe import LinearProbe
-from medvid_standard.layers.probing.ridge import STRENGTHS, fit_ridge, fit_simplest, ridge_path
-from medvid_standard.layers.probing.scales import Truth, fit_scales
 
 LABEL = OutputSpec(name="label", task="classification", classes=("a", "b"))
 

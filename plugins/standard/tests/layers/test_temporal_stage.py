@@ -11,11 +11,11 @@ import torch
 from medvid_core.inference import WindowBatch
 from medvid_core.runtime import Progress
 from medvid_medivista_sam.network.attention import NearbyAttention
+from medvid_standard._fitting.stage import _divide_videos, fit_stage, measure_overlap
+from medvid_standard._fitting.stage_examples import SegmentedClip, draw_example
+from medvid_standard._fitting.stage_proof import DrawnClip, judge_stage
 from medvid_standard.layers import TemporalStage
 from medvid_standard.layers._temporal_stage import cues
-from medvid_standard.layers._temporal_stage.examples import SegmentedClip, draw_example
-from medvid_standard.layers._temporal_stage.fitting import _divide_videos, fit_stage, measure_overlap
-from medvid_standard.layers._temporal_stage.proof import DrawnClip, judge_stage
 from medvid_standard.layers._temporal_stage.stage import MARGIN, SECTION, fit_parabolas
 from medvid_standard.layers._temporal_stage.views import VIEW, Views
 from medvid_vivim.config import VivimConfig

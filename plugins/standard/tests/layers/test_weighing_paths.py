@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from medvid_core import OutputSpec
-from medvid_standard.layers.probing.fit import Fit, Seen, _weigh_paths
+from medvid_standard._fitting.probe import Fit, Seen, _weigh_paths
 
 LABEL = OutputSpec(name="label", task="classification", classes=("a", "b"))
 

@@ -3,7 +3,6 @@
 - ``layer.py`` is what a network holds. For each output, ``decoder.py`` joins the scores of a frame, and passes them
   through Mamba to a Markov chain.
 - ``probe.py`` scores single frames, ``memory.py`` holds the Mamba layers, and ``chain.py`` the Markov chain.
-- ``fitting.py`` fits these parts after training, and keeps those that help on patients who were left out.
 
 Axes are B recordings, T frames, D features, K classes and S states of the chain.
 """

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 import torch
 from torch import Tensor, nn
@@ -11,16 +11,14 @@ from torch import Tensor, nn
 from medvid_core.inference import LIVE, SINGLE_FRAMES
 from medvid_core.specs import OutputSpec
 from medvid_standard.layers._decoding.decoder import Blend, Decoder
+from medvid_standard.layers._fitted import FittedLayer
 from medvid_standard.layers.temporal import State
-
-if TYPE_CHECKING:
-    from medvid_core.training import Session
 
 EVIDENCE = ":evidence"
 """After the name of an output: what a step has given to the Markov chain."""
 
 
-class Decoders(nn.Module):
+class Decoders(FittedLayer):
     """Follows each output of classes of frames through a recording. It changes no answer until training has ended.
 
     Args:
@@ -86,11 +84,3 @@ class Decoders(nn.Module):
         for _, decoder in self.items():
             decoder.set_blend(Blend())
             decoder.chain.reset()
-
-    def after_training(self, session: Session) -> None:
-        """Fit the decoders, unless the run has trained nothing and started from fitted ones."""
-        from medvid_standard.layers._decoding.fitting import fit_decoders
-
-        if session.state.step or session.run.record.get("fits_anew") or not self.is_fitted:
-            fit_decoders(dict(self.items()), self.outputs, session)
-            self.is_fitted.fill_(1)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import torch
 import torch.nn.functional as F
@@ -11,13 +11,10 @@ from torch import Tensor, nn
 from medvid_core.data import Batch
 from medvid_core.errors import ConfigError
 from medvid_core.inference import LIVE
-from medvid_core.metrics import PLACE, ScoredCase
+from medvid_core.metrics import PLACE
 from medvid_core.specs import OutputSpec
+from medvid_standard.layers._fitted import FittedLayer
 from medvid_standard.layers._normal_memory.cues import CUES, GRID, MemoryBank, PatchCues
-from medvid_standard.layers._normal_memory.fitting import fit_memory
-
-if TYPE_CHECKING:
-    from medvid_core.training import Session
 
 _CUE_COUNT = 7
 
@@ -37,7 +34,7 @@ class MemoryState(NamedTuple):
     real: Tensor
 
 
-class NormalMemory(nn.Module):
+class NormalMemory(FittedLayer):
     """Scores each frame by a weighted sum of its `CUES`, each counted from its usual value.
 
     Args:
@@ -59,7 +56,6 @@ class NormalMemory(nn.Module):
         self.gains = nn.Parameter(torch.ones(_CUE_COUNT))
         self.register_buffer("usual", torch.zeros(_CUE_COUNT))
         self.register_buffer("is_fitted", torch.zeros(()))
-        self.left_out_scores: dict[str, list[ScoredCase]] = {}
 
     def forward(self, batch: Batch) -> dict[str, Tensor]:
         """Return the score [B,T]."""
@@ -115,12 +111,6 @@ class NormalMemory(nn.Module):
         cues = _smooth(cues, torch.ones_like(cues[..., 0]))[0]
         revised = {"": self.score(cues).cpu(), CUES: cues, LIVE: values[self.output]}
         return values | {self.output + suffix: value for suffix, value in revised.items()}
-
-    def after_training(self, session: Session) -> None:
-        """Fill the memory, unless the run has trained nothing and started from a filled one."""
-        if session.state.step or session.run.record.get("fits_anew") or not self.is_fitted:
-            self.left_out_scores = {self.output: fit_memory(self, session)}
-            self.is_fitted.fill_(1)
 
 
 def describe_motion(flow: Tensor, real: Tensor) -> Tensor:

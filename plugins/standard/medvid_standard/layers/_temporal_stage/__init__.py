@@ -2,8 +2,6 @@
 
 - ``cues`` reduces pictures and masks to what the stage looks at.
 - ``stage`` is the network, for clips, whole videos and streams.
-- ``examples`` makes disturbed clips, and ``fitting`` trains the stage on them.
-- ``proof`` decides whether the trained stage is kept.
 - ``views`` bends frames for the stages of release 0.5.0.
 """
 

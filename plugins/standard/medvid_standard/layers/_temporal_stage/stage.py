@@ -12,9 +12,8 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from medvid_core.inference import WindowBatch
-from medvid_core.training import Session
+from medvid_standard.layers._fitted import FittedLayer
 from medvid_standard.layers._temporal_stage import cues
-from medvid_standard.layers._temporal_stage.fitting import LEAST_OVERLAP, fit_after_training
 from medvid_standard.layers._temporal_stage.views import VIEW, Views, alternate_signs
 
 DISTANCES = (1, 2, 3, 4, 6)
@@ -33,6 +32,9 @@ _RIDGE = 0.02
 
 _OVERSHOOT = 0.5
 """The overshoot of `fit_parabolas`. A network is least sure at the extremes of a movement, so these get outvoted."""
+
+LEAST_OVERLAP = 0.8
+"""If the masks of neighbouring frames have a lower Dice, they are too far apart to stand in for each other."""
 
 _STEADY_OVERLAP = 0.88
 """An undisturbed frame needs this instead of `LEAST_OVERLAP`: it has less to gain, and a fast movement is flattened."""
@@ -62,7 +64,7 @@ class Correction(NamedTuple):
     doubt: Tensor
 
 
-class TemporalStage(nn.Module):
+class TemporalStage(FittedLayer):
     """Corrects the masks that a network has drawn frame by frame. It starts as the identity, and suits any classes.
 
     A mixer follows each place of the pictures through time. From its features, the stage decides which frames are
@@ -71,7 +73,7 @@ class TemporalStage(nn.Module):
     Where masks move far from frame to frame, only disturbed frames are corrected. Where they jump, none is.
 
     Make it the attribute ``temporal_stage`` of a network, and list ``temporal_stage.*`` under the model's
-    ``unused_parameters``. It trains itself once the rest of the network is trained, and stays on if it does no harm.
+    ``unused_parameters``. It is fitted once the rest of the network is trained, and stays on if it does no harm.
 
     Args:
         mixer: maps tokens [B,T,`WIDTH`], and which of them are no padding [B,T], to tokens. It should forget within
@@ -254,10 +256,6 @@ class TemporalStage(nn.Module):
             neighbours = [limited.narrow(0, REACH + offset, count) for offset in self.offsets]
             blended = _blend(logits[REACH:-REACH], neighbours, shares[first : first + count])
             yield replace(batch, outputs={output: blended[:, None]})
-
-    def after_training(self, session: Session) -> None:
-        """Train the stage on the masks that the finished network gives, and keep it if it does no harm."""
-        fit_after_training(self, session)
 
 
 def _assign_views(frames: _Frames) -> _Frames:

@@ -23,8 +23,8 @@ from medvid_core.models import Calibration, ModelInfo, answers_for, describe
 from medvid_core.runtime import Progress
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
+from medvid_standard._fitting.scales import Truth, fit_scales
 from medvid_standard.analysis.calibration import method
-from medvid_standard.layers.probing.scales import Truth, fit_scales
 from medvid_standard.metrics.calibration import logistic
 from medvid_standard.metrics.findings import TOO_FEW, events, findings
 from medvid_standard.metrics.gather import together

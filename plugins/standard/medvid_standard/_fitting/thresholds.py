@@ -5,31 +5,41 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Sequence
+from dataclasses import asdict
+from typing import Any
 
 import numpy as np
+from torch import nn
 
-from medvid.prediction._alarm_rule import HOLD_S, AlarmRule
-from medvid.prediction._segments import FrameClock
-from medvid_core.arrays import Bools, Floats
-from medvid_core.metrics.base import ScoredCase
+from medvid.evaluation import find_normal_time
+from medvid.prediction import AlarmRule
+from medvid_core.arrays import Floats
+from medvid_core.metrics import ScoredCase
+from medvid_core.tasks import task_of
+from medvid_core.training import Session
+from medvid_standard._fitting.patients import LeftOut, predict_validation
 
 _UNSEEN_ALARMS = 3
 """Added to every count. By the rule of three, a time without any alarm rules out only more than three."""
 
 
-def find_normal_time(case: ScoredCase, output: str) -> tuple[Bools, Floats]:
-    """Return which frames are normal [T], and the borders of all frames in seconds [T+1].
+def fit_thresholds(session: Session, left_out: LeftOut) -> dict[str, Any]:
+    """Return the thresholds of the session's network."""
+    return {"alarms": choose_thresholds(session, session.network, left_out, "alarm thresholds")}
 
-    The second before and after an event is left out: its borders are uncertain, and scores rise and fall gradually.
-    """
-    count = len(case.predicted[output])
-    labels = case.true_frames.get(output, np.full(count, np.nan))
-    is_normal = (labels == 0) | (case.true.get(output, np.nan) == 0)
-    borders_s = FrameClock(case, count).assumed_seconds
-    times_s = borders_s[:-1]
-    abnormal_s = times_s[labels > 0]
-    is_near_event = abnormal_s.searchsorted(times_s - HOLD_S) < abnormal_s.searchsorted(times_s + HOLD_S)
-    return is_normal & ~is_near_event, borders_s
+
+def choose_thresholds(session: Session, model: nn.Module, left_out: LeftOut, title: str) -> dict[str, dict[str, float]]:
+    """Choose thresholds on the validation cases, and on any left-out scores of the training videos."""
+    outputs = [output for output in session.scorer.others if task_of(output).alarms]
+    validation = predict_validation(session, model, title) if outputs else []
+    alarms = {}
+    for output in outputs:
+        if validation and session.reported_split == "test":
+            alarms[output.name] = task_of(output).choose_alarms(output, validation)
+        cases = [*validation, *left_out.get(output.name, ())]
+        if rule := fit_alarm_rule(cases, output.name, session.config.train.false_alarms_per_hour):
+            alarms[output.name] = alarms.get(output.name, {}) | asdict(rule)
+    return alarms
 
 
 def fit_alarm_rule(cases: Sequence[ScoredCase], output: str, wanted_per_hour: float) -> AlarmRule | None:
@@ -54,7 +64,7 @@ def fit_alarm_rule(cases: Sequence[ScoredCase], output: str, wanted_per_hour: fl
 
     shares = np.arange(0, 0.5, 1 / sum(map(len, peaks))).tolist()
     share = shares[max(0, bisect_right(shares, wanted_per_hour, key=estimate_rate) - 1)]
-    supported = float(f"{min(estimate_rate(share), 3600 / HOLD_S):.2g}")
+    supported = float(f"{min(estimate_rate(share), 3600):.2g}")
     return AlarmRule(_choose_threshold(peaks, share), max(wanted_per_hour, supported), len(peaks))
 
 

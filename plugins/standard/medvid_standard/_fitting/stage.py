@@ -12,33 +12,32 @@ import math
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any
 
 import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from medvid.training import Muon
 from medvid_core.data import Case, collate, list_labelled_frames, to_device
 from medvid_core.errors import DataError
 from medvid_core.runtime import Progress
 from medvid_core.training import Session
+from medvid_standard._fitting.patients import divide_patients
+from medvid_standard._fitting.stage_examples import Random, SegmentedClip, draw_example
+from medvid_standard._fitting.stage_proof import DrawnClip, judge_stage
 from medvid_standard.layers._temporal_stage import CLIP_FRAMES, JUDGING_SHARE, LEAST_FRAMES, cues
-from medvid_standard.layers._temporal_stage.examples import Random, SegmentedClip, draw_example
-from medvid_standard.layers._temporal_stage.proof import DrawnClip, judge_stage
+from medvid_standard.layers._temporal_stage.stage import LEAST_OVERLAP, TemporalStage
 
 _USUAL_STEPS, _WARM_UP_STEPS, _LEARNING_RATE = 600, 20, 6e-3
 
 _AREA_WEIGHT = 0.3
 
-LEAST_OVERLAP = 0.8
-"""If the masks of neighbouring frames have a lower Dice, they are too far apart to stand in for each other."""
-
 _LEAST_AREA = 5.0
 """So many pixels are added to each area, so that a class that is absent or tiny does not rule the loss."""
 
 
-def fit_after_training(stage: Any, session: Session) -> None:
+def fit_temporal_stage(stage: TemporalStage, session: Session) -> None:
     """Train a network's `TemporalStage`. All processes call this, and get the weights of the main one."""
     steps = session.config.train.temporal_steps
     steps = min(_USUAL_STEPS, session.state.step) if steps is None else steps
@@ -53,7 +52,7 @@ def fit_after_training(stage: Any, session: Session) -> None:
         stage.load_state_dict(session.accelerator.gather_objects(fitted.state_dict())[0])
 
 
-def _fit_and_judge(stage: Any, session: Session, steps: int) -> str:
+def _fit_and_judge(stage: TemporalStage, session: Session, steps: int) -> str:
     """Train the stage, and turn it off again if it does harm. Return in words what has become of it."""
     spec, random = session.info.clip, np.random.default_rng(session.config.seed)
     count = min(steps, session.config.train.temporal_clips)
@@ -91,8 +90,7 @@ def _divide_videos(session: Session, random: Random) -> tuple[list[Case], list[C
         harmonised = session.registry.manager.hook.medvid_harmonise(model=session.info, videos=validation)
         return training, list(harmonised or validation), "validation patient"
     drawn = _select_usable(video.drop_model_labels() for video in training)
-    patients = sorted({video.group_id for video in drawn})
-    left_out = {patients[number] for number in random.permutation(len(patients))[::4]}
+    left_out = divide_patients((video.group_id for video in drawn), 4, random)[0] if drawn else set()
     if others := [video for video in training if video.group_id not in left_out]:
         return others, [video for video in drawn if video.group_id in left_out], "left-out training patient"
     return training, drawn, "training patient"
@@ -134,10 +132,10 @@ def measure_overlap(clips: Sequence[SegmentedClip]) -> float:
 
 
 @torch.enable_grad()
-def fit_stage(stage: Any, clips: Sequence[SegmentedClip], steps: int, random: Random, progress: Progress) -> None:
+def fit_stage(
+    stage: TemporalStage, clips: Sequence[SegmentedClip], steps: int, random: Random, progress: Progress
+) -> None:
     """Train a `TemporalStage` on the CPU, with one example in each step."""
-    from medvid.training import Muon  # predicting needs nothing of the program
-
     nn.init.zeros_(stage.strength)
     stage.revision = torch.ones(())
     optimizer = Muon([{"params": list(stage.parameters()), "weight_decay": 0.0}], _LEARNING_RATE, (0.9, 0.99), 0.9)

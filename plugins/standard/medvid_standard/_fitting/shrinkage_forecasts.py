@@ -10,6 +10,7 @@ import numpy as np
 
 from medvid_core.arrays import Floats
 from medvid_core.data import Case, pack_history
+from medvid_standard._fitting.patients import divide_patients
 from medvid_standard.baselines.trivial import list_courses
 from medvid_standard.datasets.visit_times import DAY_S
 from medvid_standard.stats._forecasting import COVERAGE, Forecaster, fit_mixed
@@ -25,12 +26,13 @@ _TIE = 1.1
 def choose_forecaster(training: Sequence[Case], validation: Sequence[Case], name: str) -> tuple[Forecaster, Floats]:
     """Return the best model of the earlier values, and its left-out forecasts [N,1] for both lists of cases."""
     cases = [*training, *validation]
-    folds = {patient: place % _FOLDS for place, patient in enumerate(sorted({case.group_id for case in training}))}
+    folds = divide_patients((case.group_id for case in training), _FOLDS)
     mixed = []
-    for fold in range(_FOLDS + 1):  # the last one leaves nobody out
-        courses = list_courses([case for case in training if folds[case.group_id] != fold], name)
+    for left_out in (*folds, set()):
+        courses = list_courses([case for case in training if case.group_id not in left_out], name)
         mixed.append(fit_mixed([[(time_s / DAY_S, value) for time_s, value in course] for course in courses]))
-    inputs = [(mixed[folds.get(case.group_id, _FOLDS)], _read_course(case, name)) for case in cases]
+    without = {patient: mixed[number] for number, fold in enumerate(folds) for patient in fold}
+    inputs = [(without.get(case.group_id, mixed[-1]), _read_course(case, name)) for case in cases]
     methods = ["carry-forward"]
     if all(mixed):  # it draws each patient's line too, as far as the data support one
         methods.append("mixed-model")

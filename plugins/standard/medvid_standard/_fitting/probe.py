@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -13,16 +13,15 @@ from torch import Tensor, nn
 from medvid_core.arrays import Floats
 from medvid_core.data import Case
 from medvid_core.errors import DataError, counted
-from medvid_core.inference import predict_case
+from medvid_core.inference import predict_case, with_truth
+from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
-from medvid_standard.layers.probing._collecting import collect_from_cases
-from medvid_standard.layers.probing.ridge import Fit, fit_simplest
-from medvid_standard.layers.probing.scales import LEAST, Truth, fit_scales
-
-if TYPE_CHECKING:
-    from medvid_core.training import Session
-    from medvid_standard.layers.linear_probe import Line, LinearProbe
+from medvid_core.training import Session
+from medvid_standard._fitting.patients import LeftOut, collect_from_cases, name_patients
+from medvid_standard._fitting.ridge import Fit, fit_simplest
+from medvid_standard._fitting.scales import LEAST, Truth, fit_scales
+from medvid_standard.layers.linear_probe import Line, LinearProbe
 
 SHARES = (0.0, 0.25, 0.5, 0.75, 1.0)
 """The shares of the answer that a rival network may get."""
@@ -48,18 +47,21 @@ class Seen:
     network: Mapping[str, Floats]
 
 
-def fit_probe(probe: LinearProbe, session: Session) -> None:
-    """Fit every output of the probe, and say what was chosen. All processes call it together.
+def fit_probe(probe: LinearProbe, session: Session) -> LeftOut:
+    """Fit every output of the probe, and say what was chosen. Return the left-out numbers that are to be shrunk.
 
     Raises:
         DataError: no training case can be read.
     """
+    if not probe.outputs:
+        return {}
+    probe.reset()
     training = _read(probe, session, "train")
     if not training:
         raise DataError("No training case can be read, so the linear probe cannot be fitted.")
     refits, shrinks = session.config.train.refit_probe, session.config.train.shrink
     validation = _read(probe, session, "val") if session.state.step or refits or shrinks else []
-    shares = []
+    shares, left_out = [], {}
     for output, line in zip(probe.outputs, cast("Sequence[Line]", probe.lines), strict=True):
         known = [seen for seen in training if output.name in seen.case.targets]
         judges = [seen for seen in validation if output.name in seen.case.targets]
@@ -72,9 +74,7 @@ def fit_probe(probe: LinearProbe, session: Session) -> None:
             factor, share, verdict = _add_network(output, fit, judges, is_trained=session.state.step > 0)
         if shrinks and task_of(output).numeric:
             is_leading = not share or (is_useful and factor >= share)
-            probe.left_out[output.name] = _answer_unseen(
-                output, fit, known if is_leading else [], judges, (factor, share)
-            )
+            left_out[output.name] = _answer_unseen(output, fit, known if is_leading else [], judges, (factor, share))
         if refits and judges:
             fit = _fit(output, [*known, *judges], probe.width)[0]
             verdict += ". The probe was then fitted again, with the validation patients"
@@ -85,17 +85,19 @@ def fit_probe(probe: LinearProbe, session: Session) -> None:
     session.run.update(
         caveat="" if probe.uses_network else PROBE_ALONE, fitted_on_validation=refits, motion_shares=shares
     )
+    return left_out
 
 
 def _answer_unseen(
     output: OutputSpec, fit: Fit, training: Sequence[Seen], judges: Sequence[Seen], factors: tuple[float, float]
-) -> dict[str, Floats]:
-    """Return numbers in their unit, by case. The network knows the ``training`` videos, so the probe answers these."""
+) -> list[ScoredCase]:
+    """Return numbers in their unit. The network knows the ``training`` videos, so the probe answers these."""
     answers = list(fit.left_out) if training and fit.left_out is not None else []
     if judges:
         answers.extend(_stack_scores(output, fit, judges) @ np.array(factors))
-    pairs = zip([*training, *judges], answers, strict=True)
-    return {seen.case.case_id: np.array(output.center) + np.array(output.scale) * answer for seen, answer in pairs}
+    numbers = (torch.from_numpy(np.array(output.center) + np.array(output.scale) * answer) for answer in answers)
+    pairs = zip([*training, *judges], numbers, strict=True)
+    return [with_truth(seen.case, [output], {output.name: own}) for seen, own in pairs]
 
 
 def _read(probe: LinearProbe, session: Session, part: str) -> list[Seen]:
@@ -117,12 +119,9 @@ def _read(probe: LinearProbe, session: Session, part: str) -> list[Seen]:
 
 
 def _truth(output: OutputSpec, videos: Sequence[Seen]) -> Truth:
-    """Return the targets of videos. If all are of one patient, each counts as a patient of its own."""
+    """Return the targets of videos."""
     true = np.array([seen.case.targets[output.name] for seen in videos], np.float64)
-    patients = [seen.case.group_id for seen in videos]
-    if len(set(patients)) == 1:
-        patients = [seen.case.case_id for seen in videos]
-    return Truth.of(output, true, np.array(patients), balanced=True)
+    return Truth.of(output, true, np.array(name_patients([seen.case for seen in videos])), balanced=True)
 
 
 def _fit(output: OutputSpec, videos: Sequence[Seen], width: int) -> tuple[Fit, str, bool]:

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from medvid_core.arrays import Floats
-from medvid_standard.layers.probing.scales import Patients, Truth, fit_scales
+from medvid_standard._fitting.scales import Patients, Truth, fit_scales
 
 STRENGTHS = np.logspace(2, -4, 13)
 """The penalties that are tried, per standardised feature: from hardly any fit to hardly any penalty."""

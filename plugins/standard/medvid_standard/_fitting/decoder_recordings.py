@@ -6,7 +6,6 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -14,11 +13,9 @@ from torch import Tensor
 from medvid_core.data import Case
 from medvid_core.inference import predict_case
 from medvid_core.specs import OutputSpec
+from medvid_core.training import Session
+from medvid_standard._fitting.patients import collect_from_cases
 from medvid_standard.layers._decoding.decoder import Decoder
-from medvid_standard.layers.probing._collecting import collect_from_cases
-
-if TYPE_CHECKING:
-    from medvid_core.training import Session
 
 
 @dataclass(frozen=True, eq=False)

@@ -11,6 +11,7 @@ from scipy import optimize, special
 from medvid_core.arrays import Array, Floats
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
+from medvid_standard._fitting.patients import Gain
 from medvid_standard.metrics.findings import events
 from medvid_standard.pooling.bags import are_shares
 
@@ -86,7 +87,7 @@ class Truth:
 
 def is_clear_gain(gains: Array) -> bool:
     """Whether the mean of the patients' gains exceeds its standard error."""
-    return len(gains) > 1 and bool(gains.mean() > gains.std(ddof=1) / np.sqrt(len(gains)) + 1e-9)
+    return Gain.measure(gains).suffices(standard_errors=1)
 
 
 @dataclass(frozen=True)

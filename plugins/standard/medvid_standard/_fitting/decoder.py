@@ -5,9 +5,8 @@ from __future__ import annotations
 import copy
 import statistics
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
@@ -17,16 +16,14 @@ from torch import Tensor
 
 from medvid_core.arrays import Floats
 from medvid_core.errors import DataError, counted
-from medvid_core.specs import OutputSpec
+from medvid_core.training import Session
+from medvid_standard._fitting.decoder_recordings import Recording, collect_recordings
+from medvid_standard._fitting.patients import Gain, divide_patients
+from medvid_standard._fitting.probe import LEAST_TO_OVERRULE
 from medvid_standard.layers._decoding.chain import list_segments
 from medvid_standard.layers._decoding.decoder import Blend, Decoder, Scores
+from medvid_standard.layers._decoding.layer import Decoders
 from medvid_standard.layers._decoding.probe import subtract_own_look, weigh_frames
-from medvid_standard.layers._decoding.recordings import Recording, collect_recordings
-from medvid_standard.layers.probing.fit import LEAST_TO_OVERRULE
-from medvid_standard.layers.probing.scales import is_clear_gain
-
-if TYPE_CHECKING:
-    from medvid_core.training import Session
 
 MEMORY_STEPS = 200
 """The default of ``train.temporal_steps``. Mamba is trained twice to be judged, and once more if it is kept."""
@@ -73,13 +70,14 @@ class _Trial:
         return torch.stack([predicted & true, predicted | true]).sum((1, 2))
 
 
-def fit_decoders(decoders: Mapping[str, Decoder], outputs: Sequence[OutputSpec], session: Session) -> None:
-    """Fit every output, and say what was chosen. All processes call it together, and compute the same.
+def fit_decoders(layer: Decoders, session: Session) -> None:
+    """Fit every output, and say what was chosen.
 
     Raises:
         DataError: no training video has a label among its analysed frames.
     """
-    train, recordings = session.config.train, collect_recordings(decoders, outputs, session)
+    train, decoders = session.config.train, dict(layer.items())
+    recordings = collect_recordings(decoders, layer.outputs, session)
     reports_validation = not session.data.splits["test"]
     for name, decoder in session.progress.track(list(decoders.items()), "decoder"):
         if all(each.is_validation for each in recordings[name]):
@@ -94,6 +92,7 @@ def fit_decoders(decoders: Mapping[str, Decoder], outputs: Sequence[OutputSpec],
             seed=session.config.seed,
         )
         session.note(f"{name}: {verdict}")
+    layer.is_fitted.fill_(1)
     has_memory = any(Blend(*each.blend.tolist()).memory for each in decoders.values())
     session.run.update(fitted_on_validation=train.refit_probe or (has_memory and not reports_validation))
 
@@ -174,15 +173,10 @@ def _fit_probes_and_chain(decoder: Decoder, recordings: Sequence[Recording]) -> 
         decoder.relative.fit([subtract_own_look(each.features) for each in recordings], labels)
 
 
-def _divide_patients(recordings: Sequence[Recording], folds: int) -> list[set[str]]:
-    patients = sorted({each.patient for each in recordings})
-    return [set(patients[fold::folds]) for fold in range(min(folds, len(patients)))]
-
-
 def _leave_patients_out(
     decoder: Decoder, training: Sequence[Recording], recordings: Sequence[Recording]
 ) -> Iterator[_Trial]:
-    for patients in _divide_patients(recordings, _FOLDS):
+    for patients in divide_patients((each.patient for each in recordings), _FOLDS):
         if others := [each for each in training if each.patient not in patients]:
             without = copy.deepcopy(decoder)
             _fit_probes_and_chain(without, others)
@@ -241,7 +235,8 @@ def _choose_blend(blend: Blend, trials: Sequence[_Trial]) -> Blend:
 def _keep_best(best: Blend, others: Sequence[Blend], trials: Sequence[_Trial]) -> Blend:
     scores = _measure_patients(best, trials)
     for other in others:
-        if is_clear_gain((found := _measure_patients(other, trials)) - scores):
+        found = _measure_patients(other, trials)
+        if Gain.measure(found - scores).suffices(standard_errors=1):
             best, scores = other, found
     return best
 
@@ -254,7 +249,7 @@ def _add_memory(decoder: Decoder, blend: Blend, trials: Sequence[_Trial], steps:
         student.memory.fit(evidence, [each.recording.labels for each in examples], steps, seed)
 
     judges = []
-    for patients in _divide_patients([each.recording for each in trials], 2):
+    for patients in divide_patients((each.recording.patient for each in trials), 2):
         student = copy.deepcopy(decoder)
         train(student, [each for each in trials if each.recording.patient not in patients])
         own = [each for each in trials if each.recording.patient in patients]
@@ -263,13 +258,13 @@ def _add_memory(decoder: Decoder, blend: Blend, trials: Sequence[_Trial], steps:
             each.memory = student.memory
         judges += [replace(each, decoder=copies[each.decoder]) for each in own]
     without = _measure_patients(blend, judges)
-    scores = {share: _measure_patients(blend._replace(memory=share), judges).mean() for share in (0.5, 1.0)}
-    share, score = max(scores.items(), key=lambda pair: pair[1])
+    scores = {share: _measure_patients(blend._replace(memory=share), judges) for share in (0.5, 1.0)}
+    share = max(scores, key=lambda share: scores[share].mean())
     comparison = (
-        f"on {counted(len(without), 'patient')} left out, the Jaccard index is {score:.3f} with it and "
+        f"on {counted(len(without), 'patient')} left out, the Jaccard index is {scores[share].mean():.3f} with it and "
         f"{without.mean():.3f} without"
     )
-    if score < without.mean():
+    if not Gain.measure(scores[share] - without).suffices():
         return blend, f"Mamba over the whole recording is not used: {comparison}"
     train(decoder, trials)
     return blend._replace(memory=share), f"Mamba over the whole recording counts {share:.0%}: {comparison}"

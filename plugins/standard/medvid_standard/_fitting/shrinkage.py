@@ -9,7 +9,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 from scipy import special
@@ -17,24 +17,21 @@ from scipy import special
 from medvid_core.arrays import Array, Floats
 from medvid_core.inference import predict_case
 from medvid_core.specs import OutputSpec
-from medvid_standard.baselines._earlier_values import add_interval, choose_forecaster
-from medvid_standard.layers.linear_probe import LinearProbe
-from medvid_standard.layers.probing._collecting import collect_from_cases
+from medvid_core.training import Session
+from medvid_standard._fitting.patients import Gain, LeftOut, collect_from_cases
+from medvid_standard._fitting.shrinkage_forecasts import add_interval, choose_forecaster
 from medvid_standard.render.text import joined
 from medvid_standard.stats._forecasting import METHODS
-
-if TYPE_CHECKING:
-    from medvid_core.training import Session
 
 _CONFIDENCE = 0.9
 """A network gets no share unless it helps with this one-sided confidence."""
 
 
-def fit_shrinkage(session: Session) -> dict[str, Any]:
-    """Return `ModelInfo.shrinkage`, and record the evidence for the report. All processes call it together."""
+def fit_shrinkage(session: Session, left_out: LeftOut | None = None) -> dict[str, Any]:
+    """Return `ModelInfo.shrinkage`, and record the evidence for the report."""
     outputs = [output for output in session.info.outputs if output.task == "regression"]
     given = session.config.train.video_shares
-    answers = _collect_answers(session, outputs)
+    answers = _collect_answers(session, outputs, left_out or {})
     fits, sentences = {}, []
     for output in outputs:
         count = len(output.classes)
@@ -58,15 +55,18 @@ def estimate_share(offered: Floats, needed: Floats, patients: Array) -> float:
         return 0.0
     slope, freedom = products.sum() / squares.sum(), len(squares) - 1
     slopes = (products.sum() - products) / (squares.sum() - squares)
-    margin = special.stdtrit(freedom, _CONFIDENCE) * math.sqrt(freedom * slopes.var())
-    return round(float(np.clip(slope - margin**2 / slope, 0, 1)), 2)
+    gain, needed_errors = Gain(slope, math.sqrt(freedom * slopes.var())), special.stdtrit(freedom, _CONFIDENCE)
+    if not gain.suffices(needed_errors):
+        return 0.0
+    return round(min(1.0, float(slope - (needed_errors * gain.standard_error) ** 2 / slope)), 2)
 
 
-def _collect_answers(session: Session, outputs: Sequence[OutputSpec]) -> dict[str, dict[str, Floats]]:
+def _collect_answers(
+    session: Session, outputs: Sequence[OutputSpec], left_out: LeftOut
+) -> dict[str, dict[str, Floats]]:
     """Return, by output and case, the numbers [K] that the model gave without having learnt from that patient."""
     network, windows = session.network, session.scorer.windows
-    probes = [layer for layer in network.modules() if isinstance(layer, LinearProbe)]
-    answers = {name: values for probe in probes for name, values in probe.left_out.items()}
+    answers = {name: {case.case_id: case.predicted[name] for case in cases} for name, cases in left_out.items()}
     if others := [output for output in outputs if output.name not in answers]:
         read = partial(predict_case, network, others, windows=windows)
         found = list(collect_from_cases(session, session.data.splits["val"], others, read, "share of the videos"))

@@ -2,28 +2,25 @@
 
 from __future__ import annotations
 
-import functools
 import math
 from collections.abc import Sequence
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
-from medvid_core.arrays import Floats
+from medvid_core.arrays import Array, Floats
 from medvid_core.data import Case
 from medvid_core.errors import DataError, counted
 from medvid_core.inference import predict_case, with_truth
-from medvid_core.metrics import ScoredCase
 from medvid_core.tasks import task_of
+from medvid_core.training import Session
+from medvid_standard._fitting.memory_weights import fit_weighting
+from medvid_standard._fitting.patients import LeftOut, collect_from_cases, divide_patients, name_patients
 from medvid_standard.layers._normal_memory.cues import CUES, MemoryBank
-from medvid_standard.layers._normal_memory.weighing import Weighting, fit_weighting
-from medvid_standard.layers.probing._collecting import collect_from_cases
-
-if TYPE_CHECKING:
-    from medvid_core.training import Session
+from medvid_standard.layers._normal_memory.network import NormalMemory
 
 _FOLDS = 5
 
@@ -43,10 +40,8 @@ class _Reservoir:
 
 
 @torch.no_grad()
-def fit_memory(network: Any, session: Session) -> list[ScoredCase]:
+def fit_memory(network: NormalMemory, session: Session) -> LeftOut:
     """Fit a ``NormalMemory``, and return the scores that each normal video gets without its patient.
-
-    All processes call it together, and compute the same.
 
     Raises:
         DataError: fewer than two normal videos can be read.
@@ -55,8 +50,8 @@ def fit_memory(network: Any, session: Session) -> list[ScoredCase]:
     banks = [bank for bank in (network.frames.bank, network.motions) if bank]
     task = task_of(outputs[0])
     training = session.data.splits["train"]
-    normal = [case for case in training if set(task.classes_in(case, outputs[0])) == {"normal"}]
-    abnormal = [case for case in training if "abnormal" in task.classes_in(case, outputs[0])]
+    normal = [case for case in training if task.stratum(case, outputs[0]) == "normal"]
+    abnormal = [case for case in training if task.stratum(case, outputs[0]) == "abnormal"]
 
     def predict(case: Case) -> dict[str, Tensor]:
         return predict_case(session.network, outputs, case, session.scorer.windows)
@@ -75,42 +70,40 @@ def fit_memory(network: Any, session: Session) -> list[ScoredCase]:
         remedy = "Add some, or set model.anomaly=head" if abnormal else "Add some"
         raise DataError(f"A memory needs two normal training videos or more, and has {len(drawn)}. {remedy}.")
     stored = [case for case, _ in drawn]
-    patients = {name: number for number, name in enumerate(sorted({case.group_id for case in stored}))}
-    owner = {case.case_id: patients.get(case.group_id, -1) for case in training}
-    if len(patients) == 1:  # then each video is left out in turn
-        owner = {case.case_id: number for number, case in enumerate(stored)}
-    numbers = [owner[case.case_id] for case in stored]
-    owners = [_fill(bank, [own[n] for _, own in drawn], numbers) for n, bank in enumerate(banks)]
+    patients = name_patients(stored)
+    owners = [_fill(bank, [own[n] for _, own in drawn], patients) for n, bank in enumerate(banks)]
+    patient_of = {case.case_id: patient for case, patient in zip(stored, patients, strict=True)}
 
-    def hide(number: int) -> None:
+    def hide(patient: str) -> None:
         for bank, own in zip(banks, owners, strict=True):
-            bank.is_hidden.copy_((own < 0) | (own == number))
+            bank.is_hidden.fill_(1)[: len(own)].copy_(torch.from_numpy(own == patient))
 
     def measure_left_out(case: Case) -> Floats:
-        hide(owner.get(case.case_id, -1))
+        hide(patient_of.get(case.case_id, case.group_id))
         return predict(case)[network.output + CUES].double().numpy()
 
     left_out = list(collect_from_cases(session, stored, outputs, measure_left_out, "left out"))
     examples = [cues for _, cues in collect_from_cases(session, abnormal, outputs, measure_left_out, "abnormal videos")]
-    hide(-1)
+    hide("")
     weighting = fit_weighting([cues for _, cues in left_out], examples)
     network.usual.copy_(torch.from_numpy(weighting.usual))
     network.gains.copy_(torch.from_numpy(weighting.gains))
-    who = f"{counted(len(drawn), 'normal video')} of {counted(len(patients), 'patient')}"
+    network.is_fitted.fill_(1)
+    who = f"{counted(len(drawn), 'normal video')} of {counted(len({case.group_id for case in stored}), 'patient')}"
     session.note(f"the model file holds features of {who}: treat it as patient data")
 
-    @functools.cache
-    def refit_without(fold: int) -> Weighting:
-        others = [cues for case, cues in left_out if owner[case.case_id] % _FOLDS != fold]
-        return fit_weighting(others, examples) if others and examples else weighting
+    scored = []
+    for fold in divide_patients(patients, _FOLDS):
+        others = [cues for case, cues in left_out if patient_of[case.case_id] not in fold]
+        without = fit_weighting(others, examples) if others and examples else weighting
+        for case, cues in left_out:
+            if patient_of[case.case_id] in fold:
+                scored.append(with_truth(case, outputs, {network.output: torch.from_numpy(without.score(cues))}))
+    return {network.output: scored}
 
-    scores = [(case, refit_without(owner[case.case_id] % _FOLDS).score(cues)) for case, cues in left_out]
-    return [with_truth(case, outputs, {network.output: torch.from_numpy(own)}) for case, own in scores]
 
-
-def _fill(bank: MemoryBank, samples: Sequence[Tensor], owners: Sequence[int]) -> Tensor:
-    """Store the videos' samples, taking from each in turn. Return each entry's owner, which is -1 if it is unused."""
+def _fill(bank: MemoryBank, samples: Sequence[Tensor], patients: Sequence[str]) -> Array:
+    """Store the videos' samples, taking from each in turn. Return the patient of each entry that is used."""
     order = torch.cat([torch.arange(len(each)) for each in samples]).argsort(stable=True)[: len(bank.entries)]
     bank.entries.zero_()[: len(order)].copy_(torch.cat(list(samples))[order])
-    owned = torch.tensor(owners).repeat_interleave(torch.tensor([len(each) for each in samples]))[order]
-    return nn.functional.pad(owned, (0, len(bank.entries) - len(order)), value=-1)
+    return np.repeat(patients, [len(each) for each in samples]).take(order.numpy())

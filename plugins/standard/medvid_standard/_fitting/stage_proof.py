@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from medvid_core.data import UNLABELLED
 from medvid_core.errors import counted
+from medvid_standard._fitting.patients import Gain
 from medvid_standard.layers._temporal_stage.cues import add_background
 
 _ALLOWED_DICE_LOSS, _ALLOWED_CHANGE_ERROR = 0.01, 0.05
@@ -56,7 +57,8 @@ def judge_stage(stage: nn.Module, clips: Iterable[DrawnClip], kind: str) -> tupl
     )
     if added_error > 0:
         evidence += f". It adds {100 * added_error:.1f} points to the error of a structure's change in area"
-    return bool((dice_alone - dice).mean() <= _ALLOWED_DICE_LOSS and added_error <= _ALLOWED_CHANGE_ERROR), evidence
+    keeps_dice = Gain.measure(dice - dice_alone).suffices(allowed_loss=_ALLOWED_DICE_LOSS)
+    return keeps_dice and bool(added_error <= _ALLOWED_CHANGE_ERROR), evidence
 
 
 def _score_structures(logits: Tensor, mask: Tensor) -> Iterator[tuple[int, float, float]]:

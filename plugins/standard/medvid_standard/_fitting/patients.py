@@ -1,0 +1,95 @@
+"""What the steps share: collect answers, leave patients out, and compare with the simpler answer."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple, TypeVar
+
+import numpy as np
+from torch import nn
+
+from medvid_core.arrays import Array
+from medvid_core.data import Case
+from medvid_core.errors import DataError
+from medvid_core.metrics import ScoredCase
+from medvid_core.runtime import create_waiting_group, gather_results
+from medvid_core.specs import OutputSpec
+from medvid_core.training import Session, score
+
+_Result = TypeVar("_Result")
+
+LeftOut = Mapping[str, Sequence[ScoredCase]]
+"""By output, the answers for videos whose patients the model had not learnt from. Later steps are fitted to these."""
+
+
+class Gain(NamedTuple):
+    """By how much a part beats the simpler answer, on patients who were left out."""
+
+    mean: float
+    standard_error: float
+
+    @classmethod
+    def measure(cls, gains: Array) -> Gain:
+        """Summarise the gain of each patient."""
+        return cls(gains.mean(), gains.std(ddof=1) / np.sqrt(len(gains)) if len(gains) > 1 else np.inf)
+
+    def suffices(self, standard_errors: float = 0.0, allowed_loss: float = 0.0) -> bool:
+        """Whether the part is kept. It wins a tie, unless it has to gain some standard errors."""
+        margin = standard_errors * self.standard_error + 1e-9 if standard_errors else 0.0
+        return bool(self.mean + allowed_loss >= margin)
+
+
+def name_patients(videos: Sequence[Case]) -> list[str]:
+    """Return the patient of each video. If all are of one patient, each counts as a patient of its own."""
+    patients = [video.group_id for video in videos]
+    return patients if len(set(patients)) > 1 else [video.case_id for video in videos]
+
+
+def divide_patients(patients: Iterable[str], folds: int, random: np.random.Generator | None = None) -> list[set[str]]:
+    """Return the patients who are left out together, for at most so many folds."""
+    order = sorted(set(patients))
+    if random is not None:
+        order = random.permutation(order).tolist()
+    return [set(order[fold::folds]) for fold in range(min(folds, len(order)))]
+
+
+def predict_validation(session: Session, model: nn.Module, title: str) -> list[ScoredCase]:
+    """Return a model's answers for the validation cases that the network could read."""
+    damaged = session.run.record.get("damaged", {})
+    cases = [case for case in session.list_cases_to_score("val") if case.case_id not in damaged]
+    try:
+        rows = score(session, model, cases, title)[0] if cases else []
+    except DataError as error:
+        session.note(f"no validation case can be used for the {title}: {error}")
+        return []
+    return [row.scored for row in rows if row.scored]
+
+
+def collect_from_cases(
+    session: Session, videos: Sequence[Case], outputs: Sequence[OutputSpec], read: Callable[[Case], _Result], title: str
+) -> Iterator[tuple[Case, _Result]]:
+    """Yield each labelled video with its result. The processes share the work, and each gets all results.
+
+    A video that cannot be read is left out, with a note.
+    """
+    accelerator, study = session.accelerator, session.config.study
+    lost = session.data.absent.keys() | session.state.damaged.keys()
+    cases = [
+        case
+        for case in videos
+        if case.case_id not in lost and study.takes(case.view) and any(map(case.has_target, outputs))
+    ]
+    found: dict[str, _Result | str] = {}
+    group = create_waiting_group(accelerator.num_processes)
+    for case in session.progress.track(cases[accelerator.process_index :: accelerator.num_processes], title):
+        try:
+            found[case.case_id] = read(case)
+        except DataError as error:
+            found[case.case_id] = str(error)
+    found = gather_results(found, accelerator.num_processes, group)
+    for case in cases:
+        if isinstance(own := found[case.case_id], str):
+            session.note(f"left out {case.case_id}: {own}")
+            session.run.add_damaged({case.case_id: own})
+        else:
+            yield case, own

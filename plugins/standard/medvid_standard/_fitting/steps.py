@@ -1,0 +1,101 @@
+"""The steps that complete a model, in their order, and the rule for the parts that ``--weights`` has brought."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from torch import nn
+
+from medvid_core.models import describe
+from medvid_core.training import Completion, Session
+from medvid_standard._fitting import replaceable
+from medvid_standard._fitting.decoder import fit_decoders
+from medvid_standard._fitting.memory import fit_memory
+from medvid_standard._fitting.patients import LeftOut
+from medvid_standard._fitting.probe import fit_probe
+from medvid_standard._fitting.stage import fit_temporal_stage
+from medvid_standard._fitting.thresholds import choose_thresholds, fit_thresholds
+from medvid_standard.layers import Decoders, LinearProbe, NormalMemory, TemporalStage
+from medvid_standard.layers._fitted import FittedLayer
+
+
+class Step(NamedTuple):
+    """How one part of a model is fitted.
+
+    Attributes:
+        part: its name in notes.
+        fit: for a layer, ``(layer, session)`` sets its tensors and may return `LeftOut`. Otherwise,
+            ``(session, left_out)`` returns entries of the model's description.
+        evidence: the attribute of the layer, or else of the description, that is true once the part is fitted.
+        layer: the class of the layers that it fits.
+        setting: the setting of ``train`` by which a user asks to fit an inherited part again.
+    """
+
+    part: str
+    fit: Callable[..., Any]
+    evidence: str = ""
+    layer: type[FittedLayer] | None = None
+    setting: str = ""
+
+
+STEPS = (
+    Step("linear probe", fit_probe, "fitted", LinearProbe),
+    Step("decoder", fit_decoders, "is_fitted", Decoders),
+    Step("temporal stage", fit_temporal_stage, "strength", TemporalStage, setting="temporal_steps"),
+    Step("memory", fit_memory, "is_fitted", NormalMemory),
+    Step("description of the training videos", replaceable.describe_training),
+    Step("shrinkage", replaceable.shrink_numbers, "shrinkage", setting="video_shares"),
+    Step("pooling", replaceable.fit_pooling),
+    Step("calibration", replaceable.calibrate, "calibration", setting="calibrate"),
+    Step("alarm threshold", fit_thresholds, "alarms", setting="false_alarms_per_hour"),
+)
+
+
+class Fitting(Completion):
+    """Runs the `STEPS` for one session."""
+
+    def __init__(self, session: Session) -> None:
+        self.session = session
+
+    def complete(self) -> None:
+        """Let the layers of plugins fit themselves, and then take each step."""
+        network: Any = self.session.network
+        left_out: dict[str, Any] = {}
+        for layer in network.modules():
+            if _fits_itself(layer):
+                layer.after_training(self.session)
+        for layer in network.modules():
+            left_out |= getattr(layer, "left_out_scores", {})
+        for step in STEPS:
+            if step.layer:
+                for layer in network.modules():
+                    if isinstance(layer, step.layer) and not _fits_itself(layer):
+                        left_out |= self.fit_layer(layer)
+            elif left_out or not self._inherit(step, describe(network)):  # only a new fit gives left-out answers
+                network.medvid = replace(describe(network), **step.fit(self.session, left_out))
+
+    def fit_layer(self, layer: FittedLayer) -> LeftOut:
+        """Take the step of one layer."""
+        step = next(step for step in STEPS if step.layer and isinstance(layer, step.layer))
+        return {} if self._inherit(step, layer) else step.fit(layer, self.session) or {}
+
+    def choose_thresholds(self, baseline: nn.Module, name: str) -> Mapping[str, Mapping[str, float]]:
+        """Return the thresholds of a baseline."""
+        return choose_thresholds(self.session, baseline, {}, f"alarm thresholds of the {name} baseline")
+
+    def _inherit(self, step: Step, holder: object) -> bool:
+        """Keep a part that the weights have brought, unless they have learnt since or the user asks for a new fit."""
+        session, train = self.session, self.session.config.train
+        has_learnt = session.state.step or session.run.record.get("fits_anew")
+        is_asked = step.setting and getattr(train, step.setting) != getattr(type(train), step.setting)
+        if has_learnt or is_asked or not getattr(holder, step.evidence, False):
+            return False
+        session.note(f"the {step.part} stays as in --weights")
+        return True
+
+
+def _fits_itself(layer: nn.Module) -> bool:
+    method = getattr(type(layer), "after_training", None)
+    return callable(method) and method is not FittedLayer.after_training

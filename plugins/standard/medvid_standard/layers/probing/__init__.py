@@ -1,1 +1,0 @@
-"""Fit a linear probe to the features of few patients."""
