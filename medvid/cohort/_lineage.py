@@ -17,6 +17,7 @@ from medvid_core.io import checkpoint
 from medvid_core.io.files import write_text
 from medvid_core.io.json import read_json
 from medvid_core.models.build import sha256
+from medvid_core.runs._flaws import Flaw
 from medvid_core.runs.stored import StoredRun
 
 _MODEL_FILES = (StoredRun.MODEL, Path(StoredRun.BEST).name, "encoder.safetensors")
@@ -161,7 +162,7 @@ class Lineage:
         notes = [note for memory, _ in self.ancestors for note in memory.key_notes(cases)]
         if not self.is_complete:
             notes.append("the folder of a run that made them was not found, so its patients cannot be recognised")
-        return [f"the initial weights: {note}" for note in dict.fromkeys(notes)]
+        return [Flaw.UNKNOWN_PATIENTS.mark(f"the initial weights: {note}") for note in dict.fromkeys(notes)]
 
 
 def find_earlier_test(composed: ResolvedConfig, cases: Sequence[Case]) -> frozenset[str]:

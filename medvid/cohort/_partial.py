@@ -17,6 +17,7 @@ from medvid_core.data.cases import Case
 from medvid_core.data.loader import read_case_masks
 from medvid_core.data.readers import frame_size
 from medvid_core.errors import ConfigError, DataError, few, quoted
+from medvid_core.runs._flaws import Flaw
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of
@@ -31,7 +32,7 @@ _STEADY_PRESENCE = 0.9
 
 def warn_of_scribbles(cases: Sequence[Case]) -> list[str]:
     """Return a caution if the masks of the cases that are scored are scribbles."""
-    return [StoredRun.SCRIBBLES] if _sample_scribbles(cases) else []
+    return [Flaw.SCRIBBLES.mark(StoredRun.SCRIBBLES)] if _sample_scribbles(cases) else []
 
 
 def warn_of_missing_background(cases: Sequence[Case]) -> list[str]:

@@ -24,6 +24,7 @@ from medvid_core.config.settings import NO_PREPROCESSOR, SplitConfig
 from medvid_core.data.cases import Case, Index
 from medvid_core.data.parts import Splits, find_classes, list_classes
 from medvid_core.errors import DataError, few
+from medvid_core.runs._flaws import Flaw
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
@@ -293,7 +294,8 @@ def describe_missing_classes(
             remedy = "Add patients who have it"
         else:
             remedy = advice.remedy if random_split else f"Put some who have it into the {advice.part} part"
-        found.append(f"no {advice.part} case holds {few(lacked)}{seen}: {advice.meaning}. {remedy}")
+        note = f"no {advice.part} case holds {few(lacked)}{seen}: {advice.meaning}. {remedy}"
+        found.append(Flaw.UNTESTED_CLASSES.mark(note) if advice.part == "test" else note)
     return found
 
 

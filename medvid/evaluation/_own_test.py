@@ -10,6 +10,7 @@ from medvid.evaluation.plan import EvaluationPlan
 from medvid.prediction.loading import Loaded
 from medvid.settings.parsing import read_config_file
 from medvid_core.models.build import MODEL_FILE
+from medvid_core.runs._flaws import Flaw, collect_flaws, read_flaws
 from medvid_core.runs.stored import StoredRun
 from medvid_core.tasks import masks_of
 
@@ -41,7 +42,7 @@ def _is_scored_alike(plan: EvaluationPlan, run: StoredRun) -> bool:
     return (
         (then.get("evaluate.at", "source"), then.get("evaluate.prompt", "none")) == (now.at, now.prompt)
         and (record.get("studies") or {}).get("pool") == plan.info.pooling.get("pool")
-        and (StoredRun.MODEL_LABELLED in run.notes) == (StoredRun.MODEL_LABELLED in plan.notes)
+        and (Flaw.MODEL_LABELLED in read_flaws(record)) == (Flaw.MODEL_LABELLED in collect_flaws(plan.notes))
     )
 
 

@@ -65,6 +65,7 @@ from medvid_core.inference.answers import unread_clips
 from medvid_core.metrics.base import CaseMetric, Metric, ScoredCase
 from medvid_core.models.build import MODEL_FILE, weights_hash
 from medvid_core.plugins import Observers, registry
+from medvid_core.runs._flaws import Flaw, collect_flaws, read_flaws
 from medvid_core.runs.stored import StoredRun
 from medvid_core.runtime.processes import create_waiting_group, gather_results
 from medvid_core.runtime.progress import Progress
@@ -158,7 +159,7 @@ def score_validation(loaded: Loaded, data: str | None, settings: Sequence[str]) 
             loaded.model, plan.studies(videos), scorer, accelerator, lambda c: progress.track(c, "validation")
         )
     lost = (f"left out {name}: {reason}" for name, reason in prepared.skipped.items())
-    for line in (*(note for note in plan.notes if note == StoredRun.MODEL_LABELLED), *problems(rows), *lost):
+    for line in (*collect_flaws(plan.notes).get(Flaw.MODEL_LABELLED, ()), *problems(rows), *lost):
         progress.say(f"note     {line}")
     source = f"{plan.composed.config.dataset.name} (fingerprint {fingerprint(plan.index)[:8]})"
     return [row.scored for row in rows if row.scored], source
@@ -171,7 +172,8 @@ def _score(plan: EvaluationPlan, predictor: Predictor, folder: Path) -> Scored:
     scorer, videos, prepared = _prepare(plan, accelerator, progress)
     cases = plan.studies(videos)
     alarms = plan.info.alarms or StoredRun(loaded.home).training_record.get("alarm_thresholds") or {}
-    notes = [*plan.notes, *(f"left out {name}: {reason}" for name, reason in prepared.skipped.items())]
+    notes = list(plan.notes)
+    notes += [Flaw.SKIPPED_CASES.mark(f"left out {name}: {reason}") for name, reason in prepared.skipped.items()]
     notes += describe_alarms(plan.info)
     if remark := own_alarms(scorer.metrics, scorer.others, alarms, plan.part):
         notes.append(remark)
@@ -221,6 +223,7 @@ def _score(plan: EvaluationPlan, predictor: Predictor, folder: Path) -> Scored:
         **baselines,
         "alarm_thresholds": alarms,
         "notes": notes,
+        "flaws": collect_flaws(notes),
         "unlike_training": sorted(unlike),
         "finished": now(),
         **describe_environment(registry(), accelerator.device, accelerator.num_processes),
@@ -355,7 +358,7 @@ def _write(scored: Scored) -> None:
     width = max(28, *map(len, summary))
     for name, value in summary.items():
         scored.progress.say(f"{name:<{width}} {value:.4f}", "script", stdout=True)
-    if StoredRun.MODEL_LABELLED in scored.record["notes"]:
+    if Flaw.MODEL_LABELLED in read_flaws(scored.record):
         scored.progress.say(f"caution  {StoredRun.MODEL_LABELLED}", stdout=True)  # where the scores go
     Observers(registry()).notify("medvid_scored", scored=scored)
     forget(scored.folder)  # last: until then, the same command goes on

@@ -19,6 +19,7 @@ from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.data.cases import Case, Index
 from medvid_core.errors import ConfigError, DataError, did_you_mean, few
 from medvid_core.models.build import describe
+from medvid_core.runs._flaws import Flaw
 from medvid_core.runs.stored import StoredRun
 from medvid_core.tasks import masks_of
 
@@ -157,10 +158,11 @@ def select_cases(
         )
     glimpsed = known.unlabelled.find_patients(cases, known.root).difference(seen, related)
     if unlabelled := [case.case_id for case in found if case.case_id in glimpsed]:
-        notes.append(
+        note = (
             f"the model has seen the patients of {len(unlabelled)} case(s) in training, but without labels: "
             f"{few(unlabelled)}. The result holds for these videos, and may be too optimistic for new patients"
         )
+        notes.append(Flaw.SEEN_UNLABELLED.mark(note))
     return Selection(part, found, known.parts, [*seen, *related], notes, known.own)
 
 
@@ -168,7 +170,7 @@ def _to_score(cases: list[Case], drawn_only: bool, notes: list[str]) -> list[Cas
     """Return the cases with the masks that are scored, and add notes on those that are model-labelled."""
     notes += mask_notes(cases, drawn_only, how="")
     if not drawn_only:
-        notes += [StoredRun.MODEL_LABELLED] * any(case.model_labelled for case in cases)
+        notes += [Flaw.MODEL_LABELLED.mark(StoredRun.MODEL_LABELLED)] * any(case.model_labelled for case in cases)
         return cases
     if undrawn := [case.case_id for case in cases if case.only_model_labelled]:
         notes.append(f"{len(undrawn)} case(s) without a drawn mask are left out: {few(undrawn)}")
@@ -197,8 +199,9 @@ def _known(composed: ResolvedConfig, loaded: Loaded, cases: Sequence[Case]) -> _
         if changed := sorted({name for memory in memories for name in memory.changed(cases)}):
             notes.append(f"{len(changed)} recording(s) have changed since, and are known by name: {few(changed)}")
     elif not memories:
-        notes.append("there is no record of the recordings the model was trained on: these may be among them")
-    notes += dict.fromkeys(note for memory in memories for note in memory.key_notes(cases))
+        note = "there is no record of the recordings the model was trained on: these may be among them"
+        notes.append(Flaw.UNKNOWN_PATIENTS.mark(note))
+    notes += dict.fromkeys(Flaw.UNKNOWN_PATIENTS.mark(note) for memory in memories for note in memory.key_notes(cases))
     further = without_masks - own  # these may be of another data set, so they do not identify the run's data
     known = bool(names) if at_home else 2 * sum(name not in further for name in names.values()) > len(cases)
     lineage = Lineage.inherited_by(runs)

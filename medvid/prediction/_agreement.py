@@ -15,6 +15,7 @@ from torch import nn
 from medvid.settings.parsing import read_config_file
 from medvid_core.errors import MedvidError
 from medvid_core.models.build import describe, weights_hash
+from medvid_core.runs._flaws import Flaw, read_flaws
 from medvid_core.runs.stored import StoredRun
 
 Agreement = Mapping[str, Mapping[str, float]]
@@ -29,18 +30,8 @@ FEWEST_PATIENTS = 5
 TOLERATED_BIAS = 4.0
 """In points of an ejection fraction, and in percent of a volume or an area."""
 
-_DISQUALIFYING_NOTES = (
-    StoredRun.STRADDLING,
-    StoredRun.LEARNT_BEFORE,
-    StoredRun.MODEL_LABELLED,
-    StoredRun.SCRIBBLES,
-    "no record of the recordings the model was trained on",
-    "so its patients cannot be recognised",
-    "other recordings of its patients may go unnoticed",
-    "in training, but without labels",
-    "without labels, which may flatter them",
-)
-"""Parts of the notes by which every release records that patients may not be new, or that masks are not fully drawn."""
+_TOLERATED_FLAWS = (Flaw.UNTESTED_CLASSES, Flaw.SKIPPED_CASES)
+"""These only make a check smaller. With any other flaw, patients may not be new, or masks are not fully drawn."""
 
 _OF_VENTRICLE = {
     "ejection_fraction_percent": ("ejection-fraction", "ejection fraction"),
@@ -153,5 +144,5 @@ def _is_fair_test(folder: StoredRun) -> bool:
         settings = {f"evaluate.{key}": value for key, value in record["evaluate"].items()}
         is_held_out = "learnt_by_the_run" in record["dataset"]
     is_unaided = settings.get("evaluate.prompt", "none") == "none" and not settings.get("evaluate.map")
-    is_disqualified = any(words in note for note in folder.notes for words in _DISQUALIFYING_NOTES)
+    is_disqualified = any(flaw not in _TOLERATED_FLAWS for flaw in read_flaws(record))
     return is_held_out and is_unaided and not is_disqualified and not StoredRun.is_synthetic(record["dataset"])

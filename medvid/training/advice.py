@@ -29,6 +29,7 @@ from medvid_core.data.sampling import RankBatches, steps_per_epoch
 from medvid_core.data.training_clips import restrict_mirroring
 from medvid_core.errors import few
 from medvid_core.losses.base import ChecksTraining
+from medvid_core.runs._flaws import Flaw
 from medvid_core.runs.stored import StoredRun
 from medvid_core.training.session import Session
 
@@ -82,11 +83,13 @@ def _describe_learnt(session: Session, lineage: Lineage) -> list[str]:
     who = "--weights or the model that made the masks" if Lineage.of_masks(root).ancestors else "--weights"
     unlabelled = lineage.without_labels.find_patients(cases, root) - learnt
     if seen := [case.case_id for case in tested if case.case_id in unlabelled]:
-        notes.append(f"{who} has seen {len(seen)} test case(s) without labels, which may flatter them: {few(seen)}")
+        note = f"{who} has seen {len(seen)} test case(s) without labels, which may flatter them: {few(seen)}"
+        notes.append(Flaw.SEEN_UNLABELLED.mark(note))
     held, patients = (len({case.group_id for case in each}) for each in (tested, cases))
     if seen := [case.case_id for case in tested if case.case_id in learnt]:
         remedy = "Nobody else can be tested: add new patients" if is_random else "Test on other patients"
-        notes += [StoredRun.LEARNT_BEFORE, f"{who} has learnt from {len(seen)} test case(s): {few(seen)}. {remedy}"]
+        notes.append(Flaw.LEARNT_BEFORE.mark(StoredRun.LEARNT_BEFORE))
+        notes.append(f"{who} has learnt from {len(seen)} test case(s): {few(seen)}. {remedy}")
     elif is_random and not find_earlier_test(session.composed, cases).isdisjoint(case.case_id for case in tested):
         session.progress.say("split    the test patients are those of --weights; another split.seed draws them anew")
         if 2 * held < split.test * patients:
@@ -214,11 +217,11 @@ def on_data(session: Session) -> list[str]:
     notes += warn_of_scribbles(splits[session.reported_split])
     notes += warn_of_missing_background(splits["train"]) if learns else []
     if not session.data.drawn_only and any(case.model_labelled for part in splits.values() for case in part):
-        notes.append(StoredRun.MODEL_LABELLED)
+        notes.append(Flaw.MODEL_LABELLED.mark(StoredRun.MODEL_LABELLED))
     notes += on_weights(session.info, composed.original)
     notes += warn_of_pooling_choice(composed.config.study, session.data.index.cases, session.info.outputs)
     if straddles(splits):
-        notes.append(StoredRun.STRADDLING)
+        notes.append(Flaw.STRADDLING.mark(StoredRun.STRADDLING))
     file, skipped = composed.config.split.file, session.data.index.skipped
     unused = Folds.read(Path(file)).unused.difference(skipped) if file else frozenset()
     if apart := [case.case_id for case in session.data.index.cases if case.case_id in unused]:
@@ -229,7 +232,7 @@ def on_data(session: Session) -> list[str]:
     notes += patient_notes(session.data.index.cases, hasattr(composed.config.dataset.config, "group_column"))
     if composed.origins["train.unlabelled"].startswith("plan"):  # it has said why it leaves these videos out
         skipped = {case: reason for case, reason in skipped.items() if not isinstance(reason, UnlabelledRemark)}
-    notes += [f"left out {case}: {reason}" for case, reason in list(skipped.items())[:5]]
+    notes += [Flaw.SKIPPED_CASES.mark(f"left out {case}: {reason}") for case, reason in list(skipped.items())[:5]]
     if len(skipped) > 5:
-        notes.append(f"… and {len(skipped) - 5} more cases left out, see {StoredRun.RECORD}")
+        notes.append(Flaw.SKIPPED_CASES.mark(f"… and {len(skipped) - 5} more cases left out, see {StoredRun.RECORD}"))
     return notes

@@ -42,7 +42,7 @@ class StoredRun:
     MODEL, BEST, LAST = "model.safetensors", "checkpoints/best.safetensors", "checkpoints/last.safetensors"
     _KINDS = (("run", RECORD, "report.html"), ("evaluation", SUMMARY, "evaluation.html"), ("cv", CV, "cv.html"))
 
-    # The `notes` that comparisons and cross-validations look for and repeat; of the last, only the beginning.
+    # The wording of some `notes`; of the last, only the beginning. To learn whether one applies, use `read_flaws`.
     STRADDLING = (
         "clips of one patient are on both sides of the split (split.group=none): the result says nothing about other "
         "patients"

@@ -388,6 +388,7 @@ def test_evaluate_tells_patients_seen_without_labels_from_labelled_ones(medvid, 
     summary = json.loads((tmp_path / "out" / "summary.json").read_text("utf-8"))
     assert summary["dataset"]["learnt_by_the_run"] == taught.run.splits["train"][:1]
     assert any("2 case(s) in training, but without labels: u0a, u1a" in note for note in summary["notes"])
+    assert "seen_unlabelled" in summary["flaws"]
 
 
 @pytest.mark.slow

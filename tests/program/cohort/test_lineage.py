@@ -13,6 +13,7 @@ from medvid.cohort._lineage import Lineage
 from medvid.cohort.splits import split_cases
 from medvid_core import Case, StoredRun
 from medvid_core.config import SplitConfig
+from medvid_core.runs._flaws import collect_flaws
 
 QUICK = ["preset=tiny", "train.max_steps=1", "train.workers=0", "evaluate.overlays=0"]
 
@@ -109,7 +110,8 @@ def test_a_run_without_a_copy_is_traced_to_its_parent_or_says_that_it_cannot_be(
     old.record["begun_from"]["sha256"] = "of a file that has been replaced"
     (old / old.RECORD).write_text(json.dumps(old.record))
     for file in (old.model_file, shutil.copy(old.model_file, tmp_path / "alone.safetensors")):
-        assert "cannot be recognised" in Lineage.of_weights(file).describe_gaps([])[0]
+        (note,) = collect_flaws(Lineage.of_weights(file).describe_gaps([]))["unknown_patients"]
+        assert "cannot be recognised" in note
 
 
 @pytest.mark.slow

@@ -12,6 +12,7 @@ from medvid_core.config.settings import SplitConfig
 from medvid_core.data.cases import Case
 from medvid_core.data.parts import find_classes
 from medvid_core.errors import DataError
+from medvid_core.runs._flaws import collect_flaws
 from medvid_core.specs import OutputSpec
 
 
@@ -267,6 +268,7 @@ def test_a_model_of_anomalies_may_learn_from_normal_videos_alone():
     said = told(cases, split_cases(cases, SplitConfig()), (STALL,), drawn=False)
     assert [line.partition(":")[0] for line in said] == ["no test case holds stall", "no validation case holds stall"]
     assert "stall: normal: the result" in said[0]
+    assert collect_flaws(said) == {"untested_classes": said[:1]}
 
 
 def test_one_label_too_many_in_a_small_cohort_is_told():

@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 
 from medvid import Predictor, StoredRun, evaluate, load_model, predict, save_model
-from medvid.cohort.memory import Memory
 from medvid.prediction._agreement import measure_agreement, recall_agreement, warn_of_measurements
 from medvid_core.io import checkpoint
 from medvid_core.io.tables import read_rows, write_rows
@@ -77,9 +76,10 @@ def test_each_measurement_has_its_own_check(tmp_path):
     [
         ({"dataset": {"learnt_by_the_run": ["p0-0", "p1-0"]}}, 18),
         ({"dataset": {"synthetic": True}}, 0),
-        ({"notes": [StoredRun.MODEL_LABELLED]}, 0),
+        ({"flaws": {"model_labelled": ["in any words"]}}, 0),
+        ({"flaws": {"skipped_cases": ["in any words"]}}, 20),
         ({"notes": ["the model has seen the patients of 3 case(s) in training, but without labels: p0-0"]}, 0),
-        ({"notes": Memory("", {}, "").key_notes([])}, 0),
+        ({"flaws": {"unknown_patients": ["in any words"]}}, 0),
         ({"evaluate": {"prompt": "box"}}, 0),
         ({"evaluate": {"map": ["lv+myo:lv"]}}, 0),
         ({"evaluate": "damaged"}, 0),

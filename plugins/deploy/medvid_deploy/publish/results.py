@@ -10,7 +10,7 @@ from typing import Any
 from medvid.settings import read_config_file
 from medvid_core.errors import DataError, counted, quoted
 from medvid_core.models import ModelInfo
-from medvid_core.runs import StoredRun
+from medvid_core.runs import Flaw, StoredRun, read_flaws
 from medvid_core.tasks import masks_of
 
 FEWEST = 5
@@ -54,11 +54,10 @@ def of_run(run: Path, record: Mapping[str, Any], info: ModelInfo) -> list[Result
     part, settings = record["split"], read_config_file(run / StoredRun.CONFIG)
     how = {key.partition(".")[2]: value for key, value in settings.items() if key.startswith("evaluate.")}
     fits = {fit.output: [list(fit.slope), list(fit.intercept)] for fit in info.calibration}
-    notes = record.get("notes") or ()
     caveats = {
         "These cases also chose the best weights, so the result is optimistic.": part == "val",
         "The model was trained on these cases, so the result says nothing about others.": part == "train",
-        "The initial weights had learnt from some of these patients.": StoredRun.LEARNT_BEFORE in notes,
+        "The initial weights had learnt from some of these patients.": Flaw.LEARNT_BEFORE in read_flaws(record),
         "Measured before the probabilities were calibrated.": fits != record.get("calibration", {}),
         "Some cases of the run could not be read.": bool(record.get("damaged")),
         **_unusual(how, settings.get("clip.overlap", 0), info),
@@ -123,7 +122,7 @@ def _result(folder: Path, record: Mapping[str, Any], part: str, asked: int, cave
     """Return a record's scores; of the cases that were ``asked`` for, only those count that were scored."""
     patients = [row["group_id"] for row in StoredRun(folder).table() if int(row["scored_frames"])]
     lost = asked - len(patients)
-    by_model = StoredRun.MODEL_LABELLED in (record.get("notes") or ())
+    by_model = Flaw.MODEL_LABELLED in read_flaws(record)
     caveats = {
         f"{StoredRun.MODEL_LABELLED.capitalize()}.": by_model,
         f"{lost} more could not be scored.": lost > 0,

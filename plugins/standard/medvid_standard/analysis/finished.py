@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import itertools
+from collections import ChainMap
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,7 +20,7 @@ from medvid_core.errors import CheckpointError, DataError, counted
 from medvid_core.io import checkpoint
 from medvid_core.metrics import ScoredCase
 from medvid_core.models import ModelInfo
-from medvid_core.runs import StoredRun
+from medvid_core.runs import Flaw, StoredRun, read_flaws
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import Cells, number, read_last, task_of, without_masks
 
@@ -275,9 +276,15 @@ def _compared(one: FinishedRun, other: FinishedRun) -> list[tuple[str, Any, Any]
             ("what they count (study.pool)", lambda run: "studies" if run.info.pooling else "videos"),
             ("evaluate.at", lambda run: run.settings.get("evaluate.at")),
             ("train.partial_classes", lambda run: sorted(run.settings.get("train.partial_classes") or ())),
-            ("evaluate.model_labelled", lambda run: StoredRun.MODEL_LABELLED in (run.record.get("notes") or ())),
+            ("evaluate.model_labelled", lambda run: Flaw.MODEL_LABELLED in read_flaws(run.record)),
         )
     ]
+
+
+def describe_flaws(runs: Sequence[FinishedRun], flaws: Sequence[Flaw]) -> list[str]:
+    """Return sentences on those of the flaws that any run has, in the words of the first such run."""
+    recorded = ChainMap(*(read_flaws(run.record) for run in runs))
+    return [f"{note[0].upper()}{note[1:]}." for flaw in flaws for note in recorded.get(flaw, ())]
 
 
 def names_of(outputs: Sequence[OutputSpec]) -> str:

@@ -16,7 +16,7 @@ from rich.text import Text
 from medvid_core.errors import counted, printable, quoted
 from medvid_core.evaluation import Scored
 from medvid_core.models import POSITION_CAUTION
-from medvid_core.runs import StoredRun
+from medvid_core.runs import Flaw, StoredRun, read_flaws
 from medvid_core.runtime import Progress
 from medvid_standard.analysis.breakdown import Breakdown
 from medvid_standard.render.text import UNDEFINED, joined, number
@@ -92,7 +92,7 @@ def _say_result(progress: Progress, run: RunData) -> None:
         remarks.append("caution  the model does not beat this baseline")
     if 0 < patients < SMALL:
         remarks.append(f"caution  a result on only {counted(patients, 'patient')} is a rough estimate at best")
-    if StoredRun.SCRIBBLES in (run.record.get("notes") or ()):
+    if Flaw.SCRIBBLES in read_flaws(run.record):
         remarks.append(f"caution  {StoredRun.SCRIBBLES}")
     if caveat := run.record.get("caveat"):
         remarks.append(f"note     {caveat}")

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from medvid_core.errors import counted
-from medvid_core.runs import StoredRun
+from medvid_core.runs import Flaw, read_flaws
 from medvid_standard.analysis.withheld import reasons_of
 from medvid_standard.render.text import (
     UNDEFINED,
@@ -180,8 +180,9 @@ def _spread(run: RunData) -> str:
 
 def _warn_of_masks(run: RunData) -> list[str]:
     """Warn if the masks that were scored are model-labelled, or are scribbles."""
-    cautions, notes = (StoredRun.MODEL_LABELLED, StoredRun.SCRIBBLES), run.record.get("notes") or ()
-    return [f"{tag('strong', 'Caution:')} {caution}." for caution in cautions if caution in notes]
+    flaws = read_flaws(run.record)
+    cautions = [*flaws.get(Flaw.MODEL_LABELLED, ()), *flaws.get(Flaw.SCRIBBLES, ())]
+    return [f"{tag('strong', 'Caution:')} {esc(caution)}." for caution in cautions]
 
 
 def _caveat(run: RunData) -> str:

@@ -14,7 +14,7 @@ import torch
 
 from medvid.evaluation import own_alarms
 from medvid_core.errors import ConfigError, DataError
-from medvid_core.runs import StoredRun
+from medvid_core.runs import Flaw, StoredRun
 from medvid_standard.analysis.contrast import (
     Difference,
     Metrics,
@@ -31,6 +31,7 @@ from medvid_standard.analysis.contrast import (
 from medvid_standard.analysis.finished import (
     FinishedRun,
     check_comparable,
+    describe_flaws,
     grouped,
     read_finished,
     read_scored,
@@ -158,14 +159,8 @@ def _notes(runs: Sequence[FinishedRun], metrics: Metrics) -> list[str]:
     part = runs[0].record.get("split")
     if part != "test":
         notes.append(f"There were no test cases: these are the {part} cases, and the results are too optimistic.")
-    for leak in (StoredRun.STRADDLING, StoredRun.LEARNT_BEFORE, StoredRun.MODEL_LABELLED, StoredRun.SCRIBBLES):
-        if any(leak in (run.record.get("notes") or ()) for run in runs):
-            notes.append(f"{leak[0].upper()}{leak[1:]}.")
-    notes += [
-        f"{note[0].upper()}{note[1:]}."
-        for note in runs[0].record.get("notes") or ()
-        if note.startswith(StoredRun.UNTESTED)
-    ]
+    notes += describe_flaws(runs, (Flaw.STRADDLING, Flaw.LEARNT_BEFORE, Flaw.MODEL_LABELLED, Flaw.SCRIBBLES))
+    notes += describe_flaws(runs[:1], (Flaw.UNTESTED_CLASSES,))
     for run in runs:
         alarms = run.record.get("alarm_thresholds") or {}
         if remark := own_alarms(metrics, run.info.outputs, alarms, str(part)):

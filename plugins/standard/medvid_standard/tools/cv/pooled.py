@@ -23,11 +23,11 @@ from medvid_core.arrays import Integers
 from medvid_core.inference import merge_into_studies
 from medvid_core.metrics import CaseMetric, Metric, ScoredCase, confusion, mean
 from medvid_core.models import POSITION_CAUTION
-from medvid_core.runs import StoredRun
+from medvid_core.runs import Flaw, StoredRun, read_flaws
 from medvid_core.specs import RANDOM, OutputSpec
 from medvid_core.tasks import task_of, without_masks
 from medvid_standard.analysis.contrast import RunsCase, Value, cases_of, common_metrics, is_whole, ordered, values_of
-from medvid_standard.analysis.finished import FinishedRun, read_pixels
+from medvid_standard.analysis.finished import FinishedRun, describe_flaws, read_pixels
 from medvid_standard.analysis.measurements import Measurement, measurements_of
 from medvid_standard.analysis.shortcuts.baselines import Rival, rivals
 from medvid_standard.analysis.shortcuts.find import Shortcut, find_shortcuts
@@ -389,7 +389,7 @@ def _notes(
 ) -> list[str]:
     """Return notes for the reader."""
     notes, folds = [], divided.folds
-    if any(POSITION_CAUTION in (run.record.get("warnings") or ()) for run in runs):
+    if any(run.info.depends_on_position for run in runs):
         notes.append(POSITION_CAUTION)
     if len(runs) < len(folds.test):
         notes.append(f"{len(runs)} of {len(folds.test)} folds were trained: the cases of the others have no result.")
@@ -401,10 +401,9 @@ def _notes(
             "patients: all folds train on them, none tests them."
         )
     notes += _skipped(runs, divided.lost)
-    for leak in (StoredRun.STRADDLING, StoredRun.LEARNT_BEFORE, StoredRun.MODEL_LABELLED):
-        if any(leak in (run.record.get("notes") or ()) for run in runs):
-            notes.append(f"{leak[0].upper()}{leak[1:]}.")
-    notes += _of_all(runs)
+    leaks = (Flaw.STRADDLING, Flaw.LEARNT_BEFORE, Flaw.MODEL_LABELLED)
+    notes += describe_flaws(runs, leaks)
+    notes += _list_common_notes(runs, described=(*leaks, Flaw.SKIPPED_CASES))
     if studies := sum((run.record.get("studies") or {}).get("studies", 0) for run in runs):
         notes.append(f"{len(pooled.cases)} of {studies} studies were answered and scored.")
     if not several:
@@ -440,12 +439,8 @@ def _skipped(runs: Sequence[FinishedRun], lost: Mapping[str, frozenset[str]]) ->
     return [f"{len(reasons)} case(s) are left out{classes}: they cannot be used, e.g. {name!r}: {reason.rstrip('.')}."]
 
 
-def _of_all(runs: Sequence[FinishedRun]) -> list[str]:
-    """Return what every run noted at its start, except what is already said here in other words."""
+def _list_common_notes(runs: Sequence[FinishedRun], described: Sequence[Flaw]) -> list[str]:
+    """Return what every run noted at its start, except the notes on flaws that are already ``described``."""
     first, *others = [[str(note) for note in run.record.get("notes") or ()] for run in runs]
-    told = ("left out ", "… and ", StoredRun.STRADDLING, StoredRun.LEARNT_BEFORE, StoredRun.MODEL_LABELLED)
-    return [
-        f"All folds: {note.rstrip('.')}."
-        for note in first
-        if all(note in o for o in others) and not note.startswith(told)
-    ]
+    told = {note for flaw in described for note in read_flaws(runs[0].record).get(flaw, ())}
+    return [f"All folds: {note.rstrip('.')}." for note in first if all(note in o for o in others) and note not in told]

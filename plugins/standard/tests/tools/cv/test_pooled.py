@@ -209,7 +209,8 @@ def test_what_was_left_out_and_noted_is_told(tmp_path):
         directory = finish(tmp_path / f"fold{fold}", fold, cases(fold))
         record = json.loads((directory / "run.json").read_text("utf-8"))
         record["dataset"]["skipped"] = {"lost": "no person is seen.", f"lost{fold}": "truncated"}
-        record["notes"] = ["patient names 4 for 9 cases", f"only of fold {fold}", "left out lost: no person is seen"]
+        record["notes"] = ["patient names 4 for 9 cases", f"only of fold {fold}", "lost shows nobody"]
+        record["flaws"] = {"skipped_cases": ["lost shows nobody"]}
         (directory / "run.json").write_text(json.dumps(record))
         runs.append(read_finished(directory))
     folds = Folds(test=tuple(tuple(run.tested) for run in runs), val=(("v",), ("v",)))
@@ -220,7 +221,7 @@ def test_what_was_left_out_and_noted_is_told(tmp_path):
     assert "3 case(s) are left out (2 × gait: healthy): they cannot be used, e.g. 'lost': no person is seen." in notes
     assert "All folds: patient names 4 for 9 cases." in notes
     assert "Fold 0: no test case holds gait: ill; its own values say nothing about that." in notes
-    assert not any("only of fold" in note for note in notes)
+    assert not any("only of fold" in note or "shows nobody" in note for note in notes)
 
 
 def test_an_epoch_that_nothing_chose_is_not_said_to_be_chosen(tmp_path):

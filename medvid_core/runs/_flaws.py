@@ -1,0 +1,63 @@
+"""Why the scores of a run or an evaluation may flatter. Decisions read these codes, never the wording of a note."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from enum import StrEnum
+from typing import Any
+
+
+class Flaw(StrEnum):
+    """A weakness of a test. Records store the values, which must therefore never change."""
+
+    STRADDLING = "straddling"
+    LEARNT_BEFORE = "learnt_before"
+    SEEN_UNLABELLED = "seen_unlabelled"
+    UNKNOWN_PATIENTS = "unknown_patients"
+    MODEL_LABELLED = "model_labelled"
+    SCRIBBLES = "scribbles"
+    UNTESTED_CLASSES = "untested_classes"
+    SKIPPED_CASES = "skipped_cases"
+
+    def mark(self, text: str) -> str:
+        """Return the text as a note that brings this flaw into the record to which it is added."""
+        note = _MarkedNote(text)
+        note.flaw = self
+        return note
+
+
+class _MarkedNote(str):
+    flaw: Flaw
+
+
+_RELEASED_WORDING = {
+    Flaw.STRADDLING: "^clips of one patient are on both sides of the split",
+    Flaw.LEARNT_BEFORE: "^the run that made --weights was trained",
+    Flaw.SEEN_UNLABELLED: "in training, but without labels|without labels, which may flatter them",
+    Flaw.UNKNOWN_PATIENTS: "no record of the recordings the model|its patients (cannot be recognised|may go unnoticed)",
+    Flaw.MODEL_LABELLED: "^the scores rest on model-labelled masks",
+    Flaw.SCRIBBLES: "^most pixels of the masks are unlabelled",
+    Flaw.UNTESTED_CLASSES: "^no test case holds ",
+    Flaw.SKIPPED_CASES: "^(left out|… and) ",
+}
+"""Patterns for the notes of releases 0.1 to 0.6, which recorded no flaws. They stay as they are if a note changes."""
+
+
+def read_flaws(record: Mapping[str, Any]) -> dict[str, list[str]]:
+    """Return each `Flaw` in the record of a run or an evaluation, of any release, with the notes that describe it."""
+    if "flaws" in record:
+        return dict(record["flaws"])
+    notes = record.get("notes") or ()
+    return collect_flaws(
+        flaw.mark(note) for note in notes for flaw, pattern in _RELEASED_WORDING.items() if re.search(pattern, note)
+    )
+
+
+def collect_flaws(notes: Iterable[str], known: Mapping[str, list[str]] | None = None) -> dict[str, list[str]]:
+    """Return the entry ``flaws`` of a record: those already ``known``, and those with which the notes are marked."""
+    flaws = {code: list(texts) for code, texts in (known or {}).items()}
+    for note in notes:
+        if isinstance(note, _MarkedNote):
+            flaws.setdefault(note.flaw.value, []).append(str(note))
+    return {code: list(dict.fromkeys(texts)) for code, texts in flaws.items()}
