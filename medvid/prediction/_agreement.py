@@ -51,7 +51,7 @@ def warn_of_measurements(agreement: Agreement, names: Iterable[str]) -> list[str
         title = _OF_VENTRICLE[name][1] if name in _OF_VENTRICLE else name.replace("/", " of ", 1)
         check = agreement.get(name, {})
         patients, bias = check.get("patients", 0), check.get("bias", 0)
-        if patients < ENOUGH_PATIENTS:
+        if _count_checked_patients(check) < ENOUGH_PATIENTS:
             unchecked.append(title)
         if _is_biased(check):
             amount = f"{abs(bias):.0f} {'points' if _is_in_points(name) else '%'} too {'high' if bias > 0 else 'low'}"
@@ -82,8 +82,11 @@ def recall_agreement(model: nn.Module, runs: Sequence[StoredRun], home: Path) ->
     checks += [check for _, check in sorted(evaluations, key=lambda each: each[0])]
     chosen: dict[str, Mapping[str, float]] = {}
     for name, own in (entry for check in checks for entry in check.items()):
-        if _is_biased(own) or own.get("patients", 0) >= min(ENOUGH_PATIENTS, chosen.get(name, {}).get("patients", 0)):
+        most_patients = _count_checked_patients(chosen.get(name, {}))
+        if own.get("patients", 0) >= min(ENOUGH_PATIENTS, most_patients):
             chosen[name] = own
+        elif _is_biased(own):
+            chosen[name] = {**own, "most_patients": most_patients}
     return chosen
 
 
@@ -102,6 +105,11 @@ def measure_agreement(folders: Sequence[StoredRun]) -> Agreement:
             bias, margin = errors.mean(), stdtrit(count - 1, 0.975) * errors.std(ddof=1) / math.sqrt(count)
             agreement[name] = {"patients": count, "bias": round(float(bias), 1), "margin": round(float(margin), 1)}
     return agreement
+
+
+def _count_checked_patients(check: Mapping[str, float]) -> float:
+    """Return the size of a check, or that of the larger one which it has replaced because it found a bias."""
+    return check.get("most_patients", check.get("patients", 0))
 
 
 def _is_biased(check: Mapping[str, float]) -> bool:

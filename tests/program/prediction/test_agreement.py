@@ -102,6 +102,15 @@ def test_a_later_check_counts_if_it_is_large_or_finds_a_bias(tiny_run, tmp_path,
     assert recall_agreement(model, [], tmp_path)[EF]["bias"] == wanted
 
 
+def test_small_checks_undo_neither_a_large_one_nor_a_bias(tiny_run, tmp_path):
+    model = load_model(tiny_run)
+    for day, errors in enumerate(([0] * 30, [-12] * 5, [-9] * 6, [0] * 7), 1):
+        write_evaluation(tmp_path / str(day), errors, weights_hash=weights_hash(model), finished=f"2027-01-0{day}")
+    assert warn_of_measurements(recall_agreement(model, [], tmp_path), [EF]) == [
+        "On 6 other patients, the ejection fraction was 9 points too low on average."
+    ]
+
+
 @pytest.mark.slow
 def test_a_model_knows_the_checks_of_its_run_and_of_its_evaluations(medvid, vtus, tmp_path, capsys):
     def count_patients(model):
