@@ -5,6 +5,7 @@ from ._defaults import default_settings as default_settings
 from ._words import as_word as as_word
 from ._yaml import parse_yaml_nodes as parse_yaml_nodes
 from .composition import DEFAULT_DATASET as DEFAULT_DATASET
+from .composition import accepts_settings as accepts_settings
 from .composition import choose_model as choose_model
 from .composition import compose as compose
 from .composition import compose_data as compose_data

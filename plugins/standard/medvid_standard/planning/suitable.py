@@ -6,7 +6,8 @@ import dataclasses
 import math
 from collections.abc import Sequence
 
-from medvid_core.config import build_section, derive_settings
+from medvid.settings import accepts_settings
+from medvid_core.config import derive_settings
 from medvid_core.errors import ConfigError
 from medvid_core.plan import PlanRequest
 from medvid_core.specs import Candidate, Settings, resolve
@@ -142,12 +143,7 @@ def _keep_closest(request: PlanRequest, candidates: Sequence[Candidate]) -> list
 
     def can_be_built(candidate: Candidate) -> bool:
         own = {**candidate.settings, **candidate.if_still, **find_foreign_settings(request, candidate), **wanted}
-        keys = [key for key in own if key.startswith("model.") and key != "model.name"]
-        try:
-            build_section(model.config, "model", {key.removeprefix("model."): own[key] for key in keys})
-        except ConfigError:
-            return False
-        return True
+        return accepts_settings(model, own)
 
     def measure_distance(candidate: Candidate) -> tuple[int, bool, bool]:
         own = {**defaults, **candidate.settings}
