@@ -23,4 +23,5 @@ from .colours import to_hex as to_hex
 from .loading import combine_initial_weights as combine_initial_weights
 from .predictor import Predictor as Predictor
 from .writing import predict as predict
+from .writing import read_mask as read_mask
 from .writing import save_mask as save_mask

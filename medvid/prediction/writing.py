@@ -191,8 +191,10 @@ class _Job:
                 blocks = TrackedBlocks(self.predictor.masks(case, self.windows, self.prompts.get(case.case_id)))
                 names = _frame_names(case)
                 files, pixels = write_masks(blocks, folder / "masks", len(masks.classes), names, masks.classes)
-            read_mask = (lambda frame: _read_mask(files[frame])) if files else None
-            found = self.predictor.conclude(case, self.windows, pixels, unlike, blocks=blocks, read_mask=read_mask)
+            read_frame_mask = (lambda frame: read_mask(files[frame])) if files else None
+            found = self.predictor.conclude(
+                case, self.windows, pixels, unlike, blocks=blocks, read_mask=read_frame_mask
+            )
         if found.adaptation and found.adaptation.steps:
             write_json(folder / MADE, {"adaptation": found.adaptation.to_dict()})
         if segments := [row for timeline in found.timelines for row in timeline.list_rows()]:
@@ -246,8 +248,9 @@ class _Job:
             self.failed.append(error)
 
 
-def _read_mask(file: Path) -> Array:
-    with Image.open(file) as image:
+def read_mask(path: Path) -> Array:
+    """Return the class of each pixel, uint8 [H,W], from a file that `save_mask` wrote."""
+    with Image.open(path) as image:
         return np.asarray(image)
 
 

@@ -8,9 +8,8 @@ from dataclasses import dataclass, field
 import numpy as np
 from PIL import Image
 
-from medvid.prediction import foreground
+from medvid.prediction import foreground, read_mask
 from medvid_clinic.results.cines import Cine
-from medvid_clinic.results.segmentation import read_mask
 from medvid_core.arrays import Floats
 from medvid_core.inference import Decision, Predicted
 from medvid_core.specs import OutputSpec

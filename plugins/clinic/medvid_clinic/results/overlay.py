@@ -12,10 +12,9 @@ from pydicom.dataset import Dataset
 from pydicom.encaps import encapsulate
 from pydicom.tag import Tag
 
-from medvid.prediction import foreground, palette
+from medvid.prediction import foreground, palette, read_mask
 from medvid_clinic.results.cines import Cine, is_dicom
 from medvid_clinic.results.objects import Maker, begin, derived, item, source_image
-from medvid_clinic.results.segmentation import read_mask
 from medvid_core.data import Case, image_size, read_images
 from medvid_core.inference import Predicted
 from medvid_core.tasks import masks_of, without_masks

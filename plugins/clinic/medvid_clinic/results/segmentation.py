@@ -11,7 +11,6 @@ from pathlib import Path
 
 import highdicom as hd
 import numpy as np
-from PIL import Image
 from pydicom import uid
 from pydicom.dataset import Dataset
 from pydicom.encaps import encapsulate
@@ -21,7 +20,7 @@ from pydicom.sr.codedict import codes
 from pydicom.tag import Tag
 from pydicom.valuerep import format_number_as_ds
 
-from medvid.prediction import foreground, palette
+from medvid.prediction import foreground, palette, read_mask
 from medvid_clinic.results.cines import Cine
 from medvid_clinic.results.objects import Maker, begin, code_of, derived, item, label, source_image
 from medvid_core.arrays import Array
@@ -31,12 +30,6 @@ from medvid_standard.vocabulary import term
 
 _LABEL_MAP = "1.2.840.10008.5.1.4.1.1.66.7"
 _MOST_BITS = 8 * (2**32 - 2)
-
-
-def read_mask(path: Path) -> Array:
-    """Return the class of each pixel, uint8 [H,W]."""
-    with Image.open(path) as image:
-        return np.asarray(image)
 
 
 def segmentation(cine: Cine, masks: Sequence[Path], classes: Sequence[str], maker: Maker, label_map: bool) -> Dataset:

@@ -6,14 +6,13 @@ import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 from PIL import Image
 
 from medvid import Prediction
-from medvid.prediction import foreground, has_segments, make_timelines, palette, to_hex, warn_of_measurements
+from medvid.prediction import foreground, has_segments, make_timelines, palette, read_mask, to_hex, warn_of_measurements
 from medvid_core.arrays import Array, Floats
 from medvid_core.data import Case
 from medvid_core.inference import Predicted, frame_columns
@@ -202,12 +201,6 @@ def _over_time(curves: Curves, case: Case, label: str, levels: Sequence[str] = (
     alt = f"{label or next(iter(curves))} over time"
     more = _quiet(f"The first {MOST} of {len(curves)} curves are drawn.") if len(curves) > MOST else ""
     return tag("div", plot(drawn, alt, width=6.4, height=max(2.3, 0.25 * len(levels))), class_="curve") + more
-
-
-def read_mask(path: Path) -> Array:
-    """Return the class of each pixel, uint8 [H,W]."""
-    with Image.open(path) as image:
-        return np.asarray(image)
 
 
 def _colour(place: int) -> str:

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from medvid.prediction import Timeline, foreground, palette, to_hex
+from medvid.prediction import Timeline, foreground, palette, read_mask, to_hex
 from medvid_core.data import Case, image_size, read_images
 from medvid_core.errors import counted
 from medvid_core.inference import Predicted
@@ -134,7 +134,7 @@ def _video(predicted: Predicted, size: tuple[int, int]) -> tuple[str, float]:
                 else:
                     picture = resize_image(image, size)
                 if masks:
-                    mask = measurements.read_mask(predicted.masks[number])
+                    mask = read_mask(predicted.masks[number])
                     picture = np.concatenate([with_prediction(picture, mask, len(masks.classes)), picture])
                 writer.append(picture)
     return data_uri(writer.path.read_bytes(), "video/webm"), writer.fps

@@ -10,11 +10,11 @@ import msgspec
 import numpy as np
 from PIL import Image
 
+from medvid.prediction import read_mask
 from medvid_core.arrays import Array
 from medvid_core.errors import DataError
 from medvid_deploy.serve.api import schema
 from medvid_deploy.serve.limits import Limits, TooLargeError
-from medvid_deploy.serve.measurements import read_mask
 
 
 def encoded(files: Sequence[Path], classes: Sequence[str]) -> Iterator[schema.Mask]:
