@@ -45,7 +45,6 @@ FROM_NORMAL = {
     "fall-alarms": Question("Falls", "fall-anomaly/manifest.csv", ("fall-01", "fall-13", *FALLERS), "", OURS, NEAREST),
     "six-falls": Question("Six falls", "fall-anomaly/manifest.csv", FALLERS, "", OURS),
     "walk-alarms": Question("Steps back", "kth-step-back/anomaly.csv", WALKERS, "", OURS, NEAREST),
-    "lung-alarms": Question("Lung ultrasound", "lung-ultrasound/manifest.csv", (), "", OURS, NEAREST),
 }
 ANOMALIES = FROM_NORMAL | {
     "fall-videos": Question("Falls, from labels of videos", "fall-anomaly/manifest.csv", FALLERS, "", OURS),
@@ -71,11 +70,9 @@ Scores = Mapping[str, float]
 
 
 def hide_anomalies(manifest: Path, keeps_videos: bool) -> None:
-    """Take abnormal videos out of training, or only the times of their events. Of lungs, only ``regular`` is normal."""
+    """Take abnormal videos out of training, or only the times of their events."""
     rows = list(read_rows(manifest))
     for row in rows:
-        if "label" in row:
-            row["anomaly"] = "0" if row.pop("label") == "regular" else "1"
         if row["split"] == "train" and row["anomaly"] != "0":
             row["anomaly"] = "1"
     write_rows(manifest, [row for row in rows if keeps_videos or row["anomaly"] == "0" or row["split"] == "test"])

@@ -56,7 +56,7 @@ PLUGIN_TYPES = {
     "medvid_core.inference": "Quality",
     "medvid_core.inference.results": "Predicted Request Writer",
     "medvid_core.inference.windows": "Answers",
-    "medvid_core.training": "TrainingMethod",
+    "medvid_core.training": "TrainingMethod Completion",
     "medvid.system.devices": "Placeable",
     "medvid_core.runtime.transfers": "send on_host",
     "medvid.cli.options": "add_device",
@@ -82,8 +82,8 @@ INTERNAL_MEMBERS = {
     "FrameByFrame": "forward",
     "ImportReport": "problems check",
     "ModelInfo": "padding fan_crop blend black_out windows overlap pooling preprocess pictures form alarms shrinkage "
-    "depends_on_position blends_passes locates_peaks clip_settings assumed_fps thin_videos cautions clip_config "
-    "as_weights to_dict to_header from_header from_dict",
+    "alarm_curves depends_on_position blends_passes locates_peaks clip_settings assumed_fps thin_videos cautions "
+    "clip_config as_weights to_dict to_header from_header from_dict",
     "OutputSpec": "from_dict",
     "PlainLoss": "of counts __call__",
     "Predicted": "synthetic doubt",
@@ -93,7 +93,7 @@ INTERNAL_MEMBERS = {
     "Quality": "caution columns",
     "Run": "has_begun begin add_damaged forget_after",
     "Scored": "among rows_alone unlabelled prepare_again write_summary",
-    "ScoredCase": "clips weights uncalibrated",
+    "ScoredCase": "clips weights uncalibrated label_anomalies",
     "ScoredFrames": "mask_array predicted_array",
     "Segment": "span length",
     "Source": "configured",

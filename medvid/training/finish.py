@@ -33,6 +33,7 @@ from medvid_core.evaluation.scoring import CaseRow
 from medvid_core.inference.windows import Answers
 from medvid_core.io import checkpoint
 from medvid_core.models.build import build_model, describe, save_model
+from medvid_core.runs._flaws import Flaw, read_flaws
 from medvid_core.runs.stored import StoredRun
 from medvid_core.runtime.progress import LineKind, Progress
 from medvid_core.training.session import Session
@@ -74,7 +75,7 @@ def finish(session: Session) -> None:
         **score_live(rows, session.scorer),
         alarm_thresholds=alarms,
         baselines=baselines,
-        best={"step": session.state.best_step, "value": session.state.best},
+        best=run.record.get("kept") or {"step": session.state.best_step, "value": session.state.best},
         peak_memory_mib=round(measure_peak_mib(session.accelerator.device), 1),
         seconds=round(session.state.seconds, 2),
     )
@@ -227,7 +228,7 @@ def _say_result(session: Session, summary: Mapping[str, float], baselines: Mappi
     kind: LineKind = "script" if session.run.stored.report.is_file() else "message"  # a report comes with a table
     caveat = f" ({said})" if (said := session.run.record.get("caveat")) else ""
     session.progress.say(f"{session.reported_split} {name} {ours:.4f}{others}{caveat}", kind)
-    if StoredRun.MODEL_LABELLED in session.run.record["notes"]:
+    if Flaw.MODEL_LABELLED in read_flaws(session.run.record):
         session.progress.say(f"caution  {StoredRun.MODEL_LABELLED}")
     if session.state.step and (ours <= untrained if session.higher_is_better(name) else ours >= untrained):
         session.progress.say("On these cases, the model is no better than the untrained network.", kind)

@@ -15,6 +15,7 @@ from medvid.training._frozen import find_frozen_parameters
 from medvid.training.start import Start
 from medvid.training.transfer import Transfer, are_alike, build_for, transfer_weights
 from medvid_core.config.resolved import ResolvedConfig
+from medvid_core.config.settings import StudyConfig
 from medvid_core.errors import (
     CheckpointError,
     ConfigError,
@@ -30,7 +31,7 @@ from medvid_core.models.build import (
     sha256,
     stored_info,
 )
-from medvid_core.models.info import OF_ANSWERS, ModelInfo
+from medvid_core.models.info import OF_ANSWERS, ModelInfo, answers_for
 from medvid_core.runs.stored import StoredRun, weights_named
 from medvid_core.specs import RANDOM
 from medvid_core.weights import EXAMPLES, ImportReport, compare, load_strictly, normalised_as, read_state
@@ -61,14 +62,24 @@ def initial_network(start: Start, info: ModelInfo) -> tuple[nn.Module, ModelInfo
                 f"The network in {start.weights} has learnt from clips of {theirs.frames} frames, but a temporal "
                 "stage would show it single frames. Leave out train.max_steps=0, so that it learns from these."
             )
-        kept = {name: getattr(theirs, name) for name in ("pictures", "form", *OF_ANSWERS)}
-        info = dataclasses.replace(info, synthetic=info.synthetic or theirs.synthetic, **kept)
-        if [(o.name, o.classes) for o in theirs.outputs] == [(o.name, o.classes) for o in info.outputs]:
-            # Numbers keep their centre, their scale and their baseline.
-            is_undone = not config.train.shrink and composed.origins["train.shrink"] == "command line"
-            info = dataclasses.replace(info, outputs=theirs.outputs, shrinkage={} if is_undone else theirs.shrinkage)
-        model.medvid = info  # type: ignore[assignment]
+        info = model.medvid = _inherit(info, theirs, composed)  # type: ignore[assignment]
     return model, info, begun
+
+
+def _inherit(ours: ModelInfo, theirs: ModelInfo, composed: ResolvedConfig) -> ModelInfo:
+    """Return the description of a network that learns nothing, with all that was fitted to it and still applies."""
+    config, kept = composed.config, {"pictures", "form", "alarms", "alarm_curves", *OF_ANSWERS}
+    if [(o.name, o.classes) for o in theirs.outputs] == [(o.name, o.classes) for o in ours.outputs]:
+        kept |= {"outputs", "shrinkage"}  # numbers keep their centre, their scale and their baseline
+        if ours.pooling and theirs.pooling and config.study == StudyConfig():
+            kept |= {"pooling", "calibration"}
+        elif answers_for(ours.pooling) == answers_for(theirs.pooling):
+            kept.add("calibration")
+    for name, setting in (("shrinkage", "shrink"), ("calibration", "calibrate")):
+        if not getattr(config.train, setting) and composed.origins[f"train.{setting}"] == "command line":
+            kept.discard(name)
+    inherited = {name: getattr(theirs, name) for name in kept}
+    return dataclasses.replace(ours, synthetic=ours.synthetic or theirs.synthetic, **inherited)
 
 
 def fits_anew(composed: ResolvedConfig, begun: ImportReport | None) -> bool:

@@ -121,6 +121,9 @@ def open_session(start: Start) -> Session:
     if fits_anew(start.composed, session.begun):
         session.run.update(fits_anew=True)
     session.completion = start.registry.manager.hook.medvid_completion(session=session) or session.completion
+    if start.past is None and session.completion.judges_network:
+        session.run.update(keeps_last=True)
+        session.notes.append("the last weights are kept, so that the validation patients can judge the network fairly")
     if session.base is not None:
         session.run.update(base=dataclasses.asdict(session.base))
     for line in session.notes:
@@ -294,10 +297,11 @@ def _load_state(session: Session) -> None:
             f"The run had {before} process(es) and continues with {processes}: equal, but not bit for bit."
         )
     if not path.exists():
-        if session.info.weights.get("name", OWN_WEIGHTS) != OWN_WEIGHTS and not session.info.config.get("weights"):
+        origin = session.info.weights.get("name") or (run.record.get("begun_from") or {}).get("file", OWN_WEIGHTS)
+        if origin != OWN_WEIGHTS and not session.info.config.get("weights"):
             raise CheckpointError(
                 f"{run.directory} holds no checkpoint, so it would restart from random weights instead of "
-                f"{session.info.weights['name']}. Start a new run with the command in its {StoredRun.RECORD}."
+                f"{origin}. Start a new run with the command in its {StoredRun.RECORD}."
             )
         run.forget_after(0)
         return  # killed before its first checkpoint: it restarts, with the same result

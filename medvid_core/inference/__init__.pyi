@@ -10,6 +10,7 @@ from .answers import case_columns as case_columns
 from .answers import frame_columns as frame_columns
 from .answers import with_truth as with_truth
 from .calibration import Decision as Decision
+from .calibration import uncalibrated as uncalibrated
 from .cutting import WindowBatch as WindowBatch
 from .cutting import Windows as Windows
 from .pooling import merge_into_studies as merge_into_studies

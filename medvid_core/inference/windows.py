@@ -14,6 +14,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, cast
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -271,7 +272,8 @@ def _restore_frames(
     for output in (each for each in outputs if task_of(each).belongs_to == "frame"):
         task = task_of(output)
         if task.exclusive and hasattr(model, "medvid") and describe(model).blends_passes:
-            found[output.name] = _blend_passes(found[output.name], stride)
+            follows_stream = describe(model).spec.streaming and stride > describe(model).stride
+            found[output.name] = _blend_passes(found[output.name], stride, follows_stream)
         for name in (each for each in values if output.name in (each, each.rpartition(":")[0])):
             found[name] = thinning.restore(found[name], looks_ahead=not name.endswith(LIVE))
         if task.is_instant:
@@ -281,17 +283,21 @@ def _restore_frames(
     return found
 
 
-def _blend_passes(probabilities: Tensor, stride: int) -> Tensor:
+def _blend_passes(probabilities: Tensor, stride: int, follows_stream: bool = False) -> Tensor:
     """Average [T,K] over one stride where its passes change class at different times, which flickers.
 
-    A clean border is left alone, since the mean would move it towards the class that is less certain.
+    A clean border is left alone, since the mean would move it towards the class that is less certain. If a video is
+    faster than a streaming model's, its first pass takes the place of the mean, since a stream makes only that one.
     """
     frames, margin = len(probabilities), stride // 2
     padded = probabilities[torch.arange(-margin, frames + margin).clamp(0, frames - 1)]
     means = padded.unfold(0, stride, 1).mean(-1)
+    steady = means if stride % 2 else (means[:-1] + means[1:]) / 2
+    if follows_stream:
+        steady = Thinning(np.arange(float(frames)), np.arange(0, frames, stride)).restore(probabilities[::stride])
     changes = nn.functional.pad(probabilities.argmax(1).diff() != 0, (stride, stride))
     flickers = changes.unfold(0, 2 * stride, 1).sum(1, keepdim=True) > 1
-    return torch.where(flickers, means if stride % 2 else (means[:-1] + means[1:]) / 2, probabilities)
+    return torch.where(flickers, steady, probabilities)
 
 
 def _concatenate(parts: Sequence[_Values]) -> _Values:

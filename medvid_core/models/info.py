@@ -28,7 +28,17 @@ OF_CLIPS = ("frames", "size", "stride", "padding", "fan_crop", "blend", "black_o
 OF_ANSWERS = ("blends_passes", "locates_peaks")
 """Fields of `ModelInfo` that switch on a better way to answer. Older models and their resumed runs lack them."""
 
-OF_TRAINING = ("synthetic", "pictures", "form", "depends_on_position", "overlap", "alarms", "agreement", *OF_ANSWERS)
+OF_TRAINING = (
+    "synthetic",
+    "pictures",
+    "form",
+    "depends_on_position",
+    "overlap",
+    "alarms",
+    "alarm_curves",
+    "agreement",
+    *OF_ANSWERS,
+)
 """Fields of `ModelInfo` about its training. A file has them under ``training``, which older versions ignore."""
 
 USUAL_FPS = 25.0
@@ -121,9 +131,11 @@ class ModelInfo:
         blends_passes: whether classes of frames are averaged over the passes of a stride. Models up to 0.5.0 do not.
         locates_peaks: whether a point is located around the peak of its map. Models up to 0.5.0 use the whole map.
         alarms: the thresholds of its anomalies, as in `ScoredCase.alarms`.
+        alarm_curves: by output, falling thresholds, each with the false alarms an hour that it is expected to raise.
         shrinkage: by output, the network's ``shares`` of its numbers, and any ``forecast``; see `Task.shrink`.
         agreement: by measurement in its masks, the number of other ``patients`` on whom it was checked, its ``bias``,
             and the ``margin`` of that at 95 %: in points of an ejection fraction, and otherwise in percent.
+            ``most_patients`` are those of an earlier, larger check.
     """
 
     name: str
@@ -153,6 +165,7 @@ class ModelInfo:
     blends_passes: bool = field(default=False, kw_only=True)
     locates_peaks: bool = field(default=False, kw_only=True)
     alarms: Mapping[str, Mapping[str, float]] = field(default_factory=dict, kw_only=True)
+    alarm_curves: Mapping[str, tuple[tuple[float, float], ...]] = field(default_factory=dict, kw_only=True, repr=False)
     shrinkage: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
     agreement: Mapping[str, Mapping[str, float]] = field(default_factory=dict, kw_only=True)
 

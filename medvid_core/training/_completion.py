@@ -11,10 +11,10 @@ class Completion:
     """Completes the model of one session; see the hook ``medvid_completion``. All processes call it together.
 
     Attributes:
-        judges: the validation patients who are to prove a gain of the network, and so do not choose its checkpoint.
+        judges_network: whether the validation patients are to prove a gain. Then they must not choose a checkpoint.
     """
 
-    judges: frozenset[str] = frozenset()
+    judges_network = False
 
     def complete(self) -> None:
         """Fit the remaining layers of the session's network, and add to its description."""

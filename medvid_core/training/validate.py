@@ -86,9 +86,13 @@ def _compare_with_best(session: Session, network: nn.Module, summary: dict[str, 
     better = value > state.best if session.higher_is_better(name) else value < state.best
     if better or math.isnan(state.best):
         state.best, state.best_step, state.without_improvement = value, state.step, 0
-        keep_best(session, network)
     else:
         state.without_improvement += 1
+    if session.run.record.get("keeps_last"):
+        keep_best(session, network)
+        session.run.update(kept={"step": state.step, "value": value})
+    elif not state.without_improvement:
+        keep_best(session, network)
     charged = " with failed cases" if abs(value - summary.get(name, math.nan)) > 0 else ""
     best = f"best {state.best:.4f} at step {state.best_step}"
     session.progress.say(f"step {state.step}: validation {name} {value:.4f}{charged} ({best})", "detail")

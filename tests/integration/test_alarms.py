@@ -20,7 +20,8 @@ from medvid_core.models import ModelInfo
 from medvid_core.plugins import registry
 from medvid_core.specs import MetricSpec, OutputSpec
 from medvid_deploy.export.about import metadata
-from medvid_standard._fitting.thresholds import fit_alarm_rule
+from medvid_standard._fitting.thresholds import AlarmCurve, fit_alarm_curve
+from medvid_standard.metrics._alarms import trace_alarms
 from medvid_standard.tools.stream.stream import predict_stream
 
 OUTPUT = OutputSpec(name="stall", task="anomaly", classes=("stall",))
@@ -45,6 +46,33 @@ def scored(scores, labels=None, patient=0, fps=2.0):
 def measure(name, *cases):
     metric = build_metric(registry().get(MetricSpec, name), (OUTPUT,))
     return metric.summarise(cases)[name]
+
+
+def fit_alarm_rule(cases, output, wanted):
+    curve = fit_alarm_curve(cases, output)
+    return curve and curve.choose_by_rate(wanted)
+
+
+@pytest.mark.parametrize(("videos", "seconds"), [(8, 8), (30, 8), (1, 600)])
+def test_one_odd_moment_does_not_set_the_threshold(videos, seconds):
+    scores = np.random.default_rng(0).random((videos, 2 * seconds))
+    scores[0, 3:11] = [3, 9, 20, 30, 4, 30, 9, 3]
+    rule = fit_alarm_rule([scored(own, patient=n) for n, own in enumerate(scores)], "stall", 1)
+    assert 0.9 < rule.threshold < 1
+
+
+def test_a_point_between_two_others_states_the_higher_rate():
+    curve = AlarmCurve(((3, 10), (2, 40), (1, 90)), 12)
+    assert [curve.choose_by_rate(rate).threshold for rate in (1, 40, 89, 500)] == [3, 2, 2, 1]
+    assert [curve.choose_by_threshold(score).false_alarms_per_hour for score in (9, 2.5, 2, 0)] == [10, 40, 40, 3600]
+
+
+def test_the_curve_gives_the_price_of_each_further_event():
+    events = [scored([height] * 4, [1] * 4) for height in (9, 3)]
+    first, second = trace_alarms([*events, scored([5] + [0] * 119)], OUTPUT)
+    assert 5 <= first[0] < 9
+    assert first[1:].tolist() == [0.5, 0, 0]
+    assert second[1:] == pytest.approx([1, 60, 1 / 60])
 
 
 def test_a_minute_cannot_prove_one_alarm_an_hour():
@@ -140,6 +168,22 @@ def test_a_stream_raises_the_alarms_of_a_prediction(run, tmp_path):
     frames = [frame for row in alarms for frame in range(int(row["start_frame"]), int(row["end_frame"]) + 1)]
     assert frames
     assert frames == [int(row["frame"]) for row in read_rows(tmp_path / "live/stream.csv") if row["alarm/stall"] == "1"]
+
+
+@pytest.mark.slow
+def test_another_threshold_needs_no_training_and_a_deaf_one_gets_a_caution(run, medvid, refused, tmp_path):
+    medvid("calibrate", run, "--threshold", 50, "--name", "deaf")
+    found = api.evaluate(run / "deaf.safetensors", split="all", out=tmp_path / "deaf")
+    assert found.record["results"]["events-found"] == 0
+    page = found.report.read_text("utf-8")
+    assert "fewer than half" in found.printed
+    assert all(words in page for words in ("fewer than half", "normal time under alarm"))
+    medvid("calibrate", run, "--false-alarms", 3600, "--name", "keen")
+    keen = api.Predictor.load(run / "keen.safetensors").info
+    assert keen.alarms["stall"]["threshold"] == keen.alarm_curves["stall"][-1][0]
+    assert "cannot support" in refused("calibrate", run, "--false-alarms", 1)
+    assert "finite" in refused("calibrate", run, "--threshold", "nan")
+    assert "give --threshold" in refused("calibrate", run)
 
 
 class Remembering(torch.nn.Linear):

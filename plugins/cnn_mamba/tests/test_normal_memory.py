@@ -67,18 +67,53 @@ def test_hidden_entries_are_not_found():
     assert bank(torch.zeros(1, 1)).item() == 2.5
 
 
-@torch.no_grad()
-def test_a_stream_gives_the_scores_of_the_whole_video_five_frames_later():
+def create_memory(tick_s=0.1):
     torch.manual_seed(0)
     model = create_model("cnn-mamba", outputs=(ANOMALY,), preset="tiny", anomaly="memory").eval()
+    model.set_tick(tick_s and torch.tensor(tick_s))
     model.motions.entries.normal_(std=0.1)
     model.frames.bank.entries.normal_(std=0.2)
+    return model.requires_grad_(False)
+
+
+def measure_swing(model, times_s):
+    """Return the cues of stripes that swing from side to side."""
+    stripes = 3 * ((torch.arange(64) - 2 * (2 * times_s[:, None]).sin()) / 4).sin()
+    batch = {"video": stripes[None, :, None, None].expand(-1, -1, 3, 64, -1), "time_s": times_s[None]}
+    return model.step(batch, model.initial_state(1))[0]["anomaly:cues"][0]
+
+
+def test_speeds_do_not_depend_on_the_gaps_between_frames():
+    model, even = create_memory(), torch.arange(41) / 10
+    uneven = even - 0.04 * (torch.arange(41) % 2)
+    torch.testing.assert_close(
+        measure_swing(model, uneven)[::2, 2:6], measure_swing(model, even)[::2, 2:6], atol=0.03, rtol=0
+    )
+
+
+@pytest.mark.parametrize("start", [30, 37, 45])
+def test_an_excerpt_of_remembered_motion_is_normal_from_its_start(start):
+    model, times_s, seen = create_memory(), torch.arange(70) / 10, []
+    with model.motions.register_forward_pre_hook(lambda _, inputs: seen.append(inputs[0][0])):
+        measure_swing(model, times_s)
+    model.motions.entries[:350] = seen[0].repeat(5, 1)
+    assert measure_swing(model, times_s[start:])[:, 1].max() < 1e-3
+
+
+def test_familiar_looks_do_not_excuse_unusual_motion():
+    assert create_memory().score(torch.tensor([-3.0, 4, 0, 0, 0, 0, 0])) == 4
+
+
+@pytest.mark.parametrize("tick_s", [None, 0.1])
+def test_a_stream_gives_the_scores_of_the_whole_video_five_frames_later(tick_s):
+    model = create_memory(tick_s)
     video, state, steps = torch.randn(1, 40, 3, 32, 32), model.initial_state(1), []
-    for part in video.split([1, 30, 9], 1):
-        found, state = model.step({"video": part}, state)
+    times_s = (0.04 + 0.1 * torch.rand(1, 40)).cumsum(1)
+    for part in (slice(1), slice(1, 31), slice(31, None)):
+        found, state = model.step({"video": video[:, part], "time_s": times_s[:, part]}, state)
         steps.append(found)
     revised = model.revise_answers({name: torch.cat([each[name][0] for each in steps]) for name in found})
-    whole = model({"video": video, "frame_real": torch.ones(1, 40, dtype=torch.bool)})["anomaly"][0]
+    whole = model({"video": video, "time_s": times_s, "frame_real": torch.ones(1, 40, dtype=torch.bool)})["anomaly"][0]
     torch.testing.assert_close(revised["anomaly"], whole)
     torch.testing.assert_close(revised["anomaly:live"][5:], whole[:-5])
 

@@ -230,7 +230,8 @@ class Model:
         """Return the graph's inputs for one window, without the batch axis."""
         frames = window.clip(0, len(data["video"]) - 1)
         real = frames == window
-        found = {"frame_real": real, **({"time_s": data["time_s"][frames].astype(float)} if "time_s" in data else {})}
+        times_s = data["time_s"][frames] if "time_s" in data else np.full(len(frames), np.nan)
+        found = {"frame_real": real, "time_s": times_s.astype(float)}
         for name, kind in self.about["streams"].items():
             x = data[name] if kind == "numbers" else self.stream(kind, data[name][frames], data["video"].shape[1:3])
             if name == "video":
@@ -369,7 +370,8 @@ class Model:
             raise ValueError(f"time_s is {list(data['time_s'].shape)}. Give one time for each of {len(video)} frames.")
         if self.clip["own_framing"] and list(video.shape[1:3]) != self.clip["size"]:
             raise ValueError(f"Crop and resize the frames to {self.clip['size']} first, as the model's encoder does.")
-        if "time_s" not in data and any(each.name == "time_s" for each in (self.encoder or self.session).get_inputs()):
+        reads_times = any(each.name == "time_s" for each in (self.encoder or self.session).get_inputs())
+        if reads_times and "time_s" not in data and not self.clip.get("rate"):  # with a rate, there is a caution
             raise ValueError("The model reads the times of frames. Give the frame rate with --fps.")
         most = 0 if self.clip["blend"] == "centre" else self.clip["frames"] - 1
         if not 0 <= overlap <= most:

@@ -35,6 +35,7 @@ UNCHANGED = (
     "blends_passes",
     "locates_peaks",
     "alarms",
+    "alarm_curves",
     "shrinkage",
     "agreement",
 )

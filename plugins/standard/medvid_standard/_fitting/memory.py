@@ -46,7 +46,8 @@ def fit_memory(network: NormalMemory, session: Session) -> LeftOut:
     Raises:
         DataError: fewer than two normal videos can be read.
     """
-    outputs = session.info.outputs
+    info, outputs = session.info, session.info.outputs
+    network.set_tick(torch.tensor(info.stride / min(info.rate or math.inf, max(info.fps, default=info.assumed_fps))))
     banks = [bank for bank in (network.frames.bank, network.motions) if bank]
     task = task_of(outputs[0])
     training = session.data.splits["train"]

@@ -12,6 +12,9 @@ from medvid_core.arrays import Floats
 
 _DISTANCES_ALONE = np.array([1.0, 1, 0, 0, 0, 0, 0])
 
+_PARTS = np.array([[1.0, 0, 0, 0, 0, 0, 0], [0, 1, 1, 1, 1, 1, 1]])
+"""The cues of the looks, and those of the motion."""
+
 _LEAST_SPREAD = 0.005
 """Normal cues are taken to vary at least this much, so that rounding raises no alarm in a still scene."""
 
@@ -29,8 +32,8 @@ class Weighting(NamedTuple):
     gains: Floats
 
     def score(self, cues: Floats) -> Floats:
-        """Return the score [T] of each frame."""
-        return (cues - self.usual) @ self.gains
+        """Return the score [T] of each frame, which is that of its looks or of its motion, whichever is higher."""
+        return np.maximum(*_PARTS * self.gains @ (cues - self.usual).T)
 
 
 def fit_weighting(normal: Sequence[Floats], abnormal: Sequence[Floats]) -> Weighting:
@@ -39,7 +42,7 @@ def fit_weighting(normal: Sequence[Floats], abnormal: Sequence[Floats]) -> Weigh
     spread = np.maximum(high - usual, _LEAST_SPREAD)
     if not abnormal:
         return Weighting(usual, _DISTANCES_ALONE / spread)
-    videos = [(cues - usual) / spread for cues in (*normal, *abnormal)]
+    videos = [np.vstack([part * (cues - usual) / spread for part in _PARTS]) for cues in (*normal, *abnormal)]
     weights = _learn_from_videos(videos, np.repeat([0.0, 1.0], [len(normal), len(abnormal)]))
     return Weighting(usual, weights / np.linalg.norm(weights) / spread)
 

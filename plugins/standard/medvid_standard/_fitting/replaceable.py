@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from medvid_core.inference import uncalibrated
 from medvid_core.models import describe
 from medvid_core.specs import PoolingSpec, resolve
 from medvid_core.training import Session
@@ -42,14 +43,15 @@ def fit_pooling(session: Session, left_out: LeftOut) -> dict[str, Any]:
     if pool in ("auto", "none") or not (spec := session.registry.get(PoolingSpec, pool)).fit:
         return {}
     name = session.registry.name_of("pooling", spec)
-    return {"pooling": {**session.info.pooling, "pool": name, "fitted": resolve(spec.fit)(session)}}
+    pooling = {**session.info.pooling, "pool": name, "fitted": resolve(spec.fit)(session)}
+    return {"pooling": pooling, "calibration": ()}  # an inherited calibration was for other answers
 
 
 def calibrate(session: Session, left_out: LeftOut) -> dict[str, Any]:
     """Calibrate the probabilities on the validation cases, if ``train.calibrate`` asks."""
     if not session.config.train.calibrate:
         return {}
-    cases = predict_validation(session, session.network, "calibration")
+    cases = predict_validation(session, uncalibrated(session.network), "calibration")
     if not (fits := session.registry.manager.hook.medvid_calibration(session=session, cases=cases)):
         return {}
     session.run.update(calibration={fit.output: [list(fit.slope), list(fit.intercept)] for fit in fits})

@@ -58,6 +58,7 @@ class Fitting(Completion):
 
     def __init__(self, session: Session) -> None:
         self.session = session
+        self.judges_network = _judges_network(session)
 
     def complete(self) -> None:
         """Let the layers of plugins fit themselves, and then take each step."""
@@ -83,7 +84,7 @@ class Fitting(Completion):
 
     def choose_thresholds(self, baseline: nn.Module, name: str) -> Mapping[str, Mapping[str, float]]:
         """Return the thresholds of a baseline."""
-        return choose_thresholds(self.session, baseline, {}, f"alarm thresholds of the {name} baseline")
+        return dict(choose_thresholds(self.session, baseline, {}, f"alarm thresholds of the {name} baseline")["alarms"])
 
     def _inherit(self, step: Step, holder: object) -> bool:
         """Keep a part that the weights have brought, unless they have learnt since or the user asks for a new fit."""
@@ -94,6 +95,18 @@ class Fitting(Completion):
             return False
         session.note(f"the {step.part} stays as in --weights")
         return True
+
+
+def _judges_network(session: Session) -> bool:
+    """Whether validation patients will weigh the trained network against a linear probe or a baseline.
+
+    A checkpoint that they had chosen would seem better than it is. A temporal stage, or a decoder without a probe, is
+    compared with that checkpoint itself, so the choice cannot flatter them.
+    """
+    train, layers = session.config.train, list(session.network.modules())
+    has_probe = any(isinstance(each, LinearProbe | Decoders) and each.outputs and each.width for each in layers)
+    has_rival = (has_probe and train.motion_share is None) or (train.shrink and not train.video_shares)
+    return has_rival and train.max_steps != 0 and bool(session.data.splits["val"])
 
 
 def _fits_itself(layer: nn.Module) -> bool:

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from bisect import bisect_right
+import math
 from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from typing import Any
 
 import numpy as np
+from scipy.ndimage import maximum_filter1d
 from torch import nn
 
 from medvid.evaluation import find_normal_time
 from medvid.prediction import AlarmRule
 from medvid_core.arrays import Floats
-from medvid_core.metrics import ScoredCase
+from medvid_core.metrics import CaseMetric, ScoredCase
+from medvid_core.models import ModelInfo
 from medvid_core.tasks import task_of
 from medvid_core.training import Session
 from medvid_standard._fitting.patients import LeftOut, predict_validation
@@ -22,61 +24,103 @@ from medvid_standard._fitting.patients import LeftOut, predict_validation
 _UNSEEN_ALARMS = 3
 """Added to every count. By the rule of three, a time without any alarm rules out only more than three."""
 
+_MOMENT_S = 10
+"""A moment is a peak that has no higher score within so many seconds. A short clip has one."""
+
+_MOST_ODD, _MOST_ALARMED = 5, 0.2
+"""So many of the highest normal moments do not count for the threshold. They are fewer, but at least one, if more than
+this share of new normal moments would then raise an alarm."""
+
+_POINTS, _HIGHEST_RATE = 60, 3600.0
+
+
+@dataclass(frozen=True)
+class AlarmCurve:
+    """Falling thresholds, each with the false alarms an hour that so many left-out patients support."""
+
+    points: Sequence[tuple[float, float]]
+    patients: float
+
+    @classmethod
+    def find(cls, info: ModelInfo, output: str) -> AlarmCurve | None:
+        """Return the curve of a model. One of release 0.6.0 knows a single point."""
+        if (rule := AlarmRule.find(info.alarms, output)) is None:
+            return None
+        return cls(info.alarm_curves.get(output) or ((rule.threshold, rule.false_alarms_per_hour),), rule.patients)
+
+    def choose_by_rate(self, wanted_per_hour: float) -> AlarmRule:
+        """Return the lowest threshold that supports a rate, or else the highest one."""
+        supported = [point for point in self.points if point[1] <= wanted_per_hour]
+        return AlarmRule(*min(supported, default=self.points[0]), self.patients)
+
+    def choose_by_threshold(self, threshold: float) -> AlarmRule:
+        """Return the rule of a threshold, with the rate of the next point that is no higher."""
+        rate = next((rate for lower, rate in self.points if lower <= threshold), _HIGHEST_RATE)
+        return AlarmRule(threshold, rate, self.patients)
+
 
 def fit_thresholds(session: Session, left_out: LeftOut) -> dict[str, Any]:
-    """Return the thresholds of the session's network."""
-    return {"alarms": choose_thresholds(session, session.network, left_out, "alarm thresholds")}
+    """Return the thresholds of the session's network and their curves, and say what these cannot promise."""
+    found = choose_thresholds(session, session.network, left_out, "alarm thresholds")
+    wanted = session.config.train.false_alarms_per_hour
+    if any(rule.get("false_alarms_per_hour", 0) > wanted for rule in found["alarms"].values()):
+        session.note(f"more left-out normal video is needed to support train.false_alarms_per_hour={wanted:g}")
+    if found["alarm_curves"] and session.reported_split != "test":
+        session.note("there are no test cases, so false alarms are counted on cases that have chosen the threshold")
+    return found
 
 
-def choose_thresholds(session: Session, model: nn.Module, left_out: LeftOut, title: str) -> dict[str, dict[str, float]]:
-    """Choose thresholds on the validation cases, and on any left-out scores of the training videos."""
+def choose_thresholds(session: Session, model: nn.Module, left_out: LeftOut, title: str) -> dict[str, Any]:
+    """Use the validation cases and any left-out training videos. Without these, use the model's inherited curve."""
     outputs = [output for output in session.scorer.others if task_of(output).alarms]
     validation = predict_validation(session, model, title) if outputs else []
-    alarms = {}
+    serves_metrics = any(isinstance(metric, CaseMetric) and metric.of_alarms for metric in session.scorer.metrics)
+    alarms, curves = {}, {}
     for output in outputs:
-        if validation and session.reported_split == "test":
-            alarms[output.name] = task_of(output).choose_alarms(output, validation)
-        cases = [*validation, *left_out.get(output.name, ())]
-        if rule := fit_alarm_rule(cases, output.name, session.config.train.false_alarms_per_hour):
-            alarms[output.name] = alarms.get(output.name, {}) | asdict(rule)
-    return alarms
+        name, task = output.name, task_of(output)
+        cases = [*validation, *left_out.get(name, ())]
+        if cases and serves_metrics and session.reported_split == "test":
+            alarms[name] = task.choose_alarms(output, cases)
+        inherited = AlarmCurve.find(session.info, name) if model is session.network else None
+        if "frame" in task.alarms and (curve := fit_alarm_curve(cases, name) or inherited):
+            rule = curve.choose_by_rate(session.config.train.false_alarms_per_hour)
+            alarms[name] = alarms.get(name, {}) | asdict(rule)
+            curves[name] = curve.points
+    return {"alarms": alarms, "alarm_curves": curves}
 
 
-def fit_alarm_rule(cases: Sequence[ScoredCase], output: str, wanted_per_hour: float) -> AlarmRule | None:
-    """Return the lowest threshold that supports a rate, or else the highest normal score with the rate it supports.
+def fit_alarm_curve(cases: Sequence[ScoredCase], output: str) -> AlarmCurve | None:
+    """Return the curve from just below the oddest normal moments down to the median; None without normal time.
 
-    Each second with a high score counts as an alarm, or else one endless alarm would seem best. Without normal time,
-    there is no rule.
+    Each second with a high score counts as an alarm, or else one endless alarm would seem best. Each patient is judged
+    by the threshold of the others, which shows how much patients differ.
     """
-    by_patient, hours = defaultdict[str, list[float]](list), 0.0
+    by_patient, moments, hours = defaultdict[str, list[float]](list), list[float](), 0.0
     for case in cases:
         is_normal, borders_s = find_normal_time(case, output)
         is_normal &= np.isfinite(case.predicted[output])
         _, starts = np.unique(np.floor(borders_s[:-1][is_normal]), return_index=True)
-        by_patient[case.group_id].extend(np.maximum.reduceat(case.predicted[output][is_normal], starts))
+        of_seconds = np.maximum.reduceat(case.predicted[output][is_normal], starts)
+        by_patient[case.group_id].extend(of_seconds)
+        moments.extend(np.unique(of_seconds[of_seconds == maximum_filter1d(of_seconds, 2 * _MOMENT_S + 1)]))
         hours += float(np.diff(borders_s)[is_normal].sum()) / 3600
     if not hours:
         return None
     peaks = [np.array(own) for own in by_patient.values() if own]
-
-    def estimate_rate(share: float) -> float:
-        return (_count_left_out_alarms(peaks, share) + _UNSEEN_ALARMS) / hours
-
-    shares = np.arange(0, 0.5, 1 / sum(map(len, peaks))).tolist()
-    share = shares[max(0, bisect_right(shares, wanted_per_hour, key=estimate_rate) - 1)]
-    supported = float(f"{min(estimate_rate(share), 3600):.2g}")
-    return AlarmRule(_choose_threshold(peaks, share), max(wanted_per_hour, supported), len(peaks))
-
-
-def _choose_threshold(peaks: list[Floats], share: float) -> float:
-    """Return the score that at most this share of the seconds exceeds, given each patient's peak in each second."""
-    return float(np.quantile(np.concatenate(peaks), 1 - share, method="higher"))
+    falling = np.sort(np.concatenate(peaks))[::-1]
+    affordable = math.floor(_MOST_ALARMED * (len(moments) + 1)) - 1
+    odd = min(max(1, affordable), _MOST_ODD, len(moments) - 1)
+    first = np.count_nonzero(falling > sorted(moments, reverse=True)[odd]) + 1
+    ranks = np.unique(np.geomspace(first, max(first, len(falling) // 2), _POINTS).round().astype(int)) - 1
+    rates = (_count_left_out_alarms(peaks, ranks / len(falling)) + _UNSEEN_ALARMS) / hours
+    rounded = [float(f"{rate:.2g}") for rate in rates.clip(max=_HIGHEST_RATE)]
+    return AlarmCurve(tuple(zip(falling[ranks].tolist(), rounded, strict=True)), len(peaks))
 
 
-def _count_left_out_alarms(peaks: list[Floats], share: float) -> int:
-    """Count each patient's alarms at the threshold of the others, which shows how much patients differ."""
-    count = 0
+def _count_left_out_alarms(peaks: list[Floats], shares: Floats) -> Floats:
+    """Count the seconds that are higher than all but each of these shares of the other patients' seconds."""
+    counts = np.zeros(len(shares))
     for number, own in enumerate(peaks):
         others = peaks[:number] + peaks[number + 1 :]
-        count += int((own > _choose_threshold(others or peaks, share)).sum())
-    return count
+        counts += (own[:, None] > np.quantile(np.concatenate(others or peaks), 1 - shares, method="higher")).sum(0)
+    return counts

@@ -9,19 +9,22 @@ import numpy as np
 
 from medvid.evaluation import find_normal_time
 from medvid.prediction import AlarmRule
+from medvid_core.arrays import Floats
 from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
 from medvid_standard.metrics.anomaly import _Anomaly, frame_truth, video_truth
 from medvid_standard.metrics.gather import stacked
 from medvid_standard.stats.segments import segments
 
+_RATIOS = ("events-found", "false-alarms", "false-alarm-time", "alarm-delay")
 
-def _count_alarms(case: ScoredCase, output: OutputSpec, ratio: str) -> tuple[float, float]:
-    """Return what a case adds to the numerator and to the denominator of a metric."""
-    if (rule := AlarmRule.find(case.alarms, output.name)) is None:
-        return 0, 0
+
+def _count_alarms(case: ScoredCase, output: OutputSpec, rule: AlarmRule | None = None) -> Floats:
+    """Return what a case adds to the numerator and the denominator of each ratio [4,2]; by default, by its own rule."""
+    if (rule := rule or AlarmRule.find(case.alarms, output.name)) is None:
+        return np.zeros((4, 2))
     if np.isnan(case.predicted[output.name]).any():
-        return np.nan, np.nan
+        return np.full((4, 2), np.nan)
     is_normal, borders_s = find_normal_time(case, output.name)
     is_on, _ = rule.apply(case.predicted[output.name], borders_s[:-1])
     _, onsets, _ = segments(is_on.astype(np.int64), left_out=0)
@@ -39,7 +42,21 @@ def _count_alarms(case: ScoredCase, output: OutputSpec, ratio: str) -> tuple[flo
         "false-alarm-time": (normal_s[is_on].sum(), normal_s.sum()),
         "alarm-delay": (sum(delays_s), len(delays_s)),
     }
-    return fractions[ratio]
+    return np.array([fractions[ratio] for ratio in _RATIOS])
+
+
+def trace_alarms(cases: Sequence[ScoredCase], output: OutputSpec) -> Floats:
+    """Return the points [N,4] at which a falling threshold finds more events. There are none without normal time.
+
+    Each has the threshold, the share of events found, the false alarms an hour, and their share of the normal time.
+    """
+    scores, points = np.concatenate([case.predicted[output.name] for case in cases]), list[Floats]()
+    for threshold in np.quantile(scores, 1 - np.geomspace(1 / len(scores), 0.9, 60)):
+        rule = AlarmRule(float(f"{threshold:.4g}"), np.nan, np.nan)  # as a user would type it
+        counts = np.sum([_count_alarms(case, output, rule) for case in cases], axis=0)[:3]
+        if counts[:, 1].all() and (ratios := counts[:, 0] / counts[:, 1])[0] > (points[-1][1] if points else 0):
+            points.append(np.append(rule.threshold, ratios))
+    return np.reshape(points, (-1, 4))
 
 
 class _AlarmRatio(_Anomaly):
@@ -47,8 +64,8 @@ class _AlarmRatio(_Anomaly):
 
     def of_output(self, cases: Sequence[ScoredCase], output: OutputSpec) -> dict[str, float]:
         """Return the value of all cases together."""
-        counts = stacked(cases, (self.ratio, output.name), partial(_count_alarms, output=output, ratio=self.ratio))
-        numerator, denominator = counts.reshape(-1, 2).sum(0)
+        counts = stacked(cases, ("alarms", output.name), partial(_count_alarms, output=output))
+        numerator, denominator = counts.reshape(-1, 4, 2).sum(0)[_RATIOS.index(self.ratio)]
         return {"": float(numerator / denominator) if denominator else np.nan}
 
 

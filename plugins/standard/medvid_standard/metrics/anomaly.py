@@ -7,9 +7,8 @@ training (`medvid_standard.losses.tasks.top_k_mean`); part ``max``: its highest.
 read it together with average precision and ``prevalence``, which random scores would reach. Metrics that need both
 normal and abnormal are NaN if either is missing. A metric with values per case is their mean.
 
-Alarm thresholds are chosen on the validation cases at 95 % specificity (`choose_alarms`) and stored with the scored
-cases. Without validation cases, they come from the normal frames (videos) that are scored, and results at these
-thresholds are somewhat too optimistic.
+`Sensitivity` and `DetectionDelay` are read off at 95 % specificity, and not at the model's threshold. That point is
+fixed on left-out patients (`choose_alarms`) or else, somewhat too optimistically, on the cases that are scored.
 """
 
 from __future__ import annotations

@@ -104,9 +104,11 @@ def _fit_candidate(
         draft = Schedule(data=data, machine=machine, candidate=candidate, fixed=fixed, val=val, size=(size[0], size[1]))
         return Option(*fitted(replace(draft, patch=clip.patch), request.draft.model.clip.multiple), validation)
 
-    is_needed = data.val_fixed or _needs_validation(request, data, candidate)
+    is_needed = data.val_fixed or _needs_validation(request, data)
     shrinks = bool(fixed.get("train.shrink", rules.has_numbers(data))) and fixed.get("train.max_steps") != 0
-    validation = rules.choose_validation(data, is_needed, str(fixed.get("train.calibrate")).lower() == "true", shrinks)
+    sets_alarms = any(task_of(output).alarms for output in data.outputs)  # a candidate may have another way
+    calibrates = str(fixed.get("train.calibrate")).lower() == "true"
+    validation = rules.choose_validation(data, is_needed or sets_alarms, calibrates, shrinks)
     option = fit(fixed, validation)
     own = []
     if candidate.inspect and not inspects_videos(candidate):
@@ -133,8 +135,8 @@ def _make_outline(request: PlanRequest, option: Option) -> Outline:
     return Outline(data=schedule.data, patients=option.patients, settings=settings, fixed=frozenset(schedule.fixed))
 
 
-def _needs_validation(request: PlanRequest, data: Survey, candidate: Candidate) -> bool:
-    """Whether the user, a search, a fitted pooling, alarm thresholds or the lack of test cases call for validation.
+def _needs_validation(request: PlanRequest, data: Survey) -> bool:
+    """Whether the user, a search, a fitted pooling or the lack of test cases call for validation.
 
     A single patient cannot stand in for a test, and is worth more in training.
     """
@@ -142,8 +144,7 @@ def _needs_validation(request: PlanRequest, data: Survey, candidate: Candidate) 
     fits = config.study.pool not in ("auto", "none") and bool(registry().get(PoolingSpec, config.study.pool).fit)
     asked = "split.val" in request.given or config.train.patience > 0 or request.searches
     replaces_test = not data.test and round(data.val * data.patients) > 1
-    sets_alarms = candidate.segments != "normal" and any(task_of(output).alarms for output in data.outputs)
-    return asked or fits or replaces_test or sets_alarms
+    return asked or fits or replaces_test
 
 
 def _prefers_detail(request: PlanRequest, schedule: Schedule, on_frames: Schedule) -> bool:

@@ -74,7 +74,7 @@ def choose_validation(data: Survey, needed: bool, calibrates: bool, shrinks: boo
         return Choice("validation", f"{some}, as the data or your settings ask")
     if calibrates and 1 < patients < HANDFUL and any(map(has_findings, data.outputs)):
         return Choice("validation", f"about {who} calibrate the last weights: too few to choose among others")
-    if shrinks and 1 < patients < HANDFUL:
+    if shrinks and patients > 1:
         return Choice("validation", f"about {who} judge the last weights against the baseline")
     if patients < HANDFUL:
         reason = f"none, and the last weights are kept: choosing a checkpoint would need {HANDFUL} validation patients"

@@ -16,7 +16,7 @@ from rich.text import Text
 from medvid_core.errors import counted, printable, quoted
 from medvid_core.evaluation import Scored
 from medvid_core.models import POSITION_CAUTION
-from medvid_core.runs import Flaw, StoredRun, read_flaws
+from medvid_core.runs import Flaw, read_flaws
 from medvid_core.runtime import Progress
 from medvid_standard.analysis.breakdown import Breakdown
 from medvid_standard.render.text import UNDEFINED, joined, number
@@ -26,7 +26,7 @@ from medvid_standard.report.evidence import evidence_of
 from medvid_standard.report.html import mark_absent_classes
 from medvid_standard.report.overview import format_result, leave_out_classes, list_titles
 from medvid_standard.report.rundata import RunData, run_data
-from medvid_standard.report.summary import SMALL
+from medvid_standard.report.summary import SMALL, list_cautions
 
 _VOLUMES = ("ejection-fraction/edv", "ejection-fraction/esv")
 
@@ -92,8 +92,8 @@ def _say_result(progress: Progress, run: RunData) -> None:
         remarks.append("caution  the model does not beat this baseline")
     if 0 < patients < SMALL:
         remarks.append(f"caution  a result on only {counted(patients, 'patient')} is a rough estimate at best")
-    if Flaw.SCRIBBLES in read_flaws(run.record):
-        remarks.append(f"caution  {StoredRun.SCRIBBLES}")
+    said_with_scores = read_flaws(run.record).get(Flaw.MODEL_LABELLED, ())
+    remarks += [f"caution  {caution}" for caution in list_cautions(run) if caution not in said_with_scores]
     if caveat := run.record.get("caveat"):
         remarks.append(f"note     {caveat}")
     remarks += [f"note     {sentence}" for sentence in describe_numbers(run)]

@@ -54,7 +54,7 @@ def summary_section(run: RunData, pictures: str = "") -> str:
         head = tag("div", head + pictures, class_="opening")
     sentences = [
         esc(left_out),
-        *_warn_of_masks(run),
+        *(f"{tag('strong', 'Caution:')} {esc(caution)}." for caution in list_cautions(run)),
         _caveat(run),
         _verdict(run),
         *map(esc, describe_numbers(run)),
@@ -178,11 +178,16 @@ def _spread(run: RunData) -> str:
     )
 
 
-def _warn_of_masks(run: RunData) -> list[str]:
-    """Warn if the masks that were scored are model-labelled, or are scribbles."""
+def list_cautions(run: RunData) -> list[str]:
+    """Warn if the masks that were scored are model-labelled or scribbles, and if the alarms miss most events."""
     flaws = read_flaws(run.record)
     cautions = [*flaws.get(Flaw.MODEL_LABELLED, ()), *flaws.get(Flaw.SCRIBBLES, ())]
-    return [f"{tag('strong', 'Caution:')} {esc(caution)}." for caution in cautions]
+    if run.result("events-found") < 0.5:
+        cautions.append(
+            "the threshold finds fewer than half of the events. The report shows what lower ones would find, and "
+            "medvid-run calibrate RUN --threshold SCORE sets one"
+        )
+    return cautions
 
 
 def _caveat(run: RunData) -> str:

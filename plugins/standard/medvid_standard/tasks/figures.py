@@ -7,13 +7,14 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from medvid.prediction import find_order, make_timelines, palette, to_hex
+from medvid.prediction import AlarmRule, find_order, make_timelines, palette, to_hex
 from medvid_core.arrays import Floats, Integers
 from medvid_core.errors import counted
 from medvid_core.metrics import ScoredCase, confusion
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 from medvid_standard.measuring.points import distances, unit_of
+from medvid_standard.metrics._alarms import EventsFound, FalseAlarms, trace_alarms
 from medvid_standard.metrics.anomaly import pooled_frames, videos
 from medvid_standard.metrics.classification import decide, questions
 from medvid_standard.metrics.frames import known_frames
@@ -21,6 +22,7 @@ from medvid_standard.metrics.gather import together
 from medvid_standard.render import figures
 from medvid_standard.render._timeline import render_legend, render_timeline
 from medvid_standard.render.figures import Curve
+from medvid_standard.render.tables import text_table
 from medvid_standard.render.text import esc, joined, number, side_by_side, tag
 from medvid_standard.stats.agreement import bias_and_half_width
 
@@ -159,7 +161,7 @@ def of_anomaly(output: OutputSpec, cases: Sequence[ScoredCase]) -> str:
     name = ", ".join(output.classes) or output.name
     about = f"Abnormal is positive: {name}. A larger score means more abnormal."
     of_video = "The score of a video is the mean of its highest sixteenth of frame scores."
-    return said(about, of_video, _without_curve(curves)) + side_by_side(
+    plots = side_by_side(
         figures.score_histogram(frames, abnormal, "Scores of frames", f"Scores of frames: {output.name}")
         if len(frames)
         else "",
@@ -168,6 +170,25 @@ def of_anomaly(output: OutputSpec, cases: Sequence[ScoredCase]) -> str:
         else "",
         figures.roc_plot(curves, "ROC", f"ROC curves of {output.name}"),
     )
+    return _show_alarms(output, cases) + said(about, of_video, _without_curve(curves)) + plots
+
+
+def _show_alarms(output: OutputSpec, cases: Sequence[ScoredCase]) -> str:
+    """Return the events found against the false alarms, as a curve and as a table from which to choose a threshold."""
+    if not AlarmRule.find(cases[0].alarms, output.name) or not len(points := trace_alarms(cases, output)):
+        return ""
+    own_rate, own_found = (metric((output,)).of_output(cases, output)[""] for metric in (FalseAlarms, EventsFound))
+    rates = np.maximum.accumulate(points[:, 2])  # at low thresholds, false alarms merge and so seem fewer
+    curve = figures.plot_froc(
+        rates, points[:, 1], (own_rate, own_found), ("false alarms an hour", "share of events found")
+    )
+    rows = [
+        [f"{threshold:g}", f"{found:.0%}", f"{rate:.1f}", f"{time:.1%}"]
+        for threshold, found, rate, time in points[figures.few(len(points), 10)]
+    ]
+    table = text_table(["threshold", "events found", "false alarms an hour", "normal time under alarm"], rows)
+    advice = "A lower threshold finds more events. To choose another: medvid-run calibrate RUN --threshold SCORE."
+    return said(advice, "These cases then no longer test it fairly.") + side_by_side(curve, table)
 
 
 def of_frames(output: OutputSpec, cases: Sequence[ScoredCase]) -> str:

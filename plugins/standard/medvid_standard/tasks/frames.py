@@ -110,10 +110,7 @@ class Anomaly(Task):
     belongs_to = "frame"
     optional = ("abnormal",)  # models may learn from normal videos only
     alarms = ("frame", "video")
-    metrics = (  # of frames if they are labelled, else of videos
-        *("anomaly-auroc", "frame-auroc", "frame-ap", "video-auroc", "video-ap"),
-        *("sensitivity-at-95-specificity", "detection-delay"),
-    )
+    metrics = ("anomaly-auroc", "frame-auroc", "frame-ap", "video-auroc", "video-ap")
 
     def further_metrics(self, output: OutputSpec, cases: Sequence[Case]) -> tuple[str, ...]:
         """Return the scores of alarms, whose threshold is chosen when training ends."""

@@ -37,15 +37,24 @@ class MemoryBank(nn.Module):
         self.register_buffer("entries", torch.zeros(size, width))
         self.register_buffer("is_hidden", torch.zeros(size))
 
-    def forward(self, features: Tensor) -> Tensor:
-        """Return the mean distance [...] of features [...,D] from their nearest entries."""
-        closeness = 2 * features @ self.entries.T - (self.entries.square().sum(1) + 1e9 * self.is_hidden)
+    def forward(self, features: Tensor, weights: Tensor | None = None) -> Tensor:
+        """Return the mean distance [...] of features [...,D] from their nearest entries, with any weights [...,D]."""
+        weights = features.new_ones(1, features.shape[-1]) if weights is None else weights
+        lengths = weights @ self.entries.square().T + 1e9 * self.is_hidden
+        closeness = 2 * (weights * features) @ self.entries.T - lengths
         nearest = self.entries[closeness.topk(self.neighbours).indices]
-        return (nearest - features[..., None, :]).square().sum(-1).sqrt().mean(-1)
+        return (weights[..., None, :] * (nearest - features[..., None, :]).square()).sum(-1).sqrt().mean(-1)
 
 
 class PatchCues(nn.Module):
-    """Measures how unusual each of a frame's P patches looks, and how it moves."""
+    """Measures how unusual each of a frame's P patches looks, and how it moves.
+
+    Attributes:
+        tick_s: the usual seconds between analysed frames in training. It is None in a memory that is not filled yet,
+            or that release 0.6.0 has filled. Such a one counts frames, and not time.
+    """
+
+    tick_s: Tensor | None
 
     def __init__(self, encoder: Any) -> None:
         super().__init__()
@@ -58,6 +67,7 @@ class PatchCues(nn.Module):
             self.level = max(2, len(levels) // 4)  # late layers tell objects apart, and overlook textures
             self.width = math.gcd(levels[self.level]["num_chs"], 128)
         self.bank = MemoryBank(8192, self.width, neighbours=1) if self.width else None
+        self.register_buffer("tick_s", None)
 
     def encode(self, video: Tensor) -> Tensor:
         """Return what the cache keeps of frames [B,T,C,H,W]: a small grey picture, then the features of the patches."""
@@ -77,17 +87,29 @@ class PatchCues(nn.Module):
         grey, patches = encoded[..., : _GREY_SIDE**2], encoded[..., _GREY_SIDE**2 :]
         return torch.unflatten(grey, 2, (_GREY_SIDE, _GREY_SIDE)), torch.unflatten(patches, 2, (GRID**2, self.width))
 
-    def forward(self, batch: Batch, before: Tensor | None = None) -> tuple[Tensor, Tensor]:
-        """Return the distances of the looks [B,T,P] and the flow [B,T,2P]; ``before`` comes from `remember`."""
-        grey, patches = self.read(batch)
-        flow = estimate_flow(grey, before)
-        return self.bank(patches) if self.bank else torch.zeros_like(flow[..., : GRID**2]), flow
+    def forward(self, batch: Batch, before: tuple[Tensor, Tensor] | None = None) -> tuple[Tensor, Tensor, Tensor]:
+        """Return the distances of the looks [B,T,P], the flow [B,T,2P], and the ticks that it has taken [B,T,1].
 
-    def remember(self, batch: Batch) -> Tensor:
-        """Return the last grey picture [B,1,H,W]."""
-        if "features" in batch:
-            return self.read(batch)[0][:, -1:]
-        return resize_frames(batch["video"][:, -1:].mean(2), _GREY_SIDE)
+        ``before`` comes from `remember`.
+        """
+        grey, patches = self.read(batch)
+        flow = estimate_flow(grey, before[0] if before else None)
+        ticks = torch.ones_like(flow[..., :1])
+        if self.tick_s is not None:
+            times_s = _read_times(batch)
+            previous_s = torch.cat([before[1] if before else times_s[:, :1], times_s], 1)[:, :-1]
+            gaps_s = (times_s - previous_s).to(flow)[..., None]
+            ticks = torch.where(gaps_s > 0, gaps_s / self.tick_s, ticks)  # an unknown gap counts as the usual one
+        return self.bank(patches) if self.bank else torch.zeros_like(flow[..., : GRID**2]), flow, ticks
+
+    def remember(self, batch: Batch) -> tuple[Tensor, Tensor]:
+        """Return the last grey picture [B,1,H,W] and its time [B,1]."""
+        grey = self.read(batch)[0][:, -1:] if "features" in batch else batch["video"][:, -1:].mean(2)
+        return resize_frames(grey, _GREY_SIDE), _read_times(batch)[:, -1:]
+
+
+def _read_times(batch: Batch) -> Tensor:
+    return batch["time_s"] if "time_s" in batch else batch["video"].new_zeros(batch["video"].shape[:2])
 
 
 def estimate_flow(grey: Tensor, before: Tensor | None = None) -> Tensor:

@@ -27,6 +27,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         default=[],
         help="shift the probabilities to this prevalence, e.g. stenosis=0.05; may be given for several classes",
     )
+    alarms = parser.add_mutually_exclusive_group()
+    alarms.add_argument("--threshold", metavar="SCORE", type=float, help="raise alarms above this anomaly score")
+    alarms.add_argument("--false-alarms", metavar="N", type=float, help="allow so many false alarms an hour")
     parser.add_argument("--name", default="calibrated", help="writes RUN/NAME.safetensors (default: calibrated)")
     add_options(parser, "device")
     parser.add_argument("settings", metavar="key=value", nargs="*", help="as for evaluate, e.g. study.pool=median")
@@ -44,5 +47,5 @@ def run(arguments: argparse.Namespace) -> None:
     """Run ``calibrate``."""
     from medvid_standard.tools.calibrate.fit import Aims, calibrate
 
-    aims = Aims(arguments.sensitivity, dict(arguments.prevalence))
+    aims = Aims(arguments.sensitivity, dict(arguments.prevalence), arguments.threshold, arguments.false_alarms)
     calibrate(arguments.run_directory, arguments.data, arguments.settings, aims, arguments.name)

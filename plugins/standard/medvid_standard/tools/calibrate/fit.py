@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -24,6 +24,7 @@ from medvid_core.runtime import Progress
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 from medvid_standard._fitting.scales import Truth, fit_scales
+from medvid_standard._fitting.thresholds import AlarmCurve
 from medvid_standard.analysis.calibration import method
 from medvid_standard.metrics.calibration import logistic
 from medvid_standard.metrics.findings import TOO_FEW, events, findings
@@ -50,10 +51,14 @@ class Aims:
     Attributes:
         sensitivity: that one of the thresholds must reach on the validation cases, above 0 and at most 1.
         prevalence: by class or label (or ``output/class``), its share where the model will be used.
+        threshold: the anomaly score above which it raises alarms.
+        false_alarms: how many of these it may raise in an hour of normal video, if no threshold is given.
     """
 
     sensitivity: float = SENSITIVITY
     prevalence: Mapping[str, float] = field(default_factory=dict)
+    threshold: float | None = None
+    false_alarms: float | None = None
 
     def shares(self, output: OutputSpec) -> Floats:
         """Return the prevalence of each of an output's probabilities, [K]; NaN where none is named."""
@@ -93,34 +98,71 @@ def calibrate(
         ConfigError: the model predicts no probabilities for whole cases, or is a cross-validation; impossible aims.
         DataError: the file exists; the data are not the run's; there are too few validation cases.
     """
-    predictor = Predictor.load(run).uncalibrated()
+    predictor = Predictor.load(run)
     front, loaded, aims = predictor.accelerator, predictor.stored, aims or Aims()
     if loaded.runs:
         raise ConfigError(
             f"The mean of several models has no validation cases of its own. Name one run: {quoted(loaded.runs[0])}"
         )
-    outputs = [output for output in predictor.info.outputs if has_findings(output)]
-    if not outputs:
-        raise ConfigError(f"{run} predicts no classes, grades or labels of whole cases: there is nothing to calibrate.")
-    aims = replace(aims, prevalence={_respell_class(name, outputs): share for name, share in aims.prevalence.items()})
-    aims.check(outputs)
     if Path(name).name != name:
         raise ConfigError(f"--name {name} must be a plain name, such as screening: the file is written into the run.")
     out = loaded.file.with_name(f"{name.removesuffix('.safetensors')}.safetensors")
     remove_abandoned(out.parent)
     if from_main(front, out.exists):
         raise DataError(f"{out} exists already. Remove it, or choose another --name.")
-    cases, source = score_validation(loaded, data, settings)
+    if aims.threshold is None and aims.false_alarms is None:
+        info = _calibrate_classes(predictor.uncalibrated(), data, settings, aims)
+        lines = _in_lines(info)
+    elif data or settings or aims.prevalence or aims.sensitivity != SENSITIVITY:
+        raise ConfigError("--threshold and --false-alarms need only the model. Leave out the data and other settings.")
+    else:
+        info, lines = _move_alarms(predictor.info, aims)
 
     def write() -> None:
-        info = with_calibration(predictor.info, cases, source, aims)
         tensors, header = checkpoint.read(loaded.file)
         checkpoint.write(out, tensors, {**header, **info.to_header()})
-        print(*map(printable, _in_lines(info)), sep="\n")
+        print(*map(printable, lines), sep="\n")
         Progress().say(f"wrote    {out}. Use it in place of the run: medvid-run evaluate {quoted(out)}")
 
     from_main(front, write)
     return out
+
+
+def _calibrate_classes(predictor: Predictor, data: str | None, settings: Sequence[str], aims: Aims) -> ModelInfo:
+    outputs = [output for output in predictor.info.outputs if has_findings(output)]
+    if not outputs:
+        remedy = (
+            "for its alarms, give --threshold or --false-alarms"
+            if predictor.info.alarms
+            else "there is nothing to calibrate"
+        )
+        raise ConfigError(f"{predictor.stored.home} predicts no classes, grades or labels of whole cases: {remedy}.")
+    aims = replace(aims, prevalence={_respell_class(name, outputs): share for name, share in aims.prevalence.items()})
+    aims.check(outputs)
+    return with_calibration(predictor.info, *score_validation(predictor.stored, data, settings), aims)
+
+
+def _move_alarms(info: ModelInfo, aims: Aims) -> tuple[ModelInfo, list[str]]:
+    """Return the description with another point on each curve of alarms, and the new rules in words."""
+    curves = {name: curve for name in info.alarms if (curve := AlarmCurve.find(info, name))}
+    if not curves:
+        raise ConfigError("This model raises no alarms. Train one on anomalies, with normal validation videos.")
+    alarms, lines = dict(info.alarms), []
+    for name, curve in curves.items():
+        if aims.threshold is None:
+            rule = curve.choose_by_rate(aims.false_alarms or 0)
+            if not rule.false_alarms_per_hour <= (aims.false_alarms or 0) or name not in info.alarm_curves:
+                raise ConfigError(
+                    f"The normal video that was left out in training cannot support --false-alarms "
+                    f"{aims.false_alarms:g}. It supports {rule.false_alarms_per_hour:g}. Give a --threshold instead."
+                )
+        elif math.isfinite(aims.threshold) and len(curves) == 1:
+            rule = curve.choose_by_threshold(aims.threshold)
+        else:
+            raise ConfigError("--threshold takes a finite score of a single output. Otherwise, give --false-alarms.")
+        alarms[name] = {**alarms[name], **asdict(rule)}
+        lines.append(f"{name}: {rule.describe()}")
+    return replace(info, alarms=alarms), lines
 
 
 def _respell_class(name: str, outputs: Sequence[OutputSpec]) -> str:
