@@ -222,7 +222,10 @@ def medvid_frame_caches(
 
 @hookspec(firstresult=True)
 def medvid_completion(session: Session) -> Completion | None:
-    """Before training, return what completes the model afterwards. That of medvid-standard calls the hooks below."""
+    """Before training, return what completes the model afterwards.
+
+    That of medvid-standard calls ``after_training`` and the hooks for pictures, form, shrinkage and calibration.
+    """
 
 
 @hookspec(firstresult=True)

@@ -59,7 +59,7 @@ def _validation_summary(session: Session, network: nn.Module) -> dict[str, float
     try:
         rows, summary = score(session, network, cases, "validation")
     except DataError as error:  # this costs the choice of a checkpoint, not the run
-        chosen = not math.isnan(state.best)
+        chosen = not math.isnan(state.best) and not session.run.record.get("keeps_last")
         kept = "those of earlier steps stay the best" if chosen else "the last weights are kept"
         session.note(f"validation is not possible, so {kept}: {error}")
         if not chosen:
@@ -84,15 +84,11 @@ def _compare_with_best(session: Session, network: nn.Module, summary: dict[str, 
             "Choose another first metric (metrics=[…]), or more validation cases (split.val)"
         )
     better = value > state.best if session.higher_is_better(name) else value < state.best
-    if better or math.isnan(state.best):
+    if better or math.isnan(state.best) or session.run.record.get("keeps_last"):
         state.best, state.best_step, state.without_improvement = value, state.step, 0
+        keep_best(session, network)
     else:
         state.without_improvement += 1
-    if session.run.record.get("keeps_last"):
-        keep_best(session, network)
-        session.run.update(kept={"step": state.step, "value": value})
-    elif not state.without_improvement:
-        keep_best(session, network)
     charged = " with failed cases" if abs(value - summary.get(name, math.nan)) > 0 else ""
     best = f"best {state.best:.4f} at step {state.best_step}"
     session.progress.say(f"step {state.step}: validation {name} {value:.4f}{charged} ({best})", "detail")

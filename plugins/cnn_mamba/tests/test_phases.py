@@ -12,7 +12,7 @@ from medvid import Predictor
 from medvid_cnn_mamba.network.encoder import FrameEncoder
 from medvid_core.io import checkpoint
 from medvid_core.training import loop
-from medvid_standard.layers._decoding import fitting
+from medvid_standard._fitting import decoder as fitting
 
 TINY = ("--model", "cnn-mamba", "preset=tiny", "evaluate.overlays=0", "clip.rate=2", "model.decoder=true")
 PROBED = (*TINY, "model.frozen=true", "model.motion=false", "train.max_steps=0", "train.temporal_steps=2")

@@ -71,7 +71,7 @@ def fit_thresholds(session: Session, left_out: LeftOut) -> dict[str, Any]:
 
 
 def choose_thresholds(session: Session, model: nn.Module, left_out: LeftOut, title: str) -> dict[str, Any]:
-    """Use the validation cases and any left-out training videos. Without these, use the model's inherited curve."""
+    """Use the validation cases and any left-out training videos. An inherited curve stays if it still fits."""
     outputs = [output for output in session.scorer.others if task_of(output).alarms]
     validation = predict_validation(session, model, title) if outputs else []
     serves_metrics = any(isinstance(metric, CaseMetric) and metric.of_alarms for metric in session.scorer.metrics)
@@ -81,8 +81,9 @@ def choose_thresholds(session: Session, model: nn.Module, left_out: LeftOut, tit
         cases = [*validation, *left_out.get(name, ())]
         if cases and serves_metrics and session.reported_split == "test":
             alarms[name] = task.choose_alarms(output, cases)
-        inherited = AlarmCurve.find(session.info, name) if model is session.network else None
-        if "frame" in task.alarms and (curve := fit_alarm_curve(cases, name) or inherited):
+        has_curve = model is session.network and name in session.info.alarm_curves and name not in left_out
+        curve = AlarmCurve.find(session.info, name) if has_curve else None
+        if "frame" in task.alarms and (curve := curve or fit_alarm_curve(cases, name)):
             rule = curve.choose_by_rate(session.config.train.false_alarms_per_hour)
             alarms[name] = alarms.get(name, {}) | asdict(rule)
             curves[name] = curve.points

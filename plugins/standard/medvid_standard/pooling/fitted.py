@@ -122,9 +122,7 @@ def _read(session: Session, layer: str | None = None) -> list[Labelled]:
             found[study.case_id] = read_bag(session.network, outputs, study, session.scorer.windows, layer)
     found = gather_results(found, front.num_processes, group)
     if not found:
-        raise DataError(
-            "No validation study can be read, so the pooling cannot be fitted. Restore them, and use --resume."
-        )
+        raise DataError("No validation study can be read, so the pooling cannot be fitted. See: medvid-run data check")
     return [(found[study.case_id], study) for study in studies if study.case_id in found]
 
 

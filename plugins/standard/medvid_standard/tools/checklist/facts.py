@@ -196,6 +196,8 @@ def selection(of: Records) -> Facts:
     best = of.run.record.get("best") or {}
     if not of.run.splits.get("val"):
         yield "The last weights: there were no validation cases", RUN
+    elif of.run.record.get("keeps_last"):
+        yield "The last weights: the validation cases judged them, and so did not choose them", RUN
     elif math.isfinite(as_float(best.get("value"))):
         metric = metric_name(next(iter(of.run.record["metrics"])))
         yield f"Those of step {best['step']}, which had the best {metric} on the validation cases", RUN

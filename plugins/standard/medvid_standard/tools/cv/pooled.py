@@ -417,6 +417,8 @@ def _notes(
     for number, run in enumerate(runs):
         if remark := own_alarms(pooled.metrics, run.info.outputs, run.record.get("alarm_thresholds") or {}, "test"):
             notes.append(f"Fold {number}: {remark}.")
+        if as_float((run.record.get("results") or {}).get("events-found")) < 0.5:
+            notes.append(f"Fold {number}: its threshold finds fewer than half of the events. See its report.")
         if problems := [row for row in run.tested if row not in run.rows]:
             notes.append(f"Fold {number}: {len(problems)} test case(s) were not scored, e.g. {problems[0]!r}.")
         if best_epoch(run) is None and run.splits.get("val"):
