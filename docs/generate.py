@@ -84,7 +84,7 @@ INTERNAL_MEMBERS = {
     "ModelInfo": "padding fan_crop blend black_out windows overlap pooling preprocess pictures form alarms shrinkage "
     "alarm_curves depends_on_position blends_passes locates_peaks clip_settings assumed_fps thin_videos cautions "
     "clip_config as_weights to_dict to_header from_header from_dict",
-    "OutputSpec": "from_dict",
+    "OutputSpec": "to_dict from_dict",
     "PlainLoss": "of counts __call__",
     "Predicted": "synthetic doubt",
     "Prediction": "stills unused timelines add_measurements",
@@ -100,7 +100,7 @@ INTERNAL_MEMBERS = {
     "StoredRun": "of_model is_run require_run require_finished require_resumable how_to_resume how_to_rescore "
     "training_record evaluation_record synthetic is_synthetic initial_weights identities folds_file frames_holding",
     "Task": "is_instant alarms shrink choose_metrics adapt_to may_mirror axes fits is_finding estimate_confidence "
-    "logits conclude choose_alarms heads cells about_positive",
+    "find_lesions follow_lesions logits conclude choose_alarms heads cells about_positive",
     "Videos": "opened study_notes folders prepare",
     "Weights": "address download",
 }

@@ -87,6 +87,7 @@ class OutputSpec:
         center: for numbers, their means over the training cases. A network returns values x of the order of 1, and
             medvid converts them to ``center + scale * x``.
         scale: for numbers, their standard deviations over the training cases.
+        lesions: for masks, the classes that a trained model follows and lists as lesions; see ``train.lesions``.
     """
 
     name: str
@@ -94,11 +95,16 @@ class OutputSpec:
     classes: tuple[str, ...]
     center: tuple[float, ...] = ()
     scale: tuple[float, ...] = ()
+    lesions: tuple[str, ...] = ()
 
     @property
     def mask_classes(self) -> tuple[str, ...]:
         """For a segmentation, the names of all mask values; a single class gets the background beside it."""
         return self.classes if len(self.classes) > 1 else ("background", *self.classes)
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return plain data. Stored hashes cover them, so ``lesions`` is there only if it is set."""
+        return {name: value for name, value in vars(self).items() if value or name != "lesions"}
 
     @staticmethod
     def from_dict(data: Mapping[str, Any]) -> OutputSpec:

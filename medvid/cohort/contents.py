@@ -100,7 +100,8 @@ class Content:
             return hash_of(f"{output.classes} {case.labelled} {masks.options}")
         files = [*(masks.paths if masks else ()), *video.paths[:1]]  # the first frame gives the size
         versions = [stat_file(path) for path in files]
-        return hash_of([output, case.frames, case.labelled, masks, reader_name(video.reader), files, versions])
+        about = {name: value for name, value in vars(output).items() if name != "lesions"}
+        return hash_of([about, case.frames, case.labelled, masks, reader_name(video.reader), files, versions])
 
     @staticmethod
     def remember(contents: Iterable[Content]) -> None:

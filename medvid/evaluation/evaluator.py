@@ -321,13 +321,14 @@ def _record(plan: EvaluationPlan, loaded: Loaded, scorer: Scorer) -> dict[str, A
     return {
         "model": described(plan.info, loaded),
         "weights_hash": weights_hash(loaded.model),
+        **({"lesions": plan.info.lesions} if plan.info.lesions else {}),
         "dataset": {
             "name": config.dataset.name,
             "root": config.data_root,
             "synthetic": plan.index.synthetic,
             "settings": dataclasses.asdict(config.dataset.config),
             "fingerprint": fingerprint(plan.index),
-            "outputs": [dataclasses.asdict(output) for output in plan.outputs],
+            "outputs": [output.to_dict() for output in plan.outputs],
             "split": plan.part,
             "cases": len(plan.studies(plan.cases)),
             "of_the_run": plan.own,

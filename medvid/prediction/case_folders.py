@@ -168,6 +168,8 @@ def made_by(model: nn.Module, **settings: Any) -> dict[str, Any]:
     about = {"name": info.name, "version": info.version, "description": hash_of(info.to_dict())}
     if info.form:
         about["form"] = hash_of(info.form)
+    if info.lesions:
+        about["lesions"] = hash_of(info.lesions)
     if info.alarms:
         about["alarms"] = hash_of(info.alarms)
     if info.calibration:

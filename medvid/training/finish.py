@@ -67,6 +67,7 @@ def finish(session: Session) -> None:
     session.observers.notify(
         "medvid_evaluated", run=run, step=session.state.step, final=True, rows=rows, summary=summary
     )
+    fits = {fit.output: [list(fit.slope), list(fit.intercept)] for fit in describe(network).calibration}
     run.update(  # not yet done: the tables that comparisons need are still missing
         split=part,
         studies=count_studies(session.data.splits[part], pooling),
@@ -74,8 +75,10 @@ def finish(session: Session) -> None:
         results=summary,
         **score_live(rows, session.scorer),
         alarm_thresholds=alarms,
+        **({"calibration": fits} if fits else {}),
+        **({"lesions": describe(network).lesions} if describe(network).lesions else {}),
         baselines=baselines,
-        best=run.record.get("kept") or {"step": session.state.best_step, "value": session.state.best},
+        best={"step": session.state.best_step, "value": session.state.best},
         peak_memory_mib=round(measure_peak_mib(session.accelerator.device), 1),
         seconds=round(session.state.seconds, 2),
     )

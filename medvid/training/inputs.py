@@ -12,6 +12,7 @@ from medvid.prediction.studies import choose_pooling
 from medvid.training._description import model_info
 from medvid.training._epoch import training_items
 from medvid_core.config.resolved import ResolvedConfig
+from medvid_core.config.settings import TrainConfig
 from medvid_core.data.cases import Case
 from medvid_core.data.loader import ClipPlan
 from medvid_core.data.parts import Data
@@ -21,7 +22,8 @@ from medvid_core.errors import ConfigError
 from medvid_core.inference.pooling import DEFAULT_POOLING, get_pooling_spec, merge_into_studies
 from medvid_core.models.info import ModelInfo
 from medvid_core.plugins import Registry
-from medvid_core.tasks import task_of, without_masks
+from medvid_core.specs import OutputSpec
+from medvid_core.tasks import masks_of, task_of, without_masks
 
 
 def plan_model(composed: ResolvedConfig, data: Data, registry: Registry) -> ModelInfo:
@@ -45,7 +47,21 @@ def plan_model(composed: ResolvedConfig, data: Data, registry: Registry) -> Mode
         if not data.splits["val"]:
             raise ConfigError(f"study.pool={pooling['pool']} is fitted on validation studies. Set split.val=0.2.")
         pooling["pool"] = DEFAULT_POOLING  # until it is fitted
-    return dataclasses.replace(info, pooling=pooling, synthetic=data.index.synthetic)
+    outputs = _mark_lesions(info.outputs, data.index.cases, train)  # all cases, so that the folds of a cv agree
+    return dataclasses.replace(info, outputs=outputs, pooling=pooling, synthetic=data.index.synthetic)
+
+
+def _mark_lesions(outputs: tuple[OutputSpec, ...], cases: Sequence[Case], train: TrainConfig) -> tuple[OutputSpec, ...]:
+    """Say which classes of the masks are lesions."""
+    masks, lesions = masks_of(outputs), train.lesions
+    known = masks.mask_classes[1:] if masks else ()
+    if lesions is None:
+        lesions = task_of(masks).find_lesions(masks, cases) if masks else ()
+    if unknown := [name for name in lesions if name not in known]:
+        raise ConfigError(f"train.lesions: the masks have no class {unknown[0]!r}. Choose from [{','.join(known)}].")
+    if train.lesion_threshold and not lesions:
+        raise ConfigError("train.lesion_threshold needs lesions. Name their classes with train.lesions=[…].")
+    return tuple(dataclasses.replace(each, lesions=tuple(lesions)) if each is masks else each for each in outputs)
 
 
 def _check_rate(info: ModelInfo) -> None:

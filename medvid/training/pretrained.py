@@ -71,10 +71,18 @@ def _inherit(ours: ModelInfo, theirs: ModelInfo, composed: ResolvedConfig) -> Mo
     config, kept = composed.config, {"pictures", "form", "alarms", "alarm_curves", *OF_ANSWERS}
     if [(o.name, o.classes) for o in theirs.outputs] == [(o.name, o.classes) for o in ours.outputs]:
         kept |= {"outputs", "shrinkage"}  # numbers keep their centre, their scale and their baseline
+        if config.train.lesions is None or [o.lesions for o in ours.outputs] == [o.lesions for o in theirs.outputs]:
+            kept.add("lesions")
+        else:
+            pairs = zip(theirs.outputs, ours.outputs, strict=True)
+            outputs = tuple(dataclasses.replace(old, lesions=new.lesions) for old, new in pairs)
+            theirs = dataclasses.replace(theirs, outputs=outputs)
         if ours.pooling and theirs.pooling and config.study == StudyConfig():
             kept |= {"pooling", "calibration"}
         elif answers_for(ours.pooling) == answers_for(theirs.pooling):
             kept.add("calibration")
+    if any(getattr(ours, name) != getattr(theirs, name) for name in ("size", "stride", "rate", "fan_crop")):
+        kept -= {"alarms", "alarm_curves", "calibration", "lesions"}  # other clips give other scores
     for name, setting in (("shrinkage", "shrink"), ("calibration", "calibrate")):
         if not getattr(config.train, setting) and composed.origins[f"train.{setting}"] == "command line":
             kept.discard(name)
@@ -126,7 +134,7 @@ def _renew_other_stage(tensors: dict[str, torch.Tensor], model: nn.Module) -> di
     """Return the weights with the model's untrained temporal stage, if they have none or one of another kind."""
     ours = {name: tensor for name, tensor in model.state_dict().items() if name.startswith("temporal_stage.")}
     rest = {name: tensor for name, tensor in tensors.items() if not name.startswith("temporal_stage.")}
-    buffers = dict(model.named_buffers()).keys()  # the stage of an earlier release has fewer
+    buffers = {*dict(model.named_buffers()), "temporal_stage.is_lesion"}  # not every stage has all of them
     return tensors if tensors.keys() - rest.keys() - buffers == ours.keys() - buffers else rest | ours
 
 

@@ -118,12 +118,9 @@ def open_session(start: Start) -> Session:
         record_frozen_parts(session)
     if session.begun is not None:
         say_import(session.progress, session.begun, is_published=bool(start.source))
-    if fits_anew(start.composed, session.begun):
-        session.run.update(fits_anew=True)
     session.completion = start.registry.manager.hook.medvid_completion(session=session) or session.completion
-    if start.past is None and session.completion.judges_network:
-        session.run.update(keeps_last=True)
-        session.notes.append("the last weights are kept, so that the validation patients can judge the network fairly")
+    if start.past is None:
+        _prepare_completion(session, start)
     if session.base is not None:
         session.run.update(base=dataclasses.asdict(session.base))
     for line in session.notes:
@@ -138,6 +135,20 @@ def open_session(start: Start) -> Session:
     if session.state.scaler and accelerator.scaler is not None:
         accelerator.scaler.load_state_dict(session.state.scaler)
     return session
+
+
+def _prepare_completion(session: Session, start: Start) -> None:
+    """Record what a new run will fit again after training, and which weights it will keep."""
+    if fits_anew(start.composed, session.begun):
+        session.run.update(fits_anew=True)
+    elif start.weights and session.config.train.max_steps == 0:
+        earlier = StoredRun.of_model(start.weights).training_record
+        session.run.update(**{key: earlier[key] for key in ("caveat", "fitted_on_validation") if key in earlier})
+    if session.completion.judges_network and session.config.train.patience:
+        session.notes.append("with train.patience, the patients who judge the network also choose it, and flatter it")
+    elif session.completion.judges_network:
+        session.run.update(keeps_last=True)
+        session.notes.append("the last weights are kept, so that the validation patients can judge the network fairly")
 
 
 def _match_strides(weight: nn.Parameter) -> None:
@@ -347,7 +358,7 @@ def _write_start(session: Session, new: bool) -> None:
             "synthetic": data.index.synthetic,
             "cases": {part: len(cases) for part, cases in data.splits.items()},
             "classes": list(session.info.outputs[0].classes),
-            "outputs": [dataclasses.asdict(output) for output in session.info.outputs],
+            "outputs": [output.to_dict() for output in session.info.outputs],
             # a resumed run does not look at masks again
             "skipped": {**(run.record.get("dataset") or {}).get("skipped", {}), **data.index.skipped},
             "fingerprint": data.fingerprint or fingerprint(data.index),

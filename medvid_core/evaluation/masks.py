@@ -116,6 +116,8 @@ class FrameScorer:
             indices = [frame for frame, kept in zip(block.frames, labelled.tolist(), strict=True) if kept]
             kept = values[labelled], masks[labelled], labelled[labelled]
             annotated = ScoredFrames(*kept, spacing, indices, self.case, whole)
+        back = block.affine.inverse().numpy() if self.at == "model" else np.eye(3)
+        annotated.detections = {frame: (own, affine @ back) for frame, (own, affine) in block.detections.items()}
         pairs = np.zeros((len(annotated.indices), self.classes, self.classes), np.int64)
         columns: dict[str, Tensor] = {}
         if annotated.indices:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import Any
 
 import numpy as np
 from torch import Tensor
@@ -65,6 +66,8 @@ class FrameBlock:
         source_size: height and width of the source in pixels.
         adaptation: what was done to the video for the network. It is already undone in the probabilities.
         quality: in the last block of a video, the estimate for all its masks; None if there is none.
+        detections: by frame, the confidence [h,w] of all lesions, also below the threshold, with its own ``affine``.
+        tracks: the lesions that the masks show. They are complete once the last block has come.
     """
 
     frames: list[int]
@@ -73,6 +76,8 @@ class FrameBlock:
     source_size: tuple[int, int]
     adaptation: Adaptation | None = field(default=None, kw_only=True)
     quality: Quality | None = field(default=None, kw_only=True)
+    detections: Mapping[int, tuple[Array, Array]] = field(default_factory=dict, kw_only=True)
+    tracks: Sequence[Any] = field(default=(), kw_only=True)
 
     def classes(self, places: Sequence[int]) -> Array:
         """Return the class of each pixel of some of these frames, uint8 [m,H,W], in source pixels."""
@@ -89,13 +94,14 @@ class FrameBlock:
 
 @dataclass
 class TrackedBlocks:
-    """Passes the blocks of a video on, and keeps the adaptation and the quality that the last one has."""
+    """Passes the blocks of a video on, and keeps the adaptation, the quality and the tracks that the last one has."""
 
     blocks: Iterable[FrameBlock]
     adaptation: Adaptation | None = None
     quality: Quality | None = None
+    tracks: Sequence[Any] = ()
 
     def __iter__(self) -> Iterator[FrameBlock]:
         for block in self.blocks:
-            self.adaptation, self.quality = block.adaptation, block.quality
+            self.adaptation, self.quality, self.tracks = block.adaptation, block.quality, block.tracks
             yield block

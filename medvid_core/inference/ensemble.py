@@ -45,7 +45,8 @@ class Ensemble(nn.ModuleList):
                 alarms[name] = {key: fmean(rule[key] for rule in rules) for key in ("threshold", "patients")}
                 # The mean score exceeds the mean threshold only if some model exceeds its own.
                 alarms[name]["false_alarms_per_hour"] = sum(rule["false_alarms_per_hour"] for rule in rules)
-        first = dataclasses.replace(first, alarms=alarms, alarm_curves={})
+        lesions = {key: fmean(each.lesions.get(key, 0) for each in (first, *others)) for key in first.lesions}
+        first = dataclasses.replace(first, alarms=alarms, alarm_curves={}, lesions=lesions)
         if any(each.depends_on_position for each in others):
             first = dataclasses.replace(first, depends_on_position=True)
         for other in others:

@@ -113,7 +113,11 @@ def segment_case(
     needs_all_windows = prompts is not None or tracks(model[0] if isinstance(model, Ensemble) else model, None)
     adaptation = choose_adaptation(model, case, windows, None if needs_all_windows else preview)
     adaptation = replace(adaptation, stretches=()) if needs_all_windows or windows.only else adaptation
-    for block in judge_blocks(model, case, windows, preview.segment_all(adaptation)):
+    blocks = preview.segment_all(adaptation)
+    if output.lesions and hasattr(model, "medvid") and not windows.only:
+        threshold = 0.0 if prompts else describe(model).lesions.get("threshold", 0.0)  # what a user points at stays
+        blocks = task_of(output).follow_lesions(output, case, blocks, threshold)
+    for block in judge_blocks(model, case, windows, blocks):
         yield restore_block(block, adaptation)
 
 

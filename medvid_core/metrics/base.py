@@ -41,6 +41,9 @@ class ScoredFrames:
         indices: number of each frame in its video.
         case: the video; None where unknown.
         window: the part of the video's picture that these arrays show; None: all of it, at its own size.
+
+    Attributes:
+        detections: as in `FrameBlock`, with the affine from the pixels of these arrays.
     """
 
     def __init__(
@@ -55,6 +58,7 @@ class ScoredFrames:
     ) -> None:
         self.probabilities, self._mask, self.labelled = probabilities, mask, labelled
         self.spacing, self.indices, self.case, self.window = spacing, tuple(indices), case, window
+        self.detections: Mapping[int, tuple[Array, Array]] = {}
 
     @functools.cached_property
     def mask(self) -> Tensor:

@@ -36,6 +36,7 @@ OF_TRAINING = (
     "overlap",
     "alarms",
     "alarm_curves",
+    "lesions",
     "agreement",
     *OF_ANSWERS,
 )
@@ -45,6 +46,11 @@ USUAL_FPS = 25.0
 """Assumed where no file states a frame rate."""
 
 SYNTHETIC = "The model was trained on synthetic clips: expect it to fail on real ones."
+
+NO_HEALTHY_FRAMES = (
+    "No training frame is without a lesion, so false alarms on healthy tissue are neither learnt nor measured. Add "
+    "healthy videos, which need no drawing: write none in their column mask."
+)
 
 POSITION_CAUTION = (
     "The model's answer for a frame changes when its window is shifted, so many frames may be wrong, whatever the "
@@ -132,6 +138,7 @@ class ModelInfo:
         locates_peaks: whether a point is located around the peak of its map. Models up to 0.5.0 use the whole map.
         alarms: the thresholds of its anomalies, as in `ScoredCase.alarms`.
         alarm_curves: by output, falling thresholds, each with the false alarms an hour that it is expected to raise.
+        lesions: the ``threshold`` of its lesions, and whether its training ``had_empty_frames`` (1 or 0).
         shrinkage: by output, the network's ``shares`` of its numbers, and any ``forecast``; see `Task.shrink`.
         agreement: by measurement in its masks, the number of other ``patients`` on whom it was checked, its ``bias``,
             and the ``margin`` of that at 95 %: in points of an ejection fraction, and otherwise in percent.
@@ -166,6 +173,7 @@ class ModelInfo:
     locates_peaks: bool = field(default=False, kw_only=True)
     alarms: Mapping[str, Mapping[str, float]] = field(default_factory=dict, kw_only=True)
     alarm_curves: Mapping[str, tuple[tuple[float, float], ...]] = field(default_factory=dict, kw_only=True, repr=False)
+    lesions: Mapping[str, float] = field(default_factory=dict, kw_only=True)
     shrinkage: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
     agreement: Mapping[str, Mapping[str, float]] = field(default_factory=dict, kw_only=True)
 
@@ -206,8 +214,9 @@ class ModelInfo:
         """Return why any answer may be wrong; ``answers``: what gets one, unless the pooling says it."""
         now = answers or answers_for(self.pooling)
         others = dict.fromkeys(fit.answers for fit in self.calibration if fit.thresholds and fit.answers != now)
-        moved = [f"The thresholds were chosen for {then}: for {now}, they may not hold." for then in others]
-        return (*[POSITION_CAUTION] * bool(self.depends_on_position), *[SYNTHETIC] * self.synthetic, *moved)
+        further = [f"The thresholds were chosen for {then}: for {now}, they may not hold." for then in others]
+        further += [NO_HEALTHY_FRAMES] * (self.lesions.get("had_empty_frames") == 0)
+        return (*[POSITION_CAUTION] * bool(self.depends_on_position), *[SYNTHETIC] * self.synthetic, *further)
 
     def thresholds(self, output: OutputSpec) -> dict[str, Mapping[str, float]]:
         """Return an output's thresholds by label and rule; of two classes, one such as ``normal`` is no finding."""
@@ -243,6 +252,7 @@ class ModelInfo:
     def to_dict(self) -> dict[str, Any]:
         """Return all that determines the network and its clips, as plain data."""
         data = {name: value for name, value in dataclasses.asdict(self).items() if name not in OF_TRAINING}
+        data["outputs"] = tuple(output.to_dict() for output in self.outputs)
         # Stored predictions name their model by a hash of this, so later fields count only if they are set.
         return {name: value for name, value in data.items() if value or name not in ("windows", "rate", "shrinkage")}
 
@@ -278,7 +288,9 @@ class ModelInfo:
             info = restored(ModelInfo, values)
             if not all(any(map(fit.suits, info.outputs)) for fit in info.calibration):
                 raise TypeError("its calibration does not suit its outputs")
-            if not all(np.isfinite(value) for entry in info.alarms.values() for value in entry.values()):
+            if not all(
+                np.isfinite(value) for entry in (*info.alarms.values(), info.lesions) for value in entry.values()
+            ):
                 raise TypeError("its alarm thresholds are not finite")
             for output in (each for each in info.outputs if each.name in info.shrinkage):
                 if [0 <= share <= 1 for share in info.shrinkage[output.name]["shares"]] != [True] * len(output.center):

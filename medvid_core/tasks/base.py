@@ -103,6 +103,14 @@ class Task:
         """Return the task as the model of this ``ModelInfo`` answers it, so that stored models keep their answers."""
         return self
 
+    def find_lesions(self, output: OutputSpec, cases: Sequence[Case]) -> tuple[str, ...]:
+        """Return the classes that are lesions in these data."""
+        return ()
+
+    def follow_lesions(self, output: OutputSpec, case: Case, blocks: Any, threshold: float) -> Any:
+        """Return an iterator over a video's blocks of masks, without the lesions below a confidence."""
+        return blocks
+
     def may_mirror(self, output: OutputSpec) -> bool:
         """Whether training may mirror clips, if ``augment.…`` asks for it."""
         return True

@@ -36,6 +36,7 @@ UNCHANGED = (
     "locates_peaks",
     "alarms",
     "alarm_curves",
+    "lesions",
     "shrinkage",
     "agreement",
 )

@@ -59,6 +59,7 @@ def of_run(run: Path, record: Mapping[str, Any], info: ModelInfo) -> list[Result
         "The model was trained on these cases, so the result says nothing about others.": part == "train",
         "The initial weights had learnt from some of these patients.": Flaw.LEARNT_BEFORE in read_flaws(record),
         "Measured before the probabilities were calibrated.": fits != record.get("calibration", {}),
+        "Measured at another threshold than the model's own.": _has_other_threshold(record, info),
         "Some cases of the run could not be read.": bool(record.get("damaged")),
         **_unusual(how, settings.get("clip.overlap", 0), info),
     }
@@ -90,11 +91,19 @@ def of_evaluation(folder: Path, file: Path, info: ModelInfo, weights: str) -> Re
         "The model was trained or validated on some of these cases.": bool(data.get("learnt_by_the_run")),
         "The model's classes were mapped to those of these data.": bool(record.get("mapping")),
         f"Measured with {pooled}, which is not the model's own way to answer.": pooled != _pooled(info),
+        "Measured at another threshold than the model's own.": _has_other_threshold(record, info),
         "Measured on another choice of views than the model's own.": _views(scored) != _views(info),
         f"Measured with clip.blend={record['blend']}, not the model's own.": record["blend"] != info.blend,
         **_unusual(record["evaluate"], record["overlap"], info),
     }
     return _result(folder, record, data["split"], data["cases"], caveats)
+
+
+def _has_other_threshold(record: Mapping[str, Any], info: ModelInfo) -> bool:
+    alarms = record.get("alarm_thresholds", {})
+    return (
+        any(alarms.get(name) != own for name, own in info.alarms.items()) or record.get("lesions", {}) != info.lesions
+    )
 
 
 def _unusual(how: Mapping[str, Any], overlap: int, info: ModelInfo) -> dict[str, bool]:

@@ -52,7 +52,5 @@ def calibrate(session: Session, left_out: LeftOut) -> dict[str, Any]:
     if not session.config.train.calibrate:
         return {}
     cases = predict_validation(session, uncalibrated(session.network), "calibration")
-    if not (fits := session.registry.manager.hook.medvid_calibration(session=session, cases=cases)):
-        return {}
-    session.run.update(calibration={fit.output: [list(fit.slope), list(fit.intercept)] for fit in fits})
-    return {"calibration": tuple(fits)}
+    fits = session.registry.manager.hook.medvid_calibration(session=session, cases=cases)
+    return {"calibration": tuple(fits)} if fits else {}

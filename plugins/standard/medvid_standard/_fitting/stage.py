@@ -73,6 +73,8 @@ def _fit_and_judge(stage: TemporalStage, session: Session, steps: int) -> str:
         )
     trials = _choose_clips(judging, math.ceil(JUDGING_SHARE * count), random)
     fit_stage(stage, clips, steps, random, session.progress)
+    if (output := session.scorer.masks) and output.lesions and session.config.train.lesion_threshold != 0:
+        stage.is_lesion = torch.tensor([float(name in output.lesions) for name in output.mask_classes])
     is_kept, evidence = judge_stage(stage, _segment_clips(session, trials, "judging the temporal stage"), kind)
     nn.init.constant_(stage.strength, is_kept)
     return f"is kept: {evidence}" if is_kept else f"is dropped, so each frame is segmented alone: {evidence}"
@@ -137,7 +139,7 @@ def fit_stage(
 ) -> None:
     """Train a `TemporalStage` on the CPU, with one example in each step."""
     nn.init.zeros_(stage.strength)
-    stage.revision = torch.ones(())
+    stage.revision, stage.is_lesion = torch.ones(()), None
     optimizer = Muon([{"params": list(stage.parameters()), "weight_decay": 0.0}], _LEARNING_RATE, (0.9, 0.99), 0.9)
     for step in progress.track(range(steps), "temporal stage"):
         optimizer.param_groups[0]["lr"] = _LEARNING_RATE * min((step + 1) / _WARM_UP_STEPS, 1 - step / steps)

@@ -12,6 +12,7 @@ from medvid_core.models import describe
 from medvid_core.training import Completion, Session
 from medvid_standard._fitting import replaceable
 from medvid_standard._fitting.decoder import fit_decoders
+from medvid_standard._fitting.lesions import fit_lesion_threshold
 from medvid_standard._fitting.memory import fit_memory
 from medvid_standard._fitting.patients import LeftOut
 from medvid_standard._fitting.probe import fit_probe
@@ -42,7 +43,7 @@ class Step(NamedTuple):
 
 STEPS = (
     Step("linear probe", fit_probe, "fitted", LinearProbe),
-    Step("decoder", fit_decoders, "is_fitted", Decoders),
+    Step("decoder", fit_decoders, "is_fitted", Decoders, setting="temporal_steps"),
     Step("temporal stage", fit_temporal_stage, "strength", TemporalStage, setting="temporal_steps"),
     Step("memory", fit_memory, "is_fitted", NormalMemory),
     Step("description of the training videos", replaceable.describe_training),
@@ -50,6 +51,7 @@ STEPS = (
     Step("pooling", replaceable.fit_pooling),
     Step("calibration", replaceable.calibrate, "calibration", setting="calibrate"),
     Step("alarm threshold", fit_thresholds, "alarms", setting="false_alarms_per_hour"),
+    Step("threshold of lesions", fit_lesion_threshold, "lesions", setting="lesion_threshold"),
 )
 
 
@@ -88,13 +90,20 @@ class Fitting(Completion):
 
     def _inherit(self, step: Step, holder: object) -> bool:
         """Keep a part that the weights have brought, unless they have learnt since or the user asks for a new fit."""
-        session, train = self.session, self.session.config.train
+        session = self.session
         has_learnt = session.state.step or session.run.record.get("fits_anew")
-        is_asked = step.setting and getattr(train, step.setting) != getattr(type(train), step.setting)
+        is_asked = step.setting and _is_set_by_user(session, step.setting)
         if has_learnt or is_asked or not getattr(holder, step.evidence, False):
             return False
         session.note(f"the {step.part} stays as in --weights")
         return True
+
+
+def _is_set_by_user(session: Session, name: str) -> bool:
+    """Whether the user has chosen a setting of ``train``. A stored configuration also lists those that nobody has."""
+    train, origin = session.config.train, session.composed.origins[f"train.{name}"]
+    is_changed = getattr(train, name) != getattr(type(train), name)
+    return origin == "command line" or (is_changed and not origin.startswith(("plan", "settings of")))
 
 
 def _judges_network(session: Session) -> bool:

@@ -59,6 +59,9 @@ _MASK_METRICS = (
     ("jaccard-present", DENSE_TASKS, "segmentation:build_jaccard_present", "Jaccard index on these frames."),
     ("precision-present", DENSE_TASKS, "segmentation:build_precision_present", "Precision on these frames."),
     ("recall-present", DENSE_TASKS, "segmentation:build_recall_present", "Recall on these frames."),
+    ("lesions-found", DENSE_TASKS, "_lesions:LesionsFound", "Share of the drawn lesions that are found."),
+    ("empty-frames-marked", DENSE_TASKS, "_lesions:EmptyFramesMarked", "Share of healthy frames with a mark.", False),
+    ("false-alarms-a-minute", DENSE_TASKS, "_lesions:FalseLesions", "False lesions in a minute of video.", False),
     ("hausdorff", DENSE_TASKS, "surface:Hausdorff", "Hausdorff distance between outlines (maximum), in mm.", False),
     ("hd95", DENSE_TASKS, "surface:Hausdorff95", "95th percentile Hausdorff distance, in mm.", False),
     (

@@ -38,7 +38,8 @@ class Masks(Pair):
     def output(self) -> OutputSpec:
         """The common classes, after the background if there are several or the model has just these."""
         binary = len(self.common) == 1 and len(self.own.classes) != 2
-        return super().output if binary else replace(self.own, classes=(self.own.classes[0], *super().output.classes))
+        common = super().output
+        return common if binary else replace(common, classes=(self.own.classes[0], *common.classes))
 
     def convert(self, predicted: Tensor) -> Tensor:
         """Add up probabilities [T,K,H,W]; the largest is taken afterwards."""

@@ -105,7 +105,9 @@ class Pair:
     @property
     def output(self) -> OutputSpec:
         """What is scored."""
-        return replace(self.own, classes=tuple(group.name for group in self.scored))
+        values = {place for place, name in enumerate(members(self.own)) if name in self.own.lesions}
+        lesions = tuple(group.name for group in self.scored if values.intersection(group.model))
+        return replace(self.own, classes=tuple(group.name for group in self.scored), lesions=lesions)
 
     def convert(self, predicted: Tensor) -> Tensor:
         """Return a prediction [...,K] in the classes of `output`; merged labels get their largest probability."""

@@ -6,6 +6,7 @@ import dataclasses
 import math
 from collections.abc import Iterator
 from dataclasses import replace
+from typing import Any
 
 from medvid_core.errors import counted
 from medvid_core.plan import Choice, Plan, PlanRequest
@@ -46,6 +47,7 @@ def write_down(request: PlanRequest, chosen: Option, coarse: Schedule, outlook: 
         _describe_stage(schedule) if schedule.has_temporal_stage else None,
         _describe_decoder(schedule) if schedule.has_decoder else None,
         _describe_shrinking(schedule) if rules.has_numbers(data) else None,
+        _describe_lesions(request, candidate) if data.has_lesions else None,
         _describe_memory(schedule),
         *(_describe_checks(schedule) if data.test else ()),
         _BF16 if schedule.machine.bf16 and schedule.steps else None,
@@ -176,6 +178,11 @@ def _describe_steps(schedule: Schedule, patient: bool) -> Choice:
     elif is_cut:
         what, why = f"{counted(steps, 'step')} of {counted(schedule.batch_size, 'clip')}", "train.max_steps is set"
     return Choice("schedule", f"{what}, about {max(1, schedule.minutes):.0f} min in all on {on}: {why}", settings)
+
+
+def _describe_lesions(request: PlanRequest, candidate: Candidate) -> Choice:
+    settings: dict[str, Any] = {"metrics": ("dice-present", "auto"), "train.lesion_threshold": None}
+    return Choice("lesions", "Dice counts only frames with one, and validation patients set a threshold", settings)
 
 
 def _describe_stage(schedule: Schedule) -> Choice:

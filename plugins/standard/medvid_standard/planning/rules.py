@@ -16,6 +16,7 @@ from medvid_standard.tasks.clips import has_findings
 from medvid_standard.vocabulary import names_sides, term
 
 LEAST_VALIDATION, ENOUGH_VALIDATION = HANDFUL, 30
+_ENOUGH_FOR_THRESHOLD = 80
 """With a label for every pixel, more validation patients than the second number add time and no certainty."""
 
 SPAN_S = 2.0
@@ -79,6 +80,10 @@ def choose_validation(data: Survey, needed: bool, calibrates: bool, shrinks: boo
     if patients < HANDFUL:
         reason = f"none, and the last weights are kept: choosing a checkpoint would need {HANDFUL} validation patients"
         return Choice("validation", reason, {"split.val": 0.0})
+    if data.has_lesions:
+        patients = min(patients, _ENOUGH_FOR_THRESHOLD)
+        reason = f"about {patients} patients choose the checkpoint and the threshold of lesions"
+        return Choice("validation", reason, {"split.val": min(data.val, round(patients / data.patients, 4))})
     if data.level == "pixel" and patients > ENOUGH_VALIDATION:
         reason = f"about {ENOUGH_VALIDATION} patients choose the checkpoint: enough when every pixel has a label"
         return Choice("validation", reason, {"split.val": round(ENOUGH_VALIDATION / data.patients, 4)})

@@ -63,7 +63,8 @@ class Survey:
         test: share of them that is tested.
         val: share that validates, unless the plan changes it.
         val_fixed: whether the data set or a file of folds names the validation cases.
-        length: frames of a video.
+        length: frames of a video. Stills with masks do not count if the videos hold most of the frames.
+        video_length: frames of a video that is no still; 0 if there is none.
         mean_length: the mean of that, which decides costs.
         labelled: mean number of labelled frames of a video; its length for labels of whole videos.
         fps: frames per second; None if unknown.
@@ -93,6 +94,7 @@ class Survey:
         interval: one in so many recorded frames is analysed.
         rarest: for classes of frames, the share of the labelled frames that the rarest class has.
         has_bouts: whether videos are labelled throughout, with a background between the actions.
+        has_lesions: whether some class of the masks is a lesion.
         anomaly_labels: what is marked as abnormal in training: ``frames``, ``videos`` or ``none``. It is empty unless
             an anomaly score is the only output.
         lacks_normal_videos: whether fewer than two training videos are normal, which is too few for a memory.
@@ -120,6 +122,7 @@ class Survey:
     smallest: float | None = None
     counts: tuple[int, ...] = ()
     detail: Detail | None = None
+    video_length: int = 0
     longest: int = 0
     long_length: int = 0
     lengths: tuple[int, ...] = ()
@@ -142,6 +145,7 @@ class Survey:
     point_gap: float = math.inf
     turning_deg: float = 0.0
     anomaly_labels: str = ""
+    has_lesions: bool = False
     lacks_normal_videos: bool = False
 
     @property
@@ -248,6 +252,8 @@ def survey(draft: ResolvedConfig, folds: int = 0) -> Survey:
     training = _select_drawn(_select_training_cases(draft, index, seen, folds)) if looks else ()
     step = getattr(config.preprocess.config, "stride", 1)  # a preprocessor may keep only every n-th frame
     lengths = sorted(math.ceil(case.frames / step) for case in seen)
+    video_lengths = [length for length in lengths if length > 1]
+    goes_by_videos = masks_of(outputs) is not None and 2 * sum(video_lengths) > sum(lengths)
     visit_lengths = [case.frames / step / len(past) for case in seen for past in case.history.values() if past]
     masks, some = masks_of(outputs), (training or seen)[:: math.ceil(2 * len(training or seen) / MEASURED)]
     appearances = [] if config.prepares_videos else _measure_appearances(some, config.clip)
@@ -261,6 +267,9 @@ def survey(draft: ResolvedConfig, folds: int = 0) -> Survey:
     unlabelled_videos, unlabelled_patients = _count_videos_without_masks(draft, index) if is_open else (0, 0)
     learnt = [case for case in training or seen if folds > 1 or case.split != "val"]
     anomaly_labels = classify_anomaly_labels(learnt, outputs)
+    lesions = config.train.lesions
+    if masks and lesions is None:
+        lesions = task_of(masks).find_lesions(masks, index.cases)
     return Survey(
         outputs=outputs,
         level=level,
@@ -269,7 +278,8 @@ def survey(draft: ResolvedConfig, folds: int = 0) -> Survey:
         test=test,
         val=val,
         val_fixed=val_fixed,
-        length=max(1, statistics.median_low(lengths)),
+        length=max(1, statistics.median_low(video_lengths if goes_by_videos else lengths)),
+        video_length=statistics.median_low(video_lengths or [0]),
         mean_length=statistics.fmean(case.frames for case in cases) / step,
         labelled=count_labels(seen),
         fps=statistics.median(rates) / step if rates else None,
@@ -299,6 +309,7 @@ def survey(draft: ResolvedConfig, folds: int = 0) -> Survey:
         segments_s=_summarise_segments(training or seen, outputs) if level == "frame" else (),
         rarest=min((_measure_rarest(training or seen, each) for each in outputs if has_segments(each)), default=1.0),
         anomaly_labels=anomaly_labels,
+        has_lesions=bool(lesions),
         lacks_normal_videos=bool(anomaly_labels) and len(select_normal_cases(learnt, outputs[0])) < 2,
         turning_deg=max(measure_turning(some, output) for output in outputs),
         point_gap=min(measure_point_gap(some, output) for output in outputs),

@@ -13,6 +13,7 @@ from medvid_standard.render.text import UNDEFINED, as_float, number
 from medvid_standard.report.names import name_class, name_number
 from medvid_standard.report.rundata import RunData
 from medvid_standard.stats.intervals import Interval, bounds_of, cut, mean_interval
+from medvid_standard.tasks.pixels import LESION_METRICS
 
 MOST_ROWS = 12
 
@@ -47,7 +48,7 @@ def list_titles(run: RunData, absent: Sequence[str]) -> dict[str, str]:
     what = "Sensitivity" if metric in ("recall", "balanced-accuracy") else name_number(run, metric)
     labels = [label for label in run.parts(metric) if label not in absent]
     titles |= {f"{metric}/{label}": f"{name_class(run, label)}: {what}" for label in labels[:MOST_ROWS]}
-    beside = (*_BESIDE_HEADLINE, *_OF_ANOMALIES)
+    beside = (*_BESIDE_HEADLINE, *_OF_ANOMALIES, *(name for name in LESION_METRICS if name not in titles))
     titles |= {column: name_number(run, column) for column in beside if not math.isnan(run.result(column))}
     for column in filter(run.values, _MEASURED):
         title = name_number(run, column).replace(" error", ": mean absolute error")

@@ -212,6 +212,7 @@ def _output(entry: Mapping[str, Any]) -> OutputSpec:
         classes=classes,
         center=numbers("center"),
         scale=numbers("scale"),
+        lesions=tuple(entry.get("lesions") or ()),
     )
 
 

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from medvid_core.errors import counted
+from medvid_core.models import NO_HEALTHY_FRAMES
 from medvid_core.runs import Flaw, read_flaws
 from medvid_standard.analysis.withheld import reasons_of
 from medvid_standard.render.text import (
@@ -179,7 +180,7 @@ def _spread(run: RunData) -> str:
 
 
 def list_cautions(run: RunData) -> list[str]:
-    """Warn if the masks that were scored are model-labelled or scribbles, and if the alarms miss most events."""
+    """Warn of masks that are not fully drawn, of missed events and lesions, and of unseen healthy tissue."""
     flaws = read_flaws(run.record)
     cautions = [*flaws.get(Flaw.MODEL_LABELLED, ()), *flaws.get(Flaw.SCRIBBLES, ())]
     if run.result("events-found") < 0.5:
@@ -187,6 +188,10 @@ def list_cautions(run: RunData) -> list[str]:
             "the threshold finds fewer than half of the events. The report shows what lower ones would find, and "
             "medvid-run calibrate RUN --threshold SCORE sets one"
         )
+    if run.result("lesions-found") < 0.5:
+        cautions.append("the model finds fewer than half of the lesions")
+    if run.record.get("lesions", {}).get("had_empty_frames") == 0:
+        cautions.append(NO_HEALTHY_FRAMES.removesuffix("."))
     return cautions
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import Task
@@ -13,6 +13,8 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from medvid_core.data import Case
+
+LESION_METRICS = ("dice-present", "lesions-found", "empty-frames-marked", "false-alarms-a-minute")
 
 _DISTANCES = ("hausdorff", "hd95", "assd")
 _AT_PHASES = ("dice-ed", "dice-es", "hausdorff-ed", "hausdorff-es", "assd-ed", "assd-es")
@@ -30,7 +32,23 @@ class Segmentation(Task):
     loss = "dice-ce"
     metrics = ("dice", "jaccard", "precision", "recall", "specificity", "f-measure", "mae")
 
+    def find_lesions(self, output: OutputSpec, cases: Sequence[Case]) -> tuple[str, ...]:
+        """Go by the names of the classes, or else by the shapes and sizes of their masks."""
+        from medvid_standard._lesions.classes import find_lesion_classes
+
+        return find_lesion_classes(output, cases)
+
+    def follow_lesions(self, output: OutputSpec, case: Case, blocks: Any, threshold: float) -> Any:
+        """Link the pieces of the frames to lesions, and judge each as a whole."""
+        from medvid_standard._lesions.blocks import follow_blocks
+
+        return follow_blocks(output, case, blocks, threshold)
+
     def further_metrics(self, output: OutputSpec, cases: Sequence[Case]) -> tuple[str, ...]:
+        """Return the metrics of lesions and of hearts, where they apply."""
+        return (*(LESION_METRICS if output.lesions else ()), *self._choose_cardiac_metrics(output, cases))
+
+    def _choose_cardiac_metrics(self, output: OutputSpec, cases: Sequence[Case]) -> tuple[str, ...]:
         """Return the cardiac metrics that the data allow; none unless one class is the left ventricle.
 
         Distances need no more. End diastole and end systole need a case with two annotated frames. The ejection

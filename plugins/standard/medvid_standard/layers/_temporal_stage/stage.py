@@ -42,6 +42,9 @@ _STEADY_OVERLAP = 0.88
 _FADE = 0.04
 """The stage fades out over this range of Dice around the overlap that is needed, so that rounding cannot switch it."""
 
+_CLEAR = 0.7
+"""The probability from which a pixel of a lesion is left alone."""
+
 _HIDDEN = 12
 
 _Batches = list[WindowBatch]
@@ -84,6 +87,7 @@ class TemporalStage(FittedLayer):
     WIDTH = 24
     normalisation: Tensor
     revision: Tensor | None
+    is_lesion: Tensor | None
     times: Tensor
 
     def __init__(self, mixer: nn.Module, causal: bool = False) -> None:
@@ -93,6 +97,7 @@ class TemporalStage(FittedLayer):
         width, count = self.WIDTH, len(self.offsets)
         self.register_buffer("normalisation", torch.tensor([0.45, 0.225]))  # the video's mean and std; fitting sets it
         self.register_buffer("revision", torch.ones(()))  # None with the weights of release 0.5.0, which lack it
+        self.register_buffer("is_lesion", None)  # for each mask value; fitting sets it if lesions get a threshold
         self.register_buffer("times", torch.tensor(self.offsets).float().view(-1, 1, 1), persistent=False)
         self.embed_picture = nn.Conv2d(2, 16, 4, stride=2, padding=1)
         self.embed_changes = nn.Conv2d(4 * count, 16, 1)
@@ -111,6 +116,8 @@ class TemporalStage(FittedLayer):
     def _load_from_state_dict(self, state_dict: dict[str, Any], prefix: str, *args: Any, **kwargs: Any) -> None:
         if prefix + "strength" in state_dict:
             self.revision = self.times.new_ones(()) if prefix + "revision" in state_dict else None
+            stored = state_dict.get(prefix + "is_lesion")
+            self.is_lesion = None if stored is None else stored.to(self.times, copy=True)
         super()._load_from_state_dict(state_dict, prefix, *args, **kwargs)
 
     def choose_views(self, batch: Mapping[str, Any]) -> Views:
@@ -155,7 +162,21 @@ class TemporalStage(FittedLayer):
         past = {} if state is None else state
         shares, doubt = self._weigh(pictures, logits, real, past)
         neighbours = self._list_neighbours(real, past, "logits", _limit_certainty(logits))
-        return Correction(_blend(logits, neighbours, shares), doubt)
+        return Correction(self._blend(logits, neighbours, shares), doubt)
+
+    def _blend(self, logits: Tensor, neighbours: list[Tensor], shares: Tensor) -> Tensor:
+        """Move logits [N,K,H,W] towards each of D neighbours by its share, [N,D,12,12]. The first is the frame itself.
+
+        Clear pixels of lesions stay. A glimpse looks like a disturbance, and the threshold of lesions judges it later.
+        """
+        shares = F.interpolate(shares[:, 1:].contiguous(), logits.shape[2:], mode="bilinear", align_corners=False)
+        if self.is_lesion is not None:
+            lesion = (cues.add_background(logits).softmax(1) * self.is_lesion.view(-1, 1, 1)).sum(1, keepdim=True)
+            shares = shares * ((_CLEAR - lesion) / (_CLEAR - 0.5)).clamp(0, 1)
+        logits = logits - shares.sum(1, keepdim=True) * _centre(logits)
+        for share, neighbour in zip(shares.unbind(1), neighbours[1:], strict=True):
+            logits = torch.addcmul(logits, share[:, None], neighbour)
+        return logits
 
     def _list_neighbours(self, real: Tensor, past: StageState, name: str, values: Tensor) -> list[Tensor]:
         """For values [B*T,...], return those at each offset, or zeros. The latest are kept in ``past[name]``."""
@@ -254,7 +275,7 @@ class TemporalStage(FittedLayer):
             logits = torch.stack([frames[number] for number in around]).to(self.times)
             limited = _limit_certainty(logits)
             neighbours = [limited.narrow(0, REACH + offset, count) for offset in self.offsets]
-            blended = _blend(logits[REACH:-REACH], neighbours, shares[first : first + count])
+            blended = self._blend(logits[REACH:-REACH], neighbours, shares[first : first + count])
             yield replace(batch, outputs={output: blended[:, None]})
 
 
@@ -286,15 +307,6 @@ def _centre(logits: Tensor) -> Tensor:
 
 def _limit_certainty(logits: Tensor) -> Tensor:
     return _centre(logits).clamp(-_LOGIT_LIMIT, _LOGIT_LIMIT)
-
-
-def _blend(logits: Tensor, neighbours: list[Tensor], shares: Tensor) -> Tensor:
-    """Move logits [N,K,H,W] towards each of D neighbours by its share, [N,D,12,12]. The first is the frame itself."""
-    shares = F.interpolate(shares[:, 1:].contiguous(), logits.shape[2:], mode="bilinear", align_corners=False)
-    logits = logits - shares.sum(1, keepdim=True) * _centre(logits)
-    for share, neighbour in zip(shares.unbind(1), neighbours[1:], strict=True):
-        logits = torch.addcmul(logits, share[:, None], neighbour)
-    return logits
 
 
 def fit_parabolas(weights: Tensor, times: Tensor, overshoot: Tensor | float = 0.0) -> Tensor:

@@ -28,7 +28,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="shift the probabilities to this prevalence, e.g. stenosis=0.05; may be given for several classes",
     )
     alarms = parser.add_mutually_exclusive_group()
-    alarms.add_argument("--threshold", metavar="SCORE", type=float, help="raise alarms above this anomaly score")
+    alarms.add_argument("--threshold", metavar="SCORE", type=float, help="the score that an alarm or a lesion needs")
     alarms.add_argument("--false-alarms", metavar="N", type=float, help="allow so many false alarms an hour")
     parser.add_argument("--name", default="calibrated", help="writes RUN/NAME.safetensors (default: calibrated)")
     add_options(parser, "device")

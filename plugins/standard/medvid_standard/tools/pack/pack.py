@@ -352,7 +352,7 @@ def _head(spec: DatasetSpec, index: Index, original: str) -> Head:
         dataset=spec.name,
         tasks=spec.tasks,
         defaults=suggested(spec.defaults),
-        outputs=tuple(map(dataclasses.asdict, index.outputs)),
+        outputs=tuple(output.to_dict() for output in index.outputs),
         skipped={f"(unnamed {number})": LEFT_OUT for number in range(1, len(index.skipped) + 1)},
         notes=index.notes,
         remarks=remarks_among(index.notes),

@@ -1,0 +1,53 @@
+"""Pass the blocks of a video's masks through a `LesionFollower`."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections import deque
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+
+import numpy as np
+import torch
+
+from medvid_core.arrays import Array, Floats
+from medvid_core.data import Case
+from medvid_core.inference import FrameBlock
+from medvid_core.models import USUAL_FPS
+from medvid_core.specs import OutputSpec
+from medvid_standard._lesions.following import LesionFollower
+
+
+def list_lesion_values(output: OutputSpec) -> list[int]:
+    """Return the mask values of the lesions. If none is declared, every class counts as one."""
+    values = range(1, len(output.mask_classes))
+    return [value for value in values if output.mask_classes[value] in output.lesions] or list(values)
+
+
+def time_frames(video: Case | None, frames: Array) -> Floats:
+    """Return the seconds of some frames. A video that states no frame rate has the usual one."""
+    return video.times_of(frames) if video and (video.fps or video.times_s) else frames / USUAL_FPS
+
+
+def follow_blocks(
+    output: OutputSpec, video: Case, blocks: Iterable[FrameBlock], threshold: float
+) -> Iterator[FrameBlock]:
+    """Yield the blocks without the lesions below a threshold; see `FrameBlock.detections` and `FrameBlock.tracks`."""
+    times_s = time_frames(video, np.arange(video.frames))
+    gap_s = float(np.median(np.diff(times_s))) if video.frames > 2 else math.inf
+    follower, waiting = LesionFollower(list_lesion_values(output), threshold, gap_s), deque[FrameBlock]()
+
+    def list_frames() -> Iterator[tuple[int, float, Array, Array]]:
+        for block in blocks:
+            waiting.append(block)
+            for frame, maps in zip(block.frames, block.probabilities.numpy(), strict=True):
+                yield frame, times_s[frame], maps, block.affine.numpy()
+
+    decided = follower.follow(list_frames())
+    for first in decided:
+        block = waiting.popleft()
+        maps, confidences = zip(first, *itertools.islice(decided, len(block.frames) - 1), strict=True)
+        detections = {frame: (own, block.affine.numpy()) for frame, own in zip(block.frames, confidences, strict=True)}
+        probabilities = torch.from_numpy(np.stack(maps)) if threshold else block.probabilities
+        yield replace(block, probabilities=probabilities, detections=detections, tracks=follower.kept)
