@@ -1,4 +1,4 @@
-"""Find the values in the masks of new data, and the classes of a trained model that they stand for."""
+"""Find the values in the masks of a data set, and the classes of a trained model that they stand for."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from medvid.cohort import NewData
+from medvid.cohort import Content, NewData
 from medvid_core.arrays import Array
 from medvid_core.data import UNLABELLED, Case, Source, image_size, read_masks
 from medvid_core.data.readers.masks import LEAST_WHITE
@@ -17,12 +17,14 @@ from medvid_core.errors import DataError
 from medvid_core.plugins import registry
 from medvid_core.specs import DatasetSpec, resolve
 from medvid_standard.datasets.masks import MaskConfig, MaskPlan, default_classes, plan
+from medvid_standard.datasets.model_masks import READER as CORRECTED
 from medvid_standard.datasets.model_masks import are_predicted
 from medvid_standard.formats import class_masks
 from medvid_standard.formats.placed_masks import SEGMENTS, Stack
 
 _WHITE = 255
 _PIXELS_AT_ONCE = 2**23
+_MOST_CASES, _MOST_FRAMES, _ENOUGH_CASES = 500, 64, 8
 
 
 def fit_to_model(cases: Sequence[Case], config: MaskConfig, new: NewData) -> tuple[list[Case], MaskConfig]:
@@ -50,6 +52,28 @@ def fit_to_model(cases: Sequence[Case], config: MaskConfig, new: NewData) -> tup
     return [_read_by(case, masks) if case.case_id in numbered else case for case in cases], fitted
 
 
+def adopt_only_value(cases: Sequence[Case], masks: MaskPlan) -> list[Case]:
+    """Read binary masks by the only value beside 0 that a sample of them holds. The reader refuses any other."""
+    drawn = [case for case in cases if case.mask_count]
+    values, examples = set[int](), list[Case]()
+    for case in drawn[:: 1 + len(drawn) // _MOST_CASES]:
+        if not _is_numbered(case.streams["mask"]):
+            continue
+        frames = case.labelled or range(case.frames)
+        sample = replace(case, labelled=tuple(frames[:: 1 + len(frames) // _MOST_FRAMES]))
+        if found := set(np.flatnonzero(_count_values([sample])).tolist()) - {0, masks.ignore}:
+            values |= found
+            examples.append(sample)
+        if masks.values[1] in values or len(examples) == _ENOUGH_CASES:
+            break
+    if len(values) != 1 or masks.values[1] in values:
+        return list(cases)
+    if max(values) >= LEAST_WHITE and not Content.of(examples[0], [masks.output()]).problem:  # it passes for white
+        return list(cases)
+    masks = replace(masks, values=(0, *values))
+    return [_read_by(case, masks) if case.mask_count and _is_numbered(case.streams["mask"]) else case for case in cases]
+
+
 def _is_layout_of_run(config: MaskConfig, new: NewData) -> bool:
     return any(
         spec.name == new.layout and resolve(spec.config) is type(config) for spec in registry().specs(DatasetSpec)
@@ -59,7 +83,7 @@ def _is_layout_of_run(config: MaskConfig, new: NewData) -> bool:
 def _is_numbered(source: Source) -> bool:
     """Whether masks hold values that say nothing about their classes."""
     is_predicted = source.reader == "frames" and are_predicted(source.paths)
-    return source.reader not in (SEGMENTS, class_masks.READER) and not is_predicted
+    return source.reader not in (SEGMENTS, CORRECTED, class_masks.READER) and not is_predicted
 
 
 def _count_values(cases: Sequence[Case]) -> Array:

@@ -31,7 +31,7 @@ class MaskConfig:
         classes: the class names. One name is the foreground of a binary task. Of several names, the first is the
             background. Empty: ``foreground``, or numbered classes if ``mask_values`` has more than two values.
         mask_values: raw pixel value of each class in order, background first (two values for a binary task). Default: 0
-            and 255 for a binary task (0 and 1 if ``mask_ignore`` is 255), else 0, 1, 2, ….
+            and the only other value of the masks for a binary task, else 0, 1, 2, ….
         mask_nonzero: treat every non-zero pixel as the one foreground class, except compression noise around objects.
         mask_ignore: raw value of unannotated pixels; -1 for none.
         mask_resize: resize masks (nearest neighbour) to the size of their frames if the two differ.

@@ -17,7 +17,7 @@ from medvid_core.data import UNLABELLED, Case, Source, format_named, format_spec
 from medvid_core.data.readers import frames as frame_files
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
-from medvid_standard.datasets._new_masks import fit_to_model
+from medvid_standard.datasets._new_masks import adopt_only_value, fit_to_model
 from medvid_standard.datasets.folders import labelled_frames, pair
 from medvid_standard.datasets.mask_files import is_one_per_frame, pair_dicom, place_volumes
 from medvid_standard.datasets.mask_nrrd import place_nrrd
@@ -268,6 +268,8 @@ def settle(cases: Sequence[Case], plan: MaskPlan | None, config: MaskConfig) -> 
         plan = replace(plan_masks(config), sparse=config.mask_sparse)
     cases, plan = with_classes(_counted_alike(cases), plan, config)
     cases, plan, predicted = with_model_masks(cases, plan, config)
+    if len(plan.values) == 2 and not config.mask_values:
+        cases = adopt_only_value(cases, plan)
     others = [case for number, case in enumerate(cases) if "mask" in case.streams and number not in predicted]
     checked = config if new and config.mask_values == new.of_run.get("mask_values") else asked
     check_masks([case for case in others if case.streams["mask"].reader != SEGMENTS], checked)
