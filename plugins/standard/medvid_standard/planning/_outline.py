@@ -33,6 +33,7 @@ def choose_temporal_stage(outline: Outline, is_required: bool = False) -> Iterat
     """Train on single frames and add ``model.temporal_stage``, if the videos and the user's settings allow that."""
     data, settings = outline.data, outline.settings
     is_free = not outline.fixed & {"clip.frames", "model.temporal_stage"} and settings["clip.blend"] == "mean"
-    if is_required or settings["model.temporal_stage"] or (is_free and data.even and data.length >= LEAST_FRAMES):
+    has_videos = data.even and max(data.length, data.video_length) >= LEAST_FRAMES
+    if is_required or settings["model.temporal_stage"] or (is_free and has_videos):
         reason = "the network learns from single frames, and a temporal stage then follows each video frame by frame"
         yield Choice("motion", reason, {"model.temporal_stage": True, "clip.frames": 1})
