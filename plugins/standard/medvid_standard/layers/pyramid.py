@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from itertools import pairwise
+from typing import Any
 
 import torch
 import torch.nn.functional as F
@@ -62,7 +63,8 @@ class Pyramid(nn.Module):
             )
         self.standardise = nn.InstanceNorm2d(channels, eps=FLAT) if standardise else nn.Identity()
         self.local_contrast = LocalContrast() if local_contrast else nn.Identity()
-        self.net = timm.create_model(name, pretrained=False, in_chans=channels)
+        options: dict[str, Any] = {"strict_img_size": False} if name.startswith("swin_") else {}
+        self.net = timm.create_model(name, pretrained=False, in_chans=channels, **options)
         whole = set(self.net.state_dict())
         levels = [level for level in _levels(self.net, channels) if level[2] <= coarsest]
         if len(levels) < LEAST_LEVELS:
@@ -86,7 +88,18 @@ class Pyramid(nn.Module):
     def forward(self, frames: Tensor) -> list[Tensor]:
         """[M,C,H,W] -> [M,C_i,h_i,w_i] of each level."""
         frames = self.local_contrast(self.standardise(frames)).contiguous(memory_format=torch.channels_last)
-        maps = self.net.forward_intermediates(frames, indices=self.indices, intermediates_only=True)
+        try:
+            maps = self.net.forward_intermediates(frames, indices=self.indices, intermediates_only=True)
+        except (AssertionError, RuntimeError) as error:
+            about = self.net.pretrained_cfg
+            height, width = about["input_size"][1:]
+            is_other_size = about.get("fixed_input_size") and frames.shape[2:] != (height, width)
+            if not is_other_size or "memory" in str(error):
+                raise
+            raise ConfigError(
+                f"model.encoder={about['architecture']} cannot take frames of {frames.shape[3]}x{frames.shape[2]} "
+                f"pixels. Set clip.size=[{height},{width}], or choose an encoder for any size, such as convnext_tiny."
+            ) from error
         levels = [narrow(level) for narrow, level in zip(self.narrow, maps, strict=True)]
         return levels if self.finest is None else [self.finest(frames), *levels]
 
