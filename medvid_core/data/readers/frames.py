@@ -18,7 +18,7 @@ from collections.abc import Iterator, Sequence
 from functools import reduce
 
 import numpy as np
-from PIL import ExifTags, Image
+from PIL import ExifTags, Image, TiffImagePlugin
 
 from medvid_core import limits
 from medvid_core.data.cases import Array
@@ -58,6 +58,10 @@ _UPRIGHT = {
     8: Image.Transpose.ROTATE_90,
 }
 """What turns a picture upright, by its EXIF orientation; from 5 on, height and width are swapped."""
+
+# Some programs write colour TIFF files that state "black is zero", as grey ones do. Pillow does not know these.
+for _order in (TiffImagePlugin.II, TiffImagePlugin.MM):
+    TiffImagePlugin.OPEN_INFO.setdefault((_order, 1, (1,), 1, (8, 8, 8), ()), ("RGB", "RGB"))
 
 
 @contextlib.contextmanager
