@@ -290,7 +290,7 @@ class Predictor:
 
     def open(
         self,
-        source: os.PathLike[str] | str | Sequence[Case],
+        source: os.PathLike[str] | str | Sequence[os.PathLike[str] | str] | Sequence[Case],
         *,
         settings: GivenSettings = (),
         overlap: int = 0,

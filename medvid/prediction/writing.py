@@ -60,7 +60,7 @@ TABLE, LIST = "prediction.csv", "predictions.csv"
 @releasing_files()
 def predict(
     model_or_run: torch.nn.Module | os.PathLike[str] | str,
-    path: Path | str,
+    path: Path | str | Sequence[Path | str],
     out: Path | str = "predictions",
     *,
     video: bool = True,
@@ -90,7 +90,7 @@ def predict(
     Args:
         model_or_run: a model made by medvid, a run directory, a model file, or the folder of a cross-validation, whose
             models are averaged.
-        path: what to predict on.
+        path: what to predict on: one path or several, which may hold wildcards.
         out: folder to write to.
         video: whether to write ``<case>/overlay.webm`` as well.
         format: the name of a plugin's writer, whose format is written as well.
