@@ -43,7 +43,6 @@ FALLERS = ("adl-24", "adl-28", "adl-33", "fall-25")
 
 FROM_NORMAL = {
     "fall-alarms": Question("Falls", "fall-anomaly/manifest.csv", ("fall-01", "fall-13", *FALLERS), "", OURS, NEAREST),
-    "six-falls": Question("Six falls", "fall-anomaly/manifest.csv", FALLERS, "", OURS),
     "walk-alarms": Question("Steps back", "kth-step-back/anomaly.csv", WALKERS, "", OURS, NEAREST),
 }
 ANOMALIES = FROM_NORMAL | {
