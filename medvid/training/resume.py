@@ -22,6 +22,7 @@ from medvid_core.data.parts import Data
 from medvid_core.data.sampling import ClipItem
 from medvid_core.data.sharing import collector_paused
 from medvid_core.errors import DataError, few
+from medvid_core.io import checkpoint
 from medvid_core.models.info import OF_ANSWERS, ModelInfo, outputs_from
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import RANDOM
@@ -88,6 +89,8 @@ class ResumeState:
                     f"{self.directory} predicts {mine.name} ({', '.join(mine.classes)}), but the data now hold "
                     f"{now.name} ({', '.join(now.classes)}). Restore the data, or start a new run. {_READER_CHANGED}"
                 )
+        if record.get("inherits") and (header := checkpoint.peek(self.directory / StoredRun.BEST)):
+            return ModelInfo.from_header(header)  # it holds what the weights have brought
         weights = record.get("weights") or {}
         weights = {} if weights.get("name") == RANDOM else weights
         info = dataclasses.replace(info, **{name: record.get(name, False) for name in OF_ANSWERS})

@@ -143,7 +143,8 @@ def _prepare_completion(session: Session, start: Start) -> None:
         session.run.update(fits_anew=True)
     elif start.weights and session.config.train.max_steps == 0:
         earlier = StoredRun.of_model(start.weights).training_record
-        session.run.update(**{key: earlier[key] for key in ("caveat", "fitted_on_validation") if key in earlier})
+        remarks = {key: earlier[key] for key in ("caveat", "fitted_on_validation") if key in earlier}
+        session.run.update(inherits=True, **remarks)
     if session.completion.judges_network and session.config.train.patience:
         session.notes.append("with train.patience, the patients who judge the network also choose it, and flatter it")
     elif session.completion.judges_network:
@@ -308,11 +309,10 @@ def _load_state(session: Session) -> None:
             f"The run had {before} process(es) and continues with {processes}: equal, but not bit for bit."
         )
     if not path.exists():
-        origin = session.info.weights.get("name") or (run.record.get("begun_from") or {}).get("file", OWN_WEIGHTS)
-        if origin != OWN_WEIGHTS and not session.info.config.get("weights"):
+        if session.info.weights.get("name", OWN_WEIGHTS) != OWN_WEIGHTS and not session.info.config.get("weights"):
             raise CheckpointError(
                 f"{run.directory} holds no checkpoint, so it would restart from random weights instead of "
-                f"{origin}. Start a new run with the command in its {StoredRun.RECORD}."
+                f"{session.info.weights['name']}. Start a new run with the command in its {StoredRun.RECORD}."
             )
         run.forget_after(0)
         return  # killed before its first checkpoint: it restarts, with the same result

@@ -5,7 +5,6 @@ import pytest
 import torch
 
 import medvid
-from medvid_core.errors import CheckpointError
 from medvid_core.io import checkpoint
 from medvid_core.models import weights_hash
 from medvid_core.training import validate
@@ -52,13 +51,16 @@ def test_weights_that_learn_nothing_keep_their_parts(task, fit, part, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_run_without_a_checkpoint_does_not_resume_without_its_weights(tmp_path, monkeypatch):
-    train(tmp_path / "first", MEMORY)
-    monkeypatch.setattr(Fitting, "complete", lambda self: 1 / 0)
-    with pytest.raises(ZeroDivisionError):
-        train(tmp_path / "second", MEMORY, weights=tmp_path / "first")
-    with pytest.raises(CheckpointError, match="restart from random weights"):
-        medvid.train(resume=tmp_path / "second")
+def test_a_resumed_run_keeps_what_its_weights_brought(tmp_path, monkeypatch):
+    first = train(tmp_path / "first", MEMORY)
+    with monkeypatch.context() as patched:
+        patched.setattr(Fitting, "complete", lambda self: 1 / 0)
+        with pytest.raises(ZeroDivisionError):
+            train(tmp_path / "second", MEMORY, weights=first.path)
+    assert medvid.train(resume=tmp_path / "second").record["alarm_thresholds"] == first.record["alarm_thresholds"]
+    keen = train(tmp_path / "keen", f"{MEMORY} train.false_alarms_per_hour=3600", weights=first.path)
+    lowest, _ = medvid.Predictor.load(first).info.alarm_curves["stall"][-1]
+    assert keen.record["alarm_thresholds"]["stall"]["threshold"] == lowest
 
 
 @pytest.mark.slow
