@@ -1,6 +1,6 @@
 """Predict on videos with a trained model: masks, classes, numbers or scores, with a video to look at for each case.
 
-The path may hold wildcards, such as "clips/*.mp4". Add clip.fan_crop=auto to crop ultrasound to its sector, or
+Give one path or several, or wildcards such as clips/*.mp4. Add clip.fan_crop=auto to crop ultrasound to its sector, or
 model.temporal_stage=false to segment each frame alone.
 Frames that come one by one, from a camera or into a folder, are for medvid-run stream.
 """
@@ -8,6 +8,7 @@ Frames that come one by one, from a camera or into a folder, are for medvid-run 
 from __future__ import annotations
 
 import argparse
+import os
 from pathlib import Path
 
 from medvid.cli.options import add_options
@@ -16,6 +17,7 @@ from medvid.cli.options import add_options
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of ``predict``."""
     add_options(parser, "run", "path")
+    parser.set_defaults(takes_several_paths=True)
     parser.add_argument("--out", metavar="DIR", type=Path, default=Path("predictions"), help="default: predictions")
     add_options(parser, "device")
     parser.add_argument("--format", metavar="NAME", default="", help="also write this format: see medvid-run plugins")
@@ -35,14 +37,15 @@ def run(arguments: argparse.Namespace) -> None:
     """Carry out ``predict``."""
     from medvid.prediction.writing import predict
 
+    others = [word for word in arguments.settings if "=" not in word or os.path.exists(word)]
     predict(
         arguments.run_or_file,
-        arguments.path,
+        [arguments.path, *others] if others else arguments.path,
         arguments.out,
         video=not arguments.no_video,
         format=arguments.format,
         overlap=arguments.overlap,
         prompts=arguments.prompts,
         cache=arguments.cache or "",
-        settings=arguments.settings,
+        settings=[word for word in arguments.settings if word not in others],
     )

@@ -103,6 +103,8 @@ class Parser(argparse.ArgumentParser):
         if not any(each.dest == "settings" and _name(each).startswith("key=value") for each in self._actions):
             return
         for word in arguments.settings:
+            if self.get_default("takes_several_paths") and os.path.exists(word):
+                continue
             if "=" not in word and word in words[1:]:
                 place = len(words) - 1 - words[::-1].index(word)
                 if remedy := _for_word(word, words[place - 1], words[place + 1 :], arguments):

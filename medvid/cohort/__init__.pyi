@@ -40,5 +40,6 @@ from .pseudonyms import key_fingerprint as key_fingerprint
 from .pseudonyms import other_key as other_key
 from .pseudonyms import pseudonym as pseudonym
 from .splits import fixes_parts as fixes_parts
+from .splits import split_cases as split_cases
 from .strata import Cohort as Cohort
 from .strata import groups_of as groups_of

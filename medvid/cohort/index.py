@@ -102,8 +102,10 @@ def _identify_with_unlabelled(index: Index, all_videos: Index) -> Index:
     return replace(both, cases=both.cases[: len(ids)], unlabelled=both.cases[len(ids) :])
 
 
-def find_loose_videos(path: Path) -> Index:
+def find_loose_videos(path: Path, **options: Any) -> Index:
     """Return the videos at a path whose layout no data set knows, and the reason for each one that cannot be read.
+
+    The ``options`` go to `DatasetSpec.loose`: ``stills`` as in ``dataset.stills``, and the paths that are ``chosen``.
 
     Raises:
         DataError: there are none. ConfigError: no installed plugin looks for videos.
@@ -112,7 +114,7 @@ def find_loose_videos(path: Path) -> Index:
     if not loose:
         raise ConfigError(f"No installed data set reads {path}. Type: {install_command('medvid-standard')}")
     with remembering_files(path):
-        found = resolve(loose)(path)
+        found = resolve(loose)(path, **options)
     return found if isinstance(found, Index) else Index(cases=tuple(found[0]), outputs=(), skipped=found[1])
 
 

@@ -20,6 +20,7 @@ from medvid.cohort.preparation import Preparation
 from medvid.prediction.clips import plan_clips
 from medvid.settings.composition import compose
 from medvid.settings.datasets import datasets_for, located
+from medvid.settings.parsing import parse_overrides
 from medvid.system._file_names import safe_names
 from medvid.system.header import prepare_lines
 from medvid_core.config.resolved import ResolvedConfig
@@ -56,7 +57,7 @@ class Opened:
 
 def open_videos(
     info: ModelInfo,
-    path: os.PathLike[str] | str | Sequence[Case],
+    path: os.PathLike[str] | str | Sequence[os.PathLike[str] | str] | Sequence[Case],
     overlap: int,
     batch_size: int,
     device: torch.device,
@@ -67,7 +68,8 @@ def open_videos(
 
     Args:
         info: the model.
-        path: a video, a folder of frames, or a folder of either; or data in a layout that a data set reads; or cases.
+        path: a video, a folder of frames, or a folder of either; or data in a layout that a data set reads; or cases;
+            or several paths.
         overlap: frames that neighbouring windows share; 0 for as many as in the model's run.
         batch_size: windows computed together.
         device: where they are computed.
@@ -85,6 +87,11 @@ def open_videos(
         index = find_videos(info, os.fspath(path), settings, config_file)
     elif isinstance(path, Sequence) and all(isinstance(case, Case) for case in path):
         index = Index(cases=tuple(cast("Sequence[Case]", path)), outputs=())
+    elif isinstance(path, Sequence) and all(isinstance(each, os.PathLike | str) for each in path):
+        chosen = [Path(os.path.abspath(each)) for each in cast("Sequence[str]", path)]
+        if (options := _parse_loose_settings(settings)) is None:
+            raise ConfigError("Give one path, or no dataset setting but dataset.stills: several paths have no layout.")
+        index = find_loose_videos(Path(os.path.commonpath([each.parent for each in chosen])), chosen=chosen, **options)
     else:
         raise DataError("Give the path of a video or folder. For frames in memory: Predictor.load(run)(frames).")
     cases = index.cases
@@ -92,6 +99,17 @@ def open_videos(
     names = safe_names([case.case_id for case in cases])
     windows = Windows(clips, batch_size, device)
     return Opened(list(zip(cases, names, strict=True)), index.skipped, windows, preparation, index.paths, index.notes)
+
+
+def _parse_loose_settings(settings: Sequence[str]) -> dict[str, object] | None:
+    """Return the options of `find_loose_videos`; None if a setting needs a data set."""
+    given = dict(parse_overrides(settings))
+    stills = given.pop("dataset.stills", None)
+    if not isinstance(stills, bool | None):
+        raise ConfigError(f"dataset.stills={stills} must be true or false.")
+    if given:
+        return None
+    return {} if stills is None else {"stills": stills}
 
 
 def compose_for(info: ModelInfo, data: str | None, settings: Sequence[str], config_file: Path | None) -> ResolvedConfig:
@@ -116,12 +134,12 @@ def find_videos(info: ModelInfo, place: Path | str, settings: Sequence[str], con
     """
     path = Path(place)
     generated = not path.exists() and normalise(path.as_posix()) in registry().names("dataset")
-    if not generated and not settings:
+    if not generated and (options := _parse_loose_settings(settings)) is not None:
         if not (able := datasets_for(registry(), located(place))):
-            return find_loose_videos(path)
+            return find_loose_videos(path, **options)
         if path.is_dir() and all(spec.sidecars for spec in able):
             with suppress(DataError):  # the data set looks further
-                if (loose := find_loose_videos(path)).cases:
+                if (loose := find_loose_videos(path, **options)).cases:
                     return loose
     data = path.as_posix() if generated else str(located(place))
     compose_words = functools.partial(compose_for, info, data, config_file=config_file)

@@ -83,7 +83,7 @@ MISTAKES = {
     "predict": "Add RUN|FILE|DIR and PATH.",
     "predict runs/first": "Add PATH: a video",
     "predict --model runs/first clips": "Write medvid-run predict RUN|FILE|DIR PATH, without --model.",
-    "predict runs/first clips empty": "Give one path only",
+    "data check clips empty": "Give one path only",
     "predict unet clips": "Give a run directory, such as runs/first.",
     "predict runs clips": "Give a run directory, such as runs/first.",
     "predict clips/a.mp4 runs/first": "Give a run directory, such as runs/first.",

@@ -34,6 +34,7 @@ from medvid_standard.annotations.videos import (
 )
 from medvid_standard.datasets import class_folders
 from medvid_standard.datasets._deeplabcut import BLOCKS, ONE_RECORDING, build_picture_cases
+from medvid_standard.datasets._stills import STILLS
 from medvid_standard.datasets._unused_settings import describe_unused
 from medvid_standard.datasets.folders import make_index, require_folder
 from medvid_standard.datasets.manifest_rows import manifests_in
@@ -66,10 +67,13 @@ class AnnotationsConfig(TagConfig):
         mask_nonzero: all labels are one class, whose name may be given in ``classes``.
         interpolated: use the shapes that the tool has interpolated between keyframes.
         mask_empty: what frames without an outline mean. ``absent``: they show no object, if the annotation tool showed
-            them and their video has outlines. ``unlabelled``: they are unlabelled, even if they were marked as empty.
+            them and they are stills or their video has outlines. ``unlabelled``: they are unlabelled, even if they were
+            marked as empty.
         mask_first_frame: the number that a video's first frame has in the names of its images; -1: detect whether the
             numbers start at 0 or at 1.
         landmarks: learn the points and skeletons, and no outlines or tags. ``unet-points`` sets it.
+        stills: whether the pictures of a folder are separate stills, or the frames of a video. By default, their sizes,
+            names and content decide.
     """
 
     annotations: str = ""
@@ -79,9 +83,10 @@ class AnnotationsConfig(TagConfig):
     mask_empty: str = ""
     mask_first_frame: int = -1
     landmarks: bool = False
+    stills: bool | None = None
 
     OF_FOLDER = frozenset(
-        ("annotations", "classes", "labels", "unmarked", "mask_nonzero", "mask_empty", "mask_first_frame")
+        ("annotations", "classes", "labels", "unmarked", "mask_nonzero", "mask_empty", "mask_first_frame", "stills")
     )
 
 
@@ -137,7 +142,7 @@ def unlabelled(root: Path | None, config: AnnotationsConfig) -> Index:
         DataError: if there is none.
     """
     root = _required(root)
-    found = list_videos(root)
+    found = list_videos(root, config.stills)
     return replace(found, cases=tuple(_with_patients(found.cases, root, list(found.skipped), [])))
 
 
@@ -178,6 +183,8 @@ def index(root: Path | None, config: AnnotationsConfig) -> Index:
     patients = _with_patients([video.case for video in videos], root, list(skipped), notes)
     for video, case in zip(videos, patients, strict=True):
         drawing = _chosen(_without_incomplete(video.drawing, labels), labels, config)
+        if STILLS in case.notes and config.mask_empty == "absent" and not video.drawing.frames:
+            drawing = replace(drawing, frames=dict.fromkeys(drawing.list_seen_frames(), ()))
         if labels and drawing.outlined:
             cases.append(_with_masks(replace(video, case=case, drawing=drawing), classes))
             lacking += [f"{label} in {case.case_id}" for label in _lacking_between(drawing)]
@@ -261,6 +268,7 @@ def _read_videos(
         labels=(*config.classes, *config.labels),
         notes=notes,
         landmarks=config.landmarks,
+        stills=config.stills,
     )
 
 

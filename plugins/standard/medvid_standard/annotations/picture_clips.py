@@ -11,6 +11,7 @@ from pathlib import Path
 from medvid_core.data import Case, stem
 from medvid_standard.annotations import cvat
 from medvid_standard.annotations.files import AnnotationFile, recognised
+from medvid_standard.datasets._stills import STILLS, find_numbered_folder
 from medvid_standard.datasets.manifest_rows import SPLITS
 from medvid_standard.datasets.media import Media
 
@@ -93,6 +94,9 @@ def _name_split_and_patient(case: Case, root: Path) -> Case:
     source = case.streams["video"]
     folder = Path(source.paths[0]).parent
     split = next((SPLITS[name.lower()] for name in folder.relative_to(root).parts if name.lower() in SPLITS), None)
+    if STILLS in case.notes:
+        patient = find_numbered_folder(folder, root)
+        return replace(case, split=split, group_id=patient.relative_to(root).as_posix() if patient else case.group_id)
     was_divided = source.reader == "frames" and case.group_id != case.case_id
     if was_divided and (folder == root or folder.name.lower() in CONTAINERS):
         return replace(case, split=split, group_id=_strip(case.case_id) or root.name)

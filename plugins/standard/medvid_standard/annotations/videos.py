@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -24,6 +25,7 @@ from medvid_standard.annotations.joining import joined
 from medvid_standard.annotations.names import Finder, Part
 from medvid_standard.annotations.picture_clips import divide_folder, join_splits, parse_picture_name
 from medvid_standard.annotations.shapes import Size
+from medvid_standard.datasets._stills import divide_stills
 from medvid_standard.datasets.folders import is_result, list_files, list_folders
 from medvid_standard.datasets.media import Media, list_clips
 from medvid_standard.datasets.unlabelled import listed
@@ -61,6 +63,7 @@ def annotated_videos(
     labels: Sequence[str] = (),
     notes: list[str] | None = None,
     landmarks: bool = False,
+    stills: bool | None = None,
 ) -> list[AnnotatedVideo]:
     """Return every video in a folder with what was drawn on it, also those on which nothing was.
 
@@ -74,6 +77,7 @@ def annotated_videos(
         labels: names that the user has given. Other spellings become these, and they stay apart however alike they are.
         notes: receives what the user should know about files and shapes that belong to no video.
         landmarks: see `read_drawings`.
+        stills: the setting ``dataset.stills``. Pictures with landmarks are frames unless it is true.
 
     Raises:
         DataError: if an annotation file is damaged, does not fit its video, or fits several; or none fits any.
@@ -82,7 +86,7 @@ def annotated_videos(
     is_annotation = holds_annotations(path)
     given = [*([path] if is_annotation and not annotations else []), *(each.absolute() for each in annotations)]
     one_video = path.is_file() and not is_annotation
-    index = list_videos(path)
+    index = list_videos(path, bool(stills) if landmarks else stills)
     left_out = _LeftOut(index)
     files = _given(given) if given else _discovered(path.parent if one_video else path, not one_video, left_out)
     finder, parts = Finder(index.cases, first_frame, alone=bool(given) or not one_video), list[Part]()
@@ -226,16 +230,17 @@ def folder_of(path: Path) -> Path:
     return folder.parent if is_apart and folder.name.lower() in ("annotations", "labels") else folder
 
 
-def list_videos(path: Path) -> Index:
+def list_videos(path: Path, stills: bool | None = None) -> Index:
     """List the videos of a folder, of an annotation file's folder, or of one file, under the names `predict` uses.
 
     Raises:
         DataError: if there is none.
     """
     root = folder_of(path) if holds_annotations(path) else path
+    divide = functools.partial(_find_clips, root=root, stills=stills)
     is_frames = root.is_dir() and bool(list_files(root, IMAGES)) and not list_clips(root, volumes=True)
     try:
-        index = listed(root, nested=True, volumes=True, divide=_find_clips)
+        index = listed(root, nested=True, volumes=True, divide=divide)
     except DataError as error:
         if not root.is_dir():
             raise
@@ -247,17 +252,17 @@ def list_videos(path: Path) -> Index:
         index = Index(cases=(), outputs=())
     cases = [case for case in index.cases if not _in_result(Path(case.streams["video"].paths[0]), root)]
     if is_frames and not cases:  # beside other videos, such images are previews or screenshots
-        index = listed(root, divide=_find_clips)
+        index = listed(root, divide=divide)
         cases = list(index.cases)
     elif is_frames and any(holds_annotations(image.with_suffix(".json")) for image in list_files(root, IMAGES)):
-        cases = [*listed(root, divide=_find_clips).cases, *cases]  # but not if they were drawn on
+        cases = [*listed(root, divide=divide).cases, *cases]  # but not if they were drawn on
     return replace(index, cases=tuple(join_splits(cases, root) if root.is_dir() else cases))
 
 
-def _find_clips(media: Media) -> list[Media]:
+def _find_clips(media: Media, root: Path, stills: bool | None) -> list[Media]:
     """Return the clips in a file or a folder of pictures. A DICOM Segmentation is an annotation, and holds none."""
     if media.reader == "frames":
-        return divide_folder(media)
+        return [each for clip in divide_folder(media) for each in divide_stills(clip, root, stills)]
     return [] if media.reader == "dicom" and is_segmentation(str(media.paths[0])) else [media]
 
 

@@ -151,6 +151,19 @@ def medvid_datasets() -> list[DatasetSpec]:
             ),
         ),
         DatasetSpec(
+            name="paired",
+            tasks=DENSE_TASKS,
+            can_read=f"{module}._paired:can_read",
+            hint=f"{module}._boxes:explain_boxes",
+            index=f"{module}._paired:index",
+            unlabelled=f"{module}._paired:list_unlabelled",
+            config=f"{module}.videos:VideosConfig",
+            card=Card(
+                summary="Stills, frames or videos with masks: images/ beside masks/, or NAME.png beside NAME_mask.png.",
+                code_license=LICENSE,
+            ),
+        ),
+        DatasetSpec(
             name="predicted-masks",
             tasks=DENSE_TASKS,
             can_read=f"{module}.predicted:can_read",

@@ -16,6 +16,7 @@ from medvid_core.data.readers.masks import LEAST_WHITE
 from medvid_core.errors import DataError
 from medvid_core.plugins import registry
 from medvid_core.specs import DatasetSpec, resolve
+from medvid_standard.datasets._joined_masks import is_declared_healthy
 from medvid_standard.datasets.masks import MaskConfig, MaskPlan, default_classes, plan
 from medvid_standard.datasets.model_masks import READER as CORRECTED
 from medvid_standard.datasets.model_masks import are_predicted
@@ -54,7 +55,7 @@ def fit_to_model(cases: Sequence[Case], config: MaskConfig, new: NewData) -> tup
 
 def adopt_only_value(cases: Sequence[Case], masks: MaskPlan) -> list[Case]:
     """Read binary masks by the only value beside 0 that a sample of them holds. The reader refuses any other."""
-    drawn = [case for case in cases if case.mask_count]
+    drawn = [case for case in cases if case.mask_count and not is_declared_healthy(case)]
     values, examples = set[int](), list[Case]()
     for case in drawn[:: 1 + len(drawn) // _MOST_CASES]:
         if not _is_numbered(case.streams["mask"]):

@@ -25,6 +25,8 @@ from medvid_core.data.readers.frames import SUFFIXES as IMAGES
 from medvid_core.errors import DataError, counted, did_you_mean, few
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets import buv, camus, cardiac_udc, echonet, ovarian, polyps, videos, vos, vtus
+from medvid_standard.datasets._mask_names import are_parallel
+from medvid_standard.datasets._stills import divide_stills
 from medvid_standard.datasets.folders import (
     list_files,
     list_folders,
@@ -70,12 +72,15 @@ class ClassFoldersConfig:
         classes: the folders to use, in order. Default: all folders, sorted by value if their names are numbers, and
             otherwise in natural order (``a2`` before ``a10``).
         ordinal: the classes are grades in rising order.
+        stills: whether the pictures of a folder are separate stills, or the frames of a video. By default, their sizes,
+            names and content decide.
     """
 
     classes: tuple[str, ...] = ()
     ordinal: bool = False
+    stills: bool | None = None
 
-    OF_FOLDER = frozenset(("classes", "ordinal"))
+    OF_FOLDER = frozenset(("classes", "ordinal", "stills"))
 
 
 def can_read(root: Path) -> bool:
@@ -97,8 +102,16 @@ def count_clips(root: Path) -> list[int]:
     folders = list_folders(root)
     if any(folder.name.lower() in (*_PARTS, *_NO_CLASSES) for folder in folders):
         return []
+    if are_parallel(folders) or any(_holds_only_pairs(folder) for folder in folders):
+        return []
     counts = [_count(folder) for folder in folders]
     return counts if any(counts) else [_count(folder, volumes=True) for folder in folders]
+
+
+def _holds_only_pairs(folder: Path) -> bool:
+    """Whether a folder holds pictures in ``images`` beside ``masks``, which would pass for two clips."""
+    inside = list_folders(folder)
+    return len(inside) == 2 and are_parallel(inside) and all(list_files(each, IMAGES) for each in inside)
 
 
 def _count(folder: Path, volumes: bool = False) -> int:
@@ -135,10 +148,10 @@ def index(root: Path | None, config: ClassFoldersConfig) -> Index:
     skipped: dict[str, str] = {}
     masks: list[Path] = []
     chosen = config.classes or order_for_model(folders)
-    found = {name: _cases(folders[name], skipped, masks) for name in chosen}
+    found = {name: _cases(folders[name], skipped, masks, config) for name in chosen}
     if not any(found.values()):  # NRRD files count only if there are no other clips
         skipped, masks = {}, []
-        found = {name: _cases(folders[name], skipped, masks, volumes=True) for name in chosen}
+        found = {name: _cases(folders[name], skipped, masks, config, volumes=True) for name in chosen}
     shown = few([path.relative_to(root).as_posix() for path in masks], 3)
     new = NewData.get_current()
     is_sure = config.classes or (new and folders.keys() & new.list_classes("classification", "ordinal"))
@@ -214,10 +227,17 @@ def unlabelled(root: Path | None, config: ClassFoldersConfig) -> Index:
     return index(root, config)
 
 
-def _cases(folder: Path, skipped: dict[str, str], masks: list[Path], volumes: bool = False) -> list[Case]:
+def _cases(
+    folder: Path, skipped: dict[str, str], masks: list[Path], config: ClassFoldersConfig, volumes: bool = False
+) -> list[Case]:
     """The clips of one class."""
     cases = []
     for name, group, media in _media(folder, skipped, masks, volumes):
+        if media.reader == "frames" and media.origin == folder:
+            clips = divide_stills(replace(media, label=name.partition("/")[2]), folder, config.stills)
+            if len(clips) > 1:
+                cases += [still.case(name_in(folder.parent, still)) for still in clips]
+                continue
         try:
             cases.append(media.case(name, group))
         except DataError as error:

@@ -68,7 +68,7 @@ class Media:
         if self.fault:
             raise DataError(self.fault)
         if self.reader == "frames":
-            return CineInfo(len(self.paths))
+            return CineInfo(len(self.paths), notes=self.notes)
         if self.reader in ("video", "nifti", "nrrd"):
             path, probe = str(self.paths[0]), format_named(self.reader).probe
             with suppress(OSError):  # the reader says what is wrong

@@ -3,7 +3,7 @@
 | column | what it holds |
 | --- | --- |
 | ``file`` | a video, DICOM or NIfTI file, an image, a folder or glob of images or DICOM frames; relative to the table |
-| ``mask`` | optional, likewise: makes the task segmentation |
+| ``mask`` | optional, likewise: makes the task segmentation; ``none`` says that no frame shows any class |
 | ``label`` | optional, a class name: makes the task classification (or ordinal, or multilabel, see `LabelConfig`) |
 | ``frame_labels`` | optional, a table of time, or ``10-20:systole;21-40:diastole``: classes of frames |
 | ``points`` | optional, a CSV file with the columns frame, point, x and y: pixels, 0 the middle of the first |
@@ -32,11 +32,12 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from medvid.cohort import NewData, Remark, UnlabelledRemark, is_pseudonym
-from medvid_core.data import Case, CineInfo, Index, Source, Target, stem
+from medvid_core.data import Case, CineInfo, Index, Source, Target, image_size, stem
 from medvid_core.errors import ConfigError, DataError, did_you_mean, few, together
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets._events.files import names_table
 from medvid_standard.datasets._frame_column import add_frame_labels
+from medvid_standard.datasets._joined_masks import join_masks
 from medvid_standard.datasets._unused_settings import describe_unused
 from medvid_standard.datasets.folders import make_index
 from medvid_standard.datasets.frame_labels import doubts
@@ -315,8 +316,10 @@ def _add(
     name = row.cells.get("case_id") or _default_name(row.cells["file"])
     clips = functools.partial(locate_all, cine=_extra(row, "cine"), masks=row.cells.get("mask", ""))
     found = _locate(table, row, "file", clips)
-    drawn = _locate(table, row, "mask", locate_masks) if masks is not None and row.cells.get("mask") else None
-    if masks is not None and drawn is None and not columns and points is None and not has_marks:
+    cell = row.cells.get("mask", "") if masks is not None else ""
+    is_healthy = cell.lower() == "none" and not (table.parent / cell).exists()
+    drawn = _locate(table, row, "mask", locate_masks) if cell and not is_healthy else None
+    if masks is not None and not cell and not columns and points is None and not has_marks:
         skipped[name] = UnlabelledRemark(f"row {row.number} has no mask")
         return
     where = f"{table}, row {row.number}"
@@ -334,6 +337,8 @@ def _add(
             info = images.measure()
             if drawn is not None:
                 require_readable(drawn)
+            elif is_healthy:
+                image_size(images.source())
         except DataError as error:
             skipped[own] = str(error)
             continue
@@ -351,7 +356,7 @@ def _add(
             except DataError as error:
                 problem = str(error).replace(str(images.origin), name) if is_pseudonym(name) else error
                 raise DataError(f"{where}: {problem}") from None
-        cases.append(case)
+        cases.append(join_masks(case, [], masks) if masks and is_healthy else case)
 
 
 def _extra(row: Row, column: str) -> str:

@@ -138,7 +138,7 @@ def _open(path: Path, config: ManifestConfig, numbers: Sequence[str], annotated:
         **{name: (column,) for name, column in named.items()},
     }
     wanted |= {name: (name,) for name in (*numbers, *KNOWN, config.series_column) if name and name not in wanted}
-    keep = {"label": (*config.labels, *config.classes)}
+    keep = {"label": (*config.labels, *config.classes), "mask": ("none", "None", "NONE")}
     table = open_table(path, (), wanted, keep=keep, literal=True, decimals=(*numbers, "fps"))
     if not table.header:
         raise DataError(f"{path} is empty. It must be a table with a header and one row for each clip.")

@@ -15,6 +15,7 @@ import numpy as np
 from medvid.cohort import NewData, Remark
 from medvid_core.data import UNLABELLED, Case, Source
 from medvid_core.errors import DataError, few
+from medvid_standard.datasets._joined_masks import is_declared_healthy
 from medvid_standard.datasets.mask_places import Image, OtherSliceError
 from medvid_standard.datasets.masks import MaskConfig, MaskPlan, plan
 from medvid_standard.formats import dicom_seg
@@ -186,7 +187,7 @@ def with_classes(cases: Sequence[Case], masks: MaskPlan, config: MaskConfig) -> 
     Raises:
         DataError: the segments do not fit the classes, or their numbers mean different things in different files.
     """
-    sources = [case.streams["mask"] for case in cases if "mask" in case.streams]
+    sources = [case.streams["mask"] for case in cases if "mask" in case.streams and not is_declared_healthy(case)]
     ours = [source for source in sources if source.reader == SEGMENTS]
     files = [dicom_seg.header(path).labels for path in dict.fromkeys(path for each in ours for path in each.paths)]
     if not files:

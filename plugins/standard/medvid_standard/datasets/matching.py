@@ -17,6 +17,8 @@ from medvid_core.data import UNLABELLED, Case, Source, format_named, format_spec
 from medvid_core.data.readers import frames as frame_files
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
+from medvid_standard.datasets._joined_masks import is_declared_healthy, join_masks
+from medvid_standard.datasets._mask_names import find_owners
 from medvid_standard.datasets._new_masks import adopt_only_value, fit_to_model
 from medvid_standard.datasets.folders import labelled_frames, pair
 from medvid_standard.datasets.mask_files import is_one_per_frame, pair_dicom, place_volumes
@@ -106,6 +108,9 @@ def with_masks(case: Case, masks: Media, plan: MaskPlan, images: Media, *, optio
     """
     if set(images.paths) <= set(masks.paths):
         raise DataError(f"{images} is both the clip and its mask. Name the files of the masks instead.")
+    has_several = images.reader == masks.reader == "frames" and len(masks.paths) > case.frames == 1
+    if has_several and len(find_owners(images.paths, masks.paths)) == len(masks.paths):
+        return join_masks(case, [masks.paths], plan)
     try:
         source, labelled, notes, by_model = _match(images, case.frames, masks, plan, plan.sparse, SPARSE)
     except OtherSliceError:
@@ -223,6 +228,8 @@ def _by_name(
 ) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the mask file of each frame, and notes: image files are paired by name, other frames by number."""
     notes: tuple[str, ...] = ()
+    if images.reader == "frames" and frames == len(masks.paths) == 1:
+        return (str(masks.paths[0]),), notes
     if images.reader == "frames":
         paths = pair(images.paths, masks.paths, str(masks), sparse=sparse, remedy=remedy)
     elif are_predicted(masks.paths) and all(path.stem.isdecimal() for path in masks.paths):
@@ -271,13 +278,14 @@ def settle(cases: Sequence[Case], plan: MaskPlan | None, config: MaskConfig) -> 
     if len(plan.values) == 2 and not config.mask_values:
         cases = adopt_only_value(cases, plan)
     others = [case for number, case in enumerate(cases) if "mask" in case.streams and number not in predicted]
+    others = [case for case in others if not is_declared_healthy(case)]
     checked = config if new and config.mask_values == new.of_run.get("mask_values") else asked
     check_masks([case for case in others if case.streams["mask"].reader != SEGMENTS], checked)
     # where frames that were not drawn have no file, an empty file was drawn
     annotated = [case for case in others if case.mask_count] if new else others
     omits = any(case.labelled is not None and _has_file_per_frame(case) for case in annotated)
     for number, case in enumerate(cases):
-        if "mask" not in case.streams:
+        if "mask" not in case.streams or is_declared_healthy(case):
             continue
         declared = (omits and _has_file_per_frame(case)) or (plan.empty == ABSENT_IN_IMAGES and _are_images(case))
         declared |= case.labelled is not None and case.streams["mask"].reader == SEGMENTS

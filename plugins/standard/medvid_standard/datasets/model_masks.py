@@ -23,6 +23,7 @@ from medvid_core.data.readers.frames import class_colours, read_raw_mask
 from medvid_core.data.readers.masks import fit, to_classes
 from medvid_core.errors import DataError
 from medvid_core.io import parse_json, read_json
+from medvid_standard.datasets._joined_masks import is_declared_healthy
 from medvid_standard.datasets.masks import MaskConfig, MaskPlan, plan
 
 READER = f"{__name__}:read_corrected"
@@ -137,7 +138,7 @@ def with_model_masks(
     origins = {number: origin for number, case in enumerate(cases) if (origin := _origin(case))}
     predicted = {number for number, origin in origins.items() if origin.classes}
     if predicted and not config.classes:
-        alone = len(predicted) == sum("mask" in case.streams for case in cases)
+        alone = len(predicted) == sum("mask" in case.streams and not is_declared_healthy(case) for case in cases)
         masks = _named(masks, [origins[number].classes for number in sorted(predicted)], config, alone)
     found = list(cases)
     for number, origin in origins.items():

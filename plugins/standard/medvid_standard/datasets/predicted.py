@@ -22,6 +22,7 @@ from medvid_core.errors import ConfigError, DataError, counted, few
 from medvid_core.io import read_json, read_rows
 from medvid_core.plugins import registry
 from medvid_core.specs import resolve
+from medvid_standard.datasets._stills import divide_stills
 from medvid_standard.datasets.folders import labelled_frames, list_files, list_folders, make_index, pair, require_folder
 from medvid_standard.datasets.manifest_rows import manifests_in
 from medvid_standard.datasets.mask_numbers import by_number
@@ -178,6 +179,7 @@ def _at(place: Path) -> Iterator[Sequence[Case]]:
     for nested in (False, True) if place.is_dir() else (False,):
         with suppress(DataError):
             yield listed(place, nested).cases
+            yield listed(place, nested, divide=lambda media: divide_stills(media, place, stills=True)).cases
 
 
 def _nearby(root: Path, predictions: Sequence[_Prediction], found: Mapping[str, Case]) -> Iterator[Sequence[Case]]:

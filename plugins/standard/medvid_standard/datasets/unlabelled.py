@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import glob
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
@@ -14,8 +15,11 @@ from medvid_core.data.readers import frames
 from medvid_core.errors import DataError, counted
 from medvid_core.plugins import registry
 from medvid_core.remedies import for_path
+from medvid_standard.datasets._stills import STILLS, divide_stills
 from medvid_standard.datasets.folders import is_result, list_files, list_folders, natural_key, require_folder
+from medvid_standard.datasets.frame_order import in_frame_order
 from medvid_standard.datasets.lookalikes import masks_among
+from medvid_standard.datasets.manifest_rows import manifests_in
 from medvid_standard.datasets.media import (
     Media,
     clip_reader,
@@ -40,7 +44,8 @@ def index(root: Path | None, config: VideosConfig) -> Index:
     Raises:
         DataError: there are no videos.
     """
-    return listed(require_folder(root, LAYOUT), nested=True)
+    root = require_folder(root, LAYOUT)
+    return listed(root, nested=True, divide=functools.partial(divide_stills, root=root, stills=config.stills))
 
 
 def is_loose(path: Path, settings: Sequence[str]) -> bool:
@@ -49,28 +54,41 @@ def is_loose(path: Path, settings: Sequence[str]) -> bool:
     return not named and path.exists() and not datasets_for(registry(), path)
 
 
-def find_loose(path: Path) -> Index:
-    """List the videos at a path. Those in subfolders count if there are no others; else a note says so."""
+def find_loose(path: Path, stills: bool | None = None, chosen: Sequence[Path] = ()) -> Index:
+    """List the videos at a path. Those in subfolders count if there are no others; else a note says so.
+
+    ``stills`` is the setting ``dataset.stills``. For ``chosen``, see `listed`.
+    """
+    divide = functools.partial(divide_stills, root=_find_base(path), stills=stills)
+    if chosen:
+        return listed(path, divide=divide, chosen=chosen)
     inside = [] if _is_disc(path) or not path.is_dir() else _list_input_folders(path)
     suffixes = format_spec("video").suffixes + format_spec("nifti").suffixes
     inside = [folder for folder in inside if any(file.name.lower().endswith(suffixes) for file in folder.glob("*"))]
     try:
-        found = listed(path)
+        found = listed(path, divide=divide)
     except DataError:
         if not inside:
             raise
-        return listed(path, nested=True)
+        return listed(path, nested=True, divide=divide)
     note = f"the videos in {counted(len(inside), 'subfolder')} are left out: add dataset=videos to include them"
     return replace(found, notes=(note,)) if inside else found
 
 
-def listed(path: Path, nested: bool = False, volumes: bool = False, divide: Divide = lambda media: [media]) -> Index:
+def listed(
+    path: Path,
+    nested: bool = False,
+    volumes: bool = False,
+    divide: Divide = lambda media: [media],
+    chosen: Sequence[Path] = (),
+) -> Index:
     """List what `find_cases` finds, with DICOM under pseudonyms: exports name files and folders after patients.
 
     A pseudonym stands for the study and the path within ``path``, so it stays the same if the folder is moved.
     The NRRD files of a folder count if it has no other clips, or with ``volumes``.
+    If some files, folders or patterns below ``path`` are ``chosen``, only these are listed.
     """
-    found, unreadable = _find(path, nested, volumes, divide)
+    found, unreadable = _find(path, nested, volumes, divide, chosen)
     base = _find_base(path)
     cases, skipped, paths, groups = [], {}, {}, dict[str, str]()
 
@@ -122,17 +140,20 @@ def find_cases(path: Path, nested: bool = False) -> tuple[list[Case], dict[str, 
 
 
 def _find(
-    path: Path, nested: bool, volumes: bool = False, divide: Divide = lambda media: [media]
+    path: Path, nested: bool, volumes: bool = False, divide: Divide = lambda media: [media], chosen: Sequence[Path] = ()
 ) -> tuple[list[tuple[Case, Media]], dict[str, tuple[str, Media]]]:
     """As `find_cases`, with the files of each case and of each reason."""
     disc, base = _is_disc(path), _find_base(path)
-    if not path.exists():
-        if not (clips := _match_pattern(path, base)):
-            raise DataError(f"{for_path(path, 'Check the path.')} There is no file or folder {path} to predict on.")
+    if chosen or not path.exists():
+        paths = list(dict.fromkeys(match for each in chosen or [path] for match in _match_pattern(each)))
+        clips = [each for media in _list_chosen(paths, searches=bool(chosen)) for each in divide(media)]
     elif path.is_file():
         clips = locate_all(path.parent, path.name)
     elif not nested and not disc and list_files(path, frames.SUFFIXES):
-        return [(media.case(path.name), media) for media in divide(_of_frames(path))], {}
+        clips = divide(_of_frames(path))
+        return [
+            (media.case(name_in(path, media) if STILLS in media.notes else path.name), media) for media in clips
+        ], {}
     else:
         clips = [] if disc else list(_videos(path, nested, volumes))
         if all(media.reader in series.DICOM_READERS and media.paths[0].parent != path for media in clips):
@@ -148,7 +169,9 @@ def _find(
         )
     found, skipped = [], {}
     for media in clips:
-        of_frames = media.reader == "frames" and not path.is_file()
+        of_frames = (
+            media.reader == "frames" and not path.is_file() and STILLS not in media.notes and media.origin != base
+        )
         inside = (media.paths[0].parent if of_frames else media.origin).relative_to(base).as_posix()
         try:
             found.append((media.case(inside if of_frames else name_in(base, media)), media))
@@ -164,14 +187,37 @@ def _find_base(path: Path) -> Path:
     return next((folder for folder in (path, *path.parents) if folder.is_dir()), path)
 
 
-def _match_pattern(pattern: Path, base: Path) -> list[Media]:
-    """Return the videos and folders of frames that a path with wildcards names. Windows' shells do not expand these."""
+def _match_pattern(pattern: Path) -> list[Path]:
+    """Return what a path names, which may hold wildcards. Windows' shells do not expand these."""
+    if pattern.exists():
+        return [pattern]
+    base = _find_base(pattern)
     names = glob.glob(str(pattern.relative_to(base)), root_dir=base, recursive=True)
-    paths = [base / name for name in sorted(names, key=natural_key)]
+    if not names:
+        raise DataError(f"{for_path(pattern, 'Check the path.')} There is no file or folder {pattern} to predict on.")
+    return [base / name for name in names]
+
+
+def _list_chosen(paths: Sequence[Path], searches: bool) -> list[Media]:
+    """Return the clips among some paths. Pictures and folders of videos count if it ``searches``, or finds no other."""
+    paths = sorted(paths, key=lambda path: natural_key(str(path)))
     masks = masks_among(paths)
     files = [path for path in paths if path.is_file() and clip_reader(path) and path not in masks]
     folders = [path for path in paths if path.is_dir() and list_files(path, frames.SUFFIXES) and path not in masks]
-    return [*clips_of(files), *map(_of_frames, folders)]
+    clips = [*clips_of(files), *map(_of_frames, folders)]
+    pictures: dict[Path, list[Path]] = {}
+    for path in paths if searches or not clips else ():
+        if path in masks or path in folders or is_result(path):
+            continue
+        if manifests_in(path):
+            raise DataError(f"Give {path} alone: it has a manifest, which is not read beside other paths.")
+        if path.is_dir():
+            clips += _videos(path, nested=True)
+        elif path.suffix.lower() in frames.SUFFIXES:
+            pictures.setdefault(path.parent, []).append(path)
+    for own in pictures.values():
+        clips.append(Media("frames", tuple(in_frame_order(own)), notes=(STILLS,) if len(own) == 1 else ()))
+    return list(dict.fromkeys(clips))
 
 
 def _videos(folder: Path, nested: bool, volumes: bool = False, above: tuple[Path, ...] = ()) -> Iterator[Media]:

@@ -28,6 +28,7 @@ from medvid_standard.formats.detect import reader_by_name
 LAYOUT = "video files name.mp4 (or another kind), each with a folder name_mask/ of PNGs or a video name_mask.avi"
 MARKS = ("_mask", "-mask", ".mask", "_masks", "-masks", ".masks")
 """Suffixes that masks add to the names of their videos."""
+_LAST_RESORTS = ("normal-videos", "paired")
 _READERS = ("video", "nifti", "dicom")
 _WORDS = ("label", "labels", "labelmap", "seg", "segmentation", "gt", "groundtruth", "annotation", "annotations")
 _ENDINGS = (*MARKS, *(gap + word for word in _WORDS for gap in "_-. "))
@@ -36,7 +37,16 @@ _ENDINGS = (*MARKS, *(gap + word for word in _WORDS for gap in "_-. "))
 
 @dataclass(frozen=True, kw_only=True)
 class VideosConfig(MaskConfig):
-    """See `MaskConfig`."""
+    """See `MaskConfig`.
+
+    Attributes:
+        stills: whether the pictures of a folder are separate stills, or the frames of a video. By default, their sizes,
+            names and content decide.
+    """
+
+    stills: bool | None = None
+
+    OF_FOLDER = MaskConfig.OF_FOLDER | {"stills"}
 
 
 def can_read(root: Path) -> bool:
@@ -51,7 +61,7 @@ def recognises(root: Path) -> bool:
     """Whether `can_read` says so, or clips have masks with any of the known endings and no other layout fits."""
     if not root.is_dir() or not any(masks for _, masks in _find_pairs(root, _READERS)):
         return False
-    others = (spec for spec in registry().specs(DatasetSpec) if spec.name != "normal-videos")  # that goes by a name
+    others = (spec for spec in registry().specs(DatasetSpec) if spec.name not in _LAST_RESORTS)
     checks = (resolve(spec.can_read) for spec in others if spec.can_read)
     return can_read(root) or not any(check(root) for check in checks if check is not recognises)
 

@@ -57,8 +57,10 @@ class VOSConfig(MaskConfig):
 
 
 def can_read(root: Path) -> bool:
-    """Whether both folders exist."""
-    return (root / "JPEGImages").is_dir() and (root / "Annotations").is_dir()
+    """Whether both folders exist, unless the pictures lie in no folders of cases."""
+    images = root / "JPEGImages"
+    has_both = images.is_dir() and (root / "Annotations").is_dir()
+    return has_both and bool(list_folders(images) or not list_files(images, SUFFIXES))
 
 
 def index(root: Path | None, config: VOSConfig) -> Index:
@@ -71,7 +73,7 @@ def index(root: Path | None, config: VOSConfig) -> Index:
     """
     root = require_folder(root, LAYOUT)
     if not can_read(root):
-        raise DataError(f"{root} has no folders JPEGImages and Annotations. Expected: {LAYOUT}.")
+        raise DataError(f"{root} has no folders JPEGImages and Annotations with cases. Expected: {LAYOUT}.")
     frames = {folder.name: list_files(folder, SUFFIXES) for folder in list_folders(root / "JPEGImages")}
     splits = read_splits(root / "ImageSets", list(frames), root / "JPEGImages")
     masks: dict[str, tuple[str, ...]] = {}

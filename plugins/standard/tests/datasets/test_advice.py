@@ -87,7 +87,9 @@ def vtus(root: Path, *masks: np.ndarray) -> Path:
 
 @pytest.mark.parametrize("value", [1, 7, 200])
 def test_values_and_every_value(tmp_path, value):
-    text = refusal(vtus(tmp_path, INSIDE * value))
+    case = opened(vtus(tmp_path, INSIDE * value)).cases[0]
+    np.testing.assert_array_equal(read_masks(case.streams["mask"], [0])[0], INSIDE)
+    text = refusal(vtus(tmp_path, INSIDE * value, INSIDE * 3))
     values, nonzero = settings_in(text)
     for word in (values.replace("…", f"0,{value}"), nonzero):
         case = opened(tmp_path, word).cases[0]

@@ -490,7 +490,7 @@ def test_manifest_damaged_video_is_skipped(clips):
             ("file,label", "a.avi,x", "z.avi,y"),
             r"row 3, column file: there is no file or folder .*z\.avi\. Correct the path",
         ),
-        (("file,mask", "a.avi,none"), r"row 2, column mask: there is no file or folder .*none"),
+        (("file,mask", "a.avi,lost"), r"row 2, column mask: there is no file or folder .*lost"),
         (("file,label", "*.jpg,x", "a.avi,y"), r"row 2, column file: no file matches .*\*\.jpg"),
         (
             ("file,label", "*.avi,x", "a.avi,y"),

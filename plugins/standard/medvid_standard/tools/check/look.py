@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
 import statistics
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -20,16 +22,21 @@ from medvid.cohort import (
 )
 from medvid.settings import compose_data
 from medvid_core.data import Case, Index
+from medvid_core.data.readers.frames import SUFFIXES
 from medvid_core.errors import ConfigError, DataError, counted, few
 from medvid_core.plugins import registry
 from medvid_core.runtime import Progress
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of
 from medvid_standard.analysis.shortcuts.find import find_shortcuts, shortcut_warnings
+from medvid_standard.datasets._joined_masks import is_declared_healthy
+from medvid_standard.datasets._mask_names import find_owners
+from medvid_standard.datasets.folders import list_files
 from medvid_standard.datasets.lookalikes import masks_among
 from medvid_standard.datasets.unlabelled import is_loose
 from medvid_standard.formats.dicom_notes import name_notes, patient_id_notes, text_notes
 from medvid_standard.formats.placed_masks import NIFTI_FILES, SEGMENTS, SLICES
+from medvid_standard.tools.check._copies import describe_near_copies
 from medvid_standard.tools.check.reading import AT_ONCE as AT_ONCE
 from medvid_standard.tools.check.reading import Seen as Seen
 from medvid_standard.tools.check.reading import read_case
@@ -98,6 +105,9 @@ def check_data(data: str, settings: Sequence[str], quick: bool, progress: Progre
     doubts += _on_empty_masks(usable, config) if masks_of(index.outputs) and not quick else []
     doubts += [] if index.synthetic else [*_on_lookalikes(seen), *_on_odd_clips(usable)]
     doubts += [] if index.synthetic or quick else _on_shared_masks(usable)
+    doubts += _describe_unused_masks(index.cases)
+    with suppress(DataError):  # data that cannot be split are reported below
+        doubts += describe_near_copies(usable, index.outputs) if usable and not index.synthetic else []
     notes = [*doubts, *(note for note in index.notes if isinstance(note, Remark)), *_on_privacy(seen)]
     notes += ["at most three frames of each video were read"] if quick else []
     try:
@@ -136,6 +146,7 @@ def _check_plain(path: Path, why: str, quick: bool, progress: Progress) -> Findi
 
 
 def _on_empty_masks(seen: Sequence[Seen], config: object) -> list[str]:
+    seen = [each for each in seen if not is_declared_healthy(each.case)]
     contents = {each.case.case_id: each.content for each in seen}
     found = warn_of_empty_masks([each.case for each in seen], contents, config)
     masks = {each.case.case_id: each.case.streams["mask"] for each in seen if each.content.annotated}
@@ -146,6 +157,20 @@ def _on_empty_masks(seen: Sequence[Seen], config: object) -> list[str]:
     if empty and getattr(config, "mask_empty", "") != "absent":
         found.append(f"{counted(len(empty), 'case')} with nothing but empty masks: {few(empty)}")
     return found
+
+
+def _describe_unused_masks(cases: Sequence[Case]) -> list[str]:
+    """Return a note on files that are named like a further mask of a still, but that no case uses."""
+    sources = [case.streams["mask"] for case in cases if case.frames == 1 and "mask" in case.streams]
+    masks = [Path(source.paths[0]) for source in sources if source.reader == "frames" and source.paths[0]]
+    used = {path for case in cases for source in case.streams.values() for path in source.paths}
+    names = []
+    for folder, own in itertools.groupby(sorted(masks), key=lambda path: path.parent):
+        unused = [path for path in list_files(folder, SUFFIXES) if str(path) not in used]
+        names += [path.name for path, mask in find_owners(list(own), unused).items() if mask.stem in path.stem]
+    if not names:
+        return []
+    return [f"further masks seem to be left out: {few(names)}. To use them, write a pattern such as NAME_mask*.png"]
 
 
 def _on_lookalikes(seen: Sequence[Seen]) -> list[str]:
@@ -161,12 +186,14 @@ def _on_lookalikes(seen: Sequence[Seen]) -> list[str]:
 def _on_odd_clips(seen: Sequence[Seen]) -> list[str]:
     """Return a note for each of black frames, very short clips, and masks that do not follow their frames."""
     found, usual = [], statistics.median_high([each.case.frames for each in seen] or [0])
+    videos = [each.case for each in seen if each.case.frames > 1 or each.case.streams["video"].reader != "frames"]
+    clips = videos if len(seen) - len(videos) > 1 else [each.case for each in seen]  # a lone still may be a mistake
     black = [
         f"{each.case.case_id} (frame {few(list(map(str, each.black_frames)), 3)})" for each in seen if each.black_frames
     ]
     if black:
         found.append(f"{counted(len(black), 'case')} with black frames: {few(black)}")
-    if short := [each.case for each in seen if each.case.frames < _SHORT and 4 * each.case.frames <= usual]:
+    if short := [case for case in clips if case.frames < _SHORT and 4 * case.frames <= usual]:
         names = few([f"{case.case_id} ({counted(case.frames, 'frame')})" for case in short])
         found.append(f"{counted(len(short), 'very short clip')}, where {usual} frames are usual: {names}")
     if copied := [each.case.case_id for each in seen if each.has_one_mask]:

@@ -1,0 +1,62 @@
+"""The rule that pairs masks with pictures: the name of a mask is that of its picture, perhaps with a suffix.
+
+Words that only tell pictures from masks do not count, so ``mask_01`` belongs to ``image_01``, and the folder
+``Ground Truth`` to ``Original``.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from pathlib import Path
+
+from medvid_core.data import stem
+
+Words = tuple[str, ...]
+
+_MASK_WORD = re.compile(r"(gt|ground|truth|groundtruth|mask|seg|segmentation|label|labelmap|annotation)s?")
+_PICTURE_WORD = re.compile(r"(image|img|picture|frame|video|original|input|jpegimage)s?")
+
+
+def split_words(name: str) -> Words:
+    """Return the words and numbers of a name in lower case, without leading zeros."""
+    spaced = re.sub(r"(?<=[a-z]{3})(?=[A-Z])", " ", name)
+    return tuple(word.lstrip("0") or "0" for word in re.findall(r"\d+|[^\W\d_]+", spaced.lower()))
+
+
+def strip_roles(name: str) -> Words:
+    """Return the words of a name without those that mean picture or mask."""
+    return tuple(
+        word for word in split_words(name) if not (_MASK_WORD.fullmatch(word) or _PICTURE_WORD.fullmatch(word))
+    )
+
+
+def has_mask_word(name: str) -> bool:
+    """Whether a word of a name means mask."""
+    return any(map(_MASK_WORD.fullmatch, split_words(name)))
+
+
+def are_parallel(folders: Sequence[Path]) -> bool:
+    """Whether some of these folders are named only as pictures, and others only as masks."""
+    return len({has_mask_word(folder.name) for folder in folders if not strip_roles(folder.name)}) == 2
+
+
+def find_owners(pictures: Sequence[Path], masks: Sequence[Path]) -> dict[Path, Path]:
+    """Return the picture of each mask that has one. The longest name wins, and no file is its own mask."""
+    by_stem = {stem(path): path for path in pictures}
+    by_words = {strip_roles(name): by_stem[name] for name in sorted(by_stem, key=has_mask_word, reverse=True)}
+    owners = {}
+    for mask in masks:
+        name = stem(mask)
+        words = strip_roles(name)
+        candidates = [by_stem.get(name[: gap.start()]) for gap in re.finditer(r"[-_. ]|$", name)][::-1]
+        candidates += [by_words.get(words[:end]) for end in range(len(words) or 1, 0, -1)]
+        if owner := next((path for path in candidates if path not in (None, mask)), None):
+            owners[mask] = owner
+    return owners
+
+
+def find_suffix(picture: Path, mask: Path) -> str:
+    """Return what a mask's name adds to that of its picture, without numbers: ``cyst`` for ``a_cyst_2``."""
+    added = strip_roles(stem(mask))[len(strip_roles(stem(picture))) :]
+    return "_".join(word for word in added if not word.isdecimal())
