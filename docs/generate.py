@@ -87,7 +87,7 @@ INTERNAL_MEMBERS = {
     "OutputSpec": "to_dict from_dict",
     "PlainLoss": "of counts __call__",
     "Predicted": "synthetic doubt",
-    "Prediction": "stills unused timelines add_measurements",
+    "Prediction": "stills unused timelines shown_timelines add_measurements",
     "Predictor": "scan loaded path members stored uncalibrated unused_calibrations announce leave_lineage calibrated "
     "adapt conclude",
     "Quality": "caution columns",
@@ -96,6 +96,7 @@ INTERNAL_MEMBERS = {
     "ScoredCase": "clips weights uncalibrated label_anomalies",
     "ScoredFrames": "mask_array predicted_array",
     "Segment": "span length",
+    "Lesion": "TABLE list_columns",
     "Source": "configured",
     "StoredRun": "of_model is_run require_run require_finished require_resumable how_to_resume how_to_rescore "
     "training_record evaluation_record synthetic is_synthetic initial_weights identities folds_file frames_holding",

@@ -3,6 +3,7 @@
 from ._agreement import warn_of_measurements as warn_of_measurements
 from ._alarm_rule import AlarmRule as AlarmRule
 from ._forecasts import warn_of_constants as warn_of_constants
+from ._lesions import Lesion as Lesion
 from ._order import find_order as find_order
 from ._order import has_segments as has_segments
 from ._order import read_orders as read_orders

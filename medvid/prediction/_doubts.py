@@ -9,15 +9,16 @@ from dataclasses import dataclass
 from typing import Any
 
 from medvid_core.arrays import Array
-from medvid_core.inference._blocks import Quality
+from medvid_core.inference._blocks import Quality, TrackedBlocks
 
 
 @dataclass(frozen=True)
 class JudgedMasks:
-    """The ``read_mask`` of the hook ``medvid_measure``: a function that also knows the quality of its masks."""
+    """The ``read_mask`` of the hook ``medvid_measure``: a function that also knows its masks' quality and lesions."""
 
     read: Callable[[int], Array]
     quality: Quality | None
+    blocks: TrackedBlocks | None = None
 
     def __call__(self, frame: int) -> Array:
         """Return the class of each pixel of a frame, [H,W]."""

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
 
 from medvid.prediction._alarm_rule import AlarmRule
+from medvid.prediction._lesions import Lesion
 from medvid.prediction._order import ClassOrder, has_segments
 from medvid_core.arrays import Array, Floats
+from medvid_core.data.cases import Case
+from medvid_core.inference.answers import with_truth
 from medvid_core.metrics.base import PLACE, ScoredCase
 from medvid_core.models.info import USUAL_FPS
 from medvid_core.specs import OutputSpec
@@ -93,6 +96,11 @@ class FrameClock:
         self.positions: Array = self.frames if self.seconds is None else self.seconds
         self.assumed_seconds: Floats = np.arange(count + 1) / USUAL_FPS if self.seconds is None else self.seconds
 
+    @classmethod
+    def from_case(cls, case: Case) -> FrameClock:
+        """Return the clock of a video."""
+        return cls(with_truth(case, (), {}), case.frames, case.source_frames)
+
     def make_segment(self, label: str, frames: slice) -> Segment:
         """Return some frames of the case as a segment."""
         first, after = self.frames[[frames.start, frames.stop]].tolist()
@@ -117,6 +125,8 @@ class Timeline:
         doubts: the spans of the doubtful frames.
         is_instant: whether each segment is a single moment. The background between them is then left out.
         alarm_rule: for anomalies, what has raised the alarms, which are the segments of the class ``abnormal``.
+        lesions: for masks, the lesion of each segment by its label. These segments may overlap.
+        is_still: whether these lesions lie in a single picture, so that there is no time to show.
     """
 
     name: str
@@ -128,13 +138,16 @@ class Timeline:
     doubts: Sequence[tuple[float, float]]
     is_instant: bool = False
     alarm_rule: AlarmRule | None = None
+    lesions: Mapping[str, Lesion] = field(default_factory=dict)
+    is_still: bool = False
 
     @classmethod
     def from_dict(cls, data: Mapping[str, Any]) -> Timeline:
         """Undo `dataclasses.asdict`."""
         segments: dict[str, Any] = {key: [Segment(**each) for each in data[key]] for key in ("segments", "truth")}
         rule = AlarmRule(**data["alarm_rule"]) if data.get("alarm_rule") else None
-        return cls(**{**data, **segments, "alarm_rule": rule})
+        lesions = {label: Lesion(**each) for label, each in data.get("lesions", {}).items()}
+        return cls(**{**data, **segments, "alarm_rule": rule, "lesions": lesions})
 
     @property
     def totals(self) -> dict[str, float]:
@@ -195,6 +208,23 @@ def make_timelines(
         for output in outputs
         if has_segments(output) or AlarmRule.find(case.alarms, output.name)
     ]
+
+
+def make_lesion_timeline(case: Case, output: OutputSpec, lesions: Sequence[Lesion]) -> Timeline:
+    """Return a timeline in which each lesion is a class of its own, in the colour of its mask."""
+    clock, named = FrameClock.from_case(case), {f"{each.label} {each.number}": each for each in lesions}
+    shared = ("start_frame", "end_frame", "start_s", "end_s", "confidence")
+    return Timeline(
+        name="lesions",
+        classes={label: output.mask_classes.index(each.label) - 1 for label, each in named.items()},
+        span=clock.make_segment("", slice(0, case.frames)).span,
+        is_timed=clock.seconds is not None,
+        segments=[Segment(label=label, **{key: getattr(each, key) for key in shared}) for label, each in named.items()],
+        truth=(),
+        doubts=(),
+        lesions=named,
+        is_still=case.frames == 1,
+    )
 
 
 def _make_timeline(case: ScoredCase, output: OutputSpec, order: ClassOrder, source_frames: Sequence[int]) -> Timeline:

@@ -16,13 +16,14 @@ from PIL import Image
 from medvid.prediction._agreement import Agreement, warn_of_measurements
 from medvid.prediction._doubts import JudgedMasks, tabulate_quality
 from medvid.prediction._forecasts import Forecast, read_forecasts
-from medvid.prediction._segments import Segment, Timeline
+from medvid.prediction._lesions import Lesion
+from medvid.prediction._segments import Segment, Timeline, make_lesion_timeline
 from medvid.prediction.colours import palette
 from medvid_core.data._adaptation import Adaptation
 from medvid_core.data.cases import Array, Case
 from medvid_core.data.geometry import to_source
 from medvid_core.data.readers import read_images
-from medvid_core.inference._blocks import Quality
+from medvid_core.inference._blocks import Quality, TrackedBlocks
 from medvid_core.inference.answers import case_columns, frame_columns
 from medvid_core.inference.calibration import Decision
 from medvid_core.inference.threads import map_behind, while_wanted
@@ -66,6 +67,7 @@ class Prediction:
         unused: those of the cautions that say what the model did not see or could not use. They withhold no value.
         timelines: what pages draw of the `segments`.
         agreement: how the model's measurements have agreed with drawn masks; see `ModelInfo.agreement`.
+        lesions: each `Lesion` that the masks show, the surest first; none for a model of organs.
     """
 
     case: Case
@@ -85,6 +87,14 @@ class Prediction:
     unused: tuple[str, ...] = ()
     timelines: Sequence[Timeline] = ()
     agreement: Agreement = field(default_factory=dict)
+    lesions: tuple[Lesion, ...] = ()
+
+    @property
+    def shown_timelines(self) -> list[Timeline]:
+        """The timeline of the lesions, if there are any, and those of the segments."""
+        masks = masks_of(self.outputs)
+        of_lesions = [make_lesion_timeline(self.case, masks, self.lesions)] if masks and self.lesions else []
+        return [*of_lesions, *self.timelines]
 
     @property
     def segments(self) -> dict[str, list[Segment]]:
@@ -112,18 +122,21 @@ class Prediction:
         areas = (f"area/{name}" for name, pixels in self._count_pixels().items() if pixels.any())
         return warn_of_measurements(self.agreement, [*self.measurements, *areas])
 
-    def add_measurements(self, read_mask: Callable[[int], Array], unlike: bool) -> Prediction:
+    def add_measurements(
+        self, read_mask: Callable[[int], Array], unlike: bool, blocks: TrackedBlocks | None = None
+    ) -> Prediction:
         """Return a copy with what the plugins measure in the masks; see the hook ``medvid_measure``."""
         doubt = self.quality.doubt if self.quality else ""
         answers = registry().manager.hook.medvid_measure(
             case=self.case,
             output=masks_of(self.outputs),
-            read_mask=JudgedMasks(read_mask, self.quality),
+            read_mask=JudgedMasks(read_mask, self.quality, blocks),
             unlike=doubt or unlike,
         )
         columns = {name: value for answer in answers for name, value in answer.items() if name != "findings"}
         findings = tuple(answer["findings"] for answer in answers if "findings" in answer)
-        return replace(self, measurements=columns, findings=findings)
+        lesions = tuple(columns.pop(Lesion.TABLE, ()))
+        return replace(self, measurements=columns, findings=findings, lesions=lesions)
 
     def plot(self) -> Figure:
         """Draw some frames with their masks, the curves over time, and the answers. Save it with ``savefig``."""
@@ -277,6 +290,7 @@ class Prediction:
     def _summary(self) -> dict[str, str]:
         """Return a few words for each output."""
         words = {} if self.masks is None else {"masks": str(list(self.masks.shape))}
+        words |= {"lesions": str(len(self.lesions))} if "lesion_count" in self.measurements else {}
         words |= {"estimated_dice": f"{self.quality.dice:.2f}"} if self.quality else {}
         for name, values in self.probabilities.items():
             likeliest = sorted(values.items(), key=lambda item: -item[1])[:3]

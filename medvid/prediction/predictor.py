@@ -425,7 +425,7 @@ class Predictor:
             timelines=timelines,
             agreement=self.info.agreement,
         )
-        return found.add_measurements(read_mask, unlike=bool(cautions)) if read_mask else found
+        return found.add_measurements(read_mask, unlike=bool(cautions), blocks=blocks) if read_mask else found
 
 
 @dataclass(frozen=True, eq=False)

@@ -18,6 +18,7 @@ from PIL import Image, PngImagePlugin
 from medvid.cohort.notes import case_notes
 from medvid.own.network import Network
 from medvid.prediction._frame_table import write_frame_table
+from medvid.prediction._lesions import Lesion
 from medvid.prediction._positions import depends_on_position
 from medvid.prediction.case_folders import MADE, CaseFolders
 from medvid.prediction.cautions import group_remarks, unlike_lines
@@ -83,7 +84,8 @@ def predict(
     ``clip.fan_crop``, ``<case>/crop.json`` gives the crop in source pixels.
 
     ``predictions.html`` shows every case with its overlay, its numbers and its cautions. If the model classifies
-    frames, the page has a timeline, and ``<case>/segments.csv`` lists each `Segment`.
+    frames, the page has a timeline, and ``<case>/segments.csv`` lists each `Segment`. If its masks show lesions,
+    ``<case>/lesions.csv`` lists each `Lesion`.
 
     A command that was stopped goes on where it was if it is repeated: with the same model, settings and videos.
 
@@ -199,6 +201,8 @@ class _Job:
             write_json(folder / MADE, {"adaptation": found.adaptation.to_dict()})
         if segments := [row for timeline in found.timelines for row in timeline.list_rows()]:
             write_rows(folder / "segments.csv", segments)
+        if masks and masks.lesions:
+            write_rows(folder / Lesion.TABLE, [lesion.row for lesion in found.lesions], Lesion.list_columns(masks))
         if masks is None and found.scored:
             write_frame_table(folder / StoredRun.FRAMES, [found.scored], info.outputs)
         elif frames := found.frame_rows:

@@ -48,7 +48,8 @@ def blocks(predicted: Predicted) -> Iterator[str]:
             estimate = f"Estimated Dice {quality.dice:.2f}{', doubtful' if quality.doubt else ''}"
             caveat = _quiet("A Dice of 1 is a perfect outline. This estimate comes from the masks alone: check them.")
             yield _card("Quality of the masks", tag("p", estimate, class_="answer") + caveat)
-        yield _card("Area", _areas(predicted, masks) + _strong(warn_of_areas(found)))
+        if len(masks.lesions) < len(foreground(masks.classes)):
+            yield _card("Area", _areas(predicted, masks) + _strong(warn_of_areas(found)))
 
 
 def warn_of_areas(found: Prediction) -> list[str]:

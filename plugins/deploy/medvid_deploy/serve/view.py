@@ -57,15 +57,32 @@ def result(
     said = tag("ul", "".join(tag("li", esc(note[:1].upper() + note[1:])) for note in notes), class_="notes")
     cautions = "".join(tag("p", esc(text), class_="caution", role="note") for text in predicted.cautions)
     case, scored = predicted.case, predicted.scored
-    timelines = measurements.get_prediction(predicted).timelines if scored else ()
+    timelines = measurements.get_prediction(predicted).shown_timelines if scored or predicted.masks else ()
     cards = (_show_segments(case, timeline) for timeline in timelines)
-    blocks = "".join((cautions, *_decisions(predicted), *cards, *measurements.blocks(predicted), said if notes else ""))
+    blocks = "".join(
+        (
+            cautions,
+            *_decisions(predicted),
+            _summarise_lesions(predicted),
+            *cards,
+            *measurements.blocks(predicted),
+            said if notes else "",
+        )
+    )
     findings = tag("div", blocks, class_="findings")
     shown = tag("div", _viewer(predicted, prompts, prompted) + findings, class_="result")
-    if scored is None or not timelines:
+    if all(timeline.is_still for timeline in timelines):
         return shown
     lanes = "".join(map(render_timeline, timelines))
     return link_to_video(lanes + shown, *time_frames(case, scored, range(case.frames)))
+
+
+def _summarise_lesions(predicted: Predicted) -> str:
+    found = predicted.prediction
+    if found is None or "lesion_count" not in found.measurements:
+        return ""
+    sentences = "".join(tag("p", esc(text)) for text in (*found.findings, *measurements.warn_of_areas(found)))
+    return tag("section", tag("p", counted(len(found.lesions), "lesion"), class_="answer") + sentences)
 
 
 def _show_segments(case: Case, timeline: Timeline) -> str:

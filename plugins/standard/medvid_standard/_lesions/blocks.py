@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import math
 from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
@@ -16,7 +15,7 @@ from medvid_core.data import Case
 from medvid_core.inference import FrameBlock
 from medvid_core.models import USUAL_FPS
 from medvid_core.specs import OutputSpec
-from medvid_standard._lesions.following import LesionFollower
+from medvid_standard._lesions.following import LesionFollower, measure_gap
 
 
 def list_lesion_values(output: OutputSpec) -> list[int]:
@@ -35,7 +34,7 @@ def follow_blocks(
 ) -> Iterator[FrameBlock]:
     """Yield the blocks without the lesions below a threshold; see `FrameBlock.detections` and `FrameBlock.tracks`."""
     times_s = time_frames(video, np.arange(video.frames))
-    gap_s = float(np.median(np.diff(times_s))) if video.frames > 2 else math.inf
+    gap_s = measure_gap(times_s)
     follower, waiting = LesionFollower(list_lesion_values(output), threshold, gap_s), deque[FrameBlock]()
 
     def list_frames() -> Iterator[tuple[int, float, Array, Array]]:

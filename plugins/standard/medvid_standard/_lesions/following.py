@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import compress
 from typing import Any
 
 import numpy as np
@@ -62,6 +63,11 @@ def find_pieces(mask: Array) -> tuple[Array, Array]:
     return pieces, np.reshape(boxes, (-1, 4)) / (mask.shape * 2)
 
 
+def measure_gap(times_s: Array) -> float:
+    """Return the ``gap_s`` of a `LesionFollower` for a recording. One or two frames count as stills."""
+    return float(np.median(np.diff(times_s))) if len(times_s) > 2 else np.inf
+
+
 class Linker:
     """Gives each piece the track that was last seen nearby, or a new one."""
 
@@ -69,17 +75,25 @@ class Linker:
         self.tracks: list[Track] = []
 
     def link(self, boxes: Array, time_s: float) -> list[Track]:
-        """Return the track of each piece [N,4] of the next frame. The pieces of a lesion that falls apart share one."""
+        """Return the track of each piece [N,4] of the next frame.
+
+        The pieces of a lesion that falls apart share one, as long as they stay close to each other.
+        """
         self.tracks = [track for track in self.tracks if abs(time_s - track.seen_s) <= _GAP_S + 1e-3]
         earlier = np.reshape([track.box for track in self.tracks], (-1, 1, 4))
         drifts = _DRIFT * np.reshape([abs(time_s - track.seen_s) for track in self.tracks], (-1, 1))
-        reaches = _measure_radius(earlier) + _measure_radius(boxes) + drifts
-        distances = np.linalg.norm(_find_centre(earlier) - _find_centre(boxes), axis=2) / reaches
+        centres = _find_centre(boxes)
+        is_within = ((earlier[..., :2] <= centres) & (centres <= earlier[..., 2:])).all(2)
+        # A lost track must not drift into another lesion, and take one of its pieces.
+        reaches = _measure_radius(earlier) + _measure_radius(boxes) + drifts * (is_within | ~is_within.any(0))
+        distances = np.linalg.norm(_find_centre(earlier) - centres, axis=2) / reaches
         pairs = zip(*optimize.linear_sum_assignment(distances.clip(max=1)), strict=True)
         matched = {piece: self.tracks[track] for track, piece in pairs if distances[track, piece] < 1}
+        are_close = _find_close_pairs(boxes)
         linked = []
         for piece, box in enumerate(boxes):
-            around = (track for track in self.tracks if _surrounds(track.box, box))
+            parted = [track for other, track in matched.items() if not are_close[piece, other]]
+            around = (track for track in compress(self.tracks, is_within[:, piece]) if track not in parted)
             linked.append(matched.get(piece) or next(around, None) or Track(box, time_s))
         for track in dict.fromkeys(linked):
             own = boxes[[each is track for each in linked]]
@@ -97,9 +111,15 @@ def _measure_radius(boxes: Array) -> Array:
     return np.asarray((boxes[..., 2:] - boxes[..., :2]).mean(-1) / 2)
 
 
-def _surrounds(box: Array, other: Array) -> bool:
-    centre = _find_centre(other)
-    return bool((box[:2] <= centre).all() and (centre <= box[2:]).all())
+def _find_close_pairs(boxes: Array) -> Array:
+    """Return for all pairs of boxes [N,N] whether the gap between them is narrower than the larger one."""
+    gaps = np.maximum(boxes[:, None, :2] - boxes[:, 2:], boxes[:, :2] - boxes[:, None, 2:]).max(2)
+    radii = _measure_radius(boxes)
+    return np.asarray(gaps < 2 * np.maximum.outer(radii, radii))
+
+
+def _overlaps(box: Array, other: Array) -> bool:
+    return bool((box[:2] < other[2:]).all() and (other[:2] < box[2:]).all())
 
 
 @dataclass(frozen=True)
@@ -148,13 +168,15 @@ class LesionFollower:
         hidden = [each for each in self._linker.tracks if each not in tracks and each.confidence >= self.threshold]
         ranks: dict[Track, tuple[float, ...]] = {}
         for track in dict.fromkeys(tracks):
-            values = probability[_select_pixels(pieces, tracks, track)]
+            pixels = _select_pixels(pieces, tracks, track)
+            values = probability[pixels]
             peak = float(values.max())
             confirmed = peak if self.gap_s > _NEIGHBOUR_S else max(peak / 2, min(peak, track.peak))
             track.confidence = max(track.confidence, confirmed)
             track.peak = peak
-            is_alone = not any(_surrounds(track.box, other.box) for other in hidden)
-            ranks[track] = (peak >= self.threshold, is_alone, float(values.sum()))
+            is_alone = not any(_overlaps(track.box, other.box) for other in hidden)
+            largest_piece = float(np.bincount(pieces[pixels], values).max())
+            ranks[track] = (peak >= self.threshold, is_alone, largest_piece)
         return _Frame(number, maps, affine, pieces, tracks, ranks)
 
     def decide(self, frame: _Frame) -> tuple[Array, Array]:
@@ -171,6 +193,10 @@ class LesionFollower:
                 track.best_pixels = _select_pixels(frame.pieces, frame.tracks, track)
         confidence = np.array([0.0, *(track.confidence for track in frame.tracks)])[frame.pieces]
         return self._erase(frame.maps, confidence) if self.threshold else frame.maps, confidence
+
+    def forget_lost_tracks(self) -> None:
+        """Drop the kept tracks that cannot go on, so that the memory of a stream does not grow."""
+        self.kept = [track for track in self.kept if track in self._linker.tracks]
 
     def _erase(self, maps: Array, confidence: Array) -> Array:
         """Give the background all probability of lesions, except in those that stay and in their soft rims."""

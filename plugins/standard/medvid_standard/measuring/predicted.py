@@ -1,15 +1,18 @@
-"""What ``predict`` measures in the masks of a video: their scale, and the function of the left ventricle."""
+"""What ``predict`` measures in a video's masks: their scale, their lesions, and the function of the left ventricle."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
+from medvid.prediction import Lesion
 from medvid_core.arrays import Array
-from medvid_core.data import Case
+from medvid_core.data import Adaptation, Case
+from medvid_core.errors import counted
 from medvid_core.inference import Quality
 from medvid_core.specs import OutputSpec
 from medvid_standard.measuring import gate
+from medvid_standard.measuring._lesions import list_lesions
 from medvid_standard.measuring.reasons import Reason
 from medvid_standard.vocabulary import term
 
@@ -27,6 +30,13 @@ def measure_masks(
     findings = [f"Areas are in pixels: {unscaled}."] if unscaled == Reason.REGIONS else []
     if spacing and quality and any(map(gate.list_changes, quality.classes)):
         findings.append("The picture changes, so the pixel spacing may not hold for the later areas.")
+    if output.lesions and (blocks := getattr(read_mask, "blocks", None)):
+        lesions = list_lesions(case, output, read_mask, blocks.tracks, quality, blocks.adaptation or Adaptation())
+        columns |= {Lesion.TABLE: lesions, "lesion_count": len(lesions)}
+        if lesions:
+            surest = lesions[0]
+            columns |= {"lesion_confidence": surest.confidence, f"lesion_diameter_{surest.unit}": surest.diameter}
+        findings = [_describe_lesions(lesions), *findings]
     cavities = [value for value, name in enumerate(output.mask_classes) if value and term(name) == term("lv")]
     if len(cavities) == 1:
         measured = gate.measure_cavity(case, read_mask, cavities[0], unlike, quality)
@@ -37,6 +47,16 @@ def measure_masks(
             columns |= {"beats": len(fractions), "ejection_fraction_spread": round(max(fractions) - min(fractions), 1)}
         findings += _describe_ventricle(case, measured)
     return columns | ({"findings": " ".join(findings)} if findings else {})
+
+
+def _describe_lesions(lesions: Sequence[Lesion]) -> str:
+    if not lesions:
+        return "No lesion was found. That does not rule one out."
+    subject = "It" if len(lesions) == 1 else "The surest"
+    said = f"The model found {counted(len(lesions), 'lesion')}. {subject} measures {lesions[0].describe_size()}."
+    if any(lesion.unit == "pixels" for lesion in lesions):
+        said += " Pixels are no true size: a closer camera or a higher zoom makes the same lesion look larger."
+    return said
 
 
 def _describe_ventricle(case: Case, measured: gate.Ventricle) -> list[str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import bisect
 import io
+import itertools
 from collections.abc import Sequence
 
 import numpy as np
@@ -11,6 +12,7 @@ from PIL import Image, ImageDraw
 
 from medvid.media.video import list_keyframes
 from medvid.prediction import FrameClock, Segment, Timeline
+from medvid_core.arrays import Floats
 from medvid_core.data import Case, image_size, read_images
 from medvid_core.metrics import ScoredCase
 from medvid_standard.render._timeline import choose_cards
@@ -20,7 +22,7 @@ from medvid_standard.render.video import shown_fps, shown_times
 TIME_LAPSE_FPS = 5.0
 _FEWEST_KEYFRAMES = 20
 _MOST_TIMES = 1000  # the page interpolates between them
-_PICTURE_SIDE = 192  # pixels
+_PICTURE_SIDE, _LESION_SIDE = 192, 384  # pixels
 
 
 def choose_preview_frames(case: Case, timelines: Sequence[Timeline], count: int) -> Sequence[int]:
@@ -36,7 +38,7 @@ def choose_preview_frames(case: Case, timelines: Sequence[Timeline], count: int)
 
 
 def time_frames(
-    case: Case, scored: ScoredCase, frames: Sequence[int], video_times_s: Sequence[float] = ()
+    case: Case, scored: ScoredCase | None, frames: Sequence[int], video_times_s: Sequence[float] = ()
 ) -> tuple[list[float], list[float]]:
     """Return the positions of some frames and of the end on a timeline, and the times at which a video shows them.
 
@@ -48,14 +50,16 @@ def time_frames(
         video_times_s = video_times_s or [stamp / 1000 for stamp in shown_times(case.times_s, case.fps)]
     times = np.array(video_times_s) if video_times_s else np.arange(len(frames)) / fps
     places = np.linspace(0, len(frames) - 1, min(len(frames), _MOST_TIMES)).round().astype(int)
-    positions = FrameClock(scored, case.frames, case.source_frames).positions[[*np.take(frames, places), case.frames]]
+    clock = FrameClock(scored, case.frames, case.source_frames) if scored else FrameClock.from_case(case)
+    positions = clock.positions[[*np.take(frames, places), case.frames]]
     return positions.round(3).tolist(), np.append(times[places], times[-1] + 1 / fps).round(3).tolist()
 
 
 def draw_segment_pictures(case: Case, timeline: Timeline) -> tuple[bytes, float]:
     """Return the ``sheet``, as JPEG, and the ``shape`` for `render_cards`. DataError: a frame cannot be read."""
     source, keyframes, pictures = case.streams["video"], _list_keyframes(case), []
-    size = fitted_size(*image_size(source), _PICTURE_SIDE, _PICTURE_SIDE, case.shown_aspect)
+    side = _LESION_SIDE if timeline.lesions else _PICTURE_SIDE
+    size = fitted_size(*image_size(source), side, side, case.shown_aspect)
     for segment in choose_cards(timeline):
         frames = _find_frames(case, segment)
         middle = frames[len(frames) // 2]
@@ -63,14 +67,29 @@ def draw_segment_pictures(case: Case, timeline: Timeline) -> tuple[bytes, float]
         frame = keyframe if keyframe in frames[len(frames) // 4 :] else middle
         if segment.peak:
             frame = bisect.bisect_left(case.source_frames or range(case.frames), segment.peak[0])
+        if lesion := timeline.lesions.get(segment.label):
+            frame = bisect.bisect_left(case.source_frames or range(case.frames), lesion.best_frame)
         picture = Image.fromarray(resize_image(read_images(source, [frame])[0], size))
         if segment.peak:
             centre = np.multiply(segment.peak[1:], picture.size) / image_size(source)[::-1]
             radius = min(size) / 6
             ImageDraw.Draw(picture).ellipse([*(centre - radius), *(centre + radius)], outline="orange", width=2)
+        if lesion:
+            _draw_calipers(picture, np.add(lesion.calipers, 0.5) * picture.size / image_size(source)[::-1] - 0.5)
         pictures.append(np.asarray(picture))
     Image.fromarray(np.concatenate(pictures)).save(buffer := io.BytesIO(), "JPEG", quality=70)
     return buffer.getvalue(), size[1] / size[0]
+
+
+def _draw_calipers(picture: Image.Image, diameters: Floats) -> None:
+    """Draw a dotted line with a cross at each end for each diameter, [N,2,2]. A dark rim sets them off from tissue."""
+    pen = ImageDraw.Draw(picture)
+    for colour, rim in (("black", 1), ("yellow", 0)):
+        for start, end in diameters:
+            for dot in np.linspace(start, end, int(np.linalg.norm(end - start) / 8)).round():
+                pen.rectangle([*(dot - rim), *(dot + 1 + rim)], colour)
+        for end, arm in itertools.product(diameters.reshape(-1, 2).round(), 5 * np.eye(2)):
+            pen.rectangle([*(end - arm - rim), *(end + arm + 1 + rim)], colour)
 
 
 def _list_keyframes(case: Case) -> Sequence[int]:

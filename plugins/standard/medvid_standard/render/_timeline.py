@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 
 import numpy as np
 
-from medvid.prediction import Segment, Timeline, palette, to_hex
+from medvid.prediction import Lesion, Segment, Timeline, palette, to_hex
 from medvid_core.errors import counted
 from medvid_standard.render.text import UNDEFINED, esc, tag
 from medvid_standard.stats.segments import segments as find_runs
@@ -19,7 +19,7 @@ from medvid_standard.vocabulary import find_background
 
 MOST_CARDS = 60
 _MOST_LANES = 12
-"""With more classes, those that a video lacks get no lane."""
+"""With more classes, those that a video lacks get no lane. Nor do further lesions."""
 _STEPS = 1000
 """The resolution of a lane, which limits the size of a page however many segments there are."""
 _BACKGROUND_COLOUR = "#8886"
@@ -27,7 +27,12 @@ _CLOCK_STEPS_S = (0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 15, 30, 60, 120,
 
 
 def choose_cards(timeline: Timeline) -> list[Segment]:
-    """Return the segments that get a card with a picture: the longest but the background, in their order."""
+    """Return the segments that get a card with a picture: the longest but the background, in their order.
+
+    Lesions come by their confidence instead.
+    """
+    if timeline.lesions:
+        return list(timeline.segments[:MOST_CARDS])
     events = _select_events(timeline, timeline.segments) or timeline.segments
     longest = sorted(events, key=lambda segment: -segment.length)[:MOST_CARDS]
     return sorted(longest, key=lambda segment: segment.start_frame)
@@ -40,6 +45,8 @@ def link_to_video(content: str, positions: Sequence[float], video_times_s: Seque
 
 def render_timeline(timeline: Timeline, has_lanes: bool = True) -> str:
     """Return the labelled segments above the predicted ones, the marks, the lanes and the clock."""
+    if timeline.is_still:
+        return ""
     ribbons = {"labelled": timeline.truth, "predicted": timeline.segments}
     rows = [
         _render_row(name, _draw_ribbon(timeline, segments), _count_events(timeline, segments), "ribbon")
@@ -53,7 +60,8 @@ def render_timeline(timeline: Timeline, has_lanes: bool = True) -> str:
         marks = _draw_spans(timeline, unusual, narrowest=5)
         rows.append(_render_row("unusual order", marks, counted(len(unusual), "change"), "warning"))
     rows.append(_render_clock(timeline))
-    rows += [_render_lane(timeline, label) for label in timeline.classes if has_lanes]
+    labels = list(timeline.lesions)[:_MOST_LANES] or timeline.classes
+    rows += [_render_lane(timeline, label) for label in labels if has_lanes]
     start, end = timeline.span
     data = {"data_start": start, "data_end": end, "data_unit": "s" if timeline.is_timed else "frame"}
     html = tag("div", "".join(rows), class_="timeline", role="group", aria_label=f"Timeline of {timeline.name}", **data)
@@ -85,17 +93,30 @@ def render_cards(timeline: Timeline, sheet: str = "", shape: float = 1.0) -> str
         if timeline.is_instant:
             times, frames, length = format_position(timeline, start), f"frame {segment.start_frame}", ""
         warnings = ["doubtful"] * segment.doubtful + ["unusual order"] * segment.unusual_order
+        when = times if timeline.is_timed else frames
+        details = [when, " · ".join(filter(None, (length, certainty)))]
+        if lesion := timeline.lesions.get(segment.label):
+            details = _describe_lesion(lesion)
+            details += [] if timeline.is_still else [when, f"measured in frame {lesion.best_frame}"]
+            warnings = list(filter(None, ["cut off by the edge" * lesion.cut_off, lesion.doubt]))
         lines = [
             sheet and tag("span", "", class_="picture", style=offset),
             tag("b", _render_swatch(timeline, segment.label) + esc(segment.label)),
-            tag("span", times if timeline.is_timed else frames),
-            tag("span", " · ".join(filter(None, (length, certainty)))),
-            tag("em", ", ".join(warnings)) if warnings else "",
+            *(tag("span", esc(detail)) for detail in details),
+            tag("em", esc(", ".join(warnings))) if warnings else "",
         ]
         cards.append(tag("button", "".join(lines), type="button", data_start=start, data_end=end))
+    kind, best = ("lesions", "surest") if timeline.lesions else ("segments", "longest")
     if len(chosen) == MOST_CARDS < len(timeline.segments):
-        cards.insert(0, tag("small", f"These are the {len(chosen)} longest of {len(timeline.segments)} segments."))
-    return tag("div", "".join(cards), class_="segments", style=sheet and f"--sheet:url({sheet});--shape:{shape:.3f}")
+        cards.insert(0, tag("small", f"These are the {len(chosen)} {best} of {len(timeline.segments)} {kind}."))
+    style = sheet and f"--sheet:url({sheet});--shape:{shape:.3f}"
+    return tag("div", "".join(cards), class_="segments lesions" if timeline.lesions else "segments", style=style)
+
+
+def _describe_lesion(lesion: Lesion) -> list[str]:
+    area = f"{lesion.area:,.1f} mm²" if lesion.unit == "mm" else f"{lesion.area:,.0f} pixels"
+    parts = [f"{share:.0%} {name}" for name, share in lesion.shares.items() if 0 < share < 1]
+    return [lesion.describe_size(), ", ".join([f"area {area}", *parts]), f"confidence {lesion.confidence:.3f}"]
 
 
 def format_position(timeline: Timeline, position: float) -> str:
@@ -124,7 +145,7 @@ def _count_events(timeline: Timeline, segments: Sequence[Segment]) -> str:
     noun = "instant" if timeline.is_instant else "bout" if _get_background(timeline) else "segment"
     if timeline.alarm_rule:
         noun = "event" if segments is timeline.truth else "alarm"
-    return counted(len(_select_events(timeline, segments)), noun)
+    return counted(len(_select_events(timeline, segments)), "lesion" if timeline.lesions else noun)
 
 
 def _format_length(timeline: Timeline, length: float) -> str:
@@ -174,7 +195,7 @@ def _render_clock(timeline: Timeline) -> str:
 def _draw_ribbon(timeline: Timeline, segments: Sequence[Segment]) -> str:
     """Draw the events over the background, so wide that the briefest of a long recording can be seen."""
     background = _get_background(timeline)
-    narrowest = 2 if timeline.is_instant or background else 0
+    narrowest = 2 if timeline.is_instant or timeline.lesions or background else 0
     paths = {
         label: _draw_spans(timeline, _list_spans(segments, label), _get_colour(timeline, label), narrowest=narrowest)
         for label in sorted(timeline.classes, key=lambda label: label != background)

@@ -9,6 +9,7 @@ from urllib.parse import quote
 
 from PIL import Image
 
+from medvid.prediction import Lesion
 from medvid_core.errors import counted
 from medvid_core.io import read_json, write_text
 from medvid_standard.measuring.reasons import IMPLAUSIBLE
@@ -35,7 +36,7 @@ def write_gallery(
 ) -> Path:
     """Write ``predictions.html``; see the hook ``medvid_listed``."""
     cases = [(row, (row.get("cautions") or "").removeprefix(" ".join(cautions)).strip()) for row in rows]
-    cases.sort(key=lambda case: not case[1])
+    cases.sort(key=lambda case: (not case[1], -float(case[0].get("lesion_confidence") or 0)))
     models = list(dict.fromkeys(row["model"] for row in rows))
     cards = [
         _make_card(folder / row["folder"], row, caution, plays=place < _MOST_PLAYERS, names_model=len(models) > 1)
@@ -52,6 +53,8 @@ def write_gallery(
     ]
     notes = [*cautions, *(f"No prediction for {name}: {reason}" for name, reason in unread.items())]
     title, subtitle = f"Predictions for {counted(len(rows), 'case')}", f"model {', '.join(models)}"
+    if counts := [int(row["lesion_count"]) for row in rows if row.get("lesion_count")]:
+        subtitle += f" · lesions were found in {sum(map(bool, counts))} of {counted(len(counts), 'case')}"
     footer = "medvid · All numbers are in predictions.csv. This page needs the folders beside it."
     write_text(path := folder / "predictions.html", document(title, subtitle, notes, parts, footer, loads_files=True))
     return path
@@ -59,19 +62,24 @@ def write_gallery(
 
 def _make_card(folder: Path, row: Mapping[str, str], caution: str, plays: bool, names_model: bool) -> str:
     files = {"segments.csv": "table of segments", "frames.csv": "values of each frame", VIDEO: "video in full size"}
+    files = {Lesion.TABLE: "table of lesions", **files}
     links = [tag("a", words, href=_link(folder, name)) for name, words in files.items() if (folder / name).is_file()]
     playback = render_playback(folder / TIMELINE, lambda name: _link(folder, name), _link(folder, POSTER), plays)
+    is_still = row.get("frames") == "1" and bool(row.get("lesion_count"))
+    overlay = _show_overlay(folder, row["case_id"], plays and not is_still) if is_still or not playback else ""
+    numbers = _list_numbers(row, shows_areas=not row.get("lesion_count") or (folder / "areas.svg").is_file())
     words = [
         tag("h3", esc(row["case_id"])),
+        tag("p", esc(row["findings"]), class_="answer") if row.get("lesion_count") else "",
         caution and tag("p", esc(caution), class_="bad"),
-        facts([*_list_numbers(row), ("Adapted", row.get("adapted")), ("Model", row["model"] if names_model else "")]),
+        facts([*numbers, ("Adapted", row.get("adapted")), ("Model", row["model"] if names_model else "")]),
         tag("p", tag("strong", esc(row["caveats"]))) if row.get("caveats") else "",
-        tag("p", esc(row["findings"])) if row.get("findings") else "",
-        playback and playback + _show_legend(folder),
+        tag("p", esc(row["findings"])) if row.get("findings") and not row.get("lesion_count") else "",
+        playback,
+        _show_legend(folder) if playback and not overlay else "",
         _show_curves(folder),
         tag("p", " · ".join(links)),
     ]
-    overlay = "" if playback else _show_overlay(folder, row["case_id"], plays)
     return tag("article", overlay + tag("div", "".join(words)))
 
 
@@ -105,7 +113,7 @@ def _link(folder: Path, name: str) -> str:
     return f"{quote(folder.name)}/{quote(name)}"
 
 
-def _list_numbers(row: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+def _list_numbers(row: Mapping[str, str], shows_areas: bool) -> Iterator[tuple[str, str]]:
     """Yield the names and values of the columns that a reader looks for."""
     yield from ((name, form.format(as_float(row[key]))) for key, (name, form) in _NUMBERS.items() if row.get(key))
     for column, cell in row.items():
@@ -120,6 +128,6 @@ def _list_numbers(row: Mapping[str, str]) -> Iterator[tuple[str, str]]:
             yield "Days after the last measurement", f"{value:.4g}"
         elif kind == "p" and value >= 0.005:
             yield f"Probability of {name.replace('/', ': ', 1)}", f"{value:.2f}"
-        elif kind.startswith("largest_area_") and cell:
+        elif kind.startswith("largest_area_") and cell and shows_areas:
             smallest = as_float(row.get(column.replace("largest", "smallest", 1)))
             yield f"Area of {name}", f"{smallest:,.0f} to {value:,.0f} {'mm²' if kind.endswith('mm2') else 'pixels'}"

@@ -23,7 +23,7 @@ TIMELINE, RECORDING = "timeline.json", "recording.mp4"
 
 
 def describe_video(
-    path: Path, case: Case, scored: ScoredCase, frames: Sequence[int], times_s: Sequence[float] = ()
+    path: Path, case: Case, scored: ScoredCase | None, frames: Sequence[int], times_s: Sequence[float] = ()
 ) -> dict[str, Any]:
     """Return the ``video`` for `write_playback`; see `time_frames`."""
     is_time_lapse = len(frames) < case.frames
@@ -70,7 +70,7 @@ def render_playback(path: Path, locate: Callable[[str], str], poster: str = "", 
             lanes += title + render_timeline(timeline)
             sheet = locate(entry["sheet"]) if "sheet" in entry else ""
             cards += title + render_cards(timeline, sheet, entry.get("shape", 1))
-        if not video:
+        if not video or timeline.is_still:
             return lanes + cards
         if not (address := locate(video["file"])):
             return lanes + cards + tag("small", esc(f"The video {video['file']} is missing, or too large to embed."))

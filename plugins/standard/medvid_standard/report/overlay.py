@@ -235,7 +235,7 @@ def write_predicted(predicted: Predicted) -> None:
         DataError: a frame or mask cannot be read.
     """
     folder, case, scored = predicted.folder, predicted.case, predicted.scored
-    timelines = predicted.prediction.timelines if predicted.prediction else ()
+    timelines = predicted.prediction.shown_timelines if predicted.prediction else ()
     needs_no_drawing = all(has_segments(each) or task_of(each).belongs_to == "clip" for each in predicted.outputs)
     if scored is not None and not masks_of(predicted.outputs):
         case = leading(case, scored)
@@ -257,7 +257,7 @@ def write_predicted(predicted: Predicted) -> None:
         more += ["time-lapse"] * is_long
         write_captioned(folder / VIDEO, case, scored, predicted.outputs, shown, LONGEST if is_long else LARGEST, more)
         _write_poster(read_picture(folder / VIDEO), folder)
-    if scored and timelines:
+    if timelines:
         write_playback(folder / TIMELINE, case, timelines, describe_video(folder / VIDEO, case, scored, shown))
 
 

@@ -14,6 +14,7 @@ from medvid_core.inference import Predicted
 from medvid_core.models import POSITION_CAUTION, describe
 from medvid_core.runs import Run
 from medvid_core.runtime import Progress
+from medvid_core.tasks import masks_of
 from medvid_standard._teaching.next_round import describe_next_round
 from medvid_standard.analysis._changed import score_changed_cases
 from medvid_standard.analysis._estimate import check_estimate
@@ -153,8 +154,9 @@ def _list_worst_cases(scored: Scored) -> list[dict[str, Any]]:
 
 
 def show_predicted(predicted: Predicted) -> None:
-    """Write the plot of a case's areas or course and, if requested, its video with the predictions."""
-    if predicted.masks and predicted.prediction is not None:
+    """Write the plot of a case's organ areas or course and, if requested, its video with the predictions."""
+    has_organs = (masks := masks_of(predicted.outputs)) and len(masks.lesions) < len(masks.mask_classes) - 1
+    if has_organs and predicted.masks and predicted.prediction is not None:
         write_figure(predicted.prediction.plot_curves(), predicted.folder / "areas.svg")
     if predicted.prediction is not None and predicted.prediction.forecasts:
         write_figure(predicted.prediction.plot_curves(), predicted.folder / "course.svg")
@@ -162,5 +164,5 @@ def show_predicted(predicted: Predicted) -> None:
         write_study_tables(predicted.folder, [(predicted.case, predicted.scored)], predicted.outputs)
     if predicted.video:
         write_predicted(predicted)
-    elif predicted.prediction is not None and predicted.prediction.timelines:
-        write_playback(predicted.folder / TIMELINE, predicted.case, predicted.prediction.timelines, {})
+    elif predicted.prediction is not None and predicted.prediction.shown_timelines:
+        write_playback(predicted.folder / TIMELINE, predicted.case, predicted.prediction.shown_timelines, {})
