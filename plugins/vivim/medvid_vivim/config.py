@@ -99,7 +99,7 @@ class VivimConfig:
         temporal_stage: the network on ``encoder`` reads each frame alone, and a small Mamba stage then follows all
             frames of the video. It steadies the masks, and carries them through brief disturbances. It is trained last,
             for ``train.temporal_steps``.
-        causal: the temporal stage uses only earlier frames, so that the model can run on a live stream. With
+        causal: the temporal stage uses only earlier frames, so that it also works in a live stream. With
             ``preset=auto``, it turns ``temporal_stage`` on, unless you start from a trained model that has none.
     """
 

@@ -115,11 +115,16 @@ class StreamAdapter:
         """Return the classes [H,W] of a frame, from probabilities [1,K,h,w] and the map to their pixels."""
         block = FrameBlock([0], probabilities, affine, size)
         if self._chosen is not None and self.redrawn is not None:
-            adaptation, buffer = self._chosen
-            across, down = size[1] / buffer.size[1], size[0] / buffer.size[0]
-            outline = tuple((x * across, y * down) for x, y in adaptation.outline)
-            block = restore_block(block, replace(adaptation, outline=outline))
+            block = restore_block(block, replace(self._chosen[0], outline=self.scale_outline(size)))
         return next(block.masks())[1]
+
+    def scale_outline(self, size: tuple[int, int]) -> tuple[tuple[float, float], ...]:
+        """Return the `Adaptation.outline` of the latest frame, given its size."""
+        if self._chosen is None or self.redrawn is None:
+            return ()
+        adaptation, buffer = self._chosen
+        across, down = size[1] / buffer.size[1], size[0] / buffer.size[0]
+        return tuple((x * across, y * down) for x, y in adaptation.outline)
 
     def follow(self, arrivals: Iterator[Arrival], say: Callable[[str], object]) -> Iterator[Arrival]:
         """Pass frames on, and choose from the first ones after any blank start."""

@@ -5,15 +5,16 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
-from medvid.prediction import AlarmRule, Predictor
+from medvid.prediction import AlarmRule, Lesion, Predictor
 from medvid_core.arrays import Array
-from medvid_core.data import Batch, normalise, resize_affine, resize_frames
+from medvid_core.data import Batch, Case, normalise, resize_affine, resize_frames, to_device
 from medvid_core.errors import ConfigError
 from medvid_core.inference import read_step
 from medvid_core.models import USUAL_FPS, describe
@@ -21,6 +22,7 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of, without_masks
 from medvid_standard.render.draw import with_prediction
 from medvid_standard.tools.stream._adapter import StreamAdapter
+from medvid_standard.tools.stream._lesions import LiveLesions
 from medvid_standard.tools.stream.live import LiveFrame
 
 ALARM = ":alarm"
@@ -29,6 +31,8 @@ ALARM = ":alarm"
 
 class Streamer:
     """A causal model and the state of one stream.
+
+    A segmenter that is not causal, but has learnt from single frames, segments each frame alone.
 
     Args:
         model: made by medvid, in evaluation mode.
@@ -66,17 +70,29 @@ class Streamer:
         self.clip = self.info.clip_config(adapt=adapt)
         is_of_video = all(task_of(output).belongs_to == "clip" for output in self.info.outputs)
         self._makes_one_pass = bool(self.info.rate) or is_of_video or hasattr(model, "revise_answers")
+        self._segments_alone = _must_segment_alone(model)
+        self._cine: Case | None = None  # a recording that may tell the scale
         self.reset()
 
     def reset(self) -> None:
         """Forget all frames: the next one starts a new video."""
-        self.state = self.model.initial_state(1)
+        self.state = self._make_state()
         self._pass, self._states_by_pass = 0, dict[int, Any]()
         has_stage = getattr(self.model, "temporal_stage", None) is not None
         self._adapter = StreamAdapter(self.info, self.clip.adapt, has_stage)
         self._held: dict[str, Tensor] = {}
         self._last_high_s: dict[str, float] = {}
         self._frame_numbers = itertools.count()
+        masks, threshold = masks_of(self.info.outputs), self.info.lesions.get("threshold", 0.0)
+        self._lesions = LiveLesions(masks, threshold) if masks and masks.lesions else None
+
+    def _make_state(self) -> Any:
+        return None if self._segments_alone else self.model.initial_state(1)
+
+    @property
+    def lesions(self) -> list[Lesion]:
+        """The lesions that were seen within the last second, each as measured in its best frame so far."""
+        return list(self._lesions.present.values()) if self._lesions else []
 
     def warm_up(self) -> None:
         """Predict on one black frame and forget it, so that the first real one need not wait for kernel compilation."""
@@ -105,7 +121,7 @@ class Streamer:
         adapter.admitted = None
         if own_pass == 0 or not self._makes_one_pass or not self._held:
             self._switch_state(image, own_pass or 0)
-            found = self._analyse(image, time_s)
+            found = self._analyse(replace(frame, image=image, time_s=time_s))
             alarms = self._raise_alarms(found, frame.number / USUAL_FPS if time_s is None else time_s)
             self._held = self.predictor.calibrated(found) | alarms
         return {name: value.clone() for name, value in self._held.items()}
@@ -116,25 +132,36 @@ class Streamer:
         states[self._pass] = self.state
         if self._adapter.begins_stretch(image) and all(map(_is_in_picture, self.info.outputs)):
             states.clear()
-        self.state = states.pop(own_pass) if own_pass in states else self.model.initial_state(1)
+        self.state = states.pop(own_pass) if own_pass in states else self._make_state()
         self._pass = own_pass
 
-    def _analyse(self, image: Array, time_s: float | None) -> dict[str, Tensor]:
-        size = image.shape[:2]
-        image, to_adapted = self._adapter.redraw(image)
+    def _analyse(self, frame: LiveFrame) -> dict[str, Tensor]:
+        image, to_adapted = self._adapter.redraw(frame.image)
         video = resize_frames(image[None], self.clip.size)
-        taken = torch.tensor([[math.nan if time_s is None else time_s]], dtype=torch.float64)
+        taken = torch.tensor([[math.nan if frame.time_s is None else frame.time_s]], dtype=torch.float64)
         pixels = normalise(video, self.info.clip)
         affine = resize_affine(image.shape[:2], self.clip.size) @ to_adapted
         frames: Batch = {"video": pixels[None], "time_s": taken, "frame_real": torch.ones(1, 1, dtype=torch.bool)}
-        outputs, self.state = self.predictor.step(frames, self.state)
+        if self._segments_alone:
+            with torch.inference_mode():
+                outputs = self.model(to_device(frames, self.device))
+        else:
+            outputs, self.state = self.predictor.step(frames, self.state)
         of_video = {output.name for output in self.info.outputs if task_of(output).belongs_to == "clip"}
         answers = read_step(self.model, without_masks(self.info.outputs), outputs, {"video": pixels, "affine": affine})
         found = {name: value if name in of_video else value[0] for name, value in answers.items()}
         if masks := masks_of(self.info.outputs):
             probabilities = task_of(masks).activate(outputs[masks.name].float()).cpu()[0]
-            found[masks.name] = torch.from_numpy(self._adapter.restore_mask(probabilities, affine, size))
+            found[masks.name] = torch.from_numpy(self._make_mask(frame, probabilities, affine))
         return found
+
+    def _make_mask(self, frame: LiveFrame, probabilities: Tensor, affine: Tensor) -> Array:
+        size = frame.image.shape[:2]
+        if self._lesions is None:
+            return self._adapter.restore_mask(probabilities, affine, size)
+        mask = self._adapter.restore_mask(self._lesions.erase_unsure(frame, probabilities, affine), affine, size)
+        self._lesions.measure(frame, mask, self._cine, self._adapter.scale_outline(size))
+        return mask
 
     def _raise_alarms(self, found: Mapping[str, Tensor], time_s: float) -> dict[str, Tensor]:
         alarms = {}
@@ -159,6 +186,18 @@ class Streamer:
         if (output := masks_of(self.info.outputs)) is None:
             raise ConfigError(f"Model {self.info.spec.name!r} predicts no masks. Use the values that push returns.")
         return output
+
+
+def _must_segment_alone(model: Any) -> bool:
+    """Whether a model is not causal, but can segment single frames. ConfigError: it can do neither."""
+    try:
+        model.initial_state(1)
+    except ConfigError:
+        info = describe(model)
+        if without_masks(info.outputs) or (info.frames > 1 and getattr(model, "temporal_stage", None) is None):
+            raise
+        return True
+    return False
 
 
 def _is_in_picture(output: OutputSpec) -> bool:

@@ -21,9 +21,9 @@ from typing import IO, Any
 import numpy as np
 from torch import Tensor, nn
 
-from medvid.prediction import Predictor, warn_of_measurements
+from medvid.prediction import Lesion, Predictor, warn_of_measurements
 from medvid_core.data import Case
-from medvid_core.errors import ConfigError, DataError
+from medvid_core.errors import ConfigError, DataError, counted
 from medvid_core.inference import CONFIDENCE, Decision
 from medvid_core.io import write_json
 from medvid_core.specs import OutputSpec
@@ -32,6 +32,7 @@ from medvid_standard._adapting.levels import scale_video
 from medvid_standard._adapting.reading import READING, Reading, harmonise_video
 from medvid_standard._adapting.unusable import list_cautions
 from medvid_standard.tools.stream._adapter import Arrival, StreamAdapter
+from medvid_standard.tools.stream._lesions import LesionTable
 from medvid_standard.tools.stream._masks import MASKS, OVERLAY, record_masks
 from medvid_standard.tools.stream._streamer import ALARM, count_areas
 from medvid_standard.tools.stream._streamer import Streamer as Streamer
@@ -210,7 +211,7 @@ def stream(
     """Predict frame by frame, and write a line of CSV as soon as each is done.
 
     The table is created with the first line: a source without frames leaves nothing behind. Masks go into the folder
-    ``masks`` beside it, and their overlay into ``overlay.webm``.
+    ``masks`` beside it, their overlay into ``overlay.webm``, and any lesions into ``lesions.csv``.
 
     Args:
         streamer: the model.
@@ -238,12 +239,13 @@ def stream(
     intake = _Intake(adapter.follow(arrivals, note), line, drop, adapter)
     watch = watch or Watch(streamer.info)
     masks = masks_of(streamer.info.outputs)
-    for taken in filter(Path.exists, [path, *map(path.with_name, (MASKS, OVERLAY) if masks else ())]):
+    for taken in filter(Path.exists, [path, *map(path.with_name, (MASKS, OVERLAY, Lesion.TABLE) if masks else ())]):
         raise _taken(taken)
     if path.parent.exists() and not path.parent.is_dir():
         raise DataError(f"Choose another --out: {path.parent} is a file; it must be a folder.")
     with ExitStack() as opened:
         writer: csv.DictWriter[str] | None = None
+        lesions: LesionTable | None = None
         intake.start()
         started = time.perf_counter()
         try:
@@ -273,6 +275,11 @@ def stream(
                     writer = csv.DictWriter(file, list(row))
                     writer.writeheader()
                     record = opened.enter_context(record_masks(path.parent, masks)) if masks else None
+                    if masks and masks.lesions:
+                        lesions = LesionTable(opened.enter_context(_new_file(path.with_name(Lesion.TABLE))), masks)
+                        opened.callback(lesions.update, ())
+                if lesions:
+                    lesions.update(streamer.lesions)
                 if masks and record:
                     record(frame, found[masks.name].numpy())
                 writer.writerow(row)
@@ -335,7 +342,7 @@ def predict_stream(
     """Predict on a file, a growing folder or a capture device, frame by frame.
 
     Args:
-        model_or_run: a model made by medvid, a run directory, or a model file; causal.
+        model_or_run: a model made by medvid, a run directory, or a model file; see `Streamer`.
         path: see `live_frames`.
         out: folder for ``stream.csv`` (one line per frame), ``latency.json``, and any masks with their overlay.
         device_format: see `live_frames`.
@@ -363,10 +370,15 @@ def predict_stream(
         areas = [f"area/{name}" for name in masks.mask_classes[1:]]
         predictor.say("note", warn_of_measurements(predictor.info.agreement, areas))
     if device_format is None and (cine := open_cine(Path(path), streamer.info.black_out)):
+        streamer._cine = cine
         frames = play_cine(_read_as_in_training(streamer, cine, predictor))
     else:
         frames = live_frames(path, device_format, idle_s)
     streamer.warm_up()
+    if streamer._segments_alone and getattr(streamer.model, "temporal_stage", None) is not None:
+        progress.say("note     each frame is segmented alone, since the temporal stage needs later ones (model.causal)")
+    elif streamer._segments_alone:
+        progress.say("note     each frame is segmented alone, as in training")
     if rate := streamer.info.rate / streamer.clip.stride:
         progress.say(f"note     the model analyses the stream at {rate:.3g} fps, and skips the other frames")
     elif streamer._adapter.stride > 1:
@@ -376,10 +388,12 @@ def predict_stream(
     previous: dict[str, Any] = {}
 
     def show(row: Mapping[str, Any]) -> None:
+        when = f"at frame {row['frame']}" + ("" if row["time_s"] == "" else f" ({row['time_s']:.2f} s)")
+        for lesion in (each for each in streamer.lesions if each.start_frame == row["frame"]):
+            progress.say(f"found    {lesion.label} {lesion.number} {when}, with confidence {lesion.confidence:.3f}")
         for name in streamer.info.alarms:
             if (is_on := row.get(f"alarm/{name}", 0)) != previous.get(f"alarm/{name}", 0):
-                when = "" if row["time_s"] == "" else f" ({row['time_s']:.2f} s)"
-                progress.say(f"alarm    {name} {'begins' if is_on else 'ends'} at frame {row['frame']}{when}")
+                progress.say(f"alarm    {name} {'begins' if is_on else 'ends'} {when}")
         previous.update(row)
         progress.live(_line(row, streamer.info.outputs))
 
@@ -404,6 +418,8 @@ def predict_stream(
                 progress.say(text)
             beside = f", with {MASKS} and {OVERLAY} beside it" if masks else ""
             progress.say(f"wrote    {folder / 'stream.csv'}{beside}")
+            if streamer._lesions:
+                progress.say(f"listed   {counted(streamer._lesions.count, 'lesion')} in {folder / Lesion.TABLE}")
     return result
 
 

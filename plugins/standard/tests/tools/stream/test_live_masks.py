@@ -47,11 +47,20 @@ def test_a_stream_gives_the_masks_and_areas_of_predict(name, settings):
 
 @pytest.mark.parametrize(
     ("name", "settings", "advice"),
-    [("vivim", {}, "causal=true"), ("vivim", STAGE, "causal=true"), ("unet", {"time": "channels"}, "time=none")],
+    [("vivim", {}, "causal=true"), ("unet", {"time": "channels"}, "time=none")],
 )
 def test_a_model_that_looks_ahead_says_what_to_train(name, settings, advice):
     with pytest.raises(ConfigError, match=advice):
         Streamer(build(name, **settings), CPU)
+
+
+@pytest.mark.parametrize("settings", [STAGE, {"encoder": "test_resnet"}])
+def test_a_vivim_that_has_learnt_from_single_frames_segments_each_alone(settings):
+    model = build("vivim", **settings)
+    model.medvid = replace(model.medvid, frames=1)
+    predictor, streamer = api.Predictor.load(model), Streamer(model, CPU)
+    for frame in FRAMES[:3]:
+        assert np.count_nonzero(streamer.push(frame)["mask"].numpy() != predictor(frame[None]).masks[0]) <= 2
 
 
 @pytest.mark.parametrize("count", [1, 4])

@@ -1,0 +1,169 @@
+"""Shapes of known size move, hide, split and join. ``predict`` and ``stream`` list them with their times and sizes."""
+
+import gc
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import torch
+from PIL import Image
+
+import medvid
+from medvid_core.errors import DataError
+from medvid_core.io import read_rows
+from medvid_core.specs import OutputSpec
+from medvid_standard._lesions.following import Track
+from medvid_standard.measuring._lesions import measure_lesion
+from medvid_standard.tools import Streamer
+from medvid_standard.tools.stream.live import LiveFrame
+from medvid_standard.tools.stream.stream import predict_stream, stream
+
+OUTPUT = OutputSpec(name="mask", task="segmentation", classes=("background", "cyst", "<b>"), lesions=("cyst", "<b>"))
+SHAPE, FPS, CPU = (120, 160), 10, torch.device("cpu")
+
+
+class Colours(torch.nn.Module):
+    """Takes red and green for the probabilities of the two classes."""
+
+    def __init__(self):
+        super().__init__()
+        info = medvid.create_model("unet", outputs=[OUTPUT], preset="tiny").medvid
+        self.medvid = replace(info, size=(96, 96), frames=1, lesions={"threshold": 0.9})
+
+    def forward(self, batch):
+        mean, std = (torch.tensor(each).view(-1, 1, 1) for each in (self.medvid.clip.mean, self.medvid.clip.std))
+        parts = (batch["video"] * std + mean)[:, :, :2]
+        return {"mask": torch.cat([1 - parts.sum(2, keepdim=True), parts], 2).clamp(min=1e-5).log()}
+
+    def initial_state(self, clips):
+        return None
+
+    def step(self, batch, state):
+        return self(batch), state
+
+
+@pytest.fixture(scope="module")
+def model():
+    return Colours()
+
+
+def draw_ellipse(x, y, long, short, angle=0.0, spacing=(1, 1)):
+    rows, columns = np.indices(SHAPE)
+    turned = ((columns - x) * spacing[1] + 1j * (rows - y) * spacing[0]) * np.exp(-1j * angle)
+    return np.hypot(turned.real / long, turned.imag / short) < 0.5
+
+
+def film(masks):
+    return (np.asarray(masks)[..., None] * (255, 0, 0)).astype(np.uint8)
+
+
+def list_both_ways(model, frames):
+    """Return the lesions of ``predict`` and those of a stream, in the order of their appearance."""
+    streamer, live = Streamer(model, CPU), {}
+    for number, frame in enumerate(frames):
+        streamer.push(frame, number / FPS)
+        live |= {lesion.number: lesion for lesion in streamer.lesions}
+    return sorted(medvid.Predictor.load(model)(frames, fps=FPS).lesions, key=lambda each: each.number), [*live.values()]
+
+
+@pytest.mark.parametrize("seed", [0, 1, 15, 22])
+@pytest.mark.parametrize("event", ["move", "hide", "split", "join"])
+def test_count_times_and_sizes(model, event, seed):
+    rng, masks, truths = np.random.default_rng([seed, *event.encode()]), np.zeros((36, *SHAPE)), []
+    left, speed, meeting = rng.uniform(65, 95), rng.uniform(-1, 1), rng.integers(15, 20)
+    for side, first in zip(rng.permutation([-1, 1]), sorted(rng.choice(8, 2, replace=False)), strict=True):
+        long, last, angle = rng.uniform(22, 36), rng.integers(29, 36), rng.uniform(0, np.pi)
+        short, during = long * rng.uniform(0.55, 0.8), range(meeting, meeting + rng.integers(1, 9))
+        for frame in range(first, last + 1):
+            x, away = left + speed * frame, min(35, 5 + 4 * abs(frame - meeting)) if event == "join" else 35
+            shape = draw_ellipse(x, 60 + side * away, long, short, angle)
+            if frame in during and event in ("hide", "split"):
+                shape[:, slice(None) if event == "hide" else slice(int(x) - 2, int(x) + 3)] = False
+            masks[frame][shape] = 1
+        truths.append((first, last, long, short))
+    masks[:, 3:9, 2:8] = 0.8  # never sure
+    masks[12, -9:-3, -8:-2] = 1  # seen only once
+    for delay, lesions in enumerate(list_both_ways(model, film(masks))):  # a stream waits for the second sighting
+        for lesion, (first, last, long, short) in zip(lesions, truths, strict=True):
+            assert (lesion.start_frame, lesion.end_frame) == (first + delay, last)
+            assert (lesion.start_s, lesion.end_s) == pytest.approx(((first + delay) / FPS, (last + 1) / FPS))
+            assert (lesion.diameter, lesion.diameter_across) == pytest.approx((long, short), abs=1.6)
+            assert lesion.area == pytest.approx(np.pi * long * short / 4, rel=0.06)
+            assert not lesion.cut_off
+
+
+def test_two_lesions_that_come_into_view_together_and_part_are_two(model):
+    masks = [draw_ellipse(70 - 2 * n, 60, 30, 30) | draw_ellipse(90 + 2 * n, 60, 20, 20) for n in range(24)]
+    for lesions in list_both_ways(model, film(masks)):
+        assert [lesion.diameter for lesion in lesions] == pytest.approx([49, 20], abs=1.5)  # at first, one outline
+
+
+@pytest.mark.parametrize("spacing", [(0.2, 0.2), (0.2, 0.4), (0.4, 0.15)])
+@pytest.mark.parametrize("angle", [0, 0.7, np.pi / 2])
+def test_sizes_are_in_mm_whatever_the_shape_of_a_pixel(model, spacing, angle):
+    found = medvid.Predictor.load(model)(film([draw_ellipse(80, 60, 18, 10, angle, spacing)]), spacing=spacing)
+    (lesion,) = found.lesions
+    assert (lesion.diameter, lesion.diameter_across, lesion.area) == pytest.approx((18, 10, 45 * np.pi), rel=0.04)
+    assert lesion.area == pytest.approx(found.areas["cyst"][0], abs=0.01)
+    assert found.row["lesion_diameter_mm"] == lesion.row["diameter_mm"] == lesion.diameter
+
+
+def test_only_the_final_mask_counts_and_a_sector_cuts_it():
+    pixels = draw_ellipse(80, 60, 30, 30)
+    track, mask = Track(np.zeros(4), 0, best_pixels=pixels, best_affine=np.eye(3)), pixels.astype(np.uint8)
+    assert measure_lesion(1, track, 0 * mask, OUTPUT, None, ()) is None
+    for right in (95, 110):
+        sector = ((9, 9), (right, 9), (right, 99), (9, 99))
+        assert measure_lesion(1, track, mask, OUTPUT, None, sector).cut_off == (right == 95)
+    assert measure_lesion(1, track, draw_ellipse(80, 60, 1, 1).astype(np.uint8), OUTPUT, None, ()).diameter == 1
+
+
+def save_frames(folder, frames):
+    folder.mkdir(parents=True)
+    for number, frame in enumerate(frames):
+        Image.fromarray(frame).save(folder / f"{number:03}.png")
+
+
+@pytest.mark.parametrize(("count", "video"), [(1, True), (4, True), (4, False)])
+def test_the_table_and_the_page(model, tmp_path, count, video):
+    frames = np.zeros((count, *SHAPE, 3), np.uint8)
+    save_frames(tmp_path / "data/healthy", frames)
+    frames[:, :20, 20:40, 0] = 240
+    frames[:, 60:90, 80:110, 1] = frames[:, 60:90, 110:120, 0] = 255
+    save_frames(tmp_path / "data/ill", frames)
+    (tmp_path / "data/manifest.csv").write_text("file,fps\nhealthy,10\nill,10\n")
+    healthy, ill = medvid.predict(model, tmp_path / "data", tmp_path / "out", video=video, progress=False)
+    assert not list(read_rows(healthy / "lesions.csv"))
+    mixed, cut = read_rows(ill / "lesions.csv")
+    assert [mixed[name] for name in ("class", "left", "top", "width", "height")] == ["<b>", "80", "60", "40", "30"]
+    assert float(mixed["share/cyst"]) == pytest.approx(0.25, abs=0.01)
+    assert (mixed["cut_off"], cut["cut_off"], cut["diameter_mm"]) == ("no", "yes", "")
+    assert [row["lesion_count"] for row in read_rows(tmp_path / "out/predictions.csv")] == ["0", "2"]
+    page = (tmp_path / "out/predictions.html").read_text("utf-8")
+    assert page.index("closer camera") < page.index("75% &lt;b&gt;") < page.index("at least")
+    assert page.count("No lesion was found") == 1
+    assert "possibly biased" in page
+    assert "Area of" not in page
+    assert ('class="timeline"' in page, 'class="picture"' in page) == (count > 1, video)
+
+
+def test_a_stream_reports_each_lesion_once(model, tmp_path, capsys):
+    save_frames(tmp_path / "frames", film([draw_ellipse(80, 60, 20, 20)] * 5))
+    predict_stream(model, str(tmp_path / "frames"), tmp_path / "out", idle_s=0.01)
+    said = capsys.readouterr().err
+    assert said.count("found  ") == said.count("cyst 1 at frame 1") == said.count("listed   1 lesion") == 1
+
+
+def test_a_stream_forgets_lesions_that_have_gone_and_lists_all_if_it_breaks_off(model, tmp_path):
+    def record():
+        yield from (LiveFrame(n, film(draw_ellipse(80, 60, 20, 20) * (n % 4 == 3)), n / 2) for n in range(40))
+        raise DataError("unplugged")
+
+    def count_tracks():
+        return sum(type(each) is Track for each in gc.get_objects())
+
+    streamer, before = Streamer(model, CPU), count_tracks()
+    with pytest.raises(DataError, match="unplugged"):
+        stream(streamer, record(), tmp_path / "stream.csv")
+    assert count_tracks() <= before + 1
+    assert [int(row["start_frame"]) for row in read_rows(tmp_path / "lesions.csv")] == list(range(3, 40, 4))
