@@ -10,6 +10,7 @@ from medvid import Predictor
 from medvid_deploy.export import predict
 
 ARCHIVES = sorted(Path(__file__).with_name("stored").glob("decoders/*.tar.xz"))
+OF_LESIONS = sorted(Path(__file__).with_name("stored").glob("lesions/*.tar.xz"))
 
 
 @pytest.fixture(params=ARCHIVES, ids=lambda path: path.name)
@@ -23,7 +24,14 @@ def answers(request, tmp_path, monkeypatch):
 
 
 def test_the_present_onnx_format_has_a_sample():
-    assert f"{predict.FORMAT}.tar.xz" in [path.name for path in ARCHIVES]
+    assert f"{predict.FORMAT}.tar.xz" in [path.name for path in ARCHIVES + OF_LESIONS]
+
+
+@pytest.mark.parametrize("answers", OF_LESIONS, indirect=True, ids=lambda path: path.name)
+def test_an_export_with_a_threshold_gives_its_masks(answers):
+    model, data = predict.Model(Path("onnx/model.onnx")), {"video": answers["video"]}
+    np.testing.assert_array_equal(predict.classes(model.predict(data)["mask"], (32, 32)), answers["mask"])
+    assert predict.classes(model.run_network(data)["mask"], (32, 32)).sum() > answers["mask"].sum() > 0
 
 
 @pytest.mark.slow

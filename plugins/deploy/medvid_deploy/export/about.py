@@ -17,15 +17,15 @@ from medvid_core.tasks import Task, masks_of, task_of
 from medvid_deploy.export._split import can_split
 from medvid_deploy.export.golden import golden_case, has_decoder, has_stage, on_cpu
 from medvid_deploy.export.graph import ExportError
-from medvid_deploy.export.predict import ENCODER
+from medvid_deploy.export.predict import ENCODER, FOLLOWING
 from medvid_deploy.publish.header import origin_of, public
 from medvid_standard.analysis import STATISTICS
 
-FORMAT = 2
+FORMAT = 3
 """Version of the metadata. The script, which imports nothing of medvid, has the same number.
 
-A model without a rate, blended passes, instants, a decoder or a temporal stage is written as version 1, which older
-scripts read too.
+A model gets the lowest version that describes it, so that older scripts read it if they can. A threshold of lesions
+needs version 3. A rate, blended passes, instants, a decoder or a temporal stage need version 2.
 """
 
 _STAGE_WINDOWS = {"frames": 32, "margin": 18, "overlap": 0, "stride": 1}
@@ -78,8 +78,12 @@ def metadata(model: nn.Module, most_frames: int | None) -> dict[str, Any]:
         notes.append(f"The script needs {ENCODER} too. It answers once it has read the whole video, and cannot stream.")
     elif causal:
         notes.append("The graph keeps no state: the script passes the whole video at once, and cannot stream.")
+    version = 2 if info.rate or clip["decoder"] or "margin" in clip or is_processed else 1
+    if any(each["lesions"] for each in outputs):
+        version = FORMAT
+        notes.append(f"The script needs SciPy and {FOLLOWING} to erase lesions below the threshold. It lists none.")
     return {
-        "format": FORMAT if info.rate or clip["decoder"] or "margin" in clip or is_processed else 1,
+        "format": version,
         "split": is_split(model),
         "model": info.name,
         "version": info.version,
@@ -119,6 +123,8 @@ def _output(output: OutputSpec, info: ModelInfo, causal: bool) -> dict[str, Any]
     task = task_of(output)
     fit = next((fit for fit in info.calibration if fit.output == output.name), None)
     has_passes = info.stride > 1 and info.frames > 1
+    lesions = [value for value, name in enumerate(output.mask_classes) if name in output.lesions]
+    threshold = info.lesions.get("threshold")
     return {
         "name": output.name,
         "task": output.task,
@@ -132,6 +138,7 @@ def _output(output: OutputSpec, info: ModelInfo, causal: bool) -> dict[str, Any]
         "blends_passes": info.blends_passes and has_passes and task.belongs_to == "frame" and task.exclusive,
         "calibration": fit and {key: getattr(fit, key) for key in ("slope", "intercept", "prior", "thresholds")},
         "decisions": info.thresholds(output),
+        "lesions": {"classes": lesions, "threshold": threshold} if lesions and threshold else None,
         "alarm": asdict(rule) if (rule := AlarmRule.find(info.alarms, output.name)) else None,
     }
 

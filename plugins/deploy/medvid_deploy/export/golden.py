@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, cast
@@ -15,7 +16,7 @@ from medvid.testing import samples
 from medvid_core.arrays import Array
 from medvid_core.data import Case, ClipPlan, Source, collate, read_images, read_stream
 from medvid_core.inference import Windows, get_temporal_stage
-from medvid_core.models import ModelInfo
+from medvid_core.models import ModelInfo, describe
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of
 
@@ -88,7 +89,12 @@ def graph_inputs(info: ModelInfo, clips: int, frames: int) -> dict[str, Tensor]:
 
 
 def answers(model: nn.Module, case: Case, overlap: int) -> dict[str, Array]:
-    """Return what ``predict clip.adapt=false`` computes without any crop; masks as probabilities [N,K,h,w]."""
+    """Return what ``predict clip.adapt=false`` computes without any crop; masks as probabilities [N,K,h,w].
+
+    No lesion is erased, since that would hide the network's answer, and rounding could decide it.
+    """
+    model = copy.copy(model)
+    model.medvid = replace(describe(model), lesions={})  # type: ignore[assignment]
     predictor = on_cpu(model)
     info = predictor.info
     clip = info.clip_config(fan_crop="none", overlap=0 if has_stage(model) else overlap, adapt=False)

@@ -16,7 +16,7 @@ answers.npz has an entry for each output: masks as classes, uint8 [N,H,W]; point
 probabilities or numbers of the video [K], or of each frame [N,K]. A calibrated model adds ``decision/…`` (true
 if positive) and ``threshold/…`` for each finding and rule; ``cautions``, if there are any, say why the answers may be
 wrong. A model with a rate analyses only some frames, and the answers for the others are interpolated. All settings come
-from the metadata of model.onnx.
+from the metadata of model.onnx. A model with a threshold for lesions also needs SciPy, and following.py in this folder.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ import sys
 import zipfile
 from collections.abc import Callable, Mapping
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")  # else it sends usage data and a device id to Microsoft
@@ -37,11 +38,14 @@ import numpy as np
 import onnxruntime
 
 Array = np.ndarray[Any, Any]
-FORMAT = 2
+FORMAT = 3
 """Version of the metadata. This script reads all versions up to it."""
 
 ENCODER, ENCODED, CHUNK = "encoder.onnx", "encoded", 8
 """If the encoder is a graph of its own: its file, its output, and the number of new frames that it gets at a time."""
+
+FOLLOWING, USUAL_FPS = "following.py", 25.0
+"""The module that follows lesions through a video, and the frame rate that it is given if none is known."""
 
 PLACES = "frame/places"
 """In data that hold only the analysed frames: where each frame of the video lies among them, [N]."""
@@ -143,6 +147,18 @@ def interpolate(values: Array, places: Array) -> Array:
     return np.asarray(before + ((after - before).T * (places % 1)).T, values.dtype)
 
 
+def load_following(file: Path) -> Any:
+    """Return the export's copy of `FOLLOWING` as a module; raise a ValueError if it or SciPy is missing."""
+    if not file.is_file():
+        raise ValueError(f"{file} is missing. Copy the whole folder of the export.")
+    module = sys.modules["exported_following"] = ModuleType("exported_following")  # dataclasses look it up there
+    try:
+        exec(compile(file.read_bytes(), file, "exec"), vars(module))  # an import would leave a cache in the folder
+    except ImportError:
+        raise ValueError("This model follows lesions, which needs SciPy: pip install scipy") from None
+    return module
+
+
 class Model:
     """An exported model, and the settings in its metadata."""
 
@@ -152,6 +168,8 @@ class Model:
         if self.about["format"] > FORMAT:
             raise ValueError(f"{file} was exported by a later version of medvid. Use the predict.py that came with it.")
         self.clip = self.about["clip"]
+        self.lesions = {each["name"]: each["lesions"] for each in self.about["outputs"] if each.get("lesions")}
+        self.following: Any = load_following(Path(file).with_name(FOLLOWING)) if self.lesions else None
         self.encoder: Any = None
         if self.about.get("split"):
             if not (encoder := Path(file).with_name(ENCODER)).is_file():
@@ -287,6 +305,18 @@ class Model:
         Raises:
             ValueError: the data or the overlap do not fit the model.
         """
+        found = self.run_network(data, overlap)
+        for name, rule in self.lesions.items():
+            maps = found[name]
+            times_s = data.get("time_s", np.arange(len(maps)) / USUAL_FPS)
+            follower = self.following.LesionFollower(**rule, gap_s=self.following.measure_gap(times_s))
+            frames = ((number, time_s, maps[number], None) for number, time_s in enumerate(times_s))
+            for number, (erased, _) in enumerate(follower.follow(frames)):
+                maps[number] = erased
+        return found
+
+    def run_network(self, data: Mapping[str, Array], overlap: int | None = None) -> dict[str, Array]:
+        """Like `predict`, but lesions below the threshold stay in the masks."""
         overlap = self.clip["overlap"] if overlap is None else overlap
         self.require(data, overlap)
         data = self.thin(data)
@@ -380,7 +410,7 @@ class Model:
     def check(self, golden: Path) -> float:
         """Return the largest `difference` from the answers that PyTorch gave for a stored video."""
         with np.load(golden) as stored:
-            found = self.predict({key[3:]: stored[key] for key in stored if key.startswith("in/")})
+            found = self.run_network({key[3:]: stored[key] for key in stored if key.startswith("in/")})
             return max(difference(value, stored[f"out/{name}"]) for name, value in found.items())
 
 

@@ -6,6 +6,7 @@ import json
 import shutil
 from collections.abc import Mapping
 from dataclasses import dataclass
+from importlib.resources import files
 from pathlib import Path
 from typing import Any
 
@@ -151,6 +152,8 @@ def _write(model: nn.Module, folder: Path, axes: tuple[int, ...], fixed: list[st
     program.model.metadata_props["medvid"] = json.dumps(about)
     _save(program, folder / MODEL)
     del program
+    if any(output["lesions"] for output in about["outputs"]):
+        (folder / predict.FOLLOWING).write_bytes((files("medvid_standard") / "_lesions/following.py").read_bytes())
 
     case = golden_case(info, 3 * predict.CHUNK if has_decoder(model) else 0)
     stored = {f"in/{name}": value for name, value in arrays(case).items()}
