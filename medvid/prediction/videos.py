@@ -14,6 +14,7 @@ import torch
 from accelerate import Accelerator
 
 from medvid.cohort._inheritance import Inheritance
+from medvid.cohort._new_data import NewData
 from medvid.cohort.index import find_loose_videos, index_data
 from medvid.cohort.notes import case_notes
 from medvid.cohort.preparation import Preparation
@@ -134,16 +135,20 @@ def find_videos(info: ModelInfo, place: Path | str, settings: Sequence[str], con
     """
     path = Path(place)
     generated = not path.exists() and normalise(path.as_posix()) in registry().names("dataset")
+    data = path.as_posix() if generated else str(located(place))
+    inheritance = Inheritance(info, data, settings, config_file)
     if not generated and (options := _parse_loose_settings(settings)) is not None:
-        if not (able := datasets_for(registry(), located(place))):
+        new = NewData(outputs=(), streams=("video",), layout="", of_run={}, mapped=frozenset())
+        with NewData.read_as(new if inheritance.is_elsewhere else None):  # some layouts are only for training
+            able = datasets_for(registry(), located(place))
+        if not able:
             return find_loose_videos(path, **options)
         if path.is_dir() and all(spec.sidecars for spec in able):
             with suppress(DataError):  # the data set looks further
                 if (loose := find_loose_videos(path, **options)).cases:
                     return loose
-    data = path.as_posix() if generated else str(located(place))
     compose_words = functools.partial(compose_for, info, data, config_file=config_file)
-    return Inheritance(info, data, settings, config_file).read(compose_words, _list_videos)[1]
+    return inheritance.read(compose_words, _list_videos)[1]
 
 
 def _list_videos(composed: ResolvedConfig) -> Index:

@@ -62,7 +62,8 @@ def adopt_only_value(cases: Sequence[Case], masks: MaskPlan) -> list[Case]:
             continue
         frames = case.labelled or range(case.frames)
         sample = replace(case, labelled=tuple(frames[:: 1 + len(frames) // _MOST_FRAMES]))
-        if found := set(np.flatnonzero(_count_values([sample])).tolist()) - {0, masks.ignore}:
+        counts = _count_values([sample])
+        if counts[0] and (found := set(np.flatnonzero(counts).tolist()) - {0, masks.ignore}):
             values |= found
             examples.append(sample)
         if masks.values[1] in values or len(examples) == _ENOUGH_CASES:

@@ -198,6 +198,11 @@ def test_predict_takes_several_paths(tiny_run, data, tmp_path, settings, names):
     assert sorted(row["case_id"] for row in read_rows(tmp_path / "predictions/predictions.csv")) == names
 
 
+def test_a_folder_called_healthy_can_be_predicted_on(tiny_run, data):
+    save_stills(data, "healthy/case{}.png", "", range(2))
+    assert [folder.name for folder in medvid.predict(tiny_run, data / "healthy", video=False)] == ["case0", "case1"]
+
+
 def test_near_copies_across_the_split_are_named(data):
     save_stills(data)
     save(data / "again.jpg", (0.8 * draw_tissue(0)).astype(np.uint8).repeat(2, 0).repeat(2, 1))
