@@ -27,7 +27,7 @@ class Lesion:
         end_frame: the last such frame. It may be hidden in between.
         start_s: when it appears, in seconds.
         end_s: when its last frame ends.
-        confidence: from 0 to 1. It ranks lesions, and is no calibrated probability.
+        confidence: from 0 to 1. It ranks lesions, but is not a calibrated probability.
         best_frame: the clear frame in which it is largest. All that follows is measured there.
         box: left, top, width and height, in pixels.
         diameter: the longest distance between two points of its outline.

@@ -125,7 +125,10 @@ class Prediction:
     def add_measurements(
         self, read_mask: Callable[[int], Array], unlike: bool, blocks: TrackedBlocks | None = None
     ) -> Prediction:
-        """Return a copy with what the plugins measure in the masks; see the hook ``medvid_measure``."""
+        """Return a copy with what the plugins measure in the masks; see the hook ``medvid_measure``.
+
+        The hook finds the tracks in ``read_mask.blocks``, and returns their lesions under the key `Lesion.TABLE`.
+        """
         doubt = self.quality.doubt if self.quality else ""
         answers = registry().manager.hook.medvid_measure(
             case=self.case,

@@ -83,7 +83,7 @@ class Linker:
         earlier = np.reshape([track.box for track in self.tracks], (-1, 1, 4))
         drifts = _DRIFT * np.reshape([abs(time_s - track.seen_s) for track in self.tracks], (-1, 1))
         centres = _find_centre(boxes)
-        is_within = ((earlier[..., :2] <= centres) & (centres <= earlier[..., 2:])).all(2)
+        is_within = np.asarray(((earlier[..., :2] <= centres) & (centres <= earlier[..., 2:])).all(2))
         # A lost track must not drift into another lesion, and take one of its pieces.
         reaches = _measure_radius(earlier) + _measure_radius(boxes) + drifts * (is_within | ~is_within.any(0))
         distances = np.linalg.norm(_find_centre(earlier) - centres, axis=2) / reaches

@@ -55,7 +55,7 @@ def _describe_lesions(lesions: Sequence[Lesion]) -> str:
     subject = "It" if len(lesions) == 1 else "The surest"
     said = f"The model found {counted(len(lesions), 'lesion')}. {subject} measures {lesions[0].describe_size()}."
     if any(lesion.unit == "pixels" for lesion in lesions):
-        said += " Pixels are no true size: a closer camera or a higher zoom makes the same lesion look larger."
+        said += " Pixels do not tell the true size: a closer camera or a higher zoom makes a lesion look larger."
     return said
 
 

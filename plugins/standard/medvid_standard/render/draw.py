@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+import cv2
 import numpy as np
 import numpy.typing as npt
 from PIL import Image, ImageDraw, ImageFont
@@ -52,9 +53,7 @@ def _fill(image: Bytes, inside: Bools, colour: Bytes) -> None:
         columns = np.flatnonzero(inside.any(0))
         box = slice(rows[0], rows[-1] + 1), slice(columns[0], columns[-1] + 1)
         table = np.rint((1 - FILL) * np.arange(256) + FILL * colour[:, None]).astype(np.uint8)
-        part = Image.fromarray(image[box])
-        part.paste(part.point(table.ravel().tolist()), mask=Image.fromarray(inside[box]))
-        image[box] = np.asarray(part)
+        cv2.copyTo(cv2.LUT(image[box], table.T[None]), inside[box].view(np.uint8), image[box])
 
 
 def _places(chosen: Bools) -> tuple[Integers, Integers]:
@@ -81,8 +80,9 @@ def draw(image: Bytes, predicted: Bytes, truth: Bytes | None, palette: Bytes) ->
     out = image.copy()
     for number in range(1, int(predicted.max(initial=0)) + 1):
         _fill(out, predicted == number, palette[number])
-    edge = _places(contour(predicted))
-    out[edge] = palette[predicted[edge]]
+    if predicted.any():
+        edge = _places(contour(predicted))
+        out[edge] = palette[predicted[edge]]
     if truth is not None:
         rows, columns = _places(contour(truth))
         white = (columns + 2 * rows) // _DASH % 2 == 0  # stripes: a line through them is dashed in nearly any direction
@@ -114,6 +114,8 @@ def fitted_size(
 
 def resize_image(image: Bytes, size: tuple[int, int]) -> Bytes:
     """Return an image uint8 [H,W,3] at another size, bilinear (averaged when it shrinks)."""
+    if image.shape[:2] != size and image.shape[0] <= size[0] and image.shape[1] <= size[1]:
+        return np.asarray(cv2.resize(image, size[::-1]))  # several times as fast as Pillow, but it cannot average
     return _resized(image, size, Image.Resampling.BILINEAR)
 
 

@@ -40,6 +40,7 @@ _PAUSE_S = 60.0  # a longer one lies between recordings, and is not shown
 _Numbers = TypeVar("_Numbers", range, Sequence[int])
 
 _TOGETHER = 2**23  # pixels
+_ONE_THREAD = 2**19  # pixels, up to which further threads of the encoder only take time from the network
 _TICK = Fraction(1, 1000)  # of WebM
 _ENCODER = {"crf": "36", "deadline": "realtime", "cpu-used": "8", "row-mt": "1"}
 
@@ -138,6 +139,8 @@ class VideoWriter:
             )
             self._stream.height, self._stream.width = picture.shape[:2]
             self._stream.pix_fmt = "yuv420p"
+            if math.prod(picture.shape[:2]) <= _ONE_THREAD:
+                self._stream.thread_count = 1
             if self._stamps:
                 self._stream.codec_context.time_base = _TICK
         frame = av.VideoFrame.from_ndarray(picture.copy(), format="rgb24")  # the caller may draw on it again

@@ -11,7 +11,7 @@ import numpy as np
 from av.error import FFmpegError
 from PIL import Image
 
-from medvid.prediction import Timeline, foreground, has_segments, make_timelines, palette, read_orders
+from medvid.prediction import Timeline, foreground, has_segments, make_timelines, palette, read_mask, read_orders
 from medvid.system import safe_names
 from medvid_core.arrays import Array
 from medvid_core.data import Case, image_size, read_case_masks, read_images
@@ -265,13 +265,14 @@ def _write_predicted_masks(predicted: Predicted, masks: OutputSpec) -> None:
     path, case = predicted.folder / VIDEO, predicted.case
     classes, aspect = len(masks.classes), case.shown_aspect
     poster, most_pixels = None, -1
+    counts = predicted.prediction.pixels if predicted.prediction else None
     with OverlayWriter(path, classes, case.fps, longest=LARGEST, times_s=case.times_s, aspect=aspect) as writer:
         for numbers in read_together(range(case.frames), case.streams["video"]):
             images = read_images(case.streams["video"], numbers)
             truth, labelled = read_case_masks(case, numbers, images.shape[1:3])
             for place, number in enumerate(numbers):
-                with Image.open(predicted.masks[number]) as found:
-                    mask = np.asarray(found)
+                is_empty = counts is not None and not counts[number, 1:].any()
+                mask = np.zeros(images.shape[1:3], np.uint8) if is_empty else read_mask(predicted.masks[number])
                 drawn = writer.write(images[place], mask, truth[place] if labelled[place] else None)
                 if (pixels := int(np.count_nonzero(mask))) > most_pixels:
                     poster, most_pixels = Image.fromarray(drawn), pixels

@@ -3,6 +3,7 @@
 import gc
 from dataclasses import replace
 
+import av
 import numpy as np
 import pytest
 import torch
@@ -152,6 +153,18 @@ def test_a_stream_reports_each_lesion_once(model, tmp_path, capsys):
     predict_stream(model, str(tmp_path / "frames"), tmp_path / "out", idle_s=0.01)
     said = capsys.readouterr().err
     assert said.count("found  ") == said.count("cyst 1 at frame 1") == said.count("listed   1 lesion") == 1
+
+
+def test_a_stream_knows_that_the_pixels_of_a_video_are_oblong(model, tmp_path):
+    with av.open(file := str(tmp_path / "wide.mp4"), "w") as container:
+        video = container.add_stream("mpeg4", FPS, height=SHAPE[0], width=SHAPE[1])
+        video.codec_context.sample_aspect_ratio = 2
+        for frame in film([draw_ellipse(80, 60, 30, 30)] * 4):
+            container.mux(video.encode(av.VideoFrame.from_ndarray(frame)))
+        container.mux(video.encode())
+    predict_stream(model, file, tmp_path)
+    (row,) = read_rows(tmp_path / "lesions.csv")
+    assert float(row["diameter_pixels"]) == pytest.approx(60, abs=3)
 
 
 def test_a_stream_forgets_lesions_that_have_gone_and_lists_all_if_it_breaks_off(model, tmp_path):

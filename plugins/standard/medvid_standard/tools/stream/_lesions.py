@@ -43,7 +43,7 @@ class LiveLesions:
         observed = self._follower.observe(frame.number, time_s, probabilities[0].numpy(), affine.numpy())
         return torch.from_numpy(self._follower.decide(observed)[0])[None]
 
-    def measure(self, frame: LiveFrame, mask: Array, cine: Case | None, sector: Sequence[Sequence[float]]) -> None:
+    def measure(self, frame: LiveFrame, mask: Array, video: Case | None, sector: Sequence[Sequence[float]]) -> None:
         """Bring the lesions up to date, given the final mask of that frame."""
         self._follower.forget_lost_tracks()
         self.present = {track: lesion for track, lesion in self.present.items() if track in self._follower.kept}
@@ -53,7 +53,7 @@ class LiveLesions:
             lesion = earlier = self.present.get(track)
             if track.best == frame.number:
                 number = earlier.number if earlier else self.count + 1
-                lesion = measure_lesion(number, track, mask, self._output, cine, sector) or earlier
+                lesion = measure_lesion(number, track, mask, self._output, video, sector) or earlier
             if lesion is None:  # it lies outside the sector, and may still enter it
                 track.best_rank = ()
                 continue

@@ -71,7 +71,7 @@ class Streamer:
         is_of_video = all(task_of(output).belongs_to == "clip" for output in self.info.outputs)
         self._makes_one_pass = bool(self.info.rate) or is_of_video or hasattr(model, "revise_answers")
         self._segments_alone = _must_segment_alone(model)
-        self._cine: Case | None = None  # a recording that may tell the scale
+        self._recording: Case | None = None  # it tells the size and shape of a pixel
         self.reset()
 
     def reset(self) -> None:
@@ -160,7 +160,7 @@ class Streamer:
         if self._lesions is None:
             return self._adapter.restore_mask(probabilities, affine, size)
         mask = self._adapter.restore_mask(self._lesions.erase_unsure(frame, probabilities, affine), affine, size)
-        self._lesions.measure(frame, mask, self._cine, self._adapter.scale_outline(size))
+        self._lesions.measure(frame, mask, self._recording, self._adapter.scale_outline(size))
         return mask
 
     def _raise_alarms(self, found: Mapping[str, Tensor], time_s: float) -> dict[str, Tensor]:
@@ -207,5 +207,5 @@ def _is_in_picture(output: OutputSpec) -> bool:
 
 def count_areas(output: OutputSpec, mask: Tensor) -> dict[str, float]:
     """Return the pixels of each class but the background in a mask, uint8 [H,W]."""
-    pixels = mask.flatten().bincount(minlength=len(output.mask_classes))
-    return dict(zip(output.mask_classes[1:], map(float, pixels[1:]), strict=True))
+    values = mask.numpy(force=True)
+    return {name: float(np.count_nonzero(values == value)) for value, name in enumerate(output.mask_classes[1:], 1)}

@@ -21,6 +21,7 @@ from typing import IO, Any
 import numpy as np
 from torch import Tensor, nn
 
+from medvid.media.video import probe_fps
 from medvid.prediction import Lesion, Predictor, warn_of_measurements
 from medvid_core.data import Case
 from medvid_core.errors import ConfigError, DataError, counted
@@ -31,6 +32,7 @@ from medvid_core.tasks import masks_of, task_of
 from medvid_standard._adapting.levels import scale_video
 from medvid_standard._adapting.reading import READING, Reading, harmonise_video
 from medvid_standard._adapting.unusable import list_cautions
+from medvid_standard.datasets.media import locate
 from medvid_standard.tools.stream._adapter import Arrival, StreamAdapter
 from medvid_standard.tools.stream._lesions import LesionTable
 from medvid_standard.tools.stream._masks import MASKS, OVERLAY, record_masks
@@ -327,6 +329,12 @@ def _read_as_in_training(streamer: Streamer, cine: Case, predictor: Predictor) -
     return scale_video(cine, Reading.from_model(info).stretches) if keeps_pixels else harmonise_video(info, cine)[0]
 
 
+def _probe_video(file: Path) -> Case | None:
+    """Return a video file as a case; None if that would take a whole pass of decoding."""
+    media = locate(file.parent, file.name)
+    return media.measure().case(case_id="stream", streams={"video": media.source()}) if probe_fps(str(file)) else None
+
+
 def predict_stream(
     model_or_run: nn.Module | Path | str,
     path: str,
@@ -370,10 +378,12 @@ def predict_stream(
         areas = [f"area/{name}" for name in masks.mask_classes[1:]]
         predictor.say("note", warn_of_measurements(predictor.info.agreement, areas))
     if device_format is None and (cine := open_cine(Path(path), streamer.info.black_out)):
-        streamer._cine = cine
+        streamer._recording = cine
         frames = play_cine(_read_as_in_training(streamer, cine, predictor))
     else:
         frames = live_frames(path, device_format, idle_s)
+        if streamer._lesions and device_format is None and Path(path).is_file():
+            streamer._recording = _probe_video(Path(path))
     streamer.warm_up()
     if streamer._segments_alone and getattr(streamer.model, "temporal_stage", None) is not None:
         progress.say("note     each frame is segmented alone, since the temporal stage needs later ones (model.causal)")
