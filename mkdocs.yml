@@ -50,6 +50,7 @@ nav:
       - Train a model: how-to/train.md
       - Learn from a few labels: how-to/few-labels.md
       - Outline whole videos: how-to/whole-videos.md
+      - Tumours and polyps: how-to/lesions.md
       - Phases and events: how-to/phases.md
       - Planning: reference/planning.md
       - Tasks: how-to/tasks.md

@@ -35,6 +35,7 @@ __all__ = [
     "palette_of",
     "read_image",
     "read_raw_mask",
+    "size",
 ]
 
 SUFFIXES = (".jpg", ".jpeg", ".png", ".bmp", ".tif", ".tiff", ".webp")

@@ -69,6 +69,7 @@ class AnnotatedFolder:
         videos: name of a video's folder → its ``case_id`` and ``recording``.
         added: the classes that were added here. They are unknown on the frames that are drawn in the source.
         named: the classes that the source or the prompts name, once these have been read; it is not saved.
+        knows_stills: false in a folder of release 0.6.0 or earlier, for which all pictures of a folder are frames.
     """
 
     path: Path
@@ -80,6 +81,7 @@ class AnnotatedFolder:
     videos: dict[str, dict[str, str]] = field(default_factory=dict)
     added: list[str] = field(default_factory=list)
     named: set[str] = field(default_factory=set)
+    knows_stills: bool = True
 
     @classmethod
     def open(cls, path: Path) -> AnnotatedFolder | None:
@@ -108,6 +110,7 @@ class AnnotatedFolder:
                     for name, video in head["videos"].items()
                 },
                 list(map(str, head.get("added", ()))),
+                knows_stills=bool(head.get("knows_stills")),
             )
         except (KeyError, TypeError, ValueError, AttributeError) as error:
             raise DataError(f"{path / HEAD} is damaged ({error!r}). Restore it from a copy.") from error
@@ -120,7 +123,8 @@ class AnnotatedFolder:
             place = self._relative(weights)  # its dots tell it from a published name
             model["weights"] = place if place.startswith("../") or Path(place).is_absolute() else f"./{place}"
         known = {"settings": self.settings, "classes": self.classes, "model": model, "videos": self.videos}
-        write_json(self.path / HEAD, {"format": FORMAT, **places, **known, "added": self.added})
+        optional = {"added": self.added, "knows_stills": self.knows_stills}
+        write_json(self.path / HEAD, {"format": FORMAT, **places, **known, **optional})
 
     def _relative(self, path: Path) -> str:
         try:
@@ -143,6 +147,8 @@ class AnnotatedFolder:
         spec, _, config = compose_data(registry(), str(self.source), words)
         if spec.name == "annotated":
             raise ConfigError(f"{self.source} was itself written by annotate. To go on with it, leave out --out.")
+        if not self.knows_stills and getattr(config, "stills", False) is None:
+            config = replace(config, stills=False)
         return spec, config
 
     @NewData.read_as(None)  # the folder records how its source is read

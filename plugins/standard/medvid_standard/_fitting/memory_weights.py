@@ -33,7 +33,8 @@ class Weighting(NamedTuple):
 
     def score(self, cues: Floats) -> Floats:
         """Return the score [T] of each frame, which is that of its looks or of its motion, whichever is higher."""
-        return np.maximum(*_PARTS * self.gains @ (cues - self.usual).T)
+        scores: Floats = ((cues - self.usual) @ (_PARTS * self.gains).T).max(1)
+        return scores
 
 
 def fit_weighting(normal: Sequence[Floats], abnormal: Sequence[Floats]) -> Weighting:

@@ -111,7 +111,7 @@ def fit_alarm_curve(cases: Sequence[ScoredCase], output: str) -> AlarmCurve | No
     falling = np.sort(np.concatenate(peaks))[::-1]
     affordable = math.floor(_MOST_ALARMED * (len(moments) + 1)) - 1
     odd = min(max(1, affordable), _MOST_ODD, len(moments) - 1)
-    first = np.count_nonzero(falling > sorted(moments, reverse=True)[odd]) + 1
+    first = int(np.count_nonzero(falling > sorted(moments, reverse=True)[odd])) + 1
     ranks = np.unique(np.geomspace(first, max(first, len(falling) // 2), _POINTS).round().astype(int)) - 1
     rates = (_count_left_out_alarms(peaks, ranks / len(falling)) + _UNSEEN_ALARMS) / hours
     rounded = [float(f"{rate:.2g}") for rate in rates.clip(max=_HIGHEST_RATE)]

@@ -141,16 +141,16 @@ def _balance_classes(request: PlanRequest, schedule: Schedule) -> Choice | None:
     is_random = not schedule.has_fixed_clips and schedule.fixed.get("clip.sampling", "random") == "random"
     if is_random and (choice := rules.sample_rare_classes(schedule.data)):
         return choice
-    return rules.class_weights(schedule.data) if _weighs_classes(request, schedule.candidate) else None
+    return rules.class_weights(schedule.data) if _takes_setting(request, schedule.candidate, "class_weights") else None
 
 
-def _weighs_classes(request: PlanRequest, candidate: Candidate) -> bool:
-    """Whether the loss is not one that the user chose, and takes class weights."""
+def _takes_setting(request: PlanRequest, candidate: Candidate, setting: str) -> bool:
+    """Whether the loss is not one that the user chose, and has this setting."""
     if "loss.name" in request.given:
         return False
     name = candidate.settings.get("loss") or request.draft.config.loss.name
     loss = registry().get(LossSpec, str(name))
-    return any(field.name == "class_weights" for field in dataclasses.fields(resolve(loss.config)))
+    return any(field.name == setting for field in dataclasses.fields(resolve(loss.config)))
 
 
 def _describe_steps(schedule: Schedule, patient: bool) -> Choice:
@@ -182,7 +182,11 @@ def _describe_steps(schedule: Schedule, patient: bool) -> Choice:
 
 def _describe_lesions(request: PlanRequest, candidate: Candidate) -> Choice:
     settings: dict[str, Any] = {"metrics": ("dice-present", "auto"), "train.lesion_threshold": None}
-    return Choice("lesions", "Dice counts only frames with one, and validation patients set a threshold", settings)
+    reason = "Dice counts only frames with one, and validation patients set a threshold"
+    if _takes_setting(request, candidate, "peak_weight"):
+        settings["loss.peak_weight"] = 0.2
+        reason += ". The likeliest pixel of a healthy frame counts in the loss"
+    return Choice("lesions", reason, settings)
 
 
 def _describe_stage(schedule: Schedule) -> Choice:

@@ -6,7 +6,7 @@ import itertools
 import statistics
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from medvid.cohort import (
@@ -24,10 +24,12 @@ from medvid.settings import compose_data
 from medvid_core.data import Case, Index
 from medvid_core.data.readers.frames import SUFFIXES
 from medvid_core.errors import ConfigError, DataError, counted, few
+from medvid_core.models import NO_HEALTHY_FRAMES
 from medvid_core.plugins import registry
 from medvid_core.runtime import Progress
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of
+from medvid_standard._lesions.classes import find_lesion_classes, has_empty_frames
 from medvid_standard.analysis.shortcuts.find import find_shortcuts, shortcut_warnings
 from medvid_standard.datasets._joined_masks import is_declared_healthy
 from medvid_standard.datasets._mask_names import find_owners
@@ -244,6 +246,10 @@ def _remarks(index: Index, seen: Sequence[Seen], quick: bool) -> list[str]:
         raise DataError("No case can be used.")
     cases, contents = [each.case for each in seen], {each.case.case_id: each.content for each in seen}
     found = []
+    if not quick and (masks := masks_of(index.outputs)) and (lesions := find_lesion_classes(masks, cases)):
+        found.append(f"training takes these classes for lesions, unless you set train.lesions: {few(lesions)}")
+        if not has_empty_frames(replace(masks, lesions=lesions), contents.values()):
+            found.append(NO_HEALTHY_FRAMES)
     if names := [name for name, reason in index.skipped.items() if isinstance(reason, UnlabelledRemark)]:
         found.append(
             f"{counted(len(names), 'video')} without masks, which a planned run can learn from: {few(names)}. "

@@ -1,0 +1,86 @@
+"""The scores of lesions, their threshold, and the loss that teaches healthy frames."""
+
+import math
+
+import numpy as np
+import pytest
+import torch
+
+from medvid_core.data import Case
+from medvid_core.metrics import ScoredFrames
+from medvid_core.metrics.base import build_metric
+from medvid_core.plugins import registry
+from medvid_core.specs import MetricSpec, OutputSpec
+from medvid_standard._fitting.lesions import choose_threshold
+from medvid_standard.losses.config import DiceCEConfig
+from medvid_standard.losses.segmentation import build_dice_ce
+from medvid_standard.metrics._lesions import THRESHOLDS, match_pieces
+
+OUTPUT = OutputSpec(name="mask", task="segmentation", classes=("polyp",), lesions=("polyp",))
+
+
+def score(name, true, confidence, threshold):
+    """Return the row of a video of 10 frames a second."""
+    metric, count = build_metric(registry().get(MetricSpec, name), (OUTPUT,)), len(true)
+    video = Case(case_id="a", group_id="a", frames=count, streams={}, fps=10)
+    marked = torch.tensor(confidence >= threshold).float()[:, None]
+    frames = ScoredFrames(marked, torch.tensor(true), torch.ones(count, dtype=bool), None, range(count), video)
+    frames.detections = {frame: (own, np.eye(3)) for frame, own in enumerate(confidence)}
+    return metric.per_case({key: value.numpy() for key, value in metric.per_frame(frames).items()})
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "counts"),
+    [
+        ("lesions-found", 1 / 2, [2, 1, 1]),
+        ("false-alarms-a-minute", 10, [1, 1, 0]),
+        ("empty-frames-marked", 4 / 50, [6, 4, 1]),
+    ],
+)
+def test_a_video_by_hand(name, value, counts):
+    true, confidence = np.zeros((60, 20, 20), np.uint8), np.zeros((60, 20, 20))
+    true[5:10, :5, :5] = true[30:35, 12:, 12:] = 1
+    confidence[8:11, :5, :5] = 0.99  # found late, and marked one frame too long
+    confidence[30:37, 12:, 12:] = 0.6  # found, but too faint
+    confidence[50:53, :5, 12:] = 0.9  # a false alarm
+    row = score(name, true, confidence, threshold=0.8)
+    assert row[name] == pytest.approx(value)
+    assert row[f"{name}/curve"][THRESHOLDS.searchsorted([0, 0.8, 0.95])].tolist() == counts
+
+
+def test_a_still_has_false_alarms_but_no_minutes():
+    row = score("false-alarms-a-minute", np.zeros((1, 4, 4), np.uint8), np.ones((1, 4, 4)), 0.5)
+    assert row["false-alarms-a-minute/count"] == 1
+    assert math.isnan(row["false-alarms-a-minute"])
+
+
+@pytest.mark.parametrize(
+    ("drawn", "marked", "found", "false"),
+    [
+        ("xxxx.xxxx...", "xxxxxxxxx...", 1, 0),
+        ("xxxxxxxxx...", "xxxx.xxxx...", 1, 0),
+        ("xxxxxxxxxx..", "x...........", 1, 0),
+        ("xxxxxxxxxxx.", "x...........", 0, 1),
+    ],
+)
+def test_pieces_match_one_to_one_from_a_tenth_of_overlap(drawn, marked, found, false):
+    drawn, marked = (np.array([list(row)]) == "x" for row in (drawn, marked))
+    lesions, candidates = match_pieces(drawn, marked, marked * 0.9)
+    assert (lesions[:, 4].sum(), (candidates[:, 6] == 0).sum()) == (found, false)
+
+
+def test_the_threshold_rises_only_while_it_removes_false_alarms_and_keeps_the_lesions():
+    found = np.array([40, 40, 39, 38, 30])
+    assert choose_threshold(found, np.array([9, 5, 2, 1, 0])) == 3
+    assert choose_threshold(found, np.array([9, 2, 2, 2, 0])) == 1
+    assert choose_threshold(found, np.zeros(5)) == 0
+
+
+@pytest.mark.parametrize("classes", [("polyp",), ("background", "polyp")])
+def test_the_peak_of_a_healthy_frame_and_of_a_lesion(classes):
+    logits, mask = torch.zeros(1, 3, len(classes), 1, 3), torch.tensor([[[[0, 0, 255]], [[1, 0, 0]], [[255] * 3]]])
+    logits[:, :, -1] = torch.tensor([1.0, 2.0, 3.0])
+    batch = {"mask": mask, **dict.fromkeys(("frame_real", "mask_labelled"), torch.ones(1, 3, dtype=bool))}
+    loss = build_dice_ce(DiceCEConfig(peak_weight=1), (OutputSpec(name="mask", task="segmentation", classes=classes),))
+    assert loss.counts(batch)["peak"] == 2
+    assert loss({"mask": logits}, batch)["peak"] == pytest.approx(math.log1p(math.exp(2)) + math.log1p(math.exp(-1)))

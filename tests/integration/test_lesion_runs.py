@@ -1,0 +1,124 @@
+"""Lesions in a run: which classes they are, their threshold, and its way into evaluations, folds and new weights."""
+
+import numpy as np
+import pytest
+import torch
+from PIL import Image
+
+import medvid
+from medvid.cli.main import main
+from medvid_core.errors import ConfigError
+from medvid_core.models import NO_HEALTHY_FRAMES
+
+QUICK = [
+    "preset=tiny",
+    "train.max_steps=1",
+    "train.workers=0",
+    "evaluate.overlays=0",
+    "clip.size=[32,32]",
+    "clip.frames=1",
+]
+FITTED = [*QUICK, "train.lesion_threshold=null", "split.val=0.45"]
+
+
+class Bright(torch.nn.Module):
+    """It is sure of white discs, and unsure of grey ones."""
+
+    def __init__(self):
+        super().__init__()
+        self.level = torch.nn.Parameter(torch.zeros(()))
+
+    def forward(self, video):
+        return 3 * video[:, :, :1] + self.level
+
+
+def write_stills(folder, radii):
+    """Write a still for each radius. With a radius of 0, it is healthy, and shows a grey disc."""
+    rows, columns = np.mgrid[:32, :32] - 16
+    for number, radius in enumerate(radii):
+        disc = np.hypot(rows, columns) < (radius or 6)
+        noise = np.random.default_rng(number).integers(0, 12, disc.shape)
+        Image.fromarray(np.uint8(noise + disc * (240 if radius else 135))).save(folder / f"{number}.png")
+        Image.fromarray(np.uint8(255 * disc * bool(radius))).save(folder / f"m{number}.png")
+    (folder / "manifest.csv").write_text("\n".join(["file,mask", *(f"{n}.png,m{n}.png" for n in range(len(radii)))]))
+    return folder / "manifest.csv"
+
+
+@pytest.fixture(scope="module")
+def data(tmp_path_factory):
+    return write_stills(tmp_path_factory.mktemp("lesions"), [0, 4, 8, 12] * 10)
+
+
+@pytest.mark.parametrize(
+    ("radii", "setting", "is_lesion"),
+    [
+        ([3, 6, 12], "dataset.classes=[thing]", True),
+        ([8, 9, 10], "dataset.classes=[thing]", False),
+        ([8, 9, 10], "dataset.classes=[Colon_Polyps]", True),
+        ([8, 9, 10], "dataset.classes=[masseter]", False),
+        ([3, 6, 12], "dataset.classes=[lv]", False),
+        ([3, 6, 12], "train.lesions=[]", False),
+    ],
+)
+def test_names_and_sizes_decide_what_a_lesion_is(radii, setting, is_lesion, tmp_path, capsys):
+    main(["--model", "vivim", "--data", str(write_stills(tmp_path, radii * 3)), setting, "--print-config"])
+    assert ("metrics=[dice-present,auto]" in capsys.readouterr().out) == is_lesion
+
+
+def test_an_unknown_class_is_refused(data, tmp_path):
+    with pytest.raises(ConfigError, match="no class 'polyp'"):
+        medvid.train(Bright(), data, [*QUICK, "train.lesions=[polyp]"], out=tmp_path / "run")
+
+
+@pytest.mark.slow
+def test_validation_patients_set_a_threshold_that_clears_healthy_pictures(data, tmp_path):
+    plain = medvid.train(Bright(), data, QUICK, out=tmp_path / "plain")
+    fitted = medvid.train(Bright(), data, FITTED, out=tmp_path / "fitted")
+    for run, marked in ((plain, 1), (fitted, 0)):
+        results = run.record["results"]
+        assert (results["dice-present"], results["lesions-found"], results["empty-frames-marked"]) == (1, 1, marked)
+    assert "false alarms a still" in fitted.report.read_text("utf-8")
+    again = medvid.train(Bright(), data, [*QUICK, "train.max_steps=0"], weights=fitted.path, out=tmp_path / "again")
+    assert again.record["lesions"] == fitted.record["lesions"]
+
+
+@pytest.mark.slow
+def test_a_model_that_saw_no_healthy_frame_says_so(tmp_path, capsys):
+    data = write_stills(tmp_path, [3, 6, 12] * 3)
+    main(["data", "check", str(data), "--out", str(tmp_path / "check")])
+    assert "Add healthy videos" in " ".join(capsys.readouterr().out.split())
+    run = medvid.train(Bright(), data, QUICK, out=tmp_path / "run")
+    assert "Add healthy videos" in run.report.read_text("utf-8")
+    assert NO_HEALTHY_FRAMES in medvid.Predictor.load(run, model=Bright())(tmp_path / "0.png").cautions
+
+
+@pytest.mark.slow
+def test_two_processes_count_the_same_lesions(data, forked, tmp_path):
+    first = medvid.train(
+        "unet", data, [*QUICK, "train.max_steps=20", "optimizer.lr=0.01", "train.epochs=9"], out=tmp_path / "first"
+    )
+    words = ["--model", "unet", "--data", str(data), "--weights", str(first), *FITTED, "train.max_steps=0"]
+    main([*words, "--out", str(tmp_path / "one")])
+    forked.run_two("-m", "medvid", *words, "--out", tmp_path / "two")
+    one, two = (
+        [note for note in type(first)(tmp_path / name).notes if "needs a confidence" in note] for name in ("one", "two")
+    )
+    assert one == two != []
+
+
+@pytest.mark.slow
+def test_the_folds_of_a_cv_share_their_lesions_and_one_can_get_another_threshold(data, tmp_path):
+    words = [
+        "--model",
+        "unet",
+        "--data",
+        str(data),
+        *QUICK,
+        "metrics=[dice-present,auto]",
+        "train.lesion_threshold=0.6",
+    ]
+    main(["cv", "--folds", "2", "--resamples", "100", *words, "--out", str(tmp_path / "cv")])
+    assert "Share of lesions found" in (tmp_path / "cv/cv.html").read_text("utf-8")
+    assert medvid.Predictor.load(tmp_path / "cv").info.lesions["threshold"] == 0.6
+    main(["calibrate", str(tmp_path / "cv/fold0"), "--threshold", "0.99999"])
+    assert not medvid.Predictor.load(tmp_path / "cv/fold0/calibrated.safetensors")(data.with_name("3.png")).masks.any()
