@@ -100,7 +100,7 @@ class Content:
             return hash_of(f"{output.classes} {case.labelled} {masks.options}")
         files = [*(masks.paths if masks else ()), *video.paths[:1]]  # the first frame gives the size
         versions = [stat_file(path) for path in files]
-        about = {name: value for name, value in vars(output).items() if name != "lesions"}
+        about = replace(output, lesions=())
         return hash_of([about, case.frames, case.labelled, masks, reader_name(video.reader), files, versions])
 
     @staticmethod

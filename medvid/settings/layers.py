@@ -84,17 +84,8 @@ def user_layers(overrides: Sequence[str], config_file: Path | None) -> Layers:
     user.add(words, "command line")
     if config_file is not None and not user.get("dataset.mask_empty") and _predates_mask_empty(config_file):
         user.add({"dataset.mask_empty": "absent_in_images"}, str(config_file))
-    if config_file is not None and "dataset.stills" not in words and _predates_stills(config_file):
-        user.add({"dataset.stills": False}, str(config_file))
     check_setting(isinstance(user.get("dataset.root"), str | None), "dataset.root", user.get("dataset.root"), "a path")
     return user
-
-
-def _predates_stills(config_file: Path) -> bool:
-    """Whether this is a run from a release that took the pictures of every folder for frames."""
-    written = read_config_file(config_file)
-    may_differ = written.get("dataset.name") in ("annotations", "class-folders")
-    return may_differ and "dataset.stills" not in written and is_complete(config_file)
 
 
 def _predates_mask_empty(config_file: Path) -> bool:

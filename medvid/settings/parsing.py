@@ -124,6 +124,10 @@ def read_config_file(path: Path) -> dict[str, Any]:
     _refuse_interpolation(settings, str(path), marked)
     if settings.keys() >= TOP_LEVEL.keys() and settings.keys() & {"dataset.frame_classes", "dataset.untagged"}:
         settings.setdefault("dataset.unmarked", "unknown")  # stored before this setting existed
+    if settings.keys() >= TOP_LEVEL.keys() and "train.lesions" not in settings:  # stored by 0.6.0 or earlier
+        settings["train.lesions"] = []
+        if settings.get("dataset.name") in ("annotations", "class-folders"):
+            settings.setdefault("dataset.stills", False)
     if StoredRun(path.parent).is_run:
         settings.setdefault("clip.blend", "mean")  # a run from before this setting existed
         settings.setdefault("clip.black_out", False)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 from collections.abc import Mapping, Sequence
-from statistics import fmean
+from statistics import fmean, median
 
 from torch import nn
 
@@ -45,7 +45,8 @@ class Ensemble(nn.ModuleList):
                 alarms[name] = {key: fmean(rule[key] for rule in rules) for key in ("threshold", "patients")}
                 # The mean score exceeds the mean threshold only if some model exceeds its own.
                 alarms[name]["false_alarms_per_hour"] = sum(rule["false_alarms_per_hour"] for rule in rules)
-        lesions = {key: fmean(each.lesions.get(key, 0) for each in (first, *others)) for key in first.lesions}
+        fitted = {key: [own for each in (first, *others) if (own := each.lesions.get(key))] for key in first.lesions}
+        lesions = {key: median(values or [0]) for key, values in fitted.items()}
         first = dataclasses.replace(first, alarms=alarms, alarm_curves={}, lesions=lesions)
         if any(each.depends_on_position for each in others):
             first = dataclasses.replace(first, depends_on_position=True)

@@ -177,3 +177,7 @@ def test_settings_that_are_newer_than_a_run_have_their_plain_defaults(stored):
     composed = compose(plugins.registry(), config_file=run / "config.yaml")
     place = {"dataset.root": None}  # Windows adds a drive to the stored path
     assert flatten(composed.config.to_dict()) | place == read_settings(run) | place
+
+
+def test_a_stored_configuration_knows_no_lesions(checks):
+    assert read_settings(Path("cv/fold0"))["train.lesions"] == []

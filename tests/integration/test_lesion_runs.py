@@ -57,6 +57,8 @@ def data(tmp_path_factory):
         ([8, 9, 10], "dataset.classes=[Colon_Polyps]", True),
         ([8, 9, 10], "dataset.classes=[masseter]", False),
         ([3, 6, 12], "dataset.classes=[lv]", False),
+        ([8, 9, 10], "dataset.classes=[non-tumour]", False),
+        ([3, 6, 12], "dataset.classes=[thyroid_gland]", False),
         ([3, 6, 12], "train.lesions=[]", False),
     ],
 )

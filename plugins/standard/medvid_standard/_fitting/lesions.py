@@ -35,6 +35,8 @@ def fit_lesion_threshold(session: Session, left_out: LeftOut) -> dict[str, Any]:
     found = dict(session.info.lesions) or {"had_empty_frames": float(has_empty_frames(output, contents))}
     if not found["had_empty_frames"]:
         session.note(NO_HEALTHY_FRAMES)
+    if threshold is None and session.scorer.pointing:  # what a user points at always stays
+        threshold = 0.0
     return {"lesions": found | {"threshold": _fit_on_validation(session) if threshold is None else threshold}}
 
 

@@ -18,11 +18,11 @@ from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
 from medvid_standard.vocabulary import term
 
-_NAME = re.compile(
-    r"(?<![a-z])(lesion|tumou?r|polyp|nodule|mass|cyst|ulcer|cancer|metastasis|[a-z]*(aden|carcin)oma|benign|malignant)"
-    r"(e?s)?(?![a-z])",
-    re.IGNORECASE,
-)
+_LESION = re.compile(r"(lesion|tumou?r|polyp|nodule|cyst|ulcer|cancer|metastas[ie]s|[a-z]{3,}oma|benign|malignant)s?")
+
+_NOT_A_LESION = {"no", "non", "not", "normal", "healthy", "stroma"}
+_ORGANS = {"artery", "bladder", "gallbladder", "glottis", "head", "kidney", "liver", "lung", "nerve", "ovary"}
+_ORGANS |= {"pancreas", "placenta", "prostate", "pupil", "spleen", "thyroid", "tongue", "uterus", "vein"}
 
 _FEWEST_PATIENTS, _MOST_PATIENTS, _VIDEOS, _FRAMES = 6, 40, 3, 5
 
@@ -40,9 +40,11 @@ def find_lesion_classes(output: OutputSpec, videos: Sequence[Case]) -> tuple[str
     size among patients or comes and goes.
     """
     names = output.mask_classes[1:]
-    if named := tuple(name for name in names if _NAME.search(name)):
+    words = {name: set(re.findall("[a-z]+", name.lower())) for name in names}
+    possible = [name for name in names if words[name].isdisjoint(_NOT_A_LESION)]
+    if named := tuple(name for name in possible if any(map(_LESION.fullmatch, words[name]))):
         return named
-    if any(term(name, "structure") for name in names):
+    if any(term(name, "structure") or words[name] & _ORGANS for name in names):
         return ()
     by_patient = defaultdict(list)
     for video in sorted((each for each in videos if each.mask_count), key=lambda each: each.case_id):

@@ -20,6 +20,9 @@ Array = npt.NDArray[Any]
 DELAY = 50
 """A recorded frame waits for so many later ones, in which its lesions may yet become clear."""
 
+MOST_PIECES = 32
+"""Only the largest pieces of a frame are followed. A network that has hardly learnt draws thousands."""
+
 _GAP_S, _DRIFT = 1.0, 0.25
 """A lesion may be out of sight for so many seconds, and meanwhile drift by this share of the picture a second."""
 
@@ -58,7 +61,9 @@ class Track:
 
 def find_pieces(mask: Array) -> tuple[Array, Array]:
     """Return the number of each pixel's piece [H,W], from 1, and the `Track.box` of each piece [N,4]."""
-    pieces, _ = ndimage.label(mask, np.ones((3, 3)))
+    pieces, count = ndimage.label(mask, np.ones((3, 3)))
+    if count > MOST_PIECES:
+        return find_pieces(np.isin(pieces, np.bincount(pieces[mask]).argsort(kind="stable")[-MOST_PIECES:]))
     boxes = [(rows.start, columns.start, rows.stop, columns.stop) for rows, columns in ndimage.find_objects(pieces)]
     return pieces, np.reshape(boxes, (-1, 4)) / (mask.shape * 2)
 
@@ -73,15 +78,17 @@ class Linker:
 
     def __init__(self) -> None:
         self.tracks: list[Track] = []
+        self._previous: list[Track] = []
 
     def link(self, boxes: Array, time_s: float) -> list[Track]:
         """Return the track of each piece [N,4] of the next frame.
 
         The pieces of a lesion that falls apart share one, as long as they stay close to each other.
         """
-        self.tracks = [track for track in self.tracks if abs(time_s - track.seen_s) <= _GAP_S + 1e-3]
+        recent = [track for track in self.tracks if abs(time_s - track.seen_s) <= _GAP_S + 1e-3]
+        self.tracks = list(dict.fromkeys([*recent, *self._previous]))  # drawn frames may lie far apart
         earlier = np.reshape([track.box for track in self.tracks], (-1, 1, 4))
-        drifts = _DRIFT * np.reshape([abs(time_s - track.seen_s) for track in self.tracks], (-1, 1))
+        drifts = _DRIFT * np.reshape([abs(time_s - track.seen_s) for track in self.tracks], (-1, 1)).clip(max=_GAP_S)
         centres = _find_centre(boxes)
         is_within = np.asarray(((earlier[..., :2] <= centres) & (centres <= earlier[..., 2:])).all(2))
         # A lost track must not drift into another lesion, and take one of its pieces.
@@ -100,6 +107,7 @@ class Linker:
             track.box = np.concatenate([own.min(0)[:2], own.max(0)[2:]])
             track.seen_s = time_s
         self.tracks = list(dict.fromkeys([*self.tracks, *linked]))
+        self._previous = linked
         return linked
 
 

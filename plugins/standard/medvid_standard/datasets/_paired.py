@@ -151,7 +151,8 @@ def _list_cases(
     found = []
     for whole in itertools.chain.from_iterable(map(_list_clips, folders)):
         folder = whole.paths[0].parent
-        numbered = find_numbered_folder(folder, root)
+        outermost_first = [each for each in (*reversed(folder.parents), folder) if root in each.parents]
+        numbered = next(filter(None, (find_numbered_folder(each, root) for each in outermost_first)), None)
         patient = numbered.relative_to(root).as_posix() if numbered else ""
         words = split_words(folder.relative_to(root).as_posix())
         split = next((SPLITS[word] for word in words if word in SPLITS), None)

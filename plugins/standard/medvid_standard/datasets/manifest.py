@@ -317,7 +317,7 @@ def _add(
     clips = functools.partial(locate_all, cine=_extra(row, "cine"), masks=row.cells.get("mask", ""))
     found = _locate(table, row, "file", clips)
     cell = row.cells.get("mask", "") if masks is not None else ""
-    is_healthy = cell.lower() == "none" and not (table.parent / cell).exists()
+    is_healthy = cell == "none" and not (table.parent / cell).exists()
     drawn = _locate(table, row, "mask", locate_masks) if cell and not is_healthy else None
     if masks is not None and not cell and not columns and points is None and not has_marks:
         skipped[name] = UnlabelledRemark(f"row {row.number} has no mask")

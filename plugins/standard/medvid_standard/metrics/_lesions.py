@@ -20,16 +20,13 @@ from medvid_core.arrays import Array, Bools, Floats
 from medvid_core.data import UNLABELLED
 from medvid_core.metrics import Metric, ScoredFrames
 from medvid_standard._lesions.blocks import list_lesion_values, time_frames
-from medvid_standard._lesions.following import Linker, find_pieces
+from medvid_standard._lesions.following import MOST_PIECES, Linker, find_pieces
 
 THRESHOLDS = np.append(0, special.expit(np.arange(0.25, 10, 0.25)).round(5))
 """The confidences at which the curves are taken. They are denser towards 1."""
 
 _LEAST_OVERLAP = 0.1
 """The intersection over union from which two pieces match."""
-
-_MOST_PIECES = 32
-"""Only the largest pieces of a frame are scored."""
 
 
 class _LesionRatio(Metric):
@@ -81,7 +78,7 @@ class _OfTracks(_LesionRatio):
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
         """Return the pieces [T,2,32,7] of `match_pieces`, and each frame's time and duration, which is 0 in a still."""
         count, video = len(frames.labelled), frames.case
-        pieces = np.full((count, 2, _MOST_PIECES, 7), np.nan)
+        pieces = np.full((count, 2, MOST_PIECES, 7), np.nan)
         for place in range(count):
             for side, found in enumerate(match_pieces(*self._read(frames, place))):
                 pieces[place, side, : len(found)] = found
@@ -116,7 +113,8 @@ class FalseLesions(_OfTracks):
     def per_case(self, values: Mapping[str, Floats]) -> Mapping[str, float | Floats]:
         """Count the predicted lesions that overlap no drawn one."""
         is_marked, confidences, overlaps = self._link(values, side=1)
-        minutes = float(np.sum(values.get(f"{self.name}/durations", 0))) / 60
+        times_s, durations_s = (values.get(f"{self.name}/{name}", np.zeros(1)) for name in ("times", "durations"))
+        minutes = float(np.ptp(times_s) + durations_s[0]) / 60
         return self._tabulate(is_marked[overlaps == 0], confidences[overlaps == 0], minutes)
 
 
@@ -126,7 +124,7 @@ def match_pieces(is_drawn: Bools, is_marked: Bools, confidence: Floats) -> tuple
     A candidate has its box, whether it is marked, its confidence, and whether it overlaps a drawn piece enough. A drawn
     piece has its box and the last three of its match, or zeros.
     """
-    (drawn, drawn_boxes), (candidates, boxes) = _find_largest(is_drawn), _find_largest(confidence > 0)
+    (drawn, drawn_boxes), (candidates, boxes) = find_pieces(is_drawn), find_pieces(confidence > 0)
     shape = len(drawn_boxes) + 1, len(boxes) + 1
     shared = np.bincount((drawn * shape[1] + candidates).ravel(), minlength=math.prod(shape)).reshape(shape)
     overlaps = shared[1:, 1:] / (shared.sum(1, keepdims=True) + shared.sum(0) - shared)[1:, 1:]
@@ -138,10 +136,3 @@ def match_pieces(is_drawn: Bools, is_marked: Bools, confidence: Floats) -> tuple
     matched = np.zeros((len(drawn_boxes), 3))
     matched[rows] = verdicts[columns] * is_enough[rows, columns, None]
     return np.hstack([drawn_boxes, matched]), np.hstack([boxes, verdicts])
-
-
-def _find_largest(mask: Bools) -> tuple[Array, Floats]:
-    pieces, boxes = find_pieces(mask)
-    if len(boxes) <= _MOST_PIECES:
-        return pieces, boxes
-    return find_pieces(np.isin(pieces, np.bincount(pieces[mask]).argsort()[-_MOST_PIECES:]))

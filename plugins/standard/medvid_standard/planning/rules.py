@@ -16,8 +16,10 @@ from medvid_standard.tasks.clips import has_findings
 from medvid_standard.vocabulary import names_sides, term
 
 LEAST_VALIDATION, ENOUGH_VALIDATION = HANDFUL, 30
-_ENOUGH_FOR_THRESHOLD = 80
 """With a label for every pixel, more validation patients than the second number add time and no certainty."""
+
+_ENOUGH_FOR_THRESHOLD = 80
+"""A threshold of lesions gets only one answer from each patient, so it needs more of them."""
 
 SPAN_S = 2.0
 """A clip for an answer about the whole video usually spans this time: about two heartbeats or two strides."""

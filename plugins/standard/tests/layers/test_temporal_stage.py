@@ -281,3 +281,12 @@ def test_the_overlap_is_the_dice_between_neighbouring_frames(shift, wanted):
         logits[frame, :, :10, frame * shift : frame * shift + 10] = 30
     clip = make_clip(0, 4)._replace(logits=cues.add_background(logits))
     assert measure_overlap([clip]) == pytest.approx(wanted, abs=0.03)
+
+
+@torch.no_grad()
+def test_a_clear_glimpse_stays_if_it_is_a_lesion():
+    stage, (video, logits) = build("attention"), draw_beat(0)
+    logits[:, 7:9, :, :4, :4] = 1.0
+    assert (stage(video, logits)[:, 7:9, :, :4, :4] < 0).all()
+    stage.load_state_dict(stage.state_dict() | {"is_lesion": torch.tensor([0.0, 1.0])})
+    assert (stage(video, logits)[:, 7:9, :, :4, :4] == 1).all()

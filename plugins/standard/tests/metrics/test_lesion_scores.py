@@ -19,10 +19,10 @@ from medvid_standard.metrics._lesions import THRESHOLDS, match_pieces
 OUTPUT = OutputSpec(name="mask", task="segmentation", classes=("polyp",), lesions=("polyp",))
 
 
-def score(name, true, confidence, threshold):
-    """Return the row of a video of 10 frames a second."""
+def score(name, true, confidence, threshold, fps=10):
+    """Return the row of a video."""
     metric, count = build_metric(registry().get(MetricSpec, name), (OUTPUT,)), len(true)
-    video = Case(case_id="a", group_id="a", frames=count, streams={}, fps=10)
+    video = Case(case_id="a", group_id="a", frames=count, streams={}, fps=fps)
     marked = torch.tensor(confidence >= threshold).float()[:, None]
     frames = ScoredFrames(marked, torch.tensor(true), torch.ones(count, dtype=bool), None, range(count), video)
     frames.detections = {frame: (own, np.eye(3)) for frame, own in enumerate(confidence)}
@@ -46,6 +46,13 @@ def test_a_video_by_hand(name, value, counts):
     row = score(name, true, confidence, threshold=0.8)
     assert row[name] == pytest.approx(value)
     assert row[f"{name}/curve"][THRESHOLDS.searchsorted([0, 0.8, 0.95])].tolist() == counts
+
+
+def test_a_lesion_is_counted_once_however_far_apart_its_frames_lie():
+    assert (
+        score("lesions-found", np.ones((4, 4, 4), np.uint8), np.ones((4, 4, 4)), 0.5, fps=0.2)["lesions-found/total"]
+        == 1
+    )
 
 
 def test_a_still_has_false_alarms_but_no_minutes():

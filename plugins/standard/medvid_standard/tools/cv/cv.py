@@ -147,6 +147,8 @@ def cross_validate(
     with reserved(create_accelerator(), out or usual_folder(first.model.name, first.dataset.name)) as folder:
         for begun in StoredRun.find(folder):
             begun.require_resumable()
+            if getattr(first.config.dataset.config, "stills", False) is None:  # the folds name the cases as they were
+                first.config.dataset.config.stills = read_config_file(begun / StoredRun.CONFIG).get("dataset.stills")
         divided = agree_on_folds(folder, first, options.folds, plugins, progress)
         folds = divided.folds
         used = range(len(folds.test) if options.max_folds is None else min(options.max_folds, len(folds.test)))
@@ -318,6 +320,8 @@ def _final(job: _Job, words: Sequence[str], runs: Sequence[FinishedRun]) -> Fina
     if all(of_videos := [run.record.get("video_shares", ()) for run in runs]):
         means = (f"{statistics.fmean(each):.2f}" for each in zip(*of_videos, strict=True))
         weighing.append(f"train.video_shares=[{','.join(means)}]")
+    if thresholds := [own for run in runs if (own := run.info.lesions.get("threshold"))]:
+        weighing.append(f"train.lesion_threshold={statistics.median(thresholds):g}")
     composed = job.compose([*words, "train.patience=0", f"train.epochs={epochs}", *weighing])
     first = job.compose([*words, f"split.fold={runs[0].settings['split.fold']}"])
     try:
