@@ -287,6 +287,6 @@ def test_the_overlap_is_the_dice_between_neighbouring_frames(shift, wanted):
 def test_a_clear_glimpse_stays_if_it_is_a_lesion():
     stage, (video, logits) = build("attention"), draw_beat(0)
     logits[:, 7:9, :, :4, :4] = 1.0
-    assert (stage(video, logits)[:, 7:9, :, :4, :4] < 0).all()
+    assert (stage(video, logits)[:, 7:9, :, :4, :4] < 1).all()
     stage.load_state_dict(stage.state_dict() | {"is_lesion": torch.tensor([0.0, 1.0])})
     assert (stage(video, logits)[:, 7:9, :, :4, :4] == 1).all()

@@ -147,8 +147,10 @@ def cross_validate(
     with reserved(create_accelerator(), out or usual_folder(first.model.name, first.dataset.name)) as folder:
         for begun in StoredRun.find(folder):
             begun.require_resumable()
-            if getattr(first.config.dataset.config, "stills", False) is None:  # the folds name the cases as they were
-                first.config.dataset.config.stills = read_config_file(begun / StoredRun.CONFIG).get("dataset.stills")
+            dataset = first.config.dataset
+            if getattr(dataset.config, "stills", False) is None:  # the folds name the cases as they were then read
+                stills = read_config_file(begun / StoredRun.CONFIG).get("dataset.stills")
+                dataset.config = dataclasses.replace(dataset.config, stills=stills)
         divided = agree_on_folds(folder, first, options.folds, plugins, progress)
         folds = divided.folds
         used = range(len(folds.test) if options.max_folds is None else min(options.max_folds, len(folds.test)))
