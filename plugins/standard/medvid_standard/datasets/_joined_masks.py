@@ -15,7 +15,7 @@ from medvid_standard.datasets._mask_names import find_suffix, split_words
 from medvid_standard.datasets.masks import MaskPlan
 from medvid_standard.formats.placed_masks import Stack
 
-READER = f"{__name__}:read_joined"
+READER = f"{__name__}:read_mask_union"
 
 
 @dataclass(frozen=True)
@@ -58,7 +58,7 @@ def is_declared_healthy(case: Case) -> bool:
     return "mask" in case.streams and case.streams["mask"].reader == READER and not case.streams["mask"].paths
 
 
-def read_joined(source: Source, frames: Sequence[int]) -> Array:
+def read_mask_union(source: Source, frames: Sequence[int]) -> Array:
     """Return class indices, uint8 [T,H,W]. Where files overlap, the later class wins. DataError: see `read_masks`."""
     layers: Layers = source.options
     masks = np.zeros((len(frames), *layers.size), np.uint8)
@@ -72,4 +72,4 @@ def read_joined(source: Source, frames: Sequence[int]) -> Array:
     return masks
 
 
-read_joined.by_frame = read_joined.thread_safe = True  # type: ignore[attr-defined]
+read_mask_union.by_frame = read_mask_union.thread_safe = True  # type: ignore[attr-defined]

@@ -156,7 +156,7 @@ def test_healthy_clips_need_no_masks(data, folder):
 def test_none_in_a_manifest_means_healthy(data):
     save_stills(data, value=2)
     save_video(data, "sweep/{}.png", "", 21)
-    (data / "manifest.csv").write_text("file,mask\nimages/0.png,masks/0.png\nsweep,None\nimages/1.png,\n")
+    (data / "manifest.csv").write_text("file,mask\nimages/0.png,masks/0.png\nsweep,none\nimages/1.png,\n")
     index = medvid.open_dataset(data, classes=["background", "cyst", "solid"], mask_empty="unlabelled")
     assert [(case.mask_count, count_pixels(case)) for case in index.cases] == [(1, [0, 100]), (8, [])]
     assert "empty masks" not in check(data)
@@ -177,7 +177,7 @@ def test_stills_with_an_annotation_file(data):
 
 
 def test_a_run_without_the_setting_keeps_its_frames(tmp_path, monkeypatch):
-    monkeypatch.setattr("medvid.settings.layers.is_complete", lambda path: True)
+    monkeypatch.setattr("medvid.settings.parsing.TOP_LEVEL", {})  # so that the file counts as complete
     (tmp_path / "config.yaml").write_text("dataset:\n  name: annotations\n")
     assert user_settings((), tmp_path / "config.yaml").get("dataset.stills") is False
 
