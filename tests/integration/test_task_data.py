@@ -21,6 +21,7 @@ from medvid_standard.tools.compare.compare import compare
 SHARED = Path(__file__).resolve().parents[2].parent / "shared" / "data"
 needs_shared = pytest.mark.skipif(not SHARED.is_dir(), reason="the test data ../shared/data is not on this machine")
 
+AT_95 = "metrics=[auto,sensitivity-at-95-specificity,detection-delay]"
 TINY = ("preset=tiny", "train.max_steps=2", "evaluate.overlays=0")
 
 
@@ -301,7 +302,18 @@ def test_alarm_thresholds_are_those_of_the_validation_cases(medvid, tmp_path):
     """The test cases do not choose what they are judged by; evaluation and comparison take what the run recorded."""
     phantom = ("dataset.question=stall", "dataset.patients=16", "dataset.frames=16", "dataset.size=[32,32]")
     run = tmp_path / "run"
-    medvid("--model", "cnn-mamba", *TINY, *phantom, "dataset.beats=2", "split.val=0.3", "split.test=0.3", "--out", run)
+    medvid(
+        "--model",
+        "cnn-mamba",
+        *TINY,
+        *phantom,
+        "dataset.beats=2",
+        "split.val=0.3",
+        "split.test=0.3",
+        AT_95,
+        "--out",
+        run,
+    )
     record = record_of(run)
     medvid("evaluate", run, "--split", "val", "--out", tmp_path / "val")
     (output,) = read_finished(run).info.outputs
@@ -327,7 +339,7 @@ def test_alarm_thresholds_are_those_of_the_validation_cases(medvid, tmp_path):
 def test_without_validation_cases_it_is_said_that_the_test_chose_its_thresholds(medvid, tmp_path):
     phantom = ("dataset.question=stall", "dataset.patients=8", "dataset.frames=16", "dataset.size=[32,32]")
     words = (*TINY, *phantom, "dataset.beats=2", "split.val=0", "split.test=0.5")
-    medvid("--model", "cnn-mamba", *words, "--out", tmp_path / "run")
+    medvid("--model", "cnn-mamba", *words, AT_95, "--out", tmp_path / "run")
     said = (
         "alarm thresholds of stall were chosen on the very cases that are scored (test), not beforehand on normal "
         "validation cases: sensitivity-at-95-specificity and detection-delay are somewhat optimistic"

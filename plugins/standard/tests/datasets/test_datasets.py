@@ -917,8 +917,7 @@ def test_polyp_by_manifest(tmp_path):
     ):
         read_masks(strict, [0], size=(480, 640))
     plain = read_table(tmp_path, "file,mask", line, classes=("polyp",), mask_resize=True).cases[0].streams["mask"]
-    with pytest.raises(DataError, match=r"holds the values 33, .*dataset\.mask_nonzero=true"):
-        read_masks(plain, some, size=(480, 640))
+    assert read_masks(plain, some, size=(480, 640)).max((1, 2)).tolist() == raw  # one value beside 0 needs no setting
 
 
 @pytest.mark.exhaustive
