@@ -167,6 +167,7 @@ def pulled(browser, tmp_path_factory) -> Path:
                 picture = Image.fromarray(frame if name == "a" else frame[:, ::-1].copy()).convert("L")
                 picture.save(home / "data" / folder / name / f"{number}.png")
     short = "preset=tiny train.epochs=80 train.evaluate_every=80 optimizer.lr=0.02 split.val=0 clip.size=[64,64]"
+    short += " train.lesions=[]"  # this layout is one of nodules, which get a list in place of areas
     main(["--model", "unet", "--data", str(home / "data"), *short.split(), "--out", str(home / "run")])
     main(["push", str(home / "run"), str(home / "shared"), "--intended-use", f"Teaching {ODD}"])
     main(["pull", str(home / "shared"), "--out", str(home / "pulled")])
@@ -357,6 +358,13 @@ def test_a_click_on_a_timeline_plays_the_video_from_there(browser, tmp_path):
         assert eventually(lambda: video.evaluate("v => !v.paused && !v.seeking && v.readyState > 1"))
         return video.evaluate("v => v.currentTime")
 
+    def read_shade() -> int:
+        """Seek to the same time first: at a speed of 0, Chromium sometimes keeps showing the earlier frame."""
+        repaint = "v => new Promise(done => { v.pause(); v.onseeked = () => done(); v.currentTime = v.currentTime; })"
+        page.locator("video").evaluate(repaint)
+        shown = Image.open(io.BytesIO(page.locator("video").screenshot())).convert("L")
+        return shown.getpixel((shown.width // 2, shown.height // 4))
+
     page, errors = browser.new_page(), []
     page.on("pageerror", lambda error: errors.append(error))
     for name, codec, length in [("copy", "libx264", 400), ("time-lapse", "mpeg4", 400), ("short", "libx264", 10)]:
@@ -366,8 +374,7 @@ def test_a_click_on_a_timeline_plays_the_video_from_there(browser, tmp_path):
         time_s = click(page, page.get_by_role("button", name="sew"))
         assert name == "time-lapse" or time_s == pytest.approx(2 * length / 25, abs=0.01)
         page.locator("button.now", has_text="sew").wait_for()
-        shown = Image.open(io.BytesIO(page.locator("video").screenshot())).convert("L")
-        assert shown.getpixel((shown.width // 2, shown.height // 4)) == pytest.approx(phases.SHADES[1], abs=25)
+        assert eventually(lambda: abs(read_shade() - phases.SHADES[1]) <= 25), name
         click(page, page.locator(".clock .lane"))
         page.locator("button.now", has_text="cut").wait_for()
     run = phases.train_on(tmp_path, "0-9:wash;10-19:cut;20-29:sew")
