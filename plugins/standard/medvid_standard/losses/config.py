@@ -39,13 +39,11 @@ class DiceCEConfig:
         dice_weight: factor of the Dice part.
         cross_entropy_weight: factor of the cross-entropy part.
         smooth: as in the Dice loss.
-        peak_weight: factor of a part for lesions, which judges the likeliest pixel of each frame.
     """
 
     dice_weight: float = 1.0
     cross_entropy_weight: float = 1.0
     smooth: float = 1e-5
-    peak_weight: float = 0.0
 
 
 @dataclass

@@ -13,7 +13,6 @@ from medvid_core.data import UNLABELLED, Batch
 from medvid_core.errors import ConfigError
 from medvid_core.losses import Loss, segmentation_output
 from medvid_core.specs import OutputSpec
-from medvid_standard._lesions.blocks import list_lesion_values
 from medvid_standard.losses.config import CrossEntropyConfig, DiceCEConfig, DiceConfig
 
 
@@ -105,33 +104,6 @@ class Dice:
         return {"dice": (per_clip * valid.flatten(1).any(1)).sum()}
 
 
-class _Peak:
-    """Cross-entropy of the likeliest pixel of a frame's lesions or, if it has none, of the whole frame.
-
-    Dice has no gradient in an empty frame, and a small false mark hardly changes the mean over all pixels. Without this
-    part, healthy frames teach almost nothing.
-    """
-
-    def __init__(self, output: OutputSpec) -> None:
-        self.name, self.lesions = output.name, list_lesion_values(output)
-        self.others = [value for value in range(len(output.classes)) if value not in self.lesions]
-
-    def counts(self, batch: Batch) -> dict[str, Tensor]:
-        return {"peak": labelled_pixels(batch).flatten(2).any(2).sum()}
-
-    def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
-        logits, valid = at_least_float32(outputs[self.name]).flatten(3), labelled_pixels(batch).flatten(2)
-        odds = logits[:, :, 0]
-        if logits.shape[2] > 1:
-            lesions, others = (torch.stack([logits[:, :, k] for k in own]) for own in (self.lesions, self.others))
-            odds = lesions.logsumexp(0) - others.logsumexp(0)
-        is_lesion = torch.stack([batch["mask"].flatten(2) == value for value in self.lesions]).any(0) & valid
-        has_lesion = is_lesion.any(2)
-        is_eligible = torch.where(has_lesion[..., None], is_lesion, valid)
-        peaks = odds.masked_fill(~is_eligible, -1e4).amax(2)  # an unlabelled frame thus costs nothing
-        return {"peak": F.binary_cross_entropy_with_logits(peaks, has_lesion.to(peaks), reduction="sum")}
-
-
 class Weighted:
     """A weighted sum of losses."""
 
@@ -163,5 +135,4 @@ def build_dice_ce(config: DiceCEConfig, outputs: tuple[OutputSpec, ...]) -> Weig
     return Weighted(
         (config.dice_weight, Dice(DiceConfig(smooth=config.smooth), output)),
         (config.cross_entropy_weight, CrossEntropy(CrossEntropyConfig(), output)),
-        *([(config.peak_weight, _Peak(output))] if config.peak_weight else []),
     )
