@@ -17,6 +17,13 @@ __all__ = ["Term", "folded", "term"]
 
 _SIDE = re.compile(r"(left|right|sinist|dext)\w*|[lr]t?|sin|dex", re.IGNORECASE)
 
+_LESION = re.compile(
+    r"(lesion|tumou?r|mass|polyp|nodule|cyst|ulcer|cancer|metastas[ie]s|[a-z]{3,}oma|benign|malignant)s?"
+)
+_NOT_A_LESION = {"no", "non", "not", "normal", "healthy", "stroma"}
+_ORGANS = {"artery", "bladder", "gallbladder", "glottis", "head", "kidney", "liver", "lung", "nerve", "ovary"}
+_ORGANS |= {"pancreas", "placenta", "prostate", "pupil", "spleen", "thyroid", "tongue", "uterus", "vein"}
+
 Kind = Literal["structure", "view", "finding", "number"]
 
 
@@ -130,6 +137,18 @@ def names_sides(outputs: Iterable[OutputSpec]) -> bool:
     """Whether a name says left or right. The chambers of the heart do not count: they are no mirror images."""
     names = [name for output in outputs for name in (output.name, *output.classes) if not term(name)]
     return any(_SIDE.fullmatch(word) for name in names for word in re.findall("[A-Z]?[a-z]+|[A-Z]+(?![a-z])", name))
+
+
+def names_lesion(name: str) -> bool:
+    """Whether a class is named as a lesion, as ``Colon_Polyps`` is, but not ``non-tumour``."""
+    words = re.findall("[a-z]+", name.lower())
+    return _NOT_A_LESION.isdisjoint(words) and any(map(_LESION.fullmatch, words))
+
+
+def names_organ(name: str) -> bool:
+    """Whether a class is known anatomy, as ``thyroid_gland`` is, but not ``thyroid_nodule``."""
+    is_anatomy = term(name, "structure") or not _ORGANS.isdisjoint(re.findall("[a-z]+", name.lower()))
+    return bool(is_anatomy) and not names_lesion(name)
 
 
 def names_ejection_fraction(name: str) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import re
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -16,13 +15,7 @@ from medvid_core.arrays import Bools
 from medvid_core.data import Case, frame_size, read_case_masks
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
-from medvid_standard.vocabulary import term
-
-_LESION = re.compile(r"(lesion|tumou?r|polyp|nodule|cyst|ulcer|cancer|metastas[ie]s|[a-z]{3,}oma|benign|malignant)s?")
-
-_NOT_A_LESION = {"no", "non", "not", "normal", "healthy", "stroma"}
-_ORGANS = {"artery", "bladder", "gallbladder", "glottis", "head", "kidney", "liver", "lung", "nerve", "ovary"}
-_ORGANS |= {"pancreas", "placenta", "prostate", "pupil", "spleen", "thyroid", "tongue", "uterus", "vein"}
+from medvid_standard.vocabulary import names_lesion, names_organ
 
 _FEWEST_PATIENTS, _MOST_PATIENTS, _VIDEOS, _FRAMES = 6, 40, 3, 5
 
@@ -40,12 +33,9 @@ def find_lesion_classes(output: OutputSpec, videos: Sequence[Case]) -> tuple[str
     size among patients or comes and goes.
     """
     names = output.mask_classes[1:]
-    words = {name: set(re.findall("[a-z]+", name.lower())) for name in names}
-    possible = [name for name in names if words[name].isdisjoint(_NOT_A_LESION)]
-    if named := tuple(name for name in possible if any(map(_LESION.fullmatch, words[name]))):
+    named = tuple(filter(names_lesion, names))
+    if named or any(map(names_organ, names)):
         return named
-    if any(term(name, "structure") or words[name] & _ORGANS for name in names):
-        return ()
     by_patient = defaultdict(list)
     for video in sorted((each for each in videos if each.mask_count), key=lambda each: each.case_id):
         by_patient[video.group_id].append(video)

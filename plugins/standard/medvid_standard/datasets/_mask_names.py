@@ -14,7 +14,7 @@ from medvid_core.data import stem
 
 Words = tuple[str, ...]
 
-_MASK_WORD = re.compile(r"(gt|ground|truth|groundtruth|mask|seg|segmentation|label|labelmap|annotation)s?")
+_MASK_WORD = re.compile(r"(gt|ground|truth|groundtruth|mask|seg|segmentation|label|labelmap|ann|annotation)s?")
 _PICTURE_WORD = re.compile(r"(image|img|picture|frame|video|original|input|jpegimage)s?")
 
 
@@ -37,8 +37,9 @@ def has_mask_word(name: str) -> bool:
 
 
 def are_parallel(folders: Sequence[Path]) -> bool:
-    """Whether some of these folders are named only as pictures, and others only as masks."""
-    return len({has_mask_word(folder.name) for folder in folders if not strip_roles(folder.name)}) == 2
+    """Whether two of these folders are named alike, but one for pictures and the other for masks."""
+    of_masks = {strip_roles(folder.name) for folder in folders if has_mask_word(folder.name)}
+    return any(strip_roles(folder.name) in of_masks for folder in folders if not has_mask_word(folder.name))
 
 
 def find_owners(pictures: Sequence[Path], masks: Sequence[Path]) -> dict[Path, Path]:
@@ -54,6 +55,15 @@ def find_owners(pictures: Sequence[Path], masks: Sequence[Path]) -> dict[Path, P
         if owner := next((path for path in candidates if path not in (None, mask)), None):
             owners[mask] = owner
     return owners
+
+
+def find_owners_by_number(pictures: Sequence[Path], masks: Sequence[Path]) -> dict[Path, Path]:
+    """Pair ``bus_7`` with ``mask_7`` and so on, provided that the numbers in all names match one to one."""
+    by_picture, by_mask = (
+        {tuple(filter(str.isdecimal, split_words(stem(path)))): path for path in paths} for paths in (pictures, masks)
+    )
+    is_one_to_one = by_picture.keys() == by_mask.keys() and len(by_picture) == len(pictures) == len(masks) > 1
+    return {mask: by_picture[numbers] for numbers, mask in by_mask.items()} if is_one_to_one else {}
 
 
 def find_suffix(picture: Path, mask: Path) -> str:

@@ -16,7 +16,14 @@ from medvid_core.errors import DataError, counted, few
 from medvid_core.plugins import registry
 from medvid_core.specs import DatasetSpec, resolve
 from medvid_standard.datasets._joined_masks import join_masks
-from medvid_standard.datasets._mask_names import find_owners, find_suffix, has_mask_word, split_words, strip_roles
+from medvid_standard.datasets._mask_names import (
+    find_owners,
+    find_owners_by_number,
+    find_suffix,
+    has_mask_word,
+    split_words,
+    strip_roles,
+)
 from medvid_standard.datasets._stills import divide_stills, find_numbered_folder
 from medvid_standard.datasets.folders import is_result, list_files, list_folders, make_index, require_folder
 from medvid_standard.datasets.frame_order import sequences
@@ -29,6 +36,7 @@ from medvid_standard.datasets.ovarian import read_cases
 from medvid_standard.datasets.unlabelled import listed
 from medvid_standard.datasets.videos import VideosConfig
 from medvid_standard.formats.series import DICOM_READERS
+from medvid_standard.vocabulary import names_organ
 
 LAYOUT = "images/NAME.png with masks/NAME.png, or NAME.png with NAME_mask.png, in any subfolders"
 _HEALTHY = Remark("clips without masks in a folder called healthy or normal are taken to show no class in any frame")
@@ -70,10 +78,11 @@ def index(root: Path | None, config: VideosConfig) -> Index:
         )
     suffixes = {find_suffix(path, mask) for path, own in masks.items() for mask in own}
     settled, cases, skipped, notes = plan(config), [], dict[str, str](), list[str]()
+    has_organs = any(map(names_organ, settled.classes))  # healthy people have them too
     for case, media in _list_cases(root, folders, config, skipped, notes):
         if any(path in masks for path in media.paths):
             cases.append(_add_masks(case, media, [masks.get(path, []) for path in media.paths], settled, suffixes))
-        elif any(map(_is_healthy, media.paths[0].parent.relative_to(root).parts)):
+        elif not has_organs and any(map(_is_healthy, media.paths[0].parent.relative_to(root).parts)):
             cases.append(join_masks(replace(case, notes=(*case.notes, _HEALTHY)), [], settled))
         else:
             skipped[case.case_id] = UnlabelledRemark("it has no mask")
@@ -110,8 +119,12 @@ def _walk(folder: Path, mask_folders: Sequence[Path] = (), depth: int = _DEPTH) 
     for each in (*of_masks, *below):
         by_name.setdefault(strip_roles(each.name), []).append(each)
     others = [each for each in inside if each not in of_masks]
-    drawn = [each for each in others if not _is_healthy(each.name)]
-    if len(drawn) == 1 and not own.masks:  # the only folder of pictures may have any name
+    drawn = [each for each in others if not _is_healthy(each.name) and not has_mask_word(each.name)]
+    if len(drawn) == 1 and not own.masks:  # a single pair of folders may have any further words in their names
+        unmatched = [each for each in others if has_mask_word(each.name)]
+        if not general and len(unmatched) == 1:
+            general = unmatched
+            others.remove(*unmatched)
         by_name.setdefault(strip_roles(drawn[0].name), general)
     for each in others if depth else ():
         yield from _walk(each, by_name.get(strip_roles(each.name), ()), depth - 1)
@@ -124,8 +137,9 @@ def _pair_files(pictures: list[Path], videos: list[Path], mask_folders: list[Pat
     videos = [path for path in videos if path not in beside]
     offered = sorted(beside)
     offered += [path for folder in mask_folders for path in (*list_files(folder, SUFFIXES), *list_clips(folder))]
+    owners = find_owners([*pictures, *videos], offered) | find_owners(videos, of_videos)
     masks: dict[Path, list[Path]] = {}
-    for mask, owner in (find_owners([*pictures, *videos], offered) | find_owners(videos, of_videos)).items():
+    for mask, owner in (owners or find_owners_by_number(pictures, offered)).items():
         masks.setdefault(owner, []).append(mask)
     return _Folder(pictures, videos, masks, offered)
 

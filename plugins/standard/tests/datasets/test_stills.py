@@ -16,6 +16,8 @@ from medvid_core.data import read_images, read_masks
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.io.tables import read_rows
 from medvid_core.runtime import Progress
+from medvid_standard.datasets import _paired
+from medvid_standard.datasets.videos import VideosConfig
 from medvid_standard.layers.pyramid import Pyramid
 from medvid_standard.tools.check.look import check_data
 
@@ -76,6 +78,9 @@ def check(root):
         ("case{}.png", "case{}_tumor.png", 1),
         ("{}.png", "masks/{}.png", 255),
         ("p{}/image.png", "p{}/mask.png", 255),
+        ("Images/bus_{}-l.png", "Masks/mask_{}-l.png", 255),
+        ("polyps/{}.tif", "Ground Truth/p{}.tif", 255),
+        ("Task1-2_Input/a{}.jpg", "Task1_GroundTruth/a{}_segmentation.png", 255),
     ],
 )
 def test_each_still_gets_its_own_mask(data, picture, mask, value):
@@ -86,7 +91,10 @@ def test_each_still_gets_its_own_mask(data, picture, mask, value):
         np.testing.assert_array_equal(read_masks(case.streams["mask"], [0])[0], draw_square(number, 1))
 
 
-@pytest.mark.parametrize("layout", ["{part}/{kind}/{{}}.png", "{kind}/{part}/{{}}.png"])
+@pytest.mark.parametrize(
+    "layout",
+    ["{part}/{kind}/{{}}.png", "{kind}/{part}/{{}}.png", "{kind}_dir/{part}/{{}}.png", "{part}/{kind}_{part}/{{}}.png"],
+)
 @pytest.mark.parametrize("parts", [{"Train": "train", "valid": "val"}, {"class1": None, "class2": None}])
 def test_stills_in_folders_of_splits_and_classes(data, layout, parts):
     for part, numbers in zip(parts, (range(8), range(8, 16)), strict=True):
@@ -133,6 +141,13 @@ def test_suffixes_can_be_classes(data, classes, areas):
     assert [count_pixels(case) for case in medvid.open_dataset(data, classes=classes).cases] == areas
 
 
+def test_numbers_alone_pair_nothing_unless_all_match(data):
+    save_stills(data, "images/scan{}.png", "masks/p{}.png")
+    (data / "masks/p0.png").rename(data / "masks/p9.png")
+    with pytest.raises(DataError, match="No picture was found for 8 masks"):
+        _paired.index(data, VideosConfig())
+
+
 @pytest.mark.parametrize(("file", "text"), [("masks/10.png", "No picture was found"), ("gt/1.png", "several places")])
 def test_masks_in_doubt_are_refused(data, file, text):
     save_stills(data)
@@ -151,6 +166,12 @@ def test_healthy_clips_need_no_masks(data, folder):
     assert [case.mask_count for case in index.cases if not count_pixels(case)] == [1, 8]
     assert list(index.skipped) == ["images/9"]
     assert sum("healthy or normal" in note for note in index.notes) == 1
+
+
+def test_a_normal_heart_without_a_mask_is_unlabelled(data):
+    save_stills(data)
+    save(data / "normal/1.png", draw_tissue(20))
+    assert list(medvid.open_dataset(data, classes=["lv"]).skipped) == ["normal/1"]
 
 
 def test_none_in_a_manifest_means_healthy(data):
