@@ -41,6 +41,8 @@ def list_data_settings(run: Path, data: str | None, given: Settings) -> list[str
     kept = [key for key in stored if key.startswith(("dataset.", "split.", "study.", "outputs")) and key not in given]
     kept += [key for key in ("train.unlabelled_data", "train.partial_classes") if stored.get(key) and key not in given]
     origins, chosen = earlier.record.get("origins") or {}, {key.partition(".")[0] for key in given}
+    if origins.get("train.lesions") == "command line" and "train.lesions" not in given:
+        kept.append("train.lesions")
     for section in {"loss", "metrics", "augment"} - chosen:
         kept += [key for key in stored if key.partition(".")[0] == section and origins.get(key) == "command line"]
     return [as_word(key, stored[key]) for key in kept]

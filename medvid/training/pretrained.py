@@ -34,6 +34,7 @@ from medvid_core.models.build import (
 from medvid_core.models.info import OF_ANSWERS, ModelInfo, answers_for
 from medvid_core.runs.stored import StoredRun, weights_named
 from medvid_core.specs import RANDOM
+from medvid_core.tasks import masks_of
 from medvid_core.weights import EXAMPLES, ImportReport, compare, load_strictly, normalised_as, read_state
 
 OWN_WEIGHTS = "those of your code"
@@ -69,25 +70,38 @@ def initial_network(start: Start, info: ModelInfo) -> tuple[nn.Module, ModelInfo
 def _inherit(ours: ModelInfo, theirs: ModelInfo, composed: ResolvedConfig) -> ModelInfo:
     """Return the description of a network that learns nothing, with all that was fitted to it and still applies."""
     config, kept = composed.config, {"pictures", "form", "alarms", "alarm_curves", *OF_ANSWERS}
+    outputs = ours.outputs
     if [(o.name, o.classes) for o in theirs.outputs] == [(o.name, o.classes) for o in ours.outputs]:
-        kept |= {"outputs", "shrinkage"}  # numbers keep their centre, their scale and their baseline
-        if config.train.lesions is None or [o.lesions for o in ours.outputs] == [o.lesions for o in theirs.outputs]:
-            kept.add("lesions")
-        else:
-            pairs = zip(theirs.outputs, ours.outputs, strict=True)
-            outputs = tuple(dataclasses.replace(old, lesions=new.lesions) for old, new in pairs)
-            theirs = dataclasses.replace(theirs, outputs=outputs)
+        kept.add("shrinkage")
+        outputs = theirs.outputs  # numbers keep their centre, their scale and their baseline
         if ours.pooling and theirs.pooling and config.study == StudyConfig():
             kept |= {"pooling", "calibration"}
         elif answers_for(ours.pooling) == answers_for(theirs.pooling):
             kept.add("calibration")
+    if (new := masks_of(ours.outputs)) and (old := masks_of(theirs.outputs)) and are_alike([new], [old]):
+        renamed = tuple(new.classes[old.classes.index(name)] for name in old.lesions)
+        is_asked = config.train.lesions is not None or (config.train.lesion_threshold and not renamed)
+        lesions = new.lesions if is_asked else renamed
+        outputs = tuple(dataclasses.replace(o, lesions=lesions) if o.name == new.name else o for o in outputs)
+        if set(lesions) == set(renamed):
+            kept.add("lesions")
     if any(getattr(ours, name) != getattr(theirs, name) for name in ("size", "stride", "rate", "fan_crop")):
         kept -= {"alarms", "alarm_curves", "calibration", "lesions"}  # other clips give other scores
     for name, setting in (("shrinkage", "shrink"), ("calibration", "calibrate")):
         if not getattr(config.train, setting) and composed.origins[f"train.{setting}"] == "command line":
             kept.discard(name)
     inherited = {name: getattr(theirs, name) for name in kept}
-    return dataclasses.replace(ours, synthetic=ours.synthetic or theirs.synthetic, **inherited)
+    return dataclasses.replace(ours, outputs=outputs, synthetic=ours.synthetic or theirs.synthetic, **inherited)
+
+
+def describe_lost_fits(ours: ModelInfo, weights: Path) -> list[str]:
+    """Return a note if a network that learns nothing has not inherited its thresholds or its calibration."""
+    if not (header := checkpoint.peek(weights)).get("model"):
+        return []
+    theirs = stored_info(weights, header)
+    fits = {"alarms": "alarm thresholds", "calibration": "calibration", "lesions": "threshold of lesions"}
+    lost = [words for name, words in fits.items() if getattr(theirs, name) and not getattr(ours, name)]
+    return [f"not taken from --weights, since your classes or settings differ: the {few(lost)}"] if lost else []
 
 
 def fits_anew(composed: ResolvedConfig, begun: ImportReport | None) -> bool:

@@ -42,7 +42,7 @@ from medvid.training.advice import on_data, on_training
 from medvid.training.header import say_header, say_import
 from medvid.training.inputs import epoch_items, plan_model, plan_reading
 from medvid.training.optimizer import build_optimizer, freeze
-from medvid.training.pretrained import OWN_WEIGHTS, base_of, fits_anew, initial_network
+from medvid.training.pretrained import OWN_WEIGHTS, base_of, describe_lost_fits, fits_anew, initial_network
 from medvid.training.start import Start
 from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.config.settings import RunConfig
@@ -145,6 +145,7 @@ def _prepare_completion(session: Session, start: Start) -> None:
         earlier = StoredRun.of_model(start.weights).training_record
         remarks = {key: earlier[key] for key in ("caveat", "fitted_on_validation") if key in earlier}
         session.run.update(inherits=True, **remarks)
+        session.notes += describe_lost_fits(session.info, start.weights)
     if session.completion.judges_network and session.config.train.patience:
         session.notes.append("with train.patience, the patients who judge the network also choose it, and flatter it")
     elif session.completion.judges_network:
@@ -284,7 +285,7 @@ def _build(
         base=base_of(start, model, begun),
         backend=devices.choose_backends(model, accelerator.device, config.train.precision),
         average=copy.deepcopy(model).eval().requires_grad_(False).to(accelerator.device) if config.train.ema else None,
-        optimizer=build_optimizer(config.optimizer, model, loss_module),
+        optimizer=build_optimizer(config.optimizer, model, loss_module, is_selection=config.train.trainable != "all"),
         loss=loss,
         loss_module=loss_module,
         scorer=Scorer(

@@ -7,6 +7,7 @@ from PIL import Image
 
 import medvid
 from medvid.cli.main import main
+from medvid.training.going_on import list_data_settings
 from medvid_core.errors import ConfigError
 from medvid_core.models import NO_HEALTHY_FRAMES
 
@@ -80,8 +81,23 @@ def test_validation_patients_set_a_threshold_that_clears_healthy_pictures(data, 
         results = run.record["results"]
         assert (results["dice-present"], results["lesions-found"], results["empty-frames-marked"]) == (1, 1, marked)
     assert "false alarms a still" in fitted.report.read_text("utf-8")
-    again = medvid.train(Bright(), data, [*QUICK, "train.max_steps=0"], weights=fitted.path, out=tmp_path / "again")
-    assert again.record["lesions"] == fitted.record["lesions"]
+    unchanged = [*QUICK, "train.max_steps=0"]
+    for name in ("foreground", "cyst"):
+        settings = [*unchanged, f"dataset.classes=[{name}]"]
+        again = medvid.train(Bright(), data, settings, weights=fitted.path, out=tmp_path / name)
+        assert again.record["lesions"] == fitted.record["lesions"]
+    larger = medvid.train(Bright(), data, [*unchanged, "clip.size=[48,48]"], weights=fitted.path, out=tmp_path / "48")
+    assert larger.record["lesions"]["threshold"] == 0
+    assert any(note.endswith("settings differ: the threshold of lesions") for note in larger.notes)
+
+
+@pytest.mark.slow
+def test_a_model_of_organs_stays_one_unless_it_is_given_a_threshold(data, tmp_path):
+    organ = medvid.train(Bright(), data, [*QUICK, "train.lesions=[]"], out=tmp_path / "organ")
+    assert "train.lesions=[]" in list_data_settings(organ.path, None, {})
+    settings = [*QUICK, "train.max_steps=0", "train.lesions=null", "train.lesion_threshold=0.9"]
+    lesion = medvid.train(Bright(), data, settings, weights=organ.path, out=tmp_path / "lesion")
+    assert lesion.record["lesions"]["threshold"] == 0.9
 
 
 @pytest.mark.slow

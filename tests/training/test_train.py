@@ -171,6 +171,11 @@ def test_factors_of_the_learning_rate_reach_the_parameters_they_name():
     assert {decay for decay, _ in found.values()} == {0.01}
 
 
+def test_a_factor_may_name_what_a_selection_leaves_frozen():
+    optimizer = build_optimizer(OptimizerConfig(lr_scale={"head": 0.1}), Layers(), is_selection=True)
+    assert {group["lr_scale"] for group in optimizer.param_groups} == {1.0}
+
+
 @pytest.mark.parametrize("pattern", ["enncoder.0", "encoder.9", "head", "coder", "", "*.gamma"])
 def test_a_factor_for_nothing_is_refused(pattern):
     """Misspelt, not there, or frozen: the text names it and what there is."""
