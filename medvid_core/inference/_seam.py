@@ -123,6 +123,8 @@ def restore_block(block: FrameBlock, adaptation: Adaptation) -> FrameBlock:
     if not own.matrix and not own.outline:
         return replace(block, adaptation=adaptation)
     maps = block.probabilities
+    inside = _fill_outline(own, block.affine, (maps.shape[2], maps.shape[3])).numpy()
+    detections = {frame: (confidence * inside, affine) for frame, (confidence, affine) in block.detections.items()}
     box, size = _find_seen_box(block)
     affine = crop_affine(box, size)
     grid = make_grid(block.affine @ affine.inverse(), size, maps.shape[-2:])
@@ -131,7 +133,7 @@ def restore_block(block: FrameBlock, adaptation: Adaptation) -> FrameBlock:
     background = torch.zeros(maps.shape[1], 1, 1)
     background[0] = float(len(background) > 1)
     maps = torch.where(seen, maps, background).contiguous()
-    return replace(block, probabilities=maps, affine=affine, adaptation=adaptation)
+    return replace(block, probabilities=maps, affine=affine, adaptation=adaptation, detections=detections)
 
 
 def _find_seen_box(block: FrameBlock) -> tuple[Box, tuple[int, int]]:

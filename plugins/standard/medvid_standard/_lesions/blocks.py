@@ -24,7 +24,7 @@ def list_lesion_values(output: OutputSpec) -> list[int]:
     return [value for value in values if output.mask_classes[value] in output.lesions] or list(values)
 
 
-def time_frames(video: Case | None, frames: Array) -> Floats:
+def find_seconds(video: Case | None, frames: Array) -> Floats:
     """Return the seconds of some frames. A video that states no frame rate has the usual one."""
     return video.times_of(frames) if video and (video.fps or video.times_s) else frames / USUAL_FPS
 
@@ -33,7 +33,7 @@ def follow_blocks(
     output: OutputSpec, video: Case, blocks: Iterable[FrameBlock], threshold: float
 ) -> Iterator[FrameBlock]:
     """Yield the blocks without the lesions below a threshold; see `FrameBlock.detections` and `FrameBlock.tracks`."""
-    times_s = time_frames(video, np.arange(video.frames))
+    times_s = find_seconds(video, np.arange(video.frames))
     gap_s = measure_gap(times_s)
     follower, waiting = LesionFollower(list_lesion_values(output), threshold, gap_s), deque[FrameBlock]()
 

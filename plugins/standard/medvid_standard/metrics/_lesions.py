@@ -19,7 +19,7 @@ from torch import Tensor
 from medvid_core.arrays import Array, Bools, Floats
 from medvid_core.data import UNLABELLED
 from medvid_core.metrics import Metric, ScoredFrames
-from medvid_standard._lesions.blocks import list_lesion_values, time_frames
+from medvid_standard._lesions.blocks import find_seconds, list_lesion_values
 from medvid_standard._lesions.following import MOST_PIECES, Linker, find_pieces
 
 THRESHOLDS = np.append(0, special.expit(np.arange(0.25, 10, 0.25)).round(5))
@@ -82,9 +82,9 @@ class _OfTracks(_LesionRatio):
         for place in range(count):
             for side, found in enumerate(match_pieces(*self._read(frames, place))):
                 pieces[place, side, : len(found)] = found
-        times_s = time_frames(video, np.array(frames.indices or range(count)))
+        times_s = find_seconds(video, np.array(frames.indices or range(count)))
         last = video.frames - 1 if video else 1
-        durations_s = np.full(count, np.ptp(time_frames(video, np.array([0, last]))) / max(1, last))
+        durations_s = np.full(count, np.ptp(find_seconds(video, np.array([0, last]))) / max(1, last))
         columns = {"pieces": pieces, "times": times_s, "durations": durations_s}
         return {f"{self.name}/{name}": torch.from_numpy(column) for name, column in columns.items()}
 

@@ -86,13 +86,15 @@ def roc_plot(curves: Sequence[Curve], title: str, alt: str) -> str:
     return plot(draw, alt, width=4.6, height=4.0 + 0.2 * len(drawn))
 
 
-def plot_froc(false_alarms: Floats, found: Floats, own: tuple[float, float], units: tuple[str, str]) -> str:
+def plot_froc(
+    false_alarms: Floats, found: Floats, own: tuple[float, float], units: tuple[str, str], title: str = ""
+) -> str:
     """Return the share that is found against the rate of false alarms, with the point of the model's own threshold."""
 
     def draw(axes: Axes) -> None:
         axes.step(false_alarms, found, ".-", where="post", color=ACCENT, label="other thresholds")
         axes.plot(*own, "D", color=INK, label="the model's threshold")
-        axes.set(xlabel=units[0], ylabel=units[1], ylim=(-0.02, 1.02))
+        axes.set(xlabel=units[0], ylabel=units[1], ylim=(-0.02, 1.02), title=title)
         axes.legend(loc="lower right")
 
     return plot(draw, f"The {units[1]} against {units[0]}", width=4.6, height=3.3)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from medvid_core.arrays import Floats
+from medvid_core.errors import counted
 from medvid_core.metrics import Metric
 from medvid_core.runs import StoredRun
 from medvid_standard.metrics._lesions import THRESHOLDS
@@ -38,9 +39,8 @@ def show_lesion_curve(run: RunData) -> list[str]:
         found, marked = add_up(rows, _FOUND), add_up(rows, _MARKED)
         false = add_up(rows, _FALSE, len(rows) if is_still else None)
         if found[0] > 0:
-            plot = figures.plot_froc(
-                false[-2::-1], found[-2::-1], (false[-1], found[-1]), (unit, "share of lesions found")
-            )
+            own, title = (false[-1], found[-1]), counted(len(rows), "still" if is_still else "video")
+            plot = figures.plot_froc(false[-2::-1], found[-2::-1], own, (unit, "share of lesions found"), title)
             places = figures.few(int(np.count_nonzero(found[:-1])), 8)
             cells = [[f"{THRESHOLDS[n]:g}", *(number(each[n], 2) for each in (found, false, marked))] for n in places]
             shown.append(side_by_side(plot, text_table(["threshold", "found", unit, "empty frames marked"], cells)))

@@ -90,11 +90,13 @@ def _what(run: RunData) -> str:
     scope = "mean " if run.of_cases(name) else ""
     part = _PART.get(str(run.record.get("split")), "")
     count = f", {counted(len(run.scored), f'{part} case'.strip())}" if run.scored else ""
-    if any(name in reasons_of(row) for row in run.scored) and len(run.values(name)) < len(run.scored):
+    may_omit_cases = name == "dice-present" or any(name in reasons_of(row) for row in run.scored)
+    if may_omit_cases and len(run.values(name)) < len(run.scored):
         count = f", {len(run.values(name))} of{count[1:]}"
     direction = "higher" if run.higher_is_better(name) else "lower"
     unit = f" in {unit}" if (unit := find_unit(run, name)) else ""
-    meaning = ". Dice is the overlap with the drawn outline, from 0 to 1." * (name == "dice")
+    meaning = ". Dice is the overlap with the drawn outline, from 0 to 1." * (name in ("dice", "dice-present"))
+    meaning += " Frames without an outline do not count." * (name == "dice-present")
     return f"{scope}{spell_out(metric_name(name))}{unit}{count} ({direction} is better){meaning}"
 
 

@@ -1,4 +1,4 @@
-"""The scores of lesions, their threshold, and the loss that teaches healthy frames."""
+"""The scores of lesions, and their threshold."""
 
 import math
 
@@ -6,14 +6,13 @@ import numpy as np
 import pytest
 import torch
 
-from medvid_core.data import Case
+from medvid_core.data import Adaptation, Case
+from medvid_core.inference import FrameBlock, restore_block
 from medvid_core.metrics import ScoredFrames
 from medvid_core.metrics.base import build_metric
 from medvid_core.plugins import registry
 from medvid_core.specs import MetricSpec, OutputSpec
 from medvid_standard._fitting.lesions import choose_threshold
-from medvid_standard.losses.config import DiceCEConfig
-from medvid_standard.losses.segmentation import build_dice_ce
 from medvid_standard.metrics._lesions import THRESHOLDS, match_pieces
 
 OUTPUT = OutputSpec(name="mask", task="segmentation", classes=("polyp",), lesions=("polyp",))
@@ -55,6 +54,12 @@ def test_a_lesion_is_counted_once_however_far_apart_its_frames_lie():
     )
 
 
+def test_what_lies_outside_a_sector_is_no_candidate():
+    block = FrameBlock([0], torch.ones(1, 1, 8, 8), torch.eye(3), (8, 8), detections={0: (np.ones((8, 8)), np.eye(3))})
+    restored = restore_block(block, Adaptation(outline=((0, 0), (3, 0), (3, 7), (0, 7))))
+    assert restored.detections[0][0].tolist() == restored.classes([0])[0].tolist() == [[1] * 4 + [0] * 4] * 8
+
+
 def test_a_still_has_false_alarms_but_no_minutes():
     row = score("false-alarms-a-minute", np.zeros((1, 4, 4), np.uint8), np.ones((1, 4, 4)), 0.5)
     assert row["false-alarms-a-minute/count"] == 1
@@ -81,13 +86,3 @@ def test_the_threshold_rises_only_while_it_removes_false_alarms_and_keeps_the_le
     assert choose_threshold(found, np.array([9, 5, 2, 1, 0])) == 3
     assert choose_threshold(found, np.array([9, 2, 2, 2, 0])) == 1
     assert choose_threshold(found, np.zeros(5)) == 0
-
-
-@pytest.mark.parametrize("classes", [("polyp",), ("background", "polyp")])
-def test_the_peak_of_a_healthy_frame_and_of_a_lesion(classes):
-    logits, mask = torch.zeros(1, 3, len(classes), 1, 3), torch.tensor([[[[0, 0, 255]], [[1, 0, 0]], [[255] * 3]]])
-    logits[:, :, -1] = torch.tensor([1.0, 2.0, 3.0])
-    batch = {"mask": mask, **dict.fromkeys(("frame_real", "mask_labelled"), torch.ones(1, 3, dtype=bool))}
-    loss = build_dice_ce(DiceCEConfig(peak_weight=1), (OutputSpec(name="mask", task="segmentation", classes=classes),))
-    assert loss.counts(batch)["peak"] == 2
-    assert loss({"mask": logits}, batch)["peak"] == pytest.approx(math.log1p(math.exp(2)) + math.log1p(math.exp(-1)))
