@@ -110,7 +110,7 @@ def _answer(info: ModelInfo, predicted: Predicted, notes: Sequence[str]) -> sche
         quality=schema.Quality(estimated_dice=round(quality.dice, 3), doubt=quality.doubt or None) if quality else None,
         adapted=list(found.adaptation.steps) if found.adaptation else [],
         segments={name: [schema.Segment(**asdict(each)) for each in own] for name, own in found.segments.items()},
-        lesions=[schema.Lesion(**asdict(each)) for each in found.lesions] if masks and masks.lesions else None,
+        lesions=list(found.lesions) if masks and masks.lesions else None,
         masks=None,
     )
 

@@ -7,6 +7,8 @@ from typing import Annotated, Any, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
+from medvid.prediction import Lesion
+
 Number = float | None
 Row = dict[str, Any]
 Frame = Annotated[int, Meta(ge=0, description="Counted from 0.")]
@@ -113,28 +115,6 @@ class Segment(Struct, kw_only=True):
     peak: Annotated[tuple[int, float, float] | None, _is("The frame, x and y at which an alarm is strongest.")] = None
 
 
-class Lesion(Struct, kw_only=True):
-    """A lesion, measured in its best frame. Show `areas.caveats` beside its sizes."""
-
-    number: Annotated[int, _is("From 1, in the order of appearance.")]
-    label: Annotated[str, _is("The class of its largest part.")]
-    start_frame: Frame
-    end_frame: Annotated[int, _is("Its last frame.")]
-    start_s: Number
-    end_s: Number
-    confidence: float
-    best_frame: Frame
-    box: Annotated[list[int], _is("Left, top, width, height.")]
-    diameter: Annotated[float, _is("The longest one.")]
-    diameter_across: float
-    area: Annotated[float, _is("In the square of `unit`.")]
-    unit: Literal["mm", "pixels"]
-    shares: Annotated[dict[str, float], _is("Of each lesion class in the area.")]
-    cut_off: Annotated[bool, _is("Whether it reaches the edge of the picture, and so may be larger.")]
-    doubt: Annotated[str, _is("Why its sizes should not be trusted; otherwise empty.")]
-    calipers: Annotated[list[list[list[float]]], _is("x and y of both ends of both diameters, [2,2,2].")]
-
-
 class Answer(Struct, kw_only=True):
     """What the model says about a clip of T frames. Objects are by output; a number that is not finite is null."""
 
@@ -157,7 +137,7 @@ class Answer(Struct, kw_only=True):
     quality: Annotated[Quality | None, _is("Null if the model makes no such estimate.")] = None
     adapted: Annotated[list[str], _is("What was done to the clip for the model.")] = field(default_factory=list)
     segments: Annotated[dict[str, list[Segment]], _is("What happens when.")] = field(default_factory=dict)
-    lesions: Annotated[list[Lesion] | None, _is("The surest first; null if the model looks for none.")] = None
+    lesions: Annotated[list[Lesion] | None, _is("The surest first, or null for organs; see `areas.caveats`.")] = None
     masks: Annotated[list[Mask] | None, _is("In order of frames, without empty ones; null unless RLE was made.")]
 
 
