@@ -1,4 +1,4 @@
-"""Train Vivim on tumours and polyps by the bare command, and score it with and without its threshold.
+"""Train on tumours and polyps by the bare command, and score with and without the threshold, beside a rival.
 
     python benchmarks/lesions.py PATIENTS --out runs/lesions
 
@@ -8,24 +8,38 @@ PATIENTS holds ``breast-egypt``, ``breast-poland`` and ``colonoscopy``. Finished
 from __future__ import annotations
 
 import argparse
+import itertools
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from measuring import measured, table
+import torch
+from measuring import RIVALS, measure_in_child, measured, table
 
-from medvid_core.io import read_rows, write_rows
+from medvid_core.io import read_json, read_rows, write_json, write_rows
 from medvid_core.runs import StoredRun
 
 SOURCES = {
     "breast": ("breast-egypt",),
     "colon": ("colonoscopy/stills", "colonoscopy/no-polyp", "colonoscopy/videos"),
+    "colon-stills": ("colonoscopy/stills",),
 }
-ELSEWHERE = {"breast": ("breast-poland",)}
+ELSEWHERE = {"breast": ("breast-poland",), "colon-stills": ("colonoscopy/no-polyp", "colonoscopy/videos")}
 TESTED_EVERY = {"colonoscopy/no-polyp": 4, "colonoscopy/videos": 3}
 """These folders have no split of their own, so one in so many of their patients is tested."""
 
 METRICS = ("dice-present", "lesions-found", "empty-frames-marked", "false-alarms-a-minute")
+SCORES_ONLY = ("evaluate.overlays=0", "evaluate.frames_alone=0", "evaluate.changed_cases=0")
+
+MODELS = {
+    "vivim": ("--model", "vivim"),
+    "resnet": ("--model", "vivim", "--weights", "resnet18", "preset=auto"),
+    "medivista-sam": ("--model", "medivista-sam"),
+}
+RIVAL = "rival"
+
+Result = tuple[str, str, Mapping[str, float | None]]
+"""The source of the test cases, the threshold, and the scores."""
 
 
 def list_cases(patients: Path, source: str) -> Iterator[dict[str, str]]:
@@ -43,23 +57,38 @@ def run_medvid(*words: object) -> None:
     measured(sys.executable, "-m", "medvid", *words)
 
 
-def measure_organ(organ: str, patients: Path, folder: Path, settings: list[str]) -> Iterator[list[str]]:
-    """Yield two rows of the table for each test set."""
+def write_tables(patients: Path, row: str, folder: Path) -> tuple[Path, dict[str, Path]]:
+    """Write the manifest of a row's training, and one for the test cases of each source."""
     folder.mkdir(parents=True, exist_ok=True)
-    run, manifest = StoredRun(folder / "run"), folder / "all.csv"
+    write_rows(folder / "all.csv", [case for source in SOURCES[row] for case in list_cases(patients, source)])
+    tests = {source: folder / f"{Path(source).name}.csv" for source in (*SOURCES[row], *ELSEWHERE.get(row, ()))}
+    for source, path in tests.items():
+        write_rows(path, [case for case in list_cases(patients, source) if case["split"] == "test"])
+    return folder / "all.csv", tests
+
+
+def measure_model(words: list[str], manifest: Path, tests: dict[str, Path], folder: Path) -> Iterator[Result]:
+    """Train a model, and score each test set with and without its threshold."""
+    run = StoredRun(folder / "run")
     if not run.finished:
-        write_rows(manifest, [row for source in SOURCES[organ] for row in list_cases(patients, source)])
-        run_medvid("--model", "vivim", "--data", manifest, "--yes", "--out", run, *settings)
+        run_medvid(*words, "--data", manifest, "--yes", "--out", run)
         run_medvid("calibrate", run, "--threshold", 0, "--name", "none")
-    for source in (*SOURCES[organ], *ELSEWHERE.get(organ, ())):
-        tests = folder / f"{Path(source).name}.csv"
-        write_rows(tests, [row for row in list_cases(patients, source) if row["split"] == "test"])
+    for source, cases in tests.items():
         for threshold, model in (("fitted", run.model_file), ("none", run / "none.safetensors")):
-            out = folder / f"{tests.stem}-{threshold}"
+            out = folder / f"{cases.stem}-{threshold}"
             if not StoredRun(out).finished:
-                run_medvid("evaluate", model, "--data", tests, "--out", out, "evaluate.overlays=0")
-            scores = map(StoredRun(out).record["results"].get, METRICS)
-            yield [source, threshold, *("" if score is None else f"{score:.2f}" for score in scores)]
+                run_medvid("evaluate", model, "--data", cases, "--out", out, *SCORES_ONLY)
+            yield source, threshold, StoredRun(out).record["results"]
+
+
+def measure_rival(manifest: Path, tests: dict[str, Path], folder: Path) -> Iterator[Result]:
+    """Train the rival for as many CPU seconds as Vivim's run has taken, with its validation."""
+    if not (run := StoredRun(folder.with_name("vivim") / "run")).finished:
+        sys.exit("The rival gets the time of the variant vivim: run that first.")
+    if not (stored := folder.with_suffix(".json")).exists():
+        words = map(str, (run.record["seconds"] * torch.get_num_threads(), manifest, *tests.values()))
+        write_json(stored, measure_in_child(str(RIVALS / "lesion_finder.py"), *words))
+    return zip(tests, itertools.repeat("none"), read_json(stored), strict=False)
 
 
 def main() -> None:
@@ -67,12 +96,21 @@ def main() -> None:
     parser.add_argument("patients", type=Path)
     parser.add_argument("--out", type=Path, required=True)
     parser.add_argument("--only", nargs="*", choices=SOURCES, default=list(SOURCES))
+    parser.add_argument("--variants", nargs="*", choices=[*MODELS, RIVAL], default=[*MODELS, RIVAL])
     parser.add_argument("--settings", nargs="*", default=[], metavar="key=value", help="added to the bare command")
     arguments = parser.parse_args()
-    rows: list[list[str]] = []
-    for organ in arguments.only:
-        rows += measure_organ(organ, arguments.patients, arguments.out / organ, arguments.settings)
-    print(table(["test cases", "threshold", *METRICS], rows))
+    lines = []
+    for row, variant in itertools.product(arguments.only, arguments.variants):
+        folder = arguments.out / row / variant
+        manifest, tests = write_tables(arguments.patients, row, folder.parent)
+        if variant == RIVAL:
+            results = measure_rival(manifest, tests, folder)
+        else:
+            results = measure_model([*MODELS[variant], *arguments.settings], manifest, tests, folder)
+        for source, threshold, scores in results:
+            cells = ("" if scores.get(name) is None else f"{scores[name]:.3f}" for name in METRICS)
+            lines.append([row, variant, source, threshold, *cells])
+    print(table(["trained on", "variant", "tested on", "threshold", *METRICS], lines))
 
 
 if __name__ == "__main__":
