@@ -81,6 +81,7 @@ class ClipConfig:
             ``stride`` count only these. Labels and answers keep the video's own frames. It is not for masks, points
             or instants.
         rare_share: with ``sampling=random``, the share of clips that are placed on a video's rare labels of frames.
+        per_still: with ``sampling=random``, the clips per epoch of a case with a single frame; 0: ``per_case``.
     """
 
     frames: int = 5
@@ -103,6 +104,7 @@ class ClipConfig:
     balance_positions: bool = False
     rate: float = 0.0
     rare_share: float = 0.0
+    per_still: int = 0
 
     def __post_init__(self) -> None:
         check_setting(len(self.mean) == len(self.std), "clip.mean", self.mean, "as many numbers as clip.std")
@@ -118,6 +120,7 @@ class ClipConfig:
         check_setting(0 <= self.rate < math.inf, "clip.rate", self.rate, "0 or more frames a second")
         check_setting(0 <= self.rare_share <= 1, "clip.rare_share", self.rare_share, "from 0 to 1")
         check_setting(self.per_case >= 1, "clip.per_case", self.per_case, "at least 1")
+        check_setting(self.per_still >= 0, "clip.per_still", self.per_still, "0 or more")
         if self.frames == 1:  # single frames have no seams that an overlap could hide
             self.overlap = min(self.overlap, 0)  # a negative one is still refused
         check_setting(0 <= self.overlap < self.frames, "clip.overlap", self.overlap, "from 0 to clip.frames - 1")

@@ -244,3 +244,11 @@ def test_the_latest_measurements_come_first_with_their_days():
     batch = collate([sample(made(history=history, visit_time=str(12 * day))), sample(made())])
     assert batch["history"]["ef"][0].tolist() == [[59.0 - k, 3.0 + k] for k in range(8)]
     assert batch["history"]["ef"][1].isnan().all()
+
+
+@pytest.mark.parametrize(("per_still", "clips_of_still"), [(0, 3), (1, 1)])
+def test_a_still_may_give_fewer_clips_than_a_video(per_still, clips_of_still):
+    masks = {frames: Source(reader="frames", paths=("a.png",) * frames) for frames in (1, 9)}
+    cases = [Case(case_id=f"{n}", group_id="a", frames=n, streams={"mask": own}) for n, own in masks.items()]
+    items = training_items(cases, ClipConfig(frames=1, per_case=3, per_still=per_still), OUTPUTS)
+    assert [item.case for item in items] == [0] * clips_of_still + [1] * 3

@@ -6,7 +6,6 @@ import dataclasses
 import math
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Any
 
 from medvid_core.errors import counted
 from medvid_core.plan import Choice, Plan, PlanRequest
@@ -21,6 +20,12 @@ from medvid_standard.planning.suitable import find_foreign_settings, find_given_
 _ONLY_IN_OPENCV = ("augment.wide", "augment.sector", "augment.deform", "augment.contraction", "augment.scanner")
 
 _BF16 = Choice("precision", "bf16 in training steps: this GPU has it", {"train.precision": "bf16"})
+
+_LESIONS = Choice(
+    "lesions",
+    "Dice counts only frames with one, and validation patients set a threshold",
+    {"metrics": ("dice-present", "auto"), "train.lesion_threshold": None},
+)
 
 _ANOMALY_LABELS = {
     "none": ", from normal videos alone",
@@ -47,7 +52,7 @@ def write_down(request: PlanRequest, chosen: Option, coarse: Schedule, outlook: 
         _describe_stage(schedule) if schedule.has_temporal_stage else None,
         _describe_decoder(schedule) if schedule.has_decoder else None,
         _describe_shrinking(schedule) if rules.has_numbers(data) else None,
-        _describe_lesions(request, candidate) if data.has_lesions else None,
+        _LESIONS if data.has_lesions else None,
         _describe_memory(schedule),
         *(_describe_checks(schedule) if data.test else ()),
         _BF16 if schedule.machine.bf16 and schedule.steps else None,
@@ -88,6 +93,9 @@ def _describe_clips(schedule: Schedule, why_size: str) -> Iterator[Choice]:
     sampling: Settings = {"clip.sampling": "random", "clip.per_case": schedule.per_case}
     if schedule.has_fixed_clips:
         sampling = {"clip.sampling": "all"}
+    elif data.still_share:
+        sampling = {**sampling, "clip.per_still": 1}
+        why += f". A video counts as much as {counted(schedule.per_case, 'still')}"
     settings = {"clip.frames": frames, "clip.stride": schedule.stride, **sampling}
     if schedule.candidate.segments == "instants":  # near the end of a window, an event lacks what follows it
         settings["clip.overlap"] = frames // 4
@@ -141,16 +149,16 @@ def _balance_classes(request: PlanRequest, schedule: Schedule) -> Choice | None:
     is_random = not schedule.has_fixed_clips and schedule.fixed.get("clip.sampling", "random") == "random"
     if is_random and (choice := rules.sample_rare_classes(schedule.data)):
         return choice
-    return rules.class_weights(schedule.data) if _takes_setting(request, schedule.candidate, "class_weights") else None
+    return rules.class_weights(schedule.data) if _weighs_classes(request, schedule.candidate) else None
 
 
-def _takes_setting(request: PlanRequest, candidate: Candidate, setting: str) -> bool:
-    """Whether the loss is not one that the user chose, and has this setting."""
+def _weighs_classes(request: PlanRequest, candidate: Candidate) -> bool:
+    """Whether the loss is not one that the user chose, and takes class weights."""
     if "loss.name" in request.given:
         return False
     name = candidate.settings.get("loss") or request.draft.config.loss.name
     loss = registry().get(LossSpec, str(name))
-    return any(field.name == setting for field in dataclasses.fields(resolve(loss.config)))
+    return any(field.name == "class_weights" for field in dataclasses.fields(resolve(loss.config)))
 
 
 def _describe_steps(schedule: Schedule, patient: bool) -> Choice:
@@ -178,15 +186,6 @@ def _describe_steps(schedule: Schedule, patient: bool) -> Choice:
     elif is_cut:
         what, why = f"{counted(steps, 'step')} of {counted(schedule.batch_size, 'clip')}", "train.max_steps is set"
     return Choice("schedule", f"{what}, about {max(1, schedule.minutes):.0f} min in all on {on}: {why}", settings)
-
-
-def _describe_lesions(request: PlanRequest, candidate: Candidate) -> Choice:
-    settings: dict[str, Any] = {"metrics": ("dice-present", "auto"), "train.lesion_threshold": None}
-    reason = "Dice counts only frames with one, and validation patients set a threshold"
-    if _takes_setting(request, candidate, "peak_weight"):
-        settings["loss.peak_weight"] = 0.2
-        reason += ". The likeliest pixel of a healthy frame counts in the loss"
-    return Choice("lesions", reason, settings)
 
 
 def _describe_stage(schedule: Schedule) -> Choice:

@@ -141,9 +141,16 @@ class Layout:
         """Clips of a video in an epoch."""
         if self.has_fixed_clips:
             return min(self.windows, math.ceil(self.data.labelled))
-        pieces = self.data.labelled / self.frames * math.prod(self.size) / math.prod(self.patch or self.size)
+        labelled = (self.data.labelled - self.data.still_share) / (1 - self.data.still_share)  # of the videos alone
+        pieces = labelled / self.frames * math.prod(self.size) / math.prod(self.patch or self.size)
         usual = self.windows if self.data.level == "clip" else math.ceil(pieces)
         return self._given("clip.per_case", min(MOST_PER_CASE, usual))
+
+    def _count_random_clips(self) -> float:
+        """Return the mean number of clips of a case. Beside videos, a still gives a single one."""
+        share = self.data.still_share
+        per_still = self.per_case if self.fixed.get("clip.per_still") == 0 else self._given("clip.per_still", 1)
+        return share * per_still + (1 - share) * self.per_case
 
     def _count_fixed_clips(self) -> float:
         """Return the mean number of labelled windows of a video. Each video has as many as its own length needs."""

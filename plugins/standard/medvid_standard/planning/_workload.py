@@ -179,7 +179,7 @@ class Workload(Layout):
     @cached_property
     def epoch_steps(self) -> int:
         """The number of steps in an epoch."""
-        clips_per_video = self._count_fixed_clips() if self.has_fixed_clips else self.per_case
+        clips_per_video = self._count_fixed_clips() if self.has_fixed_clips else self._count_random_clips()
         return math.ceil(self.training_videos * clips_per_video / self.batch_size)
 
     @property

@@ -65,7 +65,8 @@ class Survey:
         val_fixed: whether the data set or a file of folds names the validation cases.
         length: frames of a video. Stills with masks do not count if the videos hold most of the frames.
         video_length: frames of a video that is no still; 0 if there is none.
-        mean_length: the mean of that, which decides costs.
+        still_share: if there are masks, and both stills and videos, the share of the stills; otherwise 0.
+        mean_length: the mean number of frames, which decides costs.
         labelled: mean number of labelled frames of a video; its length for labels of whole videos.
         fps: frames per second; None if unknown.
         even: whether frames are evenly spaced recordings, not visits, and can be skipped.
@@ -123,6 +124,7 @@ class Survey:
     counts: tuple[int, ...] = ()
     detail: Detail | None = None
     video_length: int = 0
+    still_share: float = 0.0
     longest: int = 0
     long_length: int = 0
     lengths: tuple[int, ...] = ()
@@ -280,6 +282,7 @@ def survey(draft: ResolvedConfig, folds: int = 0) -> Survey:
         val_fixed=val_fixed,
         length=max(1, statistics.median_low(video_lengths if goes_by_videos else lengths)),
         video_length=statistics.median_low(video_lengths or [0]),
+        still_share=1 - len(video_lengths) / len(lengths) if masks and video_lengths else 0.0,
         mean_length=statistics.fmean(case.frames for case in cases) / step,
         labelled=count_labels(seen),
         fps=statistics.median(rates) / step if rates else None,
