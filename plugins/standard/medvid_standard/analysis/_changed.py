@@ -28,6 +28,9 @@ from medvid_standard.analysis._estimate import check_estimate
 from medvid_standard.analysis.withheld import has_failed
 from medvid_standard.render.text import as_float
 
+_LONG = 5
+"""A case with so many times the mean number of frames comes last: a video among stills would break the budget."""
+
 
 def score_changed_cases(scored: Scored) -> dict[str, Any]:
     """Return what a run's record gains: ``changed_cases`` if its settings ask for them, or a note if that fails."""
@@ -47,10 +50,12 @@ def choose_cases(scored: Scored, most: int) -> list[Case]:
     order = np.random.default_rng(0).permutation(len(rows)).tolist()
     left = {place: _list_classes(scored, rows[place]) for place in order if rows[place]["scored_frames"]}
     classes, patients, chosen = Counter[str](), Counter[str](), list[int]()
+    mean_frames = np.mean([row["scored_frames"] for row in rows])
 
-    def rank(place: int) -> tuple[int, bool, int]:
+    def rank(place: int) -> tuple[int, bool, bool, int]:
+        is_long = rows[place]["scored_frames"] > _LONG * mean_frames
         is_undefined = math.isnan(as_float(rows[place].get(metric)))
-        return min(classes[name] for name in left[place]), is_undefined, patients[rows[place]["group_id"]]
+        return min(classes[name] for name in left[place]), is_undefined, is_long, patients[rows[place]["group_id"]]
 
     while left and len(chosen) < most:
         chosen.append(place := min(left, key=rank))

@@ -63,6 +63,8 @@ def test_cases_are_spread_over_classes_and_patients():
     assert 17 in _changed.choose_cases(scored, 2)
     assert {1, 2, 3, 17} < set(_changed.choose_cases(scored, 5))
     assert _changed.choose_cases(scored, 99) == list(range(1, 40))
+    rows[2]["scored_frames"] = 1000
+    assert 2 not in _changed.choose_cases(scored, 38)
 
 
 def test_a_fan_mask_moves_and_a_study_survives_an_unreadable_video(tmp_path):
