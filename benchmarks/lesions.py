@@ -8,16 +8,21 @@ PATIENTS holds ``breast-egypt``, ``breast-poland`` and ``colonoscopy``. Finished
 from __future__ import annotations
 
 import argparse
+import copy
 import itertools
 import sys
+import tempfile
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
+import av
 import torch
-from measuring import RIVALS, measure_in_child, measured, table
+from measuring import RIVALS, measure_in_child, measured, seconds, table
 
+import medvid
 from medvid_core.io import read_json, read_rows, write_json, write_rows
 from medvid_core.runs import StoredRun
+from medvid_standard.tools.stream.stream import predict_stream
 
 SOURCES = {
     "breast": ("breast-egypt",),
@@ -91,6 +96,33 @@ def measure_rival(manifest: Path, tests: dict[str, Path], folder: Path) -> Itera
     return zip(tests, itertools.repeat("none"), read_json(stored), strict=False)
 
 
+def measure_speed(run: Path, video: Path) -> str:
+    """Time ``predict`` beside decoding and the network alone, and ``stream``. Each has run once before."""
+    model, cpu = medvid.load_model(StoredRun(run).model_file).eval(), torch.device("cpu")
+
+    def decode_and_segment() -> None:
+        with av.open(video) as container, torch.inference_mode():
+            pictures = (frame.to_ndarray(format="rgb24") for frame in container.decode(video=0))
+            while some := list(itertools.islice(pictures, 4)):
+                network({"video": torch.zeros(len(some), 1, 3, *model.medvid.size)})
+
+    network = copy.deepcopy(model)
+    network.temporal_stage = None
+    with tempfile.TemporaryDirectory() as folder:
+        outs = (Path(folder, str(number)) for number in itertools.count())
+        jobs = {
+            "decoding and the network": decode_and_segment,
+            "predict": lambda: medvid.predict(model, video, next(outs), progress=False),
+            "stream": lambda: predict_stream(model, str(video), next(outs)),
+        }
+        times = {name: [seconds(job, cpu) for _ in range(2)][-1] for name, job in jobs.items()}
+    with av.open(video) as container:
+        frames = sum(1 for _ in container.decode(video=0))
+    least = times["decoding and the network"]
+    rows = ([name, f"{frames / time:.1f}", f"{time / least:.2f}"] for name, time in times.items())
+    return table(["", "frames a second", "relative time"], rows)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("patients", type=Path)
@@ -98,7 +130,11 @@ def main() -> None:
     parser.add_argument("--only", nargs="*", choices=SOURCES, default=list(SOURCES))
     parser.add_argument("--variants", nargs="*", choices=[*MODELS, RIVAL], default=[*MODELS, RIVAL])
     parser.add_argument("--settings", nargs="*", default=[], metavar="key=value", help="added to the bare command")
+    parser.add_argument("--speed", type=Path, metavar="VIDEO", help="only time the finished Vivim of the colon")
     arguments = parser.parse_args()
+    if arguments.speed:
+        print(measure_speed(arguments.out / "colon/vivim/run", arguments.speed))
+        return
     lines = []
     for row, variant in itertools.product(arguments.only, arguments.variants):
         folder = arguments.out / row / variant
