@@ -67,6 +67,7 @@ class FrameBlock:
         adaptation: what was done to the video for the network. It is already undone in the probabilities.
         quality: in the last block of a video, the estimate for all its masks; None if there is none.
         detections: by frame, the confidence [h,w] of all lesions, also below the threshold, with its own ``affine``.
+            It is -1 in faint pixels, which connect the fragments of a lesion.
         tracks: the lesions that the masks show. They are complete once the last block has come.
     """
 

@@ -23,6 +23,9 @@ DELAY = 50
 MOST_PIECES = 32
 """Only the largest pieces of a frame are followed. A network that has hardly learnt draws thousands."""
 
+_FAINT = 0.2
+"""Fragments belong to one lesion if the probability stays above this on a path between them."""
+
 _GAP_S, _DRIFT = 1.0, 0.25
 """A lesion may be out of sight for so many seconds, and meanwhile drift by this share of the picture a second."""
 
@@ -59,11 +62,16 @@ class Track:
     best_affine: Array | None = None
 
 
-def find_pieces(mask: Array) -> tuple[Array, Array]:
-    """Return the number of each pixel's piece [H,W], from 1, and the `Track.box` of each piece [N,4]."""
-    pieces, count = ndimage.label(mask, np.ones((3, 3)))
-    if count > MOST_PIECES:
-        return find_pieces(np.isin(pieces, np.bincount(pieces[mask]).argsort(kind="stable")[-MOST_PIECES:]))
+def find_pieces(mask: Array, bridges: Array | bool = False) -> tuple[Array, Array]:
+    """Return the number of each pixel's piece [H,W], from 1, and the `Track.box` of each piece [N,4].
+
+    Parts of the mask that are connected by the pixels of ``bridges`` form one piece.
+    """
+    regions, count = ndimage.label(mask | bridges, np.ones((3, 3)))
+    areas = np.bincount(regions[mask], minlength=count + 1)
+    areas[areas.argsort(kind="stable")[:-MOST_PIECES]] = 0
+    numbers = np.cumsum(areas > 0) * (areas > 0)
+    pieces = numbers[regions] * mask
     boxes = [(rows.start, columns.start, rows.stop, columns.stop) for rows, columns in ndimage.find_objects(pieces)]
     return pieces, np.reshape(boxes, (-1, 4)) / (mask.shape * 2)
 
@@ -138,6 +146,7 @@ class _Frame:
     maps: Array
     affine: Array | None
     pieces: Array
+    bridges: Array
     tracks: list[Track]
     ranks: dict[Track, tuple[float, ...]]
 
@@ -171,7 +180,9 @@ class LesionFollower:
     def observe(self, number: int, time_s: float, maps: Array, affine: Array | None = None) -> _Frame:
         """Take in the probabilities [K,h,w] of the next frame. A stream passes the result to `decide` at once."""
         probability = maps[0] if len(maps) == 1 else maps[self.classes].sum(0)
-        pieces, boxes = find_pieces(maps[0] > 0.5 if len(maps) == 1 else np.isin(maps.argmax(0), self.classes))
+        mask = maps[0] > 0.5 if len(maps) == 1 else np.isin(maps.argmax(0), self.classes)
+        bridges = (probability > _FAINT) & ~mask
+        pieces, boxes = find_pieces(mask, bridges)
         tracks = self._linker.link(boxes, time_s)
         hidden = [each for each in self._linker.tracks if each not in tracks and each.confidence >= self.threshold]
         ranks: dict[Track, tuple[float, ...]] = {}
@@ -185,10 +196,13 @@ class LesionFollower:
             is_alone = not any(_overlaps(track.box, other.box) for other in hidden)
             largest_piece = float(np.bincount(pieces[pixels], values).max())
             ranks[track] = (peak >= self.threshold, is_alone, largest_piece)
-        return _Frame(number, maps, affine, pieces, tracks, ranks)
+        return _Frame(number, maps, affine, pieces, bridges, tracks, ranks)
 
     def decide(self, frame: _Frame) -> tuple[Array, Array]:
-        """Return the probabilities without the lesions below the threshold, and the confidence [h,w] of every piece."""
+        """Return the probabilities without the lesions below the threshold, and the confidence [h,w] of every piece.
+
+        The faint pixels that connect fragments have a confidence of -1, so that scores can count the same pieces.
+        """
         for track, rank in frame.ranks.items():
             if track.confidence < self.threshold:
                 continue
@@ -200,6 +214,7 @@ class LesionFollower:
                 track.best, track.best_rank, track.best_affine = frame.number, rank, frame.affine
                 track.best_pixels = _select_pixels(frame.pieces, frame.tracks, track)
         confidence = np.array([0.0, *(track.confidence for track in frame.tracks)])[frame.pieces]
+        confidence[frame.bridges] = -1
         return self._erase(frame.maps, confidence) if self.threshold else frame.maps, confidence
 
     def forget_lost_tracks(self) -> None:

@@ -124,7 +124,7 @@ def match_pieces(is_drawn: Bools, is_marked: Bools, confidence: Floats) -> tuple
     A candidate has its box, whether it is marked, its confidence, and whether it overlaps a drawn piece enough. A drawn
     piece has its box and the last three of its match, or zeros.
     """
-    (drawn, drawn_boxes), (candidates, boxes) = find_pieces(is_drawn), find_pieces(confidence > 0)
+    (drawn, drawn_boxes), (candidates, boxes) = find_pieces(is_drawn), find_pieces(confidence > 0, confidence < 0)
     shape = len(drawn_boxes) + 1, len(boxes) + 1
     shared = np.bincount((drawn * shape[1] + candidates).ravel(), minlength=math.prod(shape)).reshape(shape)
     overlaps = shared[1:, 1:] / (shared.sum(1, keepdims=True) + shared.sum(0) - shared)[1:, 1:]

@@ -99,6 +99,14 @@ def test_two_lesions_that_come_into_view_together_and_part_are_two(model):
         assert [lesion.diameter for lesion in lesions] == pytest.approx([49, 20], abs=1.5)  # at first, one outline
 
 
+@pytest.mark.parametrize(("between", "diameters"), [(0.35, [60]), (0, [28, 28])])
+def test_fragments_with_faint_tissue_between_them_are_one_lesion(model, between, diameters):
+    mask = draw_ellipse(80, 60, 60, 20).astype(float)
+    mask[:, 77:84] *= between
+    for lesions in list_both_ways(model, film([mask] * 4)):
+        assert [lesion.diameter for lesion in lesions] == pytest.approx(diameters, abs=2)
+
+
 @pytest.mark.parametrize("spacing", [(0.2, 0.2), (0.2, 0.4), (0.4, 0.15)])
 @pytest.mark.parametrize("angle", [0, 0.7, np.pi / 2])
 def test_sizes_are_in_mm_whatever_the_shape_of_a_pixel(model, spacing, angle):

@@ -13,6 +13,7 @@ from medvid_core.metrics.base import build_metric
 from medvid_core.plugins import registry
 from medvid_core.specs import MetricSpec, OutputSpec
 from medvid_standard._fitting.lesions import choose_threshold
+from medvid_standard._lesions.following import LesionFollower
 from medvid_standard.metrics._lesions import THRESHOLDS, match_pieces
 
 OUTPUT = OutputSpec(name="mask", task="segmentation", classes=("polyp",), lesions=("polyp",))
@@ -52,6 +53,14 @@ def test_a_lesion_is_counted_once_however_far_apart_its_frames_lie():
         score("lesions-found", np.ones((4, 4, 4), np.uint8), np.ones((4, 4, 4)), 0.5, fps=0.2)["lesions-found/total"]
         == 1
     )
+
+
+@pytest.mark.parametrize(("between", "count"), [(0.3, 1), (0.1, 2)])
+def test_false_alarms_are_counted_as_they_are_listed(between, count):
+    follower = LesionFollower([1], threshold=0.5, gap_s=math.inf)
+    _, confidence = follower.decide(follower.observe(0, 0, np.array([[[0.9, between, 0.8]]])))
+    row = score("false-alarms-a-minute", np.zeros((1, 1, 3), np.uint8), confidence[None], 0.5)
+    assert row["false-alarms-a-minute/count"] == len(follower.kept) == count
 
 
 def test_what_lies_outside_a_sector_is_no_candidate():
