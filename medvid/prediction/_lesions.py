@@ -28,7 +28,7 @@ class Lesion:
         start_s: when it appears, in seconds.
         end_s: when its last frame ends.
         confidence: from 0 to 1. It ranks lesions, but is not a calibrated probability.
-        best_frame: the clear frame in which it is largest. All that follows is measured there.
+        best_frame: the frame in which most of its pixels reach the threshold. All that follows is measured there.
         box: left, top, width and height, in pixels.
         diameter: the longest distance between two points of its outline.
         diameter_across: the longest such distance at a right angle to that one.
@@ -65,6 +65,11 @@ class Lesion:
         """Return the header of ``lesions.csv``."""
         sizes = (*_SIZE_COLUMNS["mm"], *_SIZE_COLUMNS["pixels"], *(f"share/{name}" for name in output.lesions))
         return ["lesion", "class", *_PLAIN_COLUMNS, *_BOX_COLUMNS, *sizes, "cut_off", "doubt"]
+
+    @property
+    def name(self) -> str:
+        """What pages call it, such as ``polyp 2``, or ``lesion 2`` if its class has no name."""
+        return f"{'lesion' if self.label == 'foreground' else self.label} {self.number}"
 
     @property
     def row(self) -> dict[str, Any]:

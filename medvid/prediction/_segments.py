@@ -212,7 +212,7 @@ def make_timelines(
 
 def make_lesion_timeline(case: Case, output: OutputSpec, lesions: Sequence[Lesion]) -> Timeline:
     """Return a timeline in which each lesion is a class of its own, in the colour of its mask."""
-    clock, named = FrameClock.from_case(case), {f"{each.label} {each.number}": each for each in lesions}
+    clock, named = FrameClock.from_case(case), {each.name: each for each in lesions}
     shared = ("start_frame", "end_frame", "start_s", "end_s", "confidence")
     return Timeline(
         name="lesions",

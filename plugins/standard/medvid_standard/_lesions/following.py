@@ -44,7 +44,7 @@ class Track:
         confidence: the highest probability that it has reached twice in a row. A single sighting counts half.
         first: the first frame whose mask shows it; -1 if none does.
         last: the last such frame.
-        best: the frame in which to measure it: a clear one without another lesion in touch, in which it is largest.
+        best: the frame in which to measure it: no other lesion is in touch, and most pixels reach the threshold.
         best_rank: how well that frame meets these demands.
         best_pixels: where it lies in that frame, [h,w] in the pixels of the network.
         best_affine: from the video's pixels to those, [3,3], as the caller has given it.
@@ -194,8 +194,8 @@ class LesionFollower:
             track.confidence = max(track.confidence, confirmed)
             track.peak = peak
             is_alone = not any(_overlaps(track.box, other.box) for other in hidden)
-            largest_piece = float(np.bincount(pieces[pixels], values).max())
-            ranks[track] = (peak >= self.threshold, is_alone, largest_piece)
+            clear_area = float(np.bincount(pieces[pixels], values >= self.threshold).max())  # of its largest piece
+            ranks[track] = (peak >= self.threshold, is_alone, clear_area)
         return _Frame(number, maps, affine, pieces, bridges, tracks, ranks)
 
     def decide(self, frame: _Frame) -> tuple[Array, Array]:

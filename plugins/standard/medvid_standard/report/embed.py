@@ -148,7 +148,8 @@ def _figure(run: RunData, entry: Mapping[str, Any], video: str, still: str, play
         return tag("figure", caption)
     media = ""
     what = "Video, with the prediction above it, of" if _captioned(entry) else "Prediction and annotation over"
-    if video and (picture := _read_picture(run, entry)):
+    is_still = entry.get("frames") == 1 and bool(still)
+    if video and not is_still and (picture := _read_picture(run, entry)):
         media += player(video, picture.size, f"{what} {case_id}", autoplay="")
     if still:
         below = "predictions below" if _captioned(entry) else "image above, overlay below"
@@ -156,7 +157,8 @@ def _figure(run: RunData, entry: Mapping[str, Any], video: str, still: str, play
     if not media:
         reason = entry.get("problem") or "its files are missing or too large to embed; see the folder overlays"
         media = tag("p", esc(f"Not shown: {reason}"))
-    return tag("figure", caption + tag("div", media, class_="media") + tag("small", esc(_extent(entry))))
+    extent = "" if is_still else tag("small", esc(_extent(entry)))
+    return tag("figure", caption + tag("div", media, class_="media") + extent)
 
 
 def _list_measurements(run: RunData, case_id: str) -> str:

@@ -107,6 +107,14 @@ def test_fragments_with_faint_tissue_between_them_are_one_lesion(model, between,
         assert [lesion.diameter for lesion in lesions] == pytest.approx(diameters, abs=2)
 
 
+def test_a_lesion_is_measured_where_it_is_clear_and_not_where_it_bleeds_out(model):
+    clear = draw_ellipse(80, 60, 30, 30)
+    bleeding = np.maximum(0.7 * draw_ellipse(80, 60, 60, 60), draw_ellipse(80, 60, 20, 20))
+    for (lesion,) in list_both_ways(model, film([bleeding, bleeding, clear, bleeding])):
+        assert (lesion.best_frame, lesion.diameter) == (2, pytest.approx(30, abs=1.6))
+    assert (lesion.name, replace(lesion, label="foreground").name) == ("cyst 1", "lesion 1")
+
+
 @pytest.mark.parametrize("spacing", [(0.2, 0.2), (0.2, 0.4), (0.4, 0.15)])
 @pytest.mark.parametrize("angle", [0, 0.7, np.pi / 2])
 def test_sizes_are_in_mm_whatever_the_shape_of_a_pixel(model, spacing, angle):

@@ -400,7 +400,7 @@ def predict_stream(
     def show(row: Mapping[str, Any]) -> None:
         when = f"at frame {row['frame']}" + ("" if row["time_s"] == "" else f" ({row['time_s']:.2f} s)")
         for lesion in (each for each in streamer.lesions if each.start_frame == row["frame"]):
-            progress.say(f"found    {lesion.label} {lesion.number} {when}, with confidence {lesion.confidence:.3f}")
+            progress.say(f"found    {lesion.name} {when}, with confidence {lesion.confidence:.3f}")
         for name in streamer.info.alarms:
             if (is_on := row.get(f"alarm/{name}", 0)) != previous.get(f"alarm/{name}", 0):
                 progress.say(f"alarm    {name} {'begins' if is_on else 'ends'} {when}")
