@@ -6,7 +6,6 @@ from dataclasses import replace
 
 from medvid_core.specs import Candidate, Settings, Weights
 from medvid_standard.unet import CANDIDATES as UNET_CANDIDATES
-from medvid_standard.unet import SMALL
 from medvid_standard.unet import WEIGHTS as TIMM_WEIGHTS
 from medvid_vivim.config import VARIANTS, VivimConfig
 
@@ -75,21 +74,27 @@ def _extend_unet(base: Candidate) -> Candidate:
     return _with_mamba(base, {}, frames=5, memory=2.52)
 
 
-_FOR_LESIONS = replace(
-    SMALL,
+_FOR_LESIONS = Candidate(
     summary="ConvNeXt-T pretrained on ImageNet, without its last stage",
     weights="convnext-tiny",
     settings={
-        **SMALL.settings,
         "model.encoder": "convnext_tiny",
+        "model.coarsest": 16,
         "train.trainable": "convnext",
+        "optimizer.name": "muon",
+        "optimizer.lr": 2e-3,
         "optimizer.lr_scale": {"encoder.net": 0.15},
+        "optimizer.weight_decay": 0.05,
+        "optimizer.decay": "weights",
+        "schedule.name": "cosine",
+        "schedule.unit": "step",
+        "schedule.warmup": 0.05,
     },
     sides=(96, 128, 160, 192, 224, 256, 320),
     cost=7.5,
+    memory=0.7,
     least_steps=400,
     output_stride=4,
-    allows_patches=False,
     for_lesions=True,
 )
 
