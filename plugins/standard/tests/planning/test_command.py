@@ -33,7 +33,7 @@ def served(monkeypatch, tmp_path):
     states = {}
 
     def fetch(found, agreed=False):
-        encoder = found.weights.settings["model.encoder"]
+        encoder = found.listed.settings["model.encoder"]
         if encoder not in states:
             states[encoder] = timm.create_model(encoder).state_dict()
             save_file(states[encoder], tmp_path / f"{encoder}.safetensors")
