@@ -41,6 +41,7 @@ MODELS = {
     "medivista-sam": ("--model", "medivista-sam"),
 }
 RIVAL = "rival"
+COST = "cost.json"
 
 Result = tuple[str, str, Mapping[str, float | None]]
 """The source of the test cases, the threshold, and the scores."""
@@ -57,8 +58,8 @@ def list_cases(patients: Path, source: str) -> Iterator[dict[str, str]]:
         yield {"case_id": Path(row["file"]).stem, **paths, "group_id": row["group_id"], "split": split}
 
 
-def run_medvid(*words: object) -> None:
-    measured(sys.executable, "-m", "medvid", *words)
+def run_medvid(*words: object) -> dict[str, float]:
+    return measured(sys.executable, "-m", "medvid", *words)
 
 
 def write_tables(patients: Path, row: str, folder: Path) -> tuple[Path, dict[str, Path]]:
@@ -75,7 +76,7 @@ def measure_model(words: list[str], manifest: Path, tests: dict[str, Path], fold
     """Train a model, and score each test set with and without its threshold."""
     run = StoredRun(folder / "run")
     if not run.finished:
-        run_medvid(*words, "--data", manifest, "--yes", "--out", run)
+        write_json(folder / COST, run_medvid(*words, "--data", manifest, "--yes", "--out", run))
         run_medvid("calibrate", run, "--threshold", 0, "--name", "none")
     for source, cases in tests.items():
         for threshold, model in (("fitted", run.model_file), ("none", run / "none.safetensors")):
@@ -86,11 +87,11 @@ def measure_model(words: list[str], manifest: Path, tests: dict[str, Path], fold
 
 
 def measure_rival(manifest: Path, tests: dict[str, Path], folder: Path) -> Iterator[Result]:
-    """Train the rival for as many CPU seconds as Vivim's run has taken, with its validation."""
-    if not (run := StoredRun(folder.with_name("vivim") / "run")).finished:
+    """Train the rival for as many CPU seconds as Vivim's whole command has taken."""
+    if not (cost := folder.with_name("vivim") / COST).exists():
         sys.exit("The rival gets the time of the variant vivim: run that first.")
     if not (stored := folder.with_suffix(".json")).exists():
-        words = map(str, (run.record["seconds"] * torch.get_num_threads(), manifest, *tests.values()))
+        words = map(str, (read_json(cost)["cpu_s"], manifest, *tests.values()))
         write_json(stored, measure_in_child(str(RIVALS / "lesion_finder.py"), *words))
     return zip(tests, itertools.repeat("none"), read_json(stored), strict=False)
 

@@ -28,7 +28,7 @@ class Lesion:
         start_s: when it appears, in seconds.
         end_s: when its last frame ends.
         confidence: from 0 to 1. It ranks lesions, but is not a calibrated probability.
-        best_frame: the frame in which most of its pixels reach the threshold. All that follows is measured there.
+        best_frame: the frame with the largest area at or above the threshold. All that follows is measured there.
         box: left, top, width and height, in pixels.
         diameter: the longest distance between two points of its outline.
         diameter_across: the longest such distance at a right angle to that one.

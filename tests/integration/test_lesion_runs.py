@@ -80,7 +80,9 @@ def test_validation_patients_set_a_threshold_that_clears_healthy_pictures(data, 
     for run, marked in ((plain, 1), (fitted, 0)):
         results = run.record["results"]
         assert (results["dice-present"], results["lesions-found"], results["empty-frames-marked"]) == (1, 1, marked)
-    assert "false alarms a still" in fitted.report.read_text("utf-8")
+    report = fitted.report.read_text("utf-8")
+    assert "false alarms a still" in report
+    assert "<video" not in report
     unchanged = [*QUICK, "train.max_steps=0"]
     for name in ("foreground", "cyst"):
         settings = [*unchanged, f"dataset.classes=[{name}]"]

@@ -44,7 +44,7 @@ class Track:
         confidence: the highest probability that it has reached twice in a row. A single sighting counts half.
         first: the first frame whose mask shows it; -1 if none does.
         last: the last such frame.
-        best: the frame in which to measure it: no other lesion is in touch, and most pixels reach the threshold.
+        best: the frame in which to measure it: no other lesion is in touch, and its clear area is largest.
         best_rank: how well that frame meets these demands.
         best_pixels: where it lies in that frame, [h,w] in the pixels of the network.
         best_affine: from the video's pixels to those, [3,3], as the caller has given it.

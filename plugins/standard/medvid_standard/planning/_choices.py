@@ -95,7 +95,8 @@ def _describe_clips(schedule: Schedule, why_size: str) -> Iterator[Choice]:
         sampling = {"clip.sampling": "all"}
     elif data.still_share:
         sampling = {**sampling, "clip.per_still": 1}
-        why += f". A video counts as much as {counted(schedule.per_case, 'still')}"
+        if "clip.per_still" not in schedule.fixed:
+            why += f". A video counts as much as {counted(schedule.per_case, 'still')}"
     settings = {"clip.frames": frames, "clip.stride": schedule.stride, **sampling}
     if schedule.candidate.segments == "instants":  # near the end of a window, an event lacks what follows it
         settings["clip.overlap"] = frames // 4
